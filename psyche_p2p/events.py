@@ -320,40 +320,6 @@ class Audited(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class RollbackOrdered(Event):
-    """A peer's updates from `first_round` to before `end_round` are to leave the weights."""
-
-    NAME: ClassVar[str] = "rollback_ordered"
-    peer: PeerId
-    first_round: int
-    end_round: int
-
-
-@dataclass(frozen=True, slots=True)
-class RolledBack(Event):
-    """With `round`, a peer's updates from `first_round` to before `end_round` left the weights."""
-
-    NAME: ClassVar[str] = "rolled_back"
-    round: int
-    peer: PeerId
-    first_round: int
-    end_round: int
-    missing: int
-    """How many of these rounds stay in the weights, since no quorum held their updates in time."""
-    left: int
-    """The peer's rounds that remain to be taken back; 0 when its rollback is over."""
-
-
-@dataclass(frozen=True, slots=True)
-class UpdateExcluded(Event):
-    """Aggregation excluded the updates of these trainers, as it does on every peer."""
-
-    NAME: ClassVar[str] = "update_excluded"
-    round: int
-    trainers: tuple[PeerId, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class Restarted(Event):
     """The trainer process, the libp2p daemon or the whole node restarted."""
 

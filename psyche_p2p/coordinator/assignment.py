@@ -71,11 +71,7 @@ def _schedule_round(state: State, slots: Sequence[Slot]) -> int:
     """Return the learning rate bits of the next round, which has these slots."""
     start = count_committed(state)
     samples = range(start, start + count_budgeted(slots))
-    if not samples:  # it only carries a rollback
-        return 0
-    return compute_learning_rate_bits(
-        state.rules, samples, state.next_round, state.cold_since_round
-    )
+    return compute_learning_rate_bits(state.rules, samples, state.next_round)
 
 
 def _plan_round(state: State, seed: bytes) -> Plan:

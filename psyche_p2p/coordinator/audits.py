@@ -21,7 +21,6 @@ from dataclasses import replace
 
 from psyche_p2p.coordinator.auditors import AUDIT_WINDOWS, appoint, record_batches, with_pause
 from psyche_p2p.coordinator.membership import eject, forfeit, list_keys, with_members
-from psyche_p2p.coordinator.rollbacks import mark_audited, order_rollback
 from psyche_p2p.coordinator.state.budget import is_spent
 from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE, rank
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
@@ -353,23 +352,21 @@ def _pass(state: State, audit: Audit, rounds: int) -> State:
         has_passed_probation=account.has_passed_probation or audit.is_trial,
         proven_permille=max(account.proven_permille, audit.share_permille),
     )
-    state = replace(state, accounts=state.accounts.updated({audit.peer: passed}))
-    return mark_audited(state, audit.peer, audit.first_round + rounds)
+    return replace(state, accounts=state.accounts.updated({audit.peer: passed}))
 
 
 def convict(state: State, peer: PeerId) -> State:
     """Record a failed audit in the principal's account: a new delegate is no fresh start.
 
-    Hardware may fail once, so only the second conviction ejects. Both roll its work back.
+    Hardware may fail once, so only the second conviction ejects. Its updates stay in the weights.
     """
     account = require_account(state, state.principal_of(peer))
     others = (audit for audit in state.audits if state.principal_of(audit.peer) != account.peer)
     state = replace(state, audits=tuple(others))
     if account.failed_round is not None:
-        return order_rollback(eject(state, peer), list_keys(state, account.peer))
+        return eject(state, peer)
     failed = replace(account, failed_round=state.next_round, has_passed_probation=False)
-    state = _demote(replace(state, accounts=state.accounts.updated({account.peer: failed})), peer)
-    return order_rollback(state, list_keys(state, account.peer))
+    return _demote(replace(state, accounts=state.accounts.updated({account.peer: failed})), peer)
 
 
 def _demote(state: State, peer: PeerId) -> State:

@@ -26,9 +26,7 @@ AnyCommand: TypeAlias = (
     | wire.BeginTraining
     | wire.CloseRound
     | wire.SettleRound
-    | wire.Exclude
     | wire.CloseEpoch
-    | wire.ConfirmRollback
     | wire.EjectForVotes
     | wire.EjectForCommitments
     | wire.JuryVerdict
@@ -45,9 +43,7 @@ _TYPES: dict[CommandKind, type[AnyCommand]] = {
     CommandKind.BEGIN_TRAINING: wire.BeginTraining,
     CommandKind.CLOSE_ROUND: wire.CloseRound,
     CommandKind.SETTLE_ROUND: wire.SettleRound,
-    CommandKind.EXCLUDE: wire.Exclude,
     CommandKind.CLOSE_EPOCH: wire.CloseEpoch,
-    CommandKind.CONFIRM_ROLLBACK: wire.ConfirmRollback,
     CommandKind.EJECT_FOR_VOTES: wire.EjectForVotes,
     CommandKind.EJECT_FOR_COMMITMENTS: wire.EjectForCommitments,
     CommandKind.JURY_VERDICT: wire.JuryVerdict,

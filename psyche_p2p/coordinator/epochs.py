@@ -397,6 +397,6 @@ def _abandon_epoch(state: State, warm: tuple[Applicant, ...]) -> State:
 
 
 def _phase_after_epoch(state: State) -> Phase:
-    if is_spent(state) and not state.rollbacks:
+    if is_spent(state):
         return Phase.FINISHED
     return Phase.PAUSED if state.is_pause_pending else Phase.WAITING_FOR_MEMBERS

@@ -296,10 +296,10 @@ def prune_accounts(state: State) -> State:
 
 
 def _has_history(account: Account) -> bool:
-    has_worked = account.earned_points or account.worked_round
+    has_faults = account.failed_round is not None or account.is_suspect
     is_known = account.is_banned or account.is_invited or account.false_accusations
     is_related = account.principal is not None or account.delegate_count
-    return bool(has_worked or is_known or is_related or account.failed_round is not None)
+    return bool(account.earned_points or has_faults or is_known or is_related)
 
 
 def credit(state: State, earned: Mapping[PeerId, int]) -> State:

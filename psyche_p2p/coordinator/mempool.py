@@ -14,11 +14,9 @@ from typing import Any, TypeAlias
 
 from psyche_p2p.coordinator.audits import is_awaiting_audits, is_of_use, make_judgements
 from psyche_p2p.coordinator.blocks import AnyCommand
-from psyche_p2p.coordinator.credit.exclusions import make_exclusions
 from psyche_p2p.coordinator.membership import apply_revoke, require_may_join
 from psyche_p2p.coordinator.misconduct import is_pardoned, make_ejection
-from psyche_p2p.coordinator.rollbacks import is_next_step, make_confirmations
-from psyche_p2p.coordinator.rounds import MAX_CLOSED_ROUNDS, list_expected
+from psyche_p2p.coordinator.rounds import list_expected
 from psyche_p2p.coordinator.shards.statements import ShardStatement, ShardStatements
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS, MAX_CONTRIBUTIONS
@@ -31,12 +29,10 @@ from psyche_p2p.wire.codec import cached_by_identity
 from psyche_p2p.wire.commands import Admit, EjectForCommitments, EjectForVotes, Revoke
 from psyche_p2p.wire.messages import (
     AuditOutcome,
-    Exclusion,
     OwnerOrder,
     Recount,
     Refusal,
     Revocation,
-    RollbackStep,
     Verdict,
     WarmupDone,
     Withdraw,
@@ -94,8 +90,6 @@ class Statements:
     commitments: tuple[Signed, ...] = ()
     attestations: tuple[Signed, ...] = ()
     recounts: tuple[Signed, ...] = ()
-    exclusions: tuple[Signed, ...] = ()
-    rollback_steps: tuple[Signed, ...] = ()
     refusals: tuple[Signed, ...] = ()
     verdicts: tuple[Signed, ...] = ()
     evidence: tuple[AnyCommand, ...] = ()
@@ -142,8 +136,6 @@ class Mempool:
         self._commitments: dict[_CommitmentKey, list[Signed]] = {}
         self._attestations: dict[tuple[PeerId, RoundIndex], Signed] = {}
         self._recounts: dict[PeerId, Signed] = {}
-        self._exclusions: dict[tuple[PeerId, RoundIndex], Signed] = {}
-        self._steps: dict[PeerId, Signed] = {}
         self._refusals: dict[PeerId, dict[Refusal, Signed]] = {}
         self._verdicts: dict[tuple[PeerId, PeerId, RoundIndex], Signed] = {}
         """Keyed by judge and audit: each judge has one verdict."""
@@ -175,10 +167,8 @@ class Mempool:
     def has_urgent(self) -> bool:
         """True if a statement should get a block without waiting for a round to close."""
         is_any = self._evidence or self._withdrawals or self._orders or self._revocations
-        excluded = make_exclusions(self._state, self._exclusions.values())
-        confirmed = make_confirmations(self._state, self._steps.values())
         is_awaited = self._verdicts and is_awaiting_audits(self._state)
-        return bool(is_any or confirmed or is_awaited) or self._is_settled or any(excluded)
+        return bool(is_any or is_awaited) or self._is_settled
 
     @property
     def has_joins(self) -> bool:
@@ -196,8 +186,6 @@ class Mempool:
             commitments=tuple(signed for stored in self._commitments.values() for signed in stored),
             attestations=tuple(self._attestations.values()),
             recounts=tuple(self._recounts.values()),
-            exclusions=tuple(self._exclusions.values()),
-            rollback_steps=tuple(self._steps.values()),
             refusals=tuple(
                 signed for stored in self._refusals.values() for signed in stored.values()
             ),
@@ -223,10 +211,6 @@ class Mempool:
                 return self._take_refusal(envelope, message)
             case Verdict():
                 return self._take_verdict(envelope, message)
-            case Exclusion():
-                return self._take_exclusion(as_signed(envelope))
-            case RollbackStep():
-                return self._take_step(envelope, message)
             case Revocation():
                 return self._take_revocation(as_signed(envelope))
             case _:
@@ -324,8 +308,6 @@ class Mempool:
         self._revocations = {k: v for k, v in self._revocations.items() if self._may_revoke(v)}
         self._warm = {k: v for k, v in self._warm.items() if v.message.epoch >= state.epoch}
         self._recounts = {k: v for k, v in self._recounts.items() if v.message.epoch == state.epoch}
-        self._exclusions = {k: v for k, v in self._exclusions.items() if self._may_exclude(*k)}
-        self._steps = {k: v for k, v in self._steps.items() if is_next_step(state, v.message)}
         self._commitments = {k: v for k, v in self._commitments.items() if self._is_of_use(*k)}
         self._attestations = {k: v for k, v in self._attestations.items() if k[1] >= first}
         self._refusals = {
@@ -428,25 +410,6 @@ class Mempool:
 
     def _is_voter(self, peer: PeerId) -> bool:
         return peer in (self._state.rules.authorities or [v.peer for v in self._state.voters])
-
-    def _take_step(self, envelope: Envelope, step: RollbackStep) -> bool:
-        """Keep the statement in which a voter holds the most rounds of a rollback's next step."""
-        known = self._steps.get(envelope.sender)
-        is_new = known is None or len(step.held) > len(known.message.held)
-        if not is_new or not self._is_voter(envelope.sender) or not is_next_step(self._state, step):
-            return False
-        self._steps[envelope.sender] = as_signed(envelope)
-        return True
-
-    def _take_exclusion(self, signed: Signed) -> bool:
-        key = signed.sender, signed.message.round
-        return self._may_exclude(*key) and self._exclusions.setdefault(key, signed) is signed
-
-    def _may_exclude(self, sender: PeerId, index: RoundIndex) -> bool:
-        """Return True for a voter, and a round that closed recently, here or elsewhere."""
-        state = self._state
-        is_near = state.closed_count - MAX_CLOSED_ROUNDS <= index <= state.next_round
-        return is_near and any(voter.peer == sender for voter in state.voters)
 
     def _take_commitment(self, envelope: Envelope, commitment: Commitment) -> bool:
         key = (envelope.sender, commitment.epoch, commitment.round, commitment.batch)

@@ -2,8 +2,7 @@
 
 Two votes in one step of a view, or two commitments to one batch, are a signed proof against their
 author. A peer that receives both builds the command here, and every peer that applies the block
-verifies it here. Such a proof says nothing about the author's updates, so they are not rolled back:
-any member could otherwise spoil the model by equivocating after much honest work.
+verifies it here.
 """
 
 from __future__ import annotations

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from psyche_p2p.coordinator.credit.payouts import mark_paid
-from psyche_p2p.coordinator.membership import ban, forfeit, invite, list_keys, with_applicants
-from psyche_p2p.coordinator.rollbacks import order_rollback
+from psyche_p2p.coordinator.membership import ban, invite, with_applicants
+from psyche_p2p.coordinator.payouts import mark_paid
 from psyche_p2p.coordinator.state.amendments import amend
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_phase
 from psyche_p2p.coordinator.state.signed import Verify, require_signed
 from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import PeerId
 from psyche_p2p.wire.commands import OwnerCommand
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Phase
 
@@ -40,8 +38,6 @@ def _execute(state: State, order: OwnerOrder) -> State:
             return _resume(state)
         case OwnerAction.BAN, str(peer):
             return ban(state, peer)
-        case OwnerAction.BAN_AND_ROLL_BACK, str(peer):
-            return _ban_and_roll_back(state, peer)
         case OwnerAction.INVITE, str(peer):
             return invite(state, peer)
         case OwnerAction.AMEND, None if order.amendment:
@@ -50,15 +46,6 @@ def _execute(state: State, order: OwnerOrder) -> State:
             return mark_paid(state, order.payout)
         case _:
             raise Rejected("ban and invite orders must name a peer, others must not")
-
-
-def _ban_and_roll_back(state: State, peer: PeerId) -> State:
-    """Take a peer's work back. A delegate's was credited to its member, who forfeits for it."""
-    account = state.find_account(peer)
-    banned = state if account is not None and account.is_banned else ban(state, peer)
-    if (member := banned.find_account(state.principal_of(peer))) is not None:
-        banned = forfeit(banned, member)
-    return order_rollback(banned, list_keys(state, peer))
 
 
 def _pause(state: State) -> State:
@@ -85,5 +72,4 @@ def _resume(state: State) -> State:
         state,
         phase=Phase.WAITING_FOR_MEMBERS,
         phase_since_ms=state.time_ms,
-        cold_since_round=state.next_round,
     )

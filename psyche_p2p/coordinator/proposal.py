@@ -18,7 +18,6 @@ from psyche_p2p.coordinator.blocks import (
     next_seed,
     seed_message,
 )
-from psyche_p2p.coordinator.credit.exclusions import is_reported, make_exclusions
 from psyche_p2p.coordinator.epochs import (
     count_late_places,
     list_late,
@@ -29,7 +28,6 @@ from psyche_p2p.coordinator.final_roots import make_close_epoch
 from psyche_p2p.coordinator.membership import has_new_applicant
 from psyche_p2p.coordinator.mempool import HeldBlob, Statements, list_held_blobs
 from psyche_p2p.coordinator.refusals import MAX_REFUSED, contribution_of, find_refused
-from psyche_p2p.coordinator.rollbacks import make_confirmations
 from psyche_p2p.coordinator.rounds import due_times_ms as round_due_times_ms
 from psyche_p2p.coordinator.rounds import (
     require_closable,
@@ -117,19 +115,9 @@ def due_times_ms(state: State) -> tuple[int, ...]:
         case Phase.TRAIN:
             return round_due_times_ms(state)
         case Phase.COOLDOWN:
-            waits_ms = compute_cooldown_ms(state), compute_longest_cooldown_ms(state)
-            return tuple(state.phase_since_ms + wait_ms for wait_ms in waits_ms)
+            return (state.phase_since_ms + compute_cooldown_ms(state),)
         case _:
             return ()
-
-
-def compute_longest_cooldown_ms(state: State) -> int:
-    """Return how long a cooldown waits for the quorum of a reported exclusion.
-
-    Final attestations can overtake the reports about the last round, and an epoch's points cannot
-    be taken back once it is closed.
-    """
-    return compute_cooldown_ms(state) + max(state.usual_round_ms, state.rules.cooldown_ms)
 
 
 def is_join_block_allowed(state: State, now_ms: int) -> bool:
@@ -183,9 +171,6 @@ def _phase_command(state: State, statements: Statements) -> AnyCommand | None:
         case Phase.TRAIN if state.head_round is not None:
             return _close_round(state, state.head_round, statements)
         case Phase.COOLDOWN:
-            may_wait = state.time_ms < state.phase_since_ms + compute_longest_cooldown_ms(state)
-            if may_wait and is_reported(state, statements.exclusions):
-                return None
             command = make_close_epoch(state, statements.attestations, statements.recounts)
     return command if command is not None and _applies(state, command) else None
 
@@ -217,7 +202,6 @@ def _signatures(
 
 def _urgent(state: State, statements: Statements) -> Iterator[AnyCommand]:
     """Yield the commands that get a block at once: proofs, juries, orders and withdrawals."""
-    yield from make_confirmations(state, statements.rollback_steps)
     yield from statements.evidence
     yield from make_judgements(state, statements.verdicts)
     if is_awaiting_audits(state):
@@ -229,7 +213,6 @@ def _urgent(state: State, statements: Statements) -> Iterator[AnyCommand]:
         yield wire.Revoke(signed.sender, signed.message, signed.signature)
     for signed in statements.withdrawals:
         yield wire.Release(signed.sender, signed.message, signed.signature)
-    yield from make_exclusions(state, statements.exclusions)
 
 
 def _record_verdicts(statements: Statements) -> Iterator[wire.RecordVerdict]:

@@ -20,7 +20,7 @@ from functools import lru_cache
 from itertools import chain
 
 from psyche_p2p.coordinator.assignment import open_rounds, trainers_of
-from psyche_p2p.coordinator.audits import draw_audits, draw_trials
+from psyche_p2p.coordinator.audits import count_past_rounds, draw_audits, draw_trials
 from psyche_p2p.coordinator.epochs import enter_cooldown
 from psyche_p2p.coordinator.membership import (
     POINTS_PER_ATTESTED_BATCH,
@@ -30,7 +30,6 @@ from psyche_p2p.coordinator.membership import (
     with_members,
 )
 from psyche_p2p.coordinator.refusals import commitment_of, excused_slots, require_refused
-from psyche_p2p.coordinator.rollbacks import note_work, settle_rollbacks
 from psyche_p2p.coordinator.shares import estimate_cost, to_permille
 from psyche_p2p.coordinator.state.budget import settle_samples
 from psyche_p2p.coordinator.state.committee import get_present
@@ -63,6 +62,8 @@ WITNESS_SILENCE_FACTOR = 4  # a silent witness is dropped after this * max_misse
 MAX_CLOSED_ROUNDS = 4
 MAX_UNSETTLED_ROUNDS = 64
 """Rounds without agreed roots that end an epoch: later, a recount might lack the updates."""
+KEPT_ROUNDS = 96
+"""The fewest past rounds whose updates a peer keeps, for recounts and for returning peers."""
 _GRACE = 2  # stragglers are waited for this many times the usual duration of a round
 _MIN_PATIENCE_MS = 10_000  # a pause of a reducer's process must not cost it the seat
 
@@ -73,7 +74,7 @@ def apply_close_round(state: State, command: CloseRound, verify: Verify) -> Stat
     credited = _credit(state, opened, result)
     present = _drop_missing(_note_presence(credited, opened, result))
     sealed = _seal(state, opened, result)
-    agreed = note_work(_agree_roots(present, result), sealed.closed)
+    agreed = _agree_roots(present, result)
     if opened.groups and result.accepted:
         return _eject_equivocators(replace(agreed, sealed=sealed), result.equivocators)
     return close_sealed(agreed, sealed, result.equivocators)
@@ -81,10 +82,15 @@ def apply_close_round(state: State, command: CloseRound, verify: Verify) -> Stat
 
 def close_sealed(state: State, sealed: SealedRound, equivocators: Iterable[PeerId] = ()) -> State:
     """Close the head round, whose step is now fixed, and open the next."""
-    closed = settle_rollbacks(_settle(state, sealed))
-    settled = draw_audits(_eject_equivocators(closed, equivocators))
+    settled = draw_audits(_eject_equivocators(_settle(state, sealed), equivocators))
     continued = _continue(settled)
     return draw_trials(continued)
+
+
+def find_first_needed_round(state: State) -> RoundIndex:
+    """Return the first round that a member keeps, for audits, recounts and returning peers."""
+    kept = max(KEPT_ROUNDS, count_past_rounds(state.rules) + 1)
+    return RoundIndex(max(0, state.closed_count - kept))
 
 
 def require_closable(
@@ -625,18 +631,9 @@ def _closed_round(state: State, opened: OpenRound, result: RoundResult) -> Close
         opened.bits,
         accepted,
         copies,
-        opened.fault_bound,
         unproven,
         probation,
         tuple(Delegation(peer, state.principal_of(peer)) for peer in delegates),
-        points=tuple(
-            contribution_points(state.rules, slot.batch.size, slot.paid_tier) for slot in slots
-        ),
-        missing_samples=sum(
-            slot.batch.size
-            for index, slot in enumerate(opened.slots)
-            if slot.trust in (Trust.TRUSTED, Trust.DELEGATED) and index not in result.accepted
-        ),
         groups=opened.groups,
     )
 

@@ -17,7 +17,6 @@ from psyche_p2p.coordinator.blocks import (
     next_seed,
     seed_message,
 )
-from psyche_p2p.coordinator.credit.exclusions import apply_exclude
 from psyche_p2p.coordinator.epochs import (
     apply_begin_training,
     apply_close_epoch,
@@ -30,7 +29,6 @@ from psyche_p2p.coordinator.misconduct import (
     apply_eject_for_votes,
 )
 from psyche_p2p.coordinator.owner import apply_owner_command
-from psyche_p2p.coordinator.rollbacks import apply_confirm_rollback
 from psyche_p2p.coordinator.rounds import apply_close_round
 from psyche_p2p.coordinator.shards.settlement import apply_settle_round
 from psyche_p2p.coordinator.state.committee import proposer_at, proposer_order
@@ -62,9 +60,7 @@ _HANDLERS: dict[type[Any], Callable[[State, Any, Verify], State]] = {
     wire.BeginTraining: apply_begin_training,
     wire.CloseRound: apply_close_round,
     wire.SettleRound: apply_settle_round,
-    wire.Exclude: apply_exclude,
     wire.CloseEpoch: apply_close_epoch,
-    wire.ConfirmRollback: apply_confirm_rollback,
     wire.EjectForVotes: apply_eject_for_votes,
     wire.EjectForCommitments: apply_eject_for_commitments,
     wire.JuryVerdict: apply_jury_verdict,

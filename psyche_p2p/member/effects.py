@@ -17,7 +17,7 @@ from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
 from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, SignedCommitment
-from psyche_p2p.wire.messages import AttestedBlob, RollbackStep, ShardSum
+from psyche_p2p.wire.messages import AttestedBlob, ShardSum
 from psyche_p2p.wire.records import Audit, ClosedRound, OpenRound, Slot
 
 
@@ -107,16 +107,6 @@ class CheckSums:
     sums: tuple[ShardSum, ...]
     stripe: int | None
     """Untrusted. None selects the first in which two sums differ, or a random one of a lone sum."""
-
-
-@dataclass(frozen=True, slots=True)
-class FetchPastRounds:
-    """Fetch the accepted updates that a step of a rollback needs: `PastRoundsFetched`."""
-
-    step: RollbackStep
-    rounds: tuple[ClosedRound, ...]
-    head_round: RoundIndex
-    """They are kept as long as the updates of this round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,7 +244,6 @@ Effect: TypeAlias = (
     | ReduceShard
     | FetchSum
     | CheckSums
-    | FetchPastRounds
     | ForgetRounds
     | Train
     | MakeTargets
@@ -270,3 +259,6 @@ Effect: TypeAlias = (
     | Report
     | Stop
 )
+
+
+FetchPastRounds = ForgetRounds  # a placeholder; it goes with its last import

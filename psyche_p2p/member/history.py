@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, fields
+from collections.abc import Mapping
+from dataclasses import dataclass
 from typing import Any
 
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.rollbacks import find_audited_round, find_oldest_needed
+from psyche_p2p.coordinator.rounds import find_first_needed_round
 from psyche_p2p.coordinator.state.committee import get_present
 from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
@@ -30,37 +30,10 @@ class AgreedRoots:
     """The sample after the last one that these parameters have been trained on."""
     tokens: int
     """The tokens of the budget that these parameters have been trained on."""
-    audited_round: RoundIndex
-    """All work before this round precedes a clean audit of its trainer, or was rolled back."""
     certified: int
     """The number of roots, smallest model first, that more than f voters signed."""
     accounts: Ledger
     """The points that peers had earned by that block."""
-
-
-@dataclass(frozen=True, slots=True)
-class RevertedUpdate:
-    """A trainer's update in a past round, which leaves the weights."""
-
-    trainer: PeerId
-    closed: ClosedRound
-    later_rate_bits: tuple[int, ...]
-    """The learning rates of the rounds whose weight decay has shrunk it since."""
-
-
-@dataclass(frozen=True, slots=True)
-class _RevertingRound(ClosedRound):
-    """A closed round with what its rollback steps refer to, so that it outlives pruning."""
-
-    reverted: tuple[RevertedUpdate, ...] = ()
-
-
-def list_reverted(closed: ClosedRound) -> tuple[RevertedUpdate, ...]:
-    """Return the past updates that leave the weights with a round of a `RoundHistory`."""
-    if not closed.rollback_steps:
-        return ()
-    assert isinstance(closed, _RevertingRound), "only the history knows the past rounds"
-    return closed.reverted
 
 
 class RoundHistory:
@@ -69,13 +42,11 @@ class RoundHistory:
     def __init__(self) -> None:
         self._rounds: dict[RoundIndex, ClosedRound] = {}
         self._agreed: dict[RoundIndex, AgreedRoots] = {}
-        self._progress: dict[RoundIndex, tuple[int, int, RoundIndex]] = {}
-        """`first_sample`, `tokens` and `audited_round` of `AgreedRoots`, by closed rounds."""
+        self._progress: dict[RoundIndex, tuple[int, int]] = {}
+        """`first_sample` and `tokens` of `AgreedRoots`, by closed rounds."""
         self._epochs: dict[RoundIndex, EpochIndex] = {}
         self.known_round = RoundIndex(0)
         """The first round that this history has seen: it may begin at an anchor."""
-        self.usable_round = 0
-        """Earlier rounds cannot be applied: they are unknown, or take unknown ones back."""
         self._reset_interval_rounds = 1
         self._previous: State | None = None
         self.closed_count = RoundIndex(0)
@@ -96,10 +67,10 @@ class RoundHistory:
         )
         if self._previous is None:
             self.start_round = state.rules.first_round
-            self.known_round = self.usable_round = state.closed_count
+            self.known_round = state.closed_count
         for closed in state.closed_rounds[-1:]:
-            if closed.round not in self._rounds:
-                self._add(closed)
+            if closed.round >= self.known_round:
+                self._rounds[closed.round] = closed
         self._note_progress(state)
         if state.param_round not in self._agreed:
             self._agreed[state.param_round] = AgreedRoots(
@@ -153,7 +124,7 @@ class RoundHistory:
 
     def round(self, index: RoundIndex) -> ClosedRound | None:
         """Return a closed round, or None if it is still open or was pruned."""
-        return self._rounds.get(index) if index >= self.usable_round else None
+        return self._rounds.get(index)
 
     def epoch_of(self, index: RoundIndex) -> EpochIndex | None:
         """Return the epoch in which a round opened, or None if it was pruned."""
@@ -167,42 +138,18 @@ class RoundHistory:
         """Return True if all trainers reset their optimizer state at this round."""
         return index % self._reset_interval_rounds == 0 or self.is_new_epoch(index)
 
-    def list_worked(self, trainer: PeerId, indices: Iterable[int]) -> tuple[ClosedRound, ...]:
-        """Return those of these rounds that accepted an update of the trainer."""
-        rounds = (self._rounds[RoundIndex(index)] for index in indices)
-        return tuple(
-            closed for closed in rounds if any(blob.trainer == trainer for blob in closed.accepted)
-        )
-
     def forget_before(self, first: RoundIndex) -> RoundIndex:
-        """Prune the rounds before `first` that no rollback can need; return the first one kept."""
+        """Prune the rounds before `first` that no peer may need; return the first one kept."""
         if self._previous is not None:
-            first = min(first, find_oldest_needed(self._previous))
+            first = min(first, find_first_needed_round(self._previous))
         self._rounds = {index: closed for index, closed in self._rounds.items() if index >= first}
         return first
-
-    def _add(self, closed: ClosedRound) -> None:
-        self._rounds[closed.round] = closed
-        if not closed.rollback_steps:
-            return
-        if any(index < self.known_round for step in closed.rollback_steps for index in step.held):
-            self.usable_round = closed.round + 1
-            return
-        reverted = []
-        for step in closed.rollback_steps:
-            for past in self.list_worked(step.peer, step.held):
-                since = (self._rounds[RoundIndex(i + 1)] for i in range(past.round, closed.round))
-                rates = tuple(later.learning_rate_bits for later in since if later.accepted)
-                reverted.append(RevertedUpdate(step.peer, past, rates))
-        values = {field.name: getattr(closed, field.name) for field in fields(closed)}
-        self._rounds[closed.round] = _RevertingRound(**values, reverted=tuple(reverted))
 
     def _note_progress(self, state: State) -> None:
         """Record how far the closed rounds have got in the data, and the open rounds' epoch."""
         earlier, *_ = next(reversed(self._progress.values()), (state.rules.first_sample,))
         ends = [blob.batch.end for closed in state.closed_rounds[-1:] for blob in closed.accepted]
-        audited = find_audited_round(state)
-        self._progress[state.closed_count] = max([earlier, *ends]), state.trained_tokens, audited
+        self._progress[state.closed_count] = max([earlier, *ends]), state.trained_tokens
         self._epochs |= {opened.round: state.epoch for opened in state.open_rounds}
         _keep_last(self._progress)
         _keep_last(self._epochs)
@@ -256,3 +203,12 @@ def _count_certified(before: State) -> int:
 def _keep_last(table: dict[RoundIndex, Any]) -> None:
     while len(table) > _KEPT_ROOTS:
         del table[next(iter(table))]
+
+
+# Placeholders for the trainer's imports; they go with its rollback code.
+RevertedUpdate = ClosedRound
+
+
+def list_reverted(_closed: ClosedRound) -> tuple[RevertedUpdate, ...]:
+    """Return nothing."""
+    return ()

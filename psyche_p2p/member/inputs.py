@@ -9,7 +9,7 @@ from typing import TypeAlias
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.ids import EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, Verdict
-from psyche_p2p.wire.messages import AttestedBlob, RollbackStep, ShardSum
+from psyche_p2p.wire.messages import AttestedBlob, ShardSum
 
 Roots: TypeAlias = tuple[ParamRoot, ...]
 """One param root per tier, smallest model first."""
@@ -126,14 +126,6 @@ class WorkRepeated:
 
 
 @dataclass(frozen=True, slots=True)
-class PastRoundsFetched:
-    """The updates that a step of a rollback needs are here, but for those of `missing` rounds."""
-
-    step: RollbackStep
-    missing: frozenset[RoundIndex]
-
-
-@dataclass(frozen=True, slots=True)
 class ParametersChanged:
     """The number of rounds applied to the local weights, and their roots after recent rounds.
 
@@ -150,14 +142,6 @@ class ParametersRecounted:
 
     epoch: EpochIndex
     roots: Roots
-
-
-@dataclass(frozen=True, slots=True)
-class UpdatesExcluded:
-    """Aggregation left out the accepted updates at these indices of a closed round."""
-
-    round: RoundIndex
-    places: tuple[int, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,14 +184,15 @@ Input: TypeAlias = (
     | ShardReduced
     | SumFetched
     | SumsChecked
-    | PastRoundsFetched
     | UpdateTrained
     | TargetsMade
     | WorkRepeated
     | ParametersChanged
     | ParametersRecounted
-    | UpdatesExcluded
     | Speed
     | TimerFired
     | LeaveRequested
 )
+
+
+PastRoundsFetched = BlobMissing  # a placeholder; it goes with its last import

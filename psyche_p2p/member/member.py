@@ -56,7 +56,6 @@ from psyche_p2p.member.inputs import (
     MessageReceived,
     ParametersChanged,
     ParametersRecounted,
-    PastRoundsFetched,
     PieceFetched,
     ShardReduced,
     Speed,
@@ -64,18 +63,16 @@ from psyche_p2p.member.inputs import (
     SumsChecked,
     TargetsMade,
     TimerFired,
-    UpdatesExcluded,
     UpdateTrained,
     WorkRepeated,
 )
 from psyche_p2p.member.membership import Membership
 from psyche_p2p.member.parameters import OwnParameters
-from psyche_p2p.member.rollbacks import RollbackDuties
 from psyche_p2p.member.rounds import Rounds, compute_retry_ms
 from psyche_p2p.member.shards import Shards
 from psyche_p2p.member.voting import FollowedRun, Voting
 from psyche_p2p.wire import Commitment, Envelope, Join, Phase, Proposal, Role, Verdict, Vote
-from psyche_p2p.wire.messages import Exclusion, Receipt
+from psyche_p2p.wire.messages import Receipt
 from psyche_p2p.wire.records import Applicant
 
 REPEAT_MS = 2000
@@ -157,7 +154,6 @@ class Member:
         )
         self._shards = Shards(self._me, keys.sign, self.mempool, actions)
         self._audits = AuditDuties(self._me, self.mempool, actions)
-        self._rollbacks = RollbackDuties(self._me, history, actions)
         self._membership = Membership(self._me, join, config.clock_offset_ms, self._own, actions)
         self._voting = Voting(self._me, self._run, core, self.mempool, actions)
 
@@ -229,7 +225,7 @@ class Member:
             case TimerFired():
                 self._actions.fire()
                 self._follow(self._voting.on_time())
-            case BlobHeld() | BlobRefused() | BlobMissing() | PastRoundsFetched():
+            case BlobHeld() | BlobRefused() | BlobMissing():
                 self._on_blob(event)
             case PieceFetched() | ShardReduced() | SumFetched() | SumsChecked():
                 self._shards.on_result(event)
@@ -242,7 +238,7 @@ class Member:
                 self._shards.on_commitments(commitment.round)
             case WorkRepeated(verdict):
                 self._audits.on_verdict(verdict)
-            case ParametersChanged() | ParametersRecounted() | UpdatesExcluded() | Speed():
+            case ParametersChanged() | ParametersRecounted() | Speed():
                 self._on_trainer(event)
             case LeaveRequested(reason):
                 self._membership.leave(self.state, reason)
@@ -272,7 +268,7 @@ class Member:
             self._audits.on_state(self.state)
         return True
 
-    def _on_blob(self, event: BlobHeld | BlobRefused | BlobMissing | PastRoundsFetched) -> None:
+    def _on_blob(self, event: BlobHeld | BlobRefused | BlobMissing) -> None:
         match event:
             case BlobHeld():
                 self._rounds.on_held(event)
@@ -280,15 +276,8 @@ class Member:
                 self._rounds.on_refused(event)
             case BlobMissing():
                 self._rounds.on_missing(event)
-            case PastRoundsFetched():
-                self._rollbacks.on_fetched(self.state, event)
 
-    def _on_trainer(
-        self, event: ParametersChanged | ParametersRecounted | UpdatesExcluded | Speed
-    ) -> None:
-        if isinstance(event, UpdatesExcluded):
-            self._membership.report_exclusion(self.state, Exclusion(event.round, event.places))
-            return
+    def _on_trainer(self, event: ParametersChanged | ParametersRecounted | Speed) -> None:
         if isinstance(event, Speed):
             self._membership.on_speed(event, self.state)
             return
@@ -362,13 +351,11 @@ class Member:
         state = self.state
         self._rounds.on_state(state)
         self._shards.on_state(state)
-        self._rollbacks.on_state(state)
         self._audits.on_state(state)
         self._membership.on_state(state)
         progress = (state.phase, state.epoch, state.closed_count)
         if progress != self._progress:
             self._progress = progress
-            self._membership.repeat_exclusions(state)
             self._repeat_later(progress)
 
     def _repeat_later(self, progress: tuple[object, ...]) -> None:

@@ -14,15 +14,14 @@ from psyche_p2p.coordinator import (
     recount_statement,
     warm_statement,
 )
-from psyche_p2p.coordinator.credit.exclusions import find_credited, list_reporters
-from psyche_p2p.coordinator.proposal import compute_longest_cooldown_ms
+from psyche_p2p.coordinator.audits import compute_cooldown_ms
 from psyche_p2p.ids import EpochIndex, PeerId
 from psyche_p2p.member.actions import Actions
-from psyche_p2p.member.effects import RecountParameters, Send
+from psyche_p2p.member.effects import RecountParameters
 from psyche_p2p.member.inputs import ParametersRecounted, Speed
 from psyche_p2p.member.parameters import OwnParameters
 from psyche_p2p.wire import Envelope, Join, Phase
-from psyche_p2p.wire.messages import Exclusion, Recount, Role, WarmupDone, Withdraw
+from psyche_p2p.wire.messages import Recount, Role, WarmupDone, Withdraw
 from psyche_p2p.wire.records import MemberStatus
 
 ASK_AGAIN_MS = 10_000
@@ -48,8 +47,6 @@ class Membership:
         self._actions = actions
         self._published: dict[type, Envelope] = {}
         self._published_at_ms: dict[type, int] = {}
-        self._exclusions: dict[Exclusion, Envelope] = {}
-        """Our reports of excluded updates whose points the log has not taken back yet."""
         self._recount_at: tuple[EpochIndex, int] | None = None
         """The epoch to recount and the time to do so, unless it closes before."""
         self._speed: Speed | None = None
@@ -77,18 +74,6 @@ class Membership:
         )
         self._join = replace(self._join, capabilities=capabilities)
         self._restate_speed(state)
-
-    def report_exclusion(self, state: State, exclusion: Exclusion) -> None:
-        """Publish which updates our aggregation left out, if the log can use that."""
-        is_of_use = exclusion not in self._exclusions and find_credited(state, exclusion)
-        if is_of_use and self._me in list_reporters(state, exclusion.round):
-            self._exclusions[exclusion] = self._actions.publish(exclusion)
-
-    def repeat_exclusions(self, state: State) -> None:
-        """Retransmit the reports that the log still lacks; they expire within a few rounds."""
-        self._exclusions = {k: v for k, v in self._exclusions.items() if find_credited(state, k)}
-        for envelope in self._exclusions.values():
-            self._actions.do(Send(envelope, is_repeat=True))
 
     def forget_before(self, state: State) -> None:
         """Drop the published statements that are obsolete in this state."""
@@ -183,7 +168,7 @@ class Membership:
         """
         now_ms = self._actions.now_ms
         if self._recount_at is None or self._recount_at[0] != state.epoch:
-            due_ms = now_ms + compute_longest_cooldown_ms(state) + RECOUNT_AFTER_MS
+            due_ms = now_ms + compute_cooldown_ms(state) + RECOUNT_AFTER_MS
             self._recount_at = state.epoch, due_ms
         elif now_ms >= self._recount_at[1] and self._me in list_closers(state):
             self._recount_at = state.epoch, now_ms + RECOUNT_AFTER_MS

@@ -17,7 +17,6 @@ from psyche_p2p.consensus import (
 )
 from psyche_p2p.consensus.run_application import Apply, RunApplication
 from psyche_p2p.coordinator import Sign, State, Statements, compute_quorum
-from psyche_p2p.coordinator.audits import compute_cooldown_ms
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.misconduct import make_ejection
 from psyche_p2p.coordinator.proposal import is_join_block_allowed
@@ -220,8 +219,6 @@ class Voting:
             if self._mempool.has_joins and is_join_block_allowed(state, self._run.wall_ms(now_ms)):
                 return True
             return is_late or self._is_witnessed(state.head_round, now_ms)
-        if state.phase is Phase.COOLDOWN:  # only a reported exclusion waits for its last due time
-            return self._run.wall_ms(now_ms) >= state.phase_since_ms + compute_cooldown_ms(state)
         return is_late
 
     def _is_witnessed(self, opened: OpenRound, now_ms: int) -> bool:

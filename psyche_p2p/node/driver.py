@@ -16,7 +16,6 @@ from psyche_p2p.member.effects import (
     AskForBlocks,
     CheckSums,
     Effect,
-    FetchPastRounds,
     FetchPiece,
     FetchSum,
     FetchTargets,
@@ -175,7 +174,7 @@ class Driver:
                 self._services.outbox.send(envelope)
             case AppendBlock():
                 self._append(effect)
-            case FetchUpdate() | FetchTargets() | FetchPastRounds() | ForgetRounds():
+            case FetchUpdate() | FetchTargets() | ForgetRounds():
                 self._transfer(effect)
             case FetchPiece() | ReduceShard() | FetchSum() | CheckSums():
                 self._shards.perform(effect)
@@ -190,13 +189,9 @@ class Driver:
             case _:
                 self._model.perform(effect)
 
-    def _transfer(
-        self, effect: FetchUpdate | FetchTargets | FetchPastRounds | ForgetRounds
-    ) -> None:
+    def _transfer(self, effect: FetchUpdate | FetchTargets | ForgetRounds) -> None:
         contributions = self._services.contributions
         match effect:
-            case FetchPastRounds():
-                self._tree.start("past-rounds", contributions.fetch_past(effect))
             case ForgetRounds():
                 contributions.forget_rounds(effect)
             case _:

@@ -158,7 +158,7 @@ class PeerOptions(TrainingOptions):
     """Ask the home router to forward this peer's port, so that others can dial it."""
     store_bytes: Annotated[int, Flag("--store-gb", "GB", minimum=0.01, unit=1e9)] = 0
     """The disk budget for updates and weight snapshots. With a small one, older rounds cannot be
-    audited or rolled back. The default is 235 to 405 GB per billion parameters, and at least 17,
+    audited. The default is 235 to 405 GB per billion parameters, and at least 17,
     but at most three quarters of the free disk.
     """
     uplink_mbit: Annotated[
@@ -168,7 +168,7 @@ class PeerOptions(TrainingOptions):
     usual one sums no shard for the others.
     """
     kept_blocks: Annotated[int, Flag("--keep-blocks", "N", minimum=0)] = 4096
-    """Prune the block log, but keep its newest N blocks and all that rollbacks and audits need. Of
+    """Prune the block log, but keep its newest N blocks and all that audits and recounts need. Of
     an older epoch, only the certified state at its end stays. 0 keeps every block.
     """
     parameters_bytes_per_s: Annotated[

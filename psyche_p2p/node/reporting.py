@@ -11,8 +11,8 @@ from psyche_p2p import events
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import State, learning_rate_from_bits
 from psyche_p2p.coordinator.audits import has_auditor
-from psyche_p2p.coordinator.credit.payouts import count_points
 from psyche_p2p.coordinator.misconduct import find_misconduct
+from psyche_p2p.coordinator.payouts import count_points
 from psyche_p2p.errors import StorageError
 from psyche_p2p.files import write_atomically
 from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
@@ -197,7 +197,6 @@ def _changes(before: State, after: State) -> Iterator[events.Event]:
         yield members_event(after)  # first, because it has the names of new members
     yield from changes
     yield from report_former(before, after)
-    yield from _rollbacks(before, after)
     if is_new_phase:
         yield phase_event(after)
 
@@ -218,22 +217,6 @@ def _round_closed(before: State, after: State) -> events.RoundClosed:
         shards=closed.shard_count,
         void_shards=closed.void_shards,
     )
-
-
-def _rollbacks(before: State, after: State) -> Iterator[events.Event]:
-    """Announce new rollbacks, and the steps of a round that has closed."""
-    known = {(rollback.peer, rollback.first_round) for rollback in before.rollbacks}
-    for rollback in after.rollbacks:
-        if (rollback.peer, rollback.first_round) not in known:
-            yield events.RollbackOrdered(rollback.peer, rollback.first_round, rollback.end_round)
-    if after.closed_count > before.closed_count:
-        closed = after.closed_rounds[-1]
-        for step in closed.rollback_steps:
-            first, end = step.first_round, step.end_round
-            queued = (entry for entry in after.rollbacks if entry.peer == step.peer)
-            left = sum(entry.end_round - entry.first_round for entry in queued)
-            missing = end - first - len(step.held)
-            yield events.RolledBack(closed.round, step.peer, first, end, missing, left)
 
 
 def _membership(before: State, after: State) -> Iterator[events.MemberChanged]:
@@ -299,11 +282,6 @@ def log_event(event: events.Event, history: RunHistory) -> None:
         case events.Audited():
             peer, rounds = history.name_of(event.peer), f"{event.first_round}+{event.rounds}"
             _log.info("audit finished", peer=peer, rounds=rounds, verdict=event.verdict)
-        case events.UpdateExcluded():
-            peers = ",".join(map(history.name_of, event.trainers))
-            _log.warning("updates excluded from aggregation", round=event.round, trainers=peers)
-        case events.RollbackOrdered() | events.RolledBack():
-            _log.warning(_describe_rollback(event, history.name_of(event.peer)))
         case events.Diverged():
             _log.debug("the roots differ", ours=event.ours[:16], theirs=event.theirs[:16])
             _log.error("weights diverged; resyncing from peers", rounds=event.param_round)
@@ -333,15 +311,6 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
             _log.debug("phase", phase=event.phase, epoch=event.epoch, height=event.height)
         case _:
             pass
-
-
-def _describe_rollback(event: events.RollbackOrdered | events.RolledBack, name: str) -> str:
-    work = f"the updates of {name} in rounds {event.first_round} to {event.end_round - 1}"
-    if isinstance(event, events.RollbackOrdered):
-        return f"rolling back {work}"
-    if event.missing:
-        return f"could not roll back {work}: no quorum holds {event.missing} of these rounds"
-    return f"rolled back {work}"
 
 
 def _describe_round(closed: events.RoundClosed, history: RunHistory) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator.credit.payouts import count_carried
+from psyche_p2p.coordinator.payouts import count_carried
 from psyche_p2p.ids import RoundIndex, short_id
 from psyche_p2p.member.history import AgreedRoots, RoundHistory
 from psyche_p2p.observe.run_history import RunHistory
@@ -42,7 +42,7 @@ def describe_model(
         f"Data: {_name_data(config)} (manifest `{config.data.manifest}`).",
         "",
     ]
-    lines += () if agreed is None else _describe_work(config, agreed, history)
+    lines += () if agreed is None else _contributors(config, agreed)
     if rows := [_row(*map(str, cells)) for cells in _list_results(seen, param_round)]:
         note = "As known to the peer that wrote this file. The run's log does not confirm these."
         head = _row("measure", "tier", "after rounds", "result"), _row("---", *["---:"] * 3)
@@ -80,18 +80,6 @@ def _name_data(config: RunConfig) -> str:
         return "the source of Python's standard library"
     parts = [_escape_markdown(part.name) for part in config.data.parts]
     return ", ".join(parts) or "what the run's first peer prepared"
-
-
-def _describe_work(config: RunConfig, agreed: AgreedRoots, history: RoundHistory) -> Iterator[str]:
-    if agreed.audited_round > history.start_round:
-        yield (
-            f"Work is audited up to round {agreed.audited_round:,}: each trainer has passed a "
-            "sampled audit since, or its updates were rolled back. Later rounds are unaudited."
-        )
-    else:
-        yield "No round is audited yet for all of its trainers."
-    yield ""
-    yield from _contributors(config, agreed)
 
 
 def _contributors(config: RunConfig, agreed: AgreedRoots) -> Iterator[str]:

@@ -21,11 +21,9 @@ from psyche_p2p.ids import (
 )
 from psyche_p2p.wire.messages import (
     Commitment,
-    Exclusion,
     Join,
     OwnerOrder,
     Revocation,
-    RollbackStep,
     ShardSum,
     Verdict,
     Vote,
@@ -49,8 +47,6 @@ class CommandKind(IntEnum):
     ENTER = 11
     RECORD_VERDICT = 12
     REVOKE = 13
-    CONFIRM_ROLLBACK = 20
-    EXCLUDE = 25
     SETTLE_ROUND = 30
 
 
@@ -216,22 +212,6 @@ class SettleRound:
     round: RoundIndex
     sums: tuple[ShardSum, ...]
     witnessings: tuple[SumWitnessing, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class Exclude:
-    """Take back the points of updates that were accepted, but not aggregated."""
-
-    exclusion: Exclusion
-    signatures: tuple[PeerSignature, ...]
-
-
-@dataclass(frozen=True, slots=True)
-class ConfirmRollback:
-    """Take the held rounds of a rollback's next step out of the weights, with the head round."""
-
-    step: RollbackStep
-    signatures: tuple[PeerSignature, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,8 +48,6 @@ class Kind(IntEnum):
     RECOUNT = 13
     VERDICT = 14
     REVOCATION = 15
-    ROLLBACK_STEP = 20
-    EXCLUSION = 25
     RECEIPT = 30
     REDUCTION = 31
     DISPUTE = 32
@@ -65,12 +63,10 @@ _MESSAGE_TYPES: dict[Kind, type[Any]] = {
     Kind.VOTE: messages.Vote,
     Kind.WARM: messages.WarmupDone,
     Kind.OWNER_ORDER: messages.OwnerOrder,
-    Kind.EXCLUSION: messages.Exclusion,
     Kind.REFUSAL: messages.Refusal,
     Kind.RECOUNT: messages.Recount,
     Kind.VERDICT: messages.Verdict,
     Kind.REVOCATION: messages.Revocation,
-    Kind.ROLLBACK_STEP: messages.RollbackStep,
     Kind.RECEIPT: messages.Receipt,
     Kind.REDUCTION: messages.Reduction,
     Kind.DISPUTE: messages.Dispute,

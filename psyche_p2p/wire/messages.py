@@ -55,7 +55,6 @@ class OwnerAction(IntEnum):
     RESUME = 2
     BAN = 3
     INVITE = 4
-    BAN_AND_ROLL_BACK = 20
     AMEND = 25
     MARK_PAID = 26
 
@@ -245,16 +244,6 @@ class Verdict:
 
 
 @dataclass(frozen=True, slots=True)
-class RollbackStep:
-    """Past rounds of a peer to take back, and those of which all accepted updates are held."""
-
-    peer: PeerId
-    first_round: RoundIndex
-    end_round: RoundIndex
-    held: tuple[RoundIndex, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class Capabilities:
     """A machine's self-reported throughput, memory and device."""
 
@@ -337,15 +326,6 @@ class WarmupDone:
     epoch: EpochIndex
     param_round: RoundIndex
     param_root: ParamRoot
-
-
-@dataclass(frozen=True, slots=True)
-class Exclusion:
-    """A trainer's report of the updates that the aggregation of a closed round left out."""
-
-    round: RoundIndex
-    places: tuple[int, ...]
-    """Indices into the round's accepted updates, ascending."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -548,8 +528,6 @@ class CodecParameters:
     payload: str
     chunk_size: int
     top_k: int
-
-
 
 
 @dataclass(frozen=True, slots=True)

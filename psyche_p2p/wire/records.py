@@ -26,12 +26,10 @@ from psyche_p2p.wire.messages import (
     Join,
     Payout,
     Phase,
-    RollbackStep,
     ShardSum,
 )
 
 WHOLE_PERMILLE = 1000
-_FIRST_ROUND = RoundIndex(0)
 
 
 class MemberStatus(IntEnum):
@@ -122,10 +120,6 @@ class Account:
     """The largest share of a round for which it passed a trial audit; a conviction resets it."""
     is_suspect: bool = False
     """True from a conviction or unauditable work to the next clean audit: all windows are drawn."""
-    unaudited_round: RoundIndex = _FIRST_ROUND
-    """Its accepted updates from this round on follow no clean audit, and were not rolled back."""
-    worked_round: RoundIndex = _FIRST_ROUND
-    """The round after its last accepted update."""
     vesting: tuple[int, ...] = ()
     """The points of closed epochs that have not vested yet, oldest first."""
     name: str = ""
@@ -225,19 +219,11 @@ class ClosedRound:
     accepted: tuple[AttestedBlob, ...]
     copies: tuple[AttestedBlob, ...] = ()
     """Updates excluded only as duplicates of accepted ones; either may be the original."""
-    fault_bound: int = 0
-    """As recorded when the round opened: every replay aggregates with the same bound."""
     unproven: tuple[PeerId, ...] = ()
     """The trainers of accepted updates whose slots were `Trust.UNPROVEN`."""
     probation: tuple[AttestedBlob, ...] = ()
     """Updates delivered on probation: audited, but neither aggregated nor paid."""
     delegations: tuple[Delegation, ...] = ()
-    missing_samples: int = 0
-    """The samples of trusted slots without an accepted update; the step shrinks by their share."""
-    rollback_steps: tuple[RollbackStep, ...] = ()
-    """Past updates that leave the weights after this round's are added, and those that cannot."""
-    points: tuple[int, ...] = ()
-    """The points of each accepted update; 0 once the log knows that it was not aggregated."""
     groups: tuple[Group, ...] = ()
     """As when the round opened. With any, the round's step is in `sums`."""
     sums: tuple[ShardSum, ...] = ()
@@ -276,17 +262,6 @@ class SealedRound:
     """How long witnesses wait for a silent reducer."""
     deadline_ms: int
     """From this time on, the round may close with void shards."""
-
-
-@dataclass(frozen=True, slots=True)
-class Rollback:
-    """The rounds of a peer that remain to be taken back; `end_round` is exclusive."""
-
-    peer: PeerId
-    first_round: RoundIndex
-    end_round: RoundIndex
-    ordered_round: RoundIndex
-    """It reaches `committee.rollback_rounds` back from here, and expires as many rounds later."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -330,7 +305,6 @@ class StateRecord:
     is_ending: bool
     is_pause_pending: bool
     owner_nonce: int
-    cold_since_round: RoundIndex
     members: tuple[Member, ...]
     applicants: tuple[Applicant, ...]
     entrants: tuple[Applicant, ...]
@@ -357,9 +331,4 @@ class StateRecord:
     amendments: tuple[Amendment, ...]
     """The owner's amendments, past and future, each with its epoch and sorted by it."""
     payouts: tuple[Payout, ...]
-    rollbacks: tuple[Rollback, ...]
-    rollback_steps: tuple[RollbackStep, ...]
-    """The step that is confirmed for the head round, if any."""
     sealed: SealedRound | None
-    unreverted_round: RoundIndex | None
-    """The first round that a rollback had to leave in the weights."""

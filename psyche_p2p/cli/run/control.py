@@ -161,13 +161,8 @@ def resume(**args: Any) -> None:
     epilog="Example: psyche-peer run ban 12D3KooW... --key owner.key --bootstrap /ip4/..."
 )
 @click.argument("peer")
-@click.option(
-    "--rollback",
-    is_flag=True,
-    help="Also take its updates since its last clean audit out of the model, as a conviction does.",
-)
 @_owners_options
-def ban(peer: str, rollback: bool, **args: Any) -> None:
+def ban(peer: str, **args: Any) -> None:
     """Ban PEER from a run permanently, as the run's owner. PEER need not have joined yet.
 
     The peer loses its voting rights, its delegates and its unvested points, and the
@@ -175,8 +170,7 @@ def ban(peer: str, rollback: bool, **args: Any) -> None:
 
     Exit codes: as for `psyche-peer run pause`.
     """
-    action = OwnerAction.BAN_AND_ROLL_BACK if rollback else OwnerAction.BAN
-    _submit_command(action, _parse_peer(peer), **args)
+    _submit_command(OwnerAction.BAN, _parse_peer(peer), **args)
 
 
 @click.command(epilog="Example: psyche-peer run invite --key my-run/owner.key --uses 3")

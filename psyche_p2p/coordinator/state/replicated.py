@@ -310,7 +310,6 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         is_ending=False,
         is_pause_pending=False,
         owner_nonce=0,
-        cold_since_round=rules.first_round,  # all optimizer state is empty
         members=tuple(new_member(peer, join) for peer, join in joins),
         applicants=tuple(Applicant(peer, join) for peer, join in joins),
         entrants=(),
@@ -343,10 +342,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         returned_batches=(),
         amendments=(),
         payouts=(),
-        rollbacks=(),
-        rollback_steps=(),
         sealed=None,
-        unreverted_round=None,
         rules=rules,
     )
     return note_enough(state)

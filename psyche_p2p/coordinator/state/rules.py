@@ -78,7 +78,6 @@ class Rules:
     witness_nodes: int
     authorities: tuple[PeerId, ...]
     audit_permille: int
-    rollback_rounds: int
     group_size: int
     has_teachers: bool
     teachers: frozenset[PeerId]
@@ -144,7 +143,6 @@ def rules_of(config: RunConfig) -> Rules:
         witness_nodes=config.committee.witness_nodes,
         authorities=tuple(map(PeerId, config.committee.authorities)),
         audit_permille=_audit_permille(config),
-        rollback_rounds=256,
         group_size=config.committee.group_size or (8 if members.open else 4),
         has_teachers=config.distillation.enabled,
         teachers=frozenset(map(PeerId, config.distillation.teachers)),

@@ -20,10 +20,8 @@ _SERIES_BITS = 128
 _ONE = 1 << _SERIES_BITS
 
 
-def compute_learning_rate_bits(
-    rules: Rules, samples: range, round_index: int, cold_since_round: int
-) -> int:
-    """Return a round's learning rate as float32 bits, with the warmup after a pause.
+def compute_learning_rate_bits(rules: Rules, samples: range, round_index: int) -> int:
+    """Return a round's learning rate as float32 bits, with the re-warm-up of a continued run.
 
     `samples` is the round's part of the budget, counted from the start of the run.
     """
@@ -31,8 +29,8 @@ def compute_learning_rate_bits(
     tokens = range(samples.start * length, samples.stop * length)
     rate = compute_learning_rate(rules.schedule, rules.total_tokens, tokens)
     cold_rounds = rules.schedule.cold_start_warmup_rounds
-    if cold_since_round and round_index - cold_since_round < cold_rounds:
-        rate *= Fraction(round_index - cold_since_round + 1, cold_rounds)
+    if rules.first_round and round_index - rules.first_round < cold_rounds:
+        rate *= Fraction(round_index - rules.first_round + 1, cold_rounds)
     return learning_rate_to_bits(rate)
 
 

@@ -64,8 +64,6 @@ class CheckpointOrigin:
     """Number of tokens of the run's budget that the weights have been trained on."""
     param_roots: tuple[ParamRoot, ...]
     """The committed parameter root of each tier, smallest first."""
-    audited_round: RoundIndex
-    """Work before this round precedes a clean audit of its trainer, or was rolled back."""
 
     @property
     def run_id(self) -> RunId:
@@ -81,7 +79,6 @@ class CheckpointOrigin:
             "param_round": self.param_round,
             "first_sample": self.first_sample,
             "tokens": self.tokens,
-            "audited_round": self.audited_round,
             "param_roots": [root.hex() for root in self.param_roots],
             "data_manifest": self.data_manifest.hex(),
             "config": canonical_bytes(self.config).decode(),
@@ -185,7 +182,6 @@ def _origin(values: Mapping[str, Any]) -> CheckpointOrigin:
         _count(values["first_sample"]),
         _count(values["tokens"]),
         tuple(ParamRoot(_digest(root)) for root in values["param_roots"]),
-        RoundIndex(_count(values["audited_round"])),
     )
 
 

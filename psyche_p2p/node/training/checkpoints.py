@@ -228,7 +228,6 @@ class Checkpoints:
             first_sample=agreed.first_sample,
             tokens=agreed.tokens,
             param_roots=agreed.roots,
-            audited_round=agreed.audited_round,
         )
         manifest = replace(_require_manifest(decision.folder), origin=origin)
         write_atomically(decision.folder / MANIFEST_FILE, manifest.to_json())

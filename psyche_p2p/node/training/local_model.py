@@ -55,8 +55,6 @@ from psyche_p2p.train.ipc.messages import Ready, Setup
 from psyche_p2p.train.options import get_training_options
 
 ModelWork: TypeAlias = ParameterWork | RecountParameters
-_WITNESSED_ROUNDS = 96
-"""Rounds of updates that a witness keeps, for returning peers and for its own recounts."""
 _MB, _DOWNLOAD_POLL_S = 1_000_000, 0.5
 _LAST_SAVE_S = 60.0
 _log = get_logger(__name__)
@@ -186,8 +184,8 @@ class WitnessedRounds:
     def perform(self, effect: ParameterWork) -> None:
         """Release the updates of old rounds, and ignore all other effects."""
         if isinstance(effect, ApplyRounds):
-            first = RoundIndex(max(0, self._history.closed_count - _WITNESSED_ROUNDS))
-            self._contributions.forget_before(self._history.forget_before(first))
+            first = self._history.forget_before(self._history.closed_count)
+            self._contributions.forget_before(first)
 
     async def drain(self) -> None:
         """Return at once: a witness queues no jobs."""

@@ -46,7 +46,6 @@ from psyche_p2p.member.inputs import (
     ParametersChanged,
     Roots,
     TargetsMade,
-    UpdatesExcluded,
     UpdateTrained,
 )
 from psyche_p2p.member.member import Member
@@ -517,7 +516,7 @@ class TrainerScheduler:
         self._roots = {self._applied: loaded.roots}
 
     async def _apply_settled(self) -> None:
-        if self._applied < self._history.usable_round:
+        if self._applied < self._history.known_round:
             raise Unavailable(f"the log no longer has round {self._applied}: newer weights are due")
         while (closed := self._history.round(self._applied)) is not None:
             await self._apply(closed)
@@ -531,10 +530,6 @@ class TrainerScheduler:
         self._is_fresh = False
         applied = await self._ask(messages.Apply.of(closed), messages.Applied)
         self._report(closed.round, applied)
-        if applied.uncounted:
-            trainers = tuple(closed.accepted[place].trainer for place in applied.uncounted)
-            self._dispatch(events.UpdateExcluded(closed.round, trainers))
-            self._dispatch(UpdatesExcluded(closed.round, applied.uncounted))
         self._applied = RoundIndex(closed.round + 1)
         self._roots[self._applied] = applied.roots
         while len(self._roots) > _KEPT_ROOTS:

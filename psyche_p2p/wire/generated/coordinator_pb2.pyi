@@ -27,8 +27,6 @@ class CommandKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COMMAND_KIND_ENTER: _ClassVar[CommandKind]
     COMMAND_KIND_RECORD_VERDICT: _ClassVar[CommandKind]
     COMMAND_KIND_REVOKE: _ClassVar[CommandKind]
-    COMMAND_KIND_CONFIRM_ROLLBACK: _ClassVar[CommandKind]
-    COMMAND_KIND_EXCLUDE: _ClassVar[CommandKind]
     COMMAND_KIND_SETTLE_ROUND: _ClassVar[CommandKind]
 
 class MemberStatus(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
@@ -60,8 +58,6 @@ COMMAND_KIND_JURY_VERDICT: CommandKind
 COMMAND_KIND_ENTER: CommandKind
 COMMAND_KIND_RECORD_VERDICT: CommandKind
 COMMAND_KIND_REVOKE: CommandKind
-COMMAND_KIND_CONFIRM_ROLLBACK: CommandKind
-COMMAND_KIND_EXCLUDE: CommandKind
 COMMAND_KIND_SETTLE_ROUND: CommandKind
 MEMBER_STATUS_UNSPECIFIED: MemberStatus
 MEMBER_STATUS_ACTIVE: MemberStatus
@@ -260,22 +256,6 @@ class SettleRound(_message.Message):
     witnessings: _containers.RepeatedCompositeFieldContainer[SumWitnessing]
     def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ..., witnessings: _Optional[_Iterable[_Union[SumWitnessing, _Mapping]]] = ...) -> None: ...
 
-class Exclude(_message.Message):
-    __slots__ = ("exclusion", "signatures")
-    EXCLUSION_FIELD_NUMBER: _ClassVar[int]
-    SIGNATURES_FIELD_NUMBER: _ClassVar[int]
-    exclusion: _round_pb2.Exclusion
-    signatures: _containers.RepeatedCompositeFieldContainer[PeerSignature]
-    def __init__(self, exclusion: _Optional[_Union[_round_pb2.Exclusion, _Mapping]] = ..., signatures: _Optional[_Iterable[_Union[PeerSignature, _Mapping]]] = ...) -> None: ...
-
-class ConfirmRollback(_message.Message):
-    __slots__ = ("step", "signatures")
-    STEP_FIELD_NUMBER: _ClassVar[int]
-    SIGNATURES_FIELD_NUMBER: _ClassVar[int]
-    step: _round_pb2.RollbackStep
-    signatures: _containers.RepeatedCompositeFieldContainer[PeerSignature]
-    def __init__(self, step: _Optional[_Union[_round_pb2.RollbackStep, _Mapping]] = ..., signatures: _Optional[_Iterable[_Union[PeerSignature, _Mapping]]] = ...) -> None: ...
-
 class CloseEpoch(_message.Message):
     __slots__ = ("epoch", "param_roots", "signatures", "is_recounted")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -383,7 +363,7 @@ class Member(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., turn_end_round: _Optional[int] = ..., trial_rounds: _Optional[int] = ..., paused_until_round: _Optional[int] = ..., trial_permille: _Optional[int] = ..., max_permille: _Optional[int] = ..., largest_batch: _Optional[int] = ..., strikes: _Optional[int] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "false_accusations", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count", "has_passed_probation", "is_founder", "proven_permille", "is_suspect", "unaudited_round", "worked_round", "vesting", "name")
+    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "false_accusations", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count", "has_passed_probation", "is_founder", "proven_permille", "is_suspect", "vesting", "name")
     PEER_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     POINTS_FIELD_NUMBER: _ClassVar[int]
@@ -400,8 +380,6 @@ class Account(_message.Message):
     IS_FOUNDER_FIELD_NUMBER: _ClassVar[int]
     PROVEN_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     IS_SUSPECT_FIELD_NUMBER: _ClassVar[int]
-    UNAUDITED_ROUND_FIELD_NUMBER: _ClassVar[int]
-    WORKED_ROUND_FIELD_NUMBER: _ClassVar[int]
     VESTING_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
@@ -420,11 +398,9 @@ class Account(_message.Message):
     is_founder: bool
     proven_permille: int
     is_suspect: bool
-    unaudited_round: int
-    worked_round: int
     vesting: _containers.RepeatedScalarFieldContainer[int]
     name: str
-    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., false_accusations: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., principal: _Optional[bytes] = ..., delegate_count: _Optional[int] = ..., has_passed_probation: _Optional[bool] = ..., is_founder: _Optional[bool] = ..., proven_permille: _Optional[int] = ..., is_suspect: _Optional[bool] = ..., unaudited_round: _Optional[int] = ..., worked_round: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ...) -> None: ...
+    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., false_accusations: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., principal: _Optional[bytes] = ..., delegate_count: _Optional[int] = ..., has_passed_probation: _Optional[bool] = ..., is_founder: _Optional[bool] = ..., proven_permille: _Optional[int] = ..., is_suspect: _Optional[bool] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ...) -> None: ...
 
 class InvitationRecord(_message.Message):
     __slots__ = ("id", "inviter", "expires_ms", "admitted", "is_revoked")
@@ -493,20 +469,16 @@ class OpenRound(_message.Message):
     def __init__(self, round: _Optional[int] = ..., seed: _Optional[bytes] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[int] = ..., slots: _Optional[_Iterable[_Union[Slot, _Mapping]]] = ..., committee: _Optional[_Iterable[bytes]] = ..., fault_bound: _Optional[int] = ..., planned_ms: _Optional[int] = ..., samples: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ...) -> None: ...
 
 class ClosedRound(_message.Message):
-    __slots__ = ("round", "learning_rate_bits", "local_steps", "bits", "accepted", "copies", "fault_bound", "unproven", "probation", "delegations", "missing_samples", "rollback_steps", "points", "groups", "sums")
+    __slots__ = ("round", "learning_rate_bits", "local_steps", "bits", "accepted", "copies", "unproven", "probation", "delegations", "groups", "sums")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_BITS_FIELD_NUMBER: _ClassVar[int]
     LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     BITS_FIELD_NUMBER: _ClassVar[int]
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
-    FAULT_BOUND_FIELD_NUMBER: _ClassVar[int]
     UNPROVEN_FIELD_NUMBER: _ClassVar[int]
     PROBATION_FIELD_NUMBER: _ClassVar[int]
     DELEGATIONS_FIELD_NUMBER: _ClassVar[int]
-    MISSING_SAMPLES_FIELD_NUMBER: _ClassVar[int]
-    ROLLBACK_STEPS_FIELD_NUMBER: _ClassVar[int]
-    POINTS_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
     SUMS_FIELD_NUMBER: _ClassVar[int]
     round: int
@@ -515,16 +487,12 @@ class ClosedRound(_message.Message):
     bits: int
     accepted: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
     copies: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
-    fault_bound: int
     unproven: _containers.RepeatedScalarFieldContainer[bytes]
     probation: _containers.RepeatedCompositeFieldContainer[_round_pb2.AttestedBlob]
     delegations: _containers.RepeatedCompositeFieldContainer[Delegation]
-    missing_samples: int
-    rollback_steps: _containers.RepeatedCompositeFieldContainer[_round_pb2.RollbackStep]
-    points: _containers.RepeatedScalarFieldContainer[int]
     groups: _containers.RepeatedCompositeFieldContainer[Group]
     sums: _containers.RepeatedCompositeFieldContainer[_round_pb2.ShardSum]
-    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., fault_bound: _Optional[int] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., delegations: _Optional[_Iterable[_Union[Delegation, _Mapping]]] = ..., missing_samples: _Optional[int] = ..., rollback_steps: _Optional[_Iterable[_Union[_round_pb2.RollbackStep, _Mapping]]] = ..., points: _Optional[_Iterable[int]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., delegations: _Optional[_Iterable[_Union[Delegation, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ...) -> None: ...
 
 class SealedRound(_message.Message):
     __slots__ = ("closed", "pace_ms", "transfer_percent", "patience_ms", "deadline_ms")
@@ -547,18 +515,6 @@ class Delegation(_message.Message):
     delegate: bytes
     principal: bytes
     def __init__(self, delegate: _Optional[bytes] = ..., principal: _Optional[bytes] = ...) -> None: ...
-
-class Rollback(_message.Message):
-    __slots__ = ("peer", "first_round", "end_round", "ordered_round")
-    PEER_FIELD_NUMBER: _ClassVar[int]
-    FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
-    END_ROUND_FIELD_NUMBER: _ClassVar[int]
-    ORDERED_ROUND_FIELD_NUMBER: _ClassVar[int]
-    peer: bytes
-    first_round: int
-    end_round: int
-    ordered_round: int
-    def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., end_round: _Optional[int] = ..., ordered_round: _Optional[int] = ...) -> None: ...
 
 class Audit(_message.Message):
     __slots__ = ("peer", "auditor", "first_round", "rounds", "seed", "tier", "samples", "is_trial", "share_permille", "declined", "unauditable_count")
@@ -587,7 +543,7 @@ class Audit(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., auditor: _Optional[bytes] = ..., first_round: _Optional[int] = ..., rounds: _Optional[int] = ..., seed: _Optional[bytes] = ..., tier: _Optional[int] = ..., samples: _Optional[int] = ..., is_trial: _Optional[bool] = ..., share_permille: _Optional[int] = ..., declined: _Optional[_Iterable[bytes]] = ..., unauditable_count: _Optional[int] = ...) -> None: ...
 
 class StateRecord(_message.Message):
-    __slots__ = ("run_id", "schema_hash", "height", "block_hash", "time_ms", "seed", "phase", "phase_since_ms", "enough_since_ms", "epoch", "epoch_since_ms", "is_ending", "is_pause_pending", "owner_nonce", "cold_since_round", "members", "applicants", "entrants", "accounts", "next_round", "data_index", "open_rounds", "closed_rounds", "head_since_ms", "usual_round_ms", "param_round", "param_roots", "closing_committee", "points_issued", "points_forfeited", "genesis", "epoch_since_round", "audits", "invitations", "trained_samples", "returned_batches", "amendments", "payouts", "rollbacks", "rollback_steps", "sealed", "unreverted_round")
+    __slots__ = ("run_id", "schema_hash", "height", "block_hash", "time_ms", "seed", "phase", "phase_since_ms", "enough_since_ms", "epoch", "epoch_since_ms", "is_ending", "is_pause_pending", "owner_nonce", "members", "applicants", "entrants", "accounts", "next_round", "data_index", "open_rounds", "closed_rounds", "head_since_ms", "usual_round_ms", "param_round", "param_roots", "closing_committee", "points_issued", "points_forfeited", "genesis", "epoch_since_round", "audits", "invitations", "trained_samples", "returned_batches", "amendments", "payouts", "sealed")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_HASH_FIELD_NUMBER: _ClassVar[int]
     HEIGHT_FIELD_NUMBER: _ClassVar[int]
@@ -602,7 +558,6 @@ class StateRecord(_message.Message):
     IS_ENDING_FIELD_NUMBER: _ClassVar[int]
     IS_PAUSE_PENDING_FIELD_NUMBER: _ClassVar[int]
     OWNER_NONCE_FIELD_NUMBER: _ClassVar[int]
-    COLD_SINCE_ROUND_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     APPLICANTS_FIELD_NUMBER: _ClassVar[int]
     ENTRANTS_FIELD_NUMBER: _ClassVar[int]
@@ -626,10 +581,7 @@ class StateRecord(_message.Message):
     RETURNED_BATCHES_FIELD_NUMBER: _ClassVar[int]
     AMENDMENTS_FIELD_NUMBER: _ClassVar[int]
     PAYOUTS_FIELD_NUMBER: _ClassVar[int]
-    ROLLBACKS_FIELD_NUMBER: _ClassVar[int]
-    ROLLBACK_STEPS_FIELD_NUMBER: _ClassVar[int]
     SEALED_FIELD_NUMBER: _ClassVar[int]
-    UNREVERTED_ROUND_FIELD_NUMBER: _ClassVar[int]
     run_id: bytes
     schema_hash: bytes
     height: int
@@ -644,7 +596,6 @@ class StateRecord(_message.Message):
     is_ending: bool
     is_pause_pending: bool
     owner_nonce: int
-    cold_since_round: int
     members: _containers.RepeatedCompositeFieldContainer[Member]
     applicants: _containers.RepeatedCompositeFieldContainer[Applicant]
     entrants: _containers.RepeatedCompositeFieldContainer[Applicant]
@@ -668,8 +619,5 @@ class StateRecord(_message.Message):
     returned_batches: _containers.RepeatedCompositeFieldContainer[_common_pb2.BatchInterval]
     amendments: _containers.RepeatedCompositeFieldContainer[_membership_pb2.Amendment]
     payouts: _containers.RepeatedCompositeFieldContainer[_membership_pb2.Payout]
-    rollbacks: _containers.RepeatedCompositeFieldContainer[Rollback]
-    rollback_steps: _containers.RepeatedCompositeFieldContainer[_round_pb2.RollbackStep]
     sealed: SealedRound
-    unreverted_round: int
-    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., cold_since_round: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., usual_round_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., epoch_since_round: _Optional[int] = ..., audits: _Optional[_Iterable[_Union[Audit, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., returned_batches: _Optional[_Iterable[_Union[_common_pb2.BatchInterval, _Mapping]]] = ..., amendments: _Optional[_Iterable[_Union[_membership_pb2.Amendment, _Mapping]]] = ..., payouts: _Optional[_Iterable[_Union[_membership_pb2.Payout, _Mapping]]] = ..., rollbacks: _Optional[_Iterable[_Union[Rollback, _Mapping]]] = ..., rollback_steps: _Optional[_Iterable[_Union[_round_pb2.RollbackStep, _Mapping]]] = ..., sealed: _Optional[_Union[SealedRound, _Mapping]] = ..., unreverted_round: _Optional[int] = ...) -> None: ...
+    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., usual_round_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., epoch_since_round: _Optional[int] = ..., audits: _Optional[_Iterable[_Union[Audit, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., returned_batches: _Optional[_Iterable[_Union[_common_pb2.BatchInterval, _Mapping]]] = ..., amendments: _Optional[_Iterable[_Union[_membership_pb2.Amendment, _Mapping]]] = ..., payouts: _Optional[_Iterable[_Union[_membership_pb2.Payout, _Mapping]]] = ..., sealed: _Optional[_Union[SealedRound, _Mapping]] = ...) -> None: ...

@@ -20,8 +20,6 @@ class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     KIND_RECOUNT: _ClassVar[Kind]
     KIND_VERDICT: _ClassVar[Kind]
     KIND_REVOCATION: _ClassVar[Kind]
-    KIND_ROLLBACK_STEP: _ClassVar[Kind]
-    KIND_EXCLUSION: _ClassVar[Kind]
     KIND_RECEIPT: _ClassVar[Kind]
     KIND_REDUCTION: _ClassVar[Kind]
     KIND_DISPUTE: _ClassVar[Kind]
@@ -39,8 +37,6 @@ KIND_REFUSAL: Kind
 KIND_RECOUNT: Kind
 KIND_VERDICT: Kind
 KIND_REVOCATION: Kind
-KIND_ROLLBACK_STEP: Kind
-KIND_EXCLUSION: Kind
 KIND_RECEIPT: Kind
 KIND_REDUCTION: Kind
 KIND_DISPUTE: Kind

@@ -35,7 +35,6 @@ class OwnerAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     OWNER_ACTION_RESUME: _ClassVar[OwnerAction]
     OWNER_ACTION_BAN: _ClassVar[OwnerAction]
     OWNER_ACTION_INVITE: _ClassVar[OwnerAction]
-    OWNER_ACTION_BAN_AND_ROLL_BACK: _ClassVar[OwnerAction]
     OWNER_ACTION_AMEND: _ClassVar[OwnerAction]
     OWNER_ACTION_MARK_PAID: _ClassVar[OwnerAction]
 
@@ -67,7 +66,6 @@ OWNER_ACTION_PAUSE: OwnerAction
 OWNER_ACTION_RESUME: OwnerAction
 OWNER_ACTION_BAN: OwnerAction
 OWNER_ACTION_INVITE: OwnerAction
-OWNER_ACTION_BAN_AND_ROLL_BACK: OwnerAction
 OWNER_ACTION_AMEND: OwnerAction
 OWNER_ACTION_MARK_PAID: OwnerAction
 PHASE_UNSPECIFIED: Phase

@@ -166,23 +166,3 @@ class Verdict(_message.Message):
     outcome: AuditOutcome
     skipped_rounds: int
     def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., outcome: _Optional[_Union[AuditOutcome, str]] = ..., skipped_rounds: _Optional[int] = ...) -> None: ...
-
-class Exclusion(_message.Message):
-    __slots__ = ("round", "places")
-    ROUND_FIELD_NUMBER: _ClassVar[int]
-    PLACES_FIELD_NUMBER: _ClassVar[int]
-    round: int
-    places: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, round: _Optional[int] = ..., places: _Optional[_Iterable[int]] = ...) -> None: ...
-
-class RollbackStep(_message.Message):
-    __slots__ = ("peer", "first_round", "end_round", "held")
-    PEER_FIELD_NUMBER: _ClassVar[int]
-    FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
-    END_ROUND_FIELD_NUMBER: _ClassVar[int]
-    HELD_FIELD_NUMBER: _ClassVar[int]
-    peer: bytes
-    first_round: int
-    end_round: int
-    held: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., end_round: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ...) -> None: ...

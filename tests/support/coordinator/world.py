@@ -35,7 +35,6 @@ from psyche_p2p.coordinator import (
 )
 from psyche_p2p.coordinator.log_format import LogHead, sign_genesis
 from psyche_p2p.coordinator.refusals import refusal_of
-from psyche_p2p.coordinator.rollbacks import find_next_step, select_confirmers
 from psyche_p2p.coordinator.rounds import count_awaited
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
@@ -236,8 +235,6 @@ class World:
     """Each trainer's reported tokens per second; the default is 1000."""
     overdue: dict[PeerId, PeerId] = field(default_factory=dict)
     """The trainer that each witness reports as overdue."""
-    evicted: set[int] = field(default_factory=set)
-    """Past rounds whose updates no peer holds any more."""
 
     @classmethod
     def start(cls, config: RunConfig, joins: dict[int, Join] | int = 4) -> World:
@@ -294,7 +291,6 @@ class World:
             commitments=self.pool.commitments + self._commitments(),
             attestations=self.pool.attestations + self._attestations(),
             refusals=self.pool.refusals + self._refusals(),
-            rollback_steps=self.pool.rollback_steps + self._rollback_steps(),
             verdicts=self.pool.verdicts + self._passing_verdicts(),
         )
 
@@ -324,14 +320,6 @@ class World:
             if audit.is_trial and audit.auditor not in self.dead
             if audit.peer not in self.cheats
         )
-
-    def _rollback_steps(self) -> tuple[Signed, ...]:
-        step = find_next_step(self.state)
-        if step is None:
-            return ()
-        rounds = map(RoundIndex, range(step.first_round, step.end_round))
-        held = replace(step, held=tuple(index for index in rounds if index not in self.evicted))
-        return tuple(self.sign(peer, held) for peer in self._alive(select_confirmers(self.state)))
 
     def _warm(self) -> tuple[Signed, ...]:
         is_late = self.state.phase is Phase.TRAIN

@@ -36,7 +36,7 @@ from psyche_p2p.ids import (
 from psyche_p2p.node.network.invite_code import open_voucher
 from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.wire import requests as bulk
-from psyche_p2p.wire.messages import RollbackStep, Voucher
+from psyche_p2p.wire.messages import Voucher
 from tests.support.coordinator.world import make_config
 from tests.support.node.codes import write_code
 from tests.support.paths import ROOT
@@ -104,12 +104,6 @@ def _messages() -> list[Any]:
         ),
         wire.Vote(Height(9), View(0), wire.VoteStep.PRECOMMIT, block_hash),
         wire.Vote(Height(9), View(1), wire.VoteStep.PREVOTE, None),
-        RollbackStep(
-            Identity.from_seed(b"\x02" * 32).peer_id,
-            RoundIndex(288),
-            RoundIndex(296),
-            (RoundIndex(290), RoundIndex(295)),
-        ),
         wire.Withdraw(EpochIndex(2), "going home", 1_700_000_000_000),
         wire.Refusal(
             epoch=EpochIndex(1),

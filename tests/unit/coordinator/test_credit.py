@@ -9,7 +9,7 @@ import pytest
 from psyche_p2p import events
 from psyche_p2p.cli.run.report import report_run
 from psyche_p2p.coordinator import Mempool, State, due_commands, due_times_ms
-from psyche_p2p.coordinator.credit.payouts import VestingHistory, count_points
+from psyche_p2p.coordinator.payouts import VestingHistory, count_points
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import EpochIndex, PeerId, RoundIndex
 from psyche_p2p.node.reporting import report_step

@@ -13,13 +13,13 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
+from psyche_p2p.coordinator.rollbacks import find_oldest_needed
 
 from psyche_p2p.cli.inspection.log import log as log_command
 from psyche_p2p.cli.inspection.log import verify_log
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.credit.payouts import VestingHistory
 from psyche_p2p.coordinator.log_format import BrokenLog, encode_log_entry, encode_log_head
-from psyche_p2p.coordinator.rollbacks import find_oldest_needed
+from psyche_p2p.coordinator.payouts import VestingHistory
 from psyche_p2p.ids import EpochIndex, Height
 from psyche_p2p.node.log_sync import Replay
 from psyche_p2p.node.options import TrustedBlock

@@ -76,7 +76,7 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
     "--convictions",
     "kind",
     flag_value="convictions",
-    help="With --random: short runs of 4 to 7 peers, aimed at convictions and rollbacks.",
+    help="With --random: short runs of 4 to 7 peers, aimed at convictions.",
 )
 @click.option(
     "--shards",
@@ -179,8 +179,6 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         "finished": result.is_finished,
         "with a conviction": monitor.convictions,
         "with several convictions": monitor.convictions.total() > 1,
-        "with updates rolled back": monitor.reverted,
-        "with updates that could not be rolled back": monitor.unreverted,
         "with an order of the owner": any(peer.state.owner_nonce for peer in world.peers),
         "with a restart": any(peer.incarnation > 1 for peer in world.peers),
         "with a payout": any(peer.state.payouts for peer in world.peers),

@@ -25,8 +25,8 @@ from psyche_p2p.coordinator.state.rules import MAX_TRANSFER_PERCENT
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, Signature, View
-from psyche_p2p.member.effects import Effect, FetchPastRounds, FetchUpdate, MakeTargets, Train
-from psyche_p2p.member.inputs import BlobHeld, LeaveRequested, PastRoundsFetched
+from psyche_p2p.member.effects import Effect, FetchUpdate, MakeTargets, Train
+from psyche_p2p.member.inputs import BlobHeld, LeaveRequested
 from psyche_p2p.member.member import Keys
 from psyche_p2p.wire import (
     Attestation,
@@ -97,11 +97,6 @@ class ByzantinePeer(SimPeer):
             self.later(1, self.handle, BlobHeld(effect.signed))  # attests without fetching
         else:
             super().perform(effect)
-
-    def _fetch_past(self, request: FetchPastRounds) -> None:
-        """Fetch nothing, and claim at once to hold a random half of the past rounds."""
-        rounds = (closed.round for closed in request.rounds if self._rng.random() < 0.5)
-        self.later(1, self.handle, PastRoundsFetched(request.step, frozenset(rounds)))
 
     def accepts_targets(self, blob: BlobHash) -> bool:
         is_good = super().accepts_targets(blob)

@@ -18,7 +18,7 @@ from psyche_p2p.ids import (
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.wire import Capabilities, Commitment, Join, Role
 from psyche_p2p.wire.messages import Ticket
-from psyche_p2p.wire.records import ClosedRound, Slot
+from psyche_p2p.wire.records import Slot
 
 BLOB_BYTES = 50_000
 TOKENS_PER_S = 1000
@@ -27,23 +27,15 @@ MAX_TIER = Tier(2)
 
 
 @lru_cache(maxsize=4096)
-def stub_param_roots(
-    rounds: int, count: int = MAX_TIER + 1, reverted: int = 0
-) -> tuple[ParamRoot, ...]:
+def stub_param_roots(rounds: int, count: int = MAX_TIER + 1) -> tuple[ParamRoot, ...]:
     """Return the roots that every honest peer reaches after `rounds` rounds.
 
-    `count` is the number of roots, starting at the smallest tier. `reverted` is the sum of
-    `weigh_reverted` over the updates that were taken back.
+    `count` is the number of roots, starting at the smallest tier.
     """
     return tuple(
-        ParamRoot(hash_bytes(b"parameters %d less %d at place %d" % (rounds, reverted, place)))
+        ParamRoot(hash_bytes(b"parameters %d at place %d" % (rounds, place)))
         for place in range(count)
     )
-
-
-def weigh_reverted(blob: BlobHash, decays: int) -> int:
-    """Return a number that stands for subtracting an update after so many rounds of decay."""
-    return int.from_bytes(blob[:8], "little") * (decays + 1)
 
 
 def count_roots(tier: int | None) -> int:
@@ -97,8 +89,3 @@ def _commit(
         payload_hash=BlobHash(hash_bytes(b"payload " + name)),
         tokens_per_s=0 if salt == b"targets" else TOKENS_PER_S,
     )
-
-
-def list_excluded(closed: ClosedRound) -> tuple[int, ...]:
-    """Return the indices of the updates that stand-in filters exclude: one in eight."""
-    return tuple(i for i, blob in enumerate(closed.accepted) if blob.blob_hash[0] % 8 == 0)

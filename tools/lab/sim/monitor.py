@@ -17,7 +17,7 @@ from psyche_p2p.coordinator import (
     seed_message,
 )
 from psyche_p2p.coordinator.audits import find_audit, is_suspect
-from psyche_p2p.coordinator.credit.payouts import Statement
+from psyche_p2p.coordinator.payouts import Statement
 from psyche_p2p.identity import SEED_CONTEXT
 from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RunId, StateRoot
 from psyche_p2p.wire import Block, DecidedBlock, Envelope, Phase, Proposal, Role, Vote, VoteStep
@@ -26,7 +26,6 @@ from psyche_p2p.wire.commands import (
     CloseRound,
     EjectForCommitments,
     EjectForVotes,
-    Exclude,
     JuryVerdict,
     OwnerCommand,
 )
@@ -68,10 +67,6 @@ class Earnings:
             key = before.epoch, opened.committee[witnessing.witness], opened.round, False
             self.unvested[key] = int.from_bytes(witnessing.held, "little").bit_count()
 
-    def exclude(self, epoch: int, closed: ClosedRound, places: Iterable[int]) -> None:
-        for place in places:
-            self.unvested.pop((epoch, closed.accepted[place].trainer, closed.round, True), None)
-
     def forfeit(self, peer: PeerId) -> None:
         self.unvested = {
             key: points
@@ -107,24 +102,11 @@ class Monitor:
     """Peers convicted of a failed audit or a false accusation."""
     diverged: list[PeerId] = field(default_factory=list)
     """Honest peers, once per detected divergence of their weights."""
-    knows_exclusions: bool = False
-    """True if nothing can keep the log from learning of every excluded update."""
     earnings: Earnings = field(default_factory=Earnings)
     _statements: dict[BlobHash, Statement] = field(default_factory=dict)
     _budget: int | None = None
     """The tokens of the last amendment in the log."""
-    keepers: dict[int, set[PeerId]] = field(default_factory=dict)
-    """Per past round, the peers that have fetched its updates for a rollback."""
-    reverted: set[tuple[PeerId, int]] = field(default_factory=set)
-    """The accepted updates, by trainer and round, that were taken back."""
-    unreverted: set[tuple[PeerId, int]] = field(default_factory=set)
-    """The accepted updates of which the log says that they could not be taken back."""
     convictions: Counter[PeerId] = field(default_factory=Counter)
-    _liable: set[tuple[PeerId, int]] = field(default_factory=set)
-    """The accepted updates that a conviction or a ban must take back."""
-    _accepted: list[dict[PeerId, BlobHash]] = field(default_factory=list)
-    _weights: list[int] = field(default_factory=lambda: [0])
-    """By rounds applied, the sum of `weigh_reverted` that every honest peer must reach."""
     _votes: dict[tuple[PeerId, Height, int, VoteStep | None], object] = field(default_factory=dict)
     _committee_sizes: dict[Height, int] = field(default_factory=dict)
     _caught: dict[PeerId, dict[PeerId, Height]] = field(default_factory=dict)
@@ -163,11 +145,6 @@ class Monitor:
             if (before.param_round, before.param_roots) != (after.param_round, after.param_roots):
                 self._check_roots(before, after)
 
-    def on_weights(self, peer: PeerId, rounds: int, reverted: int) -> None:
-        """Check that a peer has taken back exactly the updates that the log names."""
-        if reverted != self._weights[rounds]:
-            self.report("one root", f"{peer} has other weights after {rounds} rounds")
-
     def on_decided(self, decided: DecidedBlock) -> None:
         """Check that a certificate has a quorum of distinct signers."""
         signers = {signature.voter for signature in decided.certificate.signatures}
@@ -201,16 +178,6 @@ class Monitor:
         earnings = self.earnings
         if isinstance(command, CloseRound):
             earnings.credit(before, command, after)
-            closed = _get_newest(after)
-            places = duties.list_excluded(closed) if self.knows_exclusions else ()
-            earnings.exclude(before.epoch, closed, places)
-        elif isinstance(command, Exclude):
-            (closed,) = (
-                old for old in before.closed_rounds if old.round == command.exclusion.round
-            )
-            if command.exclusion.places != duties.list_excluded(closed):
-                self.report("only excluded updates lose their points", f"round {closed.round}")
-            earnings.exclude(before.epoch, closed, command.exclusion.places)
         elif isinstance(command, CloseEpoch):
             is_over = after.phase is Phase.FINISHED
             earnings.vest(before.epoch - (0 if is_over else before.rules.vesting_epochs))
@@ -243,48 +210,10 @@ class Monitor:
                 self._check_judged(before, command)
         for peer in filter(partial(is_suspect, after), self.honest):
             self.report("no honest peer is a suspect", f"{peer} at height {block.height}")
-        self._check_rollback_cause(before, block, after)
-        self._check_rollbacks(before, after)
         self._check_evidence(block, after)
         self._check_points(after)
         if self.is_calm:
             self._check_fairness(before, after)
-
-    def _check_rollback_cause(self, before: State, block: Block, after: State) -> None:
-        """Check that equivocation, which says nothing about updates, orders no rollback."""
-        queued = {rollback.peer for rollback in before.rollbacks}
-        added = {rollback.peer for rollback in after.rollbacks} - queued
-        causes, commands = (JuryVerdict, OwnerCommand), map(decode_command, block.commands)
-        if added and not any(isinstance(command, causes) for command in commands):
-            self.report("only a jury or the owner orders a rollback", min(added))
-
-    def _check_rollbacks(self, before: State, after: State) -> None:
-        """Check that a run ends with all liable updates taken back, or named as not."""
-        if after.closed_count > before.closed_count:
-            closed = after.closed_rounds[-1]
-            self._accepted.append({blob.trainer: blob.blob_hash for blob in closed.accepted})
-            self._weights.append(self._weights[-1])
-            for step in closed.rollback_steps:
-                for index in range(step.first_round, min(step.end_round, len(self._accepted))):
-                    if step.peer in self._accepted[index]:
-                        self._check_reverted(step.peer, index, is_held=index in step.held)
-        left = self._liable - self.reverted - self.unreverted
-        if after.phase is Phase.FINISHED and left:
-            self.report("convicted work is rolled back", str(min(left)))
-
-    def _check_reverted(self, peer: PeerId, index: int, *, is_held: bool) -> None:
-        if (peer, index) in self.reverted | self.unreverted:
-            self.report("an update is rolled back once", f"round {index}, {peer}")
-        if peer in self.honest and peer not in self.judged:
-            self.report("no honest work is rolled back", f"round {index}, {peer}")
-        if not is_held:
-            self.unreverted.add((peer, index))
-            return
-        if not self.keepers.get(index, set()) & self.honest:
-            self.report("rolled back work is held", f"round {index}, {peer}")
-        self.reverted.add((peer, index))
-        decays = sum(map(bool, self._accepted[index + 1 :]))
-        self._weights[-1] += duties.weigh_reverted(self._accepted[index][peer], decays)
 
     def _check_roots(self, before: State, after: State) -> None:
         """Check that each tier's root is the honest one, unless attackers are a quorum of holders.
@@ -300,8 +229,7 @@ class Monitor:
             for member in before.active_members
             if not member.has_voting_rights and member.peer in paid
         ]
-        reverted = self._weights[after.param_round]
-        roots = duties.stub_param_roots(after.param_round, reverted=reverted)
+        roots = duties.stub_param_roots(after.param_round)
         for place, honest in enumerate(roots):
             able = _holders(before.vouchers, place)
             if not able and any(before.param_roots[place]):
@@ -357,8 +285,6 @@ class Monitor:
             self.earnings.forfeit(fault)
         if command.is_failed:
             self.convictions[fault] += 1
-            since = range(command.first_round, len(self._accepted))
-            self._liable |= {(fault, index) for index in since if fault in self._accepted[index]}
 
     def _check_evidence(self, block: Block, after: State) -> None:
         """Check that a proposer ejects every peer that it already had evidence against."""

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from lab.sim.peer import Environment
 from lab.sim.schedule import OrderKind
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.credit.payouts import VestingHistory, get_paid_epoch
+from psyche_p2p.coordinator.payouts import VestingHistory, get_paid_epoch
 from psyche_p2p.errors import Rejected
 from psyche_p2p.member.member import Keys
 from psyche_p2p.wire import Envelope
@@ -42,7 +42,7 @@ class SimOwner:
         elif kind is OrderKind.BAN:
             attackers = [peer.keys.peer for peer in world.peers if not peer.is_honest]
             for peer in attackers[now_ms % 2 :][:1] or attackers:
-                self._send(self._keys, OwnerOrder(OwnerAction.BAN_AND_ROLL_BACK, nonce, peer))
+                self._send(self._keys, OwnerOrder(OwnerAction.BAN, nonce, peer))
         elif kind is OrderKind.FORGE:
             amendment = Amendment(total_tokens=1000 * rules.total_tokens)
             self._send(world.peers[0].keys, OwnerOrder(OwnerAction.AMEND, nonce, None, amendment))

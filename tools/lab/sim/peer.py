@@ -14,7 +14,7 @@ from lab.sim.schedule import Schedule
 from lab.sim.shards import DataPlane, ShardTruth
 from lab.sim.signing import Notary
 from lab.sim.trace import Mark, Trace
-from lab.sim.transfers import GIVE_UP_MS, Transfers
+from lab.sim.transfers import Transfers
 from psyche_p2p.config import RunConfig
 from psyche_p2p.consensus import DUPLICATE_MS, Persist, SignatureChecker, WalRecord
 from psyche_p2p.coordinator import State
@@ -25,7 +25,6 @@ from psyche_p2p.member.effects import (
     AskForBlocks,
     CheckSums,
     Effect,
-    FetchPastRounds,
     FetchPiece,
     FetchSum,
     FetchTargets,
@@ -42,7 +41,7 @@ from psyche_p2p.member.effects import (
     Stop,
     Train,
 )
-from psyche_p2p.member.history import RoundHistory, list_reverted
+from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import (
     BlobHeld,
     BlobMissing,
@@ -53,10 +52,8 @@ from psyche_p2p.member.inputs import (
     MessageReceived,
     ParametersChanged,
     ParametersRecounted,
-    PastRoundsFetched,
     TargetsMade,
     TimerFired,
-    UpdatesExcluded,
     UpdateTrained,
     WorkRepeated,
 )
@@ -128,7 +125,6 @@ class Environment(Protocol):
     trace: Trace
     unavailable: set[BlobHash]
     bad_targets: set[BlobHash]
-    evicted_before: int
     false_work: set[tuple[PeerId, int]]
     unauditable_work: set[tuple[PeerId, int]]
 
@@ -164,8 +160,6 @@ class SimPeer:
         """Last arrival time of each envelope at this height."""
         self._corrupt_from: RoundIndex | None = None
         """First round with corrupted weights; None if they are intact."""
-        self._reverted = [0]
-        """By rounds applied, the sum of `weigh_reverted` over the updates taken back."""
         self._timer_ms: int | None = None
         self._busy_until_ms = 0
         self._pull_offset = 0
@@ -189,7 +183,7 @@ class SimPeer:
         """Start from the disk. After a disk loss, the member may not vote at once."""
         world, disk = self.world, self.disk
         self.is_online, self.incarnation = True, self.incarnation + 1
-        self._received_ms, self._reverted = {}, [0]
+        self._received_ms = {}
         self.effects_until_crash = self._timer_ms = self._corrupt_from = None
         self._busy_until_ms = self.now_ms
         self._data.restart()
@@ -297,7 +291,7 @@ class SimPeer:
                 self.send(envelope, is_repeat=is_repeat)
             case AppendBlock():
                 self._append(effect)
-            case FetchUpdate() | FetchTargets() | FetchPastRounds():
+            case FetchUpdate() | FetchTargets():
                 self._fetch(effect)
             case FetchPiece() | ReduceShard() | FetchSum() | CheckSums():
                 self._data.perform(effect)
@@ -337,10 +331,7 @@ class SimPeer:
 
     # Training that only takes time, and blobs that only take bandwidth
 
-    def _fetch(self, effect: FetchUpdate | FetchTargets | FetchPastRounds) -> None:
-        if isinstance(effect, FetchPastRounds):
-            self._fetch_past(effect)
-            return
+    def _fetch(self, effect: FetchUpdate | FetchTargets) -> None:
         signed, is_targets = effect.signed, isinstance(effect, FetchTargets)
         world, commitment, began_ms = self.world, signed.message, self.now_ms
         blob = commitment.blob_hash
@@ -366,25 +357,6 @@ class SimPeer:
     ) -> None:
         """Run `Transfers.fetch`; `on_done` is not called if this peer has stopped by then."""
         self.world.transfers.fetch(self.index, blob, size, origins, self._while_alive(on_done))
-
-    def _fetch_past(self, request: FetchPastRounds) -> None:
-        """Keep the past rounds that are not evicted, or that a reachable honest peer has kept."""
-        world, missing = self.world, set()
-        for closed in request.rounds:
-            keepers = world.monitor.keepers.setdefault(closed.round, set())
-            sources = (world.peers[world.index_of(peer)] for peer in keepers)
-            if closed.round >= world.evicted_before or any(map(self._can_fetch_from, sources)):
-                keepers.add(self.keys.peer)
-            else:
-                missing.add(closed.round)
-        fetched = PastRoundsFetched(request.step, frozenset(missing))
-        self.later(GIVE_UP_MS if missing else APPLY_MS, self.handle, fetched)
-
-    def _can_fetch_from(self, source: SimPeer) -> bool:
-        is_reachable = source.is_online and self.world.network.is_connected(
-            source.index, self.index
-        )
-        return source is self or (source.is_honest and is_reachable)
 
     def accepts_targets(self, blob: BlobHash) -> bool:
         """Return this peer's validation result for teacher targets."""
@@ -466,39 +438,19 @@ class SimPeer:
         """Recompute the roots, if an honest online holder can serve the last agreed weights."""
         if self.world.is_held(effect.tier):
             count = duties.count_roots(effect.tier)
-            self._apply_rounds()
-            roots = duties.stub_param_roots(effect.rounds, count, self._reverted[effect.rounds])
+            roots = duties.stub_param_roots(effect.rounds, count)
             self.handle(ParametersRecounted(effect.epoch, roots))
-
-    def _apply_rounds(self) -> None:
-        """Subtract what the closed rounds take back, and prune the history all that it allows."""
-        history = self.member.history
-        while (closed := history.round(RoundIndex(len(self._reverted) - 1))) is not None:
-            reverted = sum(
-                duties.weigh_reverted(blob.blob_hash, len(past.later_rate_bits))
-                for past in list_reverted(closed)
-                for blob in past.closed.accepted
-                if blob.trainer == past.trainer
-            )
-            self._reverted.append(self._reverted[-1] + reverted)
-            if self.is_honest:
-                self.world.monitor.on_weights(self.keys.peer, closed.round + 1, self._reverted[-1])
-        history.forget_before(history.closed_count)
 
     def _note_parameters(self) -> None:
         """Report all closed rounds as applied."""
-        self._apply_rounds()
         applied = self.state.closed_count
         count = duties.count_roots(self.world.schedule.tier_of(self.index))
         first = max(self.member.history.start_round, applied - _KNOWN_ROOTS)
         rounds = (RoundIndex(index) for index in range(first, applied + 1))
-        roots = {i: duties.stub_param_roots(i, count, self._reverted[i]) for i in rounds}
+        roots = {i: duties.stub_param_roots(i, count) for i in rounds}
         if self._corrupt_from is not None:
             wrong = range(self._corrupt_from, applied + 1)
             roots |= {index: duties.false_roots(roots[index]) for index in roots if index in wrong}
-        for closed in self.state.closed_rounds if self.world.schedule.orders and count else ():
-            if self.is_online and (places := duties.list_excluded(closed)):
-                self.handle(UpdatesExcluded(closed.round, places))
         if self.is_online:
             self.handle(ParametersChanged(applied, roots))
 

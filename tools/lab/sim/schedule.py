@@ -51,8 +51,6 @@ class FaultKind(Enum):
     """The network splits in two for a while."""
     STORM = "storm"
     """Most messages are lost for a while."""
-    EVICT = "evict"
-    """All peers lose the closed rounds' updates, unless they have fetched them for a rollback."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +76,7 @@ class OrderKind(Enum):
     FORGE = "forge"
     """A peer that is not the owner orders a far larger budget."""
     BAN = "ban"
-    """A Byzantine peer is banned, and its work rolled back."""
+    """A Byzantine peer is banned."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,7 +112,7 @@ class Schedule:
     samples: int = 0
     """The global batch; by default two samples a peer."""
     orders: tuple[tuple[int, OrderKind], ...] = ()
-    """Times and kinds of orders. With any, the run has an owner, and some updates are excluded."""
+    """Times and kinds of orders. With any, the run has an owner."""
     vesting_epochs: int = 1
     optimizer: str = "adamw"
     """Rounds overlap with `adamw`, and follow each other with `muloco`."""
@@ -223,7 +221,7 @@ def random_schedule(
 
 
 def conviction_schedule(seed: int, rounds: int = 4) -> Schedule:
-    """Draw a short schedule in which a trainer cheats, and faults strike during its rollback.
+    """Draw a short schedule in which a trainer cheats, and faults strike during its audit.
 
     Five peers are the fewest with a jury, among seven a second attacker colludes, and among four
     only the owner can act.
@@ -238,9 +236,9 @@ def conviction_schedule(seed: int, rounds: int = 4) -> Schedule:
         byzantine.append((index, tuple(dict.fromkeys(attacks))))
     honest = [index for index in range(count) if index not in drawn.byzantine_indices]
     faults = [replace(fault, at_ms=fault.at_ms // 2) for fault in drawn.faults[:2]]
-    for kind in rng.choices((FaultKind.CRASH, FaultKind.EVICT), (4, 1), k=rng.randint(1, 3)):
-        peers = (rng.choice(honest),) if kind is FaultKind.CRASH else ()
-        faults.append(Fault(kind, rng.randint(1000, 4000), 5000, peers, rng.randint(0, 30)))
+    for index in rng.choices(honest, k=rng.randint(1, 3)):
+        at_ms = rng.randint(1000, 4000)
+        faults.append(Fault(FaultKind.CRASH, at_ms, 5000, (index,), rng.randint(0, 30)))
     is_banned = count == 4 or rng.random() < _RARE
     bans = [(rng.randint(1000, 3500), OrderKind.BAN)] * is_banned
     tiers = [rng.randint(0, 2) if i in drawn.byzantine_indices else 0 for i in range(count)]

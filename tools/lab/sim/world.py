@@ -85,8 +85,6 @@ class World:
         self.notary = Notary(self.run_id, schedule.has_real_signatures)
         self.unavailable: set[BlobHash] = set()
         self.bad_targets: set[BlobHash] = set()
-        self.evicted_before = 0
-        """The updates of earlier rounds are gone, unless they were fetched for a rollback."""
         self.false_work: set[tuple[PeerId, int]] = set()
         """The (peer, round) pairs whose update would fail an audit."""
         self.unauditable_work: set[tuple[PeerId, int]] = set()
@@ -120,8 +118,6 @@ class World:
         )
         self.monitor = Monitor(self.run_id, self.notary.verify, honest, schedule.is_calm)
         self.shards = ShardTruth(schedule, self.monitor, self.index_of)
-        is_faultless = schedule.is_calm and not schedule.byzantine
-        self.monitor.knows_exclusions = is_faultless and bool(schedule.orders)
         delegates = keys[schedule.founders :] if schedule.has_delegates else []
         self.monitor.earnings.principals = {delegate.peer: keys[0].peer for delegate in delegates}
         founders = keys[: schedule.founders]
@@ -267,8 +263,6 @@ class World:
             case FaultKind.CORRUPT:
                 for index in fault.peers:
                     self.peers[index].corrupt()
-            case FaultKind.EVICT:
-                self.evicted_before = max(peer.state.closed_count for peer in self.peers)
         self.loop.call_at(ends_ms, self._end, fault)
 
     def _end(self, fault: Fault) -> None:
@@ -367,7 +361,7 @@ def make_config(schedule: Schedule) -> RunConfig:
             "max_tier": duties.MAX_TIER,
         },
         "data": {"sequence_length": SEQUENCE_LENGTH},
-        "optimizer": {"audit_interval_rounds": schedule.reset_interval_rounds},
+        "optimizer": {"name": schedule.optimizer},
         "committee": {
             "audit_fraction": schedule.audit_fraction,
             "audit_interval_rounds": schedule.audit_interval_rounds,

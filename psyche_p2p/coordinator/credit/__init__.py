@@ -1,1 +1,0 @@
-"""Credit that can be paid: no points for excluded updates, and payout statements."""
