@@ -309,9 +309,13 @@ class Audited(Event):
     NAME: ClassVar[str] = "audit_result"
     peer: PeerId
     first_round: int
-    rounds: int
-    differing: float
-    """The largest fraction of signs that differed in any round."""
+    """The first round of the audited interval."""
+    rounds: tuple[int, ...]
+    """The re-executed rounds. An audit ends with the first that fails."""
+    distance: float
+    """The relative distance between update and replay, in the round that is worst for its limit."""
+    limit: float
+    """The distance that rounding errors explain in that round."""
     verdict: str
     """`pass`, `fail`, `inconclusive` (rounding would hide a cheat), `unauditable` (the work lacks
     an input) or `abstain` (this peer does).

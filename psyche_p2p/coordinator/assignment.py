@@ -88,7 +88,7 @@ def _take_turns(state: State, plan: Plan, seed: bytes) -> list[Member]:
     """Select the untrusted trainers of the next round, each with the end of its turn.
 
     They get fewer than a third of all slots, but at least one, so that probation is possible. A
-    turn lasts to the end of an optimizer window and is long enough for a trial. Then the
+    turn lasts to the end of an audit interval and is long enough for a trial. Then the
     key that has waited longest is next, so a key that fails its audits cannot keep the slot.
     """
     round_index = state.next_round

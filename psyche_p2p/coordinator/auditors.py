@@ -23,10 +23,8 @@ from psyche_p2p.hashing import hash_parts
 from psyche_p2p.wire.messages import Role
 from psyche_p2p.wire.records import Audit, Member
 
-AUDIT_WINDOWS = 5
-"""Optimizer windows for which an audit stays open. Trainers keep that much history."""
-TWO_PASS_PARAMETERS = 4_000_000
-"""From this model size on, a round may have been trained in bf16, and is then replayed twice."""
+AUDIT_INTERVALS = 5
+"""Audit intervals for which an audit stays open. Trainers keep that much history."""
 _MAX_SLOWDOWN = 2
 _OPEN_DRAWS = 4
 _PAUSE_MARGIN = Fraction(5, 4)
@@ -37,7 +35,7 @@ class Appointment:
     """An auditor, the number of rounds that it replays, and the rounds for which it is paused."""
 
     auditor: Member
-    rounds: int
+    replays: int
     pause: int
     keeps_up: bool
 
@@ -64,15 +62,15 @@ def with_pause(state: State, appointment: Appointment) -> State:
     return with_members(state, {paused.peer: paused})
 
 
-def record_batches(state: State, *, is_new_window: bool) -> State:
-    """Update each member's largest batch of the window with the round that has just closed.
+def record_batches(state: State, *, is_new_interval: bool) -> State:
+    """Update each member's largest batch of the interval with the round that has just closed.
 
     A paused member keeps its figure, which stands for the samples that its pause takes away.
     """
     sizes = {blob.trainer: blob.batch.size for blob in state.closed_rounds[-1].work}
     changed = {}
     for member in state.members:
-        earlier = 0 if is_new_window and not _is_paused(state, member) else member.largest_batch
+        earlier = 0 if is_new_interval and not _is_paused(state, member) else member.largest_batch
         largest = max(earlier, sizes.get(member.peer, 0))
         if largest != member.largest_batch:
             changed[member.peer] = replace(member, largest_batch=largest)
@@ -82,25 +80,24 @@ def record_batches(state: State, *, is_new_window: bool) -> State:
 def _list_appointments(
     state: State, candidates: Iterable[Member], audit: Audit
 ) -> Iterator[Appointment]:
-    """Yield the possible appointments; none takes longer than a window does at half speed."""
+    """Yield the possible appointments; none takes longer than an interval does at half speed."""
     heaviest = max(member.largest_batch for member in state.members)
-    window = state.rules.audit_interval_rounds
-    passes = 2 if state.rules.active_parameters[0] >= TWO_PASS_PARAMETERS else 1
+    interval = state.rules.audit_interval_rounds
     for auditor in candidates:
         if _is_paused(state, auditor):
             continue
         slowdown = _estimate_slowdown(state, auditor, audit.samples)
         keeps_up = slowdown <= _MAX_SLOWDOWN
-        affordable = window if keeps_up else max(1, _MAX_SLOWDOWN * window // slowdown)
-        rounds = min(audit.rounds, affordable)
-        duration = passes * rounds * slowdown
+        affordable = interval if keeps_up else max(1, _MAX_SLOWDOWN * interval // slowdown)
+        replays = min(audit.replays, affordable)
+        duration = replays * slowdown
         is_light = 2 * auditor.largest_batch < heaviest
         holds_up = is_light and auditor.largest_batch > 0 and 2 * duration >= 1
         if (holds_up or not keeps_up) and _may_pause(state, auditor):
-            pause = min(ceil(_PAUSE_MARGIN * duration), AUDIT_WINDOWS * window)
-            yield Appointment(auditor, rounds, pause, keeps_up)
+            pause = min(ceil(_PAUSE_MARGIN * duration), AUDIT_INTERVALS * interval)
+            yield Appointment(auditor, replays, pause, keeps_up)
         elif keeps_up or not is_light:
-            yield Appointment(auditor, rounds, 0, keeps_up)
+            yield Appointment(auditor, replays, 0, keeps_up)
 
 
 def _estimate_slowdown(state: State, auditor: Member, samples: int) -> Fraction:

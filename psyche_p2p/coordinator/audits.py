@@ -1,17 +1,18 @@
-"""Audits: sampling windows to re-execute, selecting juries, and applying their verdicts.
+"""Audits: drawing rounds to re-execute, selecting juries, and applying their verdicts.
 
-An honest trainer's updates are a function of the log within each optimizer window, so any peer that
-followed the run can re-execute them. Whole windows are sampled after the work is done
-(docs/reference/protocol.md, "Audits"). The auditor's verdict decides what follows:
+An honest update is a function of the log, so any peer that followed the run can replay its round.
+The rounds are drawn from each audit interval after its work is done (docs/reference/protocol.md,
+"Audits"). The auditor's verdict decides what follows:
 
 - It passes the work: the audit is clean.
 - It accuses: a jury re-executes the same work, and only a quorum of it convicts.
+- It replayed nothing that would show a cheat: the audit is closed, and is not clean.
 - It could not re-execute the work: the audit goes to the next voter.
-- It stays silent until the audit expires: another voter audits the trainer's newest window.
+- It stays silent until the audit expires: another voter audits the trainer's newest interval.
 
-A trial reverses the burden of proof. The window of a new key, or of a trainer that its limit holds
-back, is always audited. Only a clean audit lets the key's updates into the model, or raises the
-limit.
+A trial reverses the burden of proof. The interval of a new key, or of a trainer that its limit
+holds back, is always audited. Only a clean audit lets the key's updates into the model, or raises
+the limit.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 
-from psyche_p2p.coordinator.auditors import AUDIT_WINDOWS, appoint, record_batches, with_pause
+from psyche_p2p.coordinator.auditors import AUDIT_INTERVALS, appoint, record_batches, with_pause
 from psyche_p2p.coordinator.membership import eject, forfeit, list_keys, with_members
 from psyche_p2p.coordinator.state.budget import is_spent
 from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE, rank
@@ -38,30 +39,34 @@ from psyche_p2p.wire.records import WHOLE_PERMILLE, Audit, Member
 MIN_JUDGES = 4
 """Smallest jury that tolerates a Byzantine judge; a smaller one settles nothing in the log."""
 MAX_FALSE_ACCUSATIONS = 2
+THOROUGH_REPLAYS = 4
+"""The fewest replays of a trial or of a suspect's audit: work that is half false passes 1 in 26."""
+_AWAITED_ROUNDS = 8
+"""Rounds that a run's end waits per replay: two audits and their juries, each at half speed."""
 
 
 # Sampling audits and auditors
 
 
 def draw_audits(state: State) -> State:
-    """Sample a window's audits when the round after it closes; call after every closed round.
+    """Sample an interval's audits when the round after it closes; call after every closed round.
 
-    This block's seed was unpredictable until the window's last round had closed.
+    This block's seed was unpredictable until the interval's last round had closed.
     """
     last = state.closed_count - 1
-    is_new_window = _find_window(state, last) == last
-    if is_new_window and last > state.epoch_since_round:
-        state = draw_window(state, last)
-    return record_batches(state, is_new_window=is_new_window)
+    is_new_interval = _find_interval(state, last) == last
+    if is_new_interval and last > state.epoch_since_round:
+        state = draw_interval(state, last)
+    return record_batches(state, is_new_interval=is_new_interval)
 
 
-def draw_window(state: State, end: int) -> State:
-    """Sample the audits of the window that ends before round `end`, and tend the open ones.
+def draw_interval(state: State, end: int) -> State:
+    """Sample the audits of the interval that ends before round `end`, and tend the open ones.
 
     Rounds wait for the busiest auditor, so one random value decides for all trainers. Those that
     have left are included, or a cheater could leave to evade its audit.
     """
-    first, oldest = _find_window(state, end - 1), end - count_open_rounds(state.rules)
+    first, oldest = _find_interval(state, end - 1), end - count_open_rounds(state.rules)
     expired = [audit for audit in state.audits if audit.first_round < oldest]
     state = replace(state, audits=tuple(a for a in state.audits if a.first_round >= oldest))
     silent = {a.peer: (a.auditor,) for a in expired if a.auditor not in a.declined}
@@ -69,28 +74,26 @@ def draw_window(state: State, end: int) -> State:
         silent.pop(audit.peer, None)  # or unanswered audits would multiply
         if all(member.peer != audit.auditor for member in _list_candidates(state, audit)):
             state = _hand_over(state, audit)
-    chance = int.from_bytes(hash_parts("audit", state.seed)[:8], "little") % WHOLE_PERMILLE
-    is_drawn = chance < state.rules.audit_permille
-    sampled = [
-        replace(_order_audit(state, member, first, end), declined=silent.get(member.peer, ()))
-        for member in state.members
-        if member.largest_batch
-        and (is_drawn or member.peer in silent or is_suspect(state, member.peer))
-        and not state.is_on_probation(member.peer)
-        and find_audit(state, member.peer, first) is None
-    ]
+    sampled = []
+    for member in state.members:
+        peer = member.peer
+        least = THOROUGH_REPLAYS if is_suspect(state, peer) else int(peer in silent)
+        audit = _order_audit(state, member, first, end, least)
+        is_exempt = state.is_on_probation(peer) or find_audit(state, peer, first) is not None
+        if member.largest_batch and audit.replays and not is_exempt:
+            sampled.append(replace(audit, declined=silent.get(peer, ())))
     return _add_audits(state, sampled)
 
 
 def draw_trials(state: State) -> State:
-    """Order an audit of each trial window that the round just settled has completed.
+    """Order an audit of each trial interval that the round just settled has completed.
 
-    A window also ends with its epoch. One with too few updates proves too little and is dropped.
+    An interval also ends with its epoch. One with too few updates proves too little and is dropped.
     """
     worked, end = [member for member in state.members if member.trial_rounds], state.closed_count
     if not worked or (end % state.rules.audit_interval_rounds and state.open_rounds):
         return state
-    first, trials = _find_window(state, end - 1), []
+    first, trials = _find_interval(state, end - 1), []
     for member in worked:
         share, account = (
             member.trial_permille // member.trial_rounds,
@@ -99,32 +102,47 @@ def draw_trials(state: State) -> State:
         proves_more = state.is_trusted(member.peer) and account and share > account.proven_permille
         is_due = proves_more or state.is_on_probation(member.peer)
         if is_due and member.trial_rounds >= state.rules.min_trial_rounds:
-            audit = _order_audit(state, member, first, end)
+            audit = _order_audit(state, member, first, end, THOROUGH_REPLAYS)
             trials.append(replace(audit, is_trial=True, share_permille=share))
     reset = {member.peer: replace(member, trial_rounds=0, trial_permille=0) for member in worked}
     return _add_audits(with_members(state, reset), trials if state.rules.audit_permille else [])
 
 
-def _find_window(state: State, index: int) -> RoundIndex:
-    """Return the first round of the window that holds this round of the current epoch."""
+def _find_interval(state: State, index: int) -> RoundIndex:
+    """Return the first round of the interval that holds this round of the current epoch."""
     start = index - index % state.rules.audit_interval_rounds
     return RoundIndex(max(start, state.epoch_since_round))
 
 
-def _order_audit(state: State, member: Member, first: RoundIndex, end: int) -> Audit:
-    """Describe the audit of a whole window; the trainer stands in for its auditor."""
-    peer, tier = member.peer, member.join.tier
-    return Audit(peer, peer, first, end - first, state.seed, tier, member.largest_batch)
+def _order_audit(state: State, member: Member, first: RoundIndex, end: int, least: int) -> Audit:
+    """Describe an interval's audit; the trainer stands in for its auditor.
+
+    It replays the audit fraction of the rounds, rounded up or down at random, or `least` of them.
+    """
+    peer, tier, rounds = member.peer, member.join.tier, end - first
+    chance = int.from_bytes(hash_parts("audit", state.seed)[:8], "little") % WHOLE_PERMILLE
+    drawn = (state.rules.audit_permille * rounds + chance) // WHOLE_PERMILLE
+    replays = min(rounds, max(drawn, least))
+    return Audit(peer, peer, first, rounds, replays, state.seed, tier, member.largest_batch)
+
+
+def select_replays(audit: Audit, worked: Iterable[RoundIndex]) -> list[RoundIndex]:
+    """Select the rounds to replay from the interval's rounds that have the trainer's work."""
+
+    def draw(index: RoundIndex) -> bytes:
+        return hash_parts("replay", audit.seed, audit.peer.encode(), index.to_bytes(8, "little"))
+
+    return sorted(sorted(worked, key=draw)[: audit.replays])
 
 
 def _add_audits(state: State, audits: Iterable[Audit]) -> State:
-    """Open these audits, but for windows begun before a conviction: one fault counts once."""
+    """Open these audits, but for intervals begun before a conviction: one fault counts once."""
     for audit in sorted(audits, key=lambda audit: -audit.samples):  # pauses are scarce
         account = state.find_account(state.principal_of(audit.peer))
         is_forgiven = account is not None and audit.first_round < (account.failed_round or 0)
         chosen = None if is_forgiven else appoint(state, _list_candidates(state, audit), audit)
         if chosen is not None:
-            opened = replace(audit, auditor=chosen.auditor.peer, rounds=chosen.rounds)
+            opened = replace(audit, auditor=chosen.auditor.peer, replays=chosen.replays)
             state = replace(with_pause(state, chosen), audits=(*state.audits, opened))
     return state
 
@@ -153,7 +171,7 @@ def has_auditor(state: State, member: Member) -> bool:
 
 
 def is_suspect(state: State, peer: PeerId) -> bool:
-    """Return True if every window of this trainer is audited, until one passes."""
+    """Return True if every interval of this trainer is audited, until one passes."""
     account = state.find_account(peer)
     return account is not None and account.is_suspect
 
@@ -178,19 +196,25 @@ def _list_able(state: State, peer: PeerId, tier: Tier) -> list[PeerId]:
 
 
 def count_open_rounds(rules: Rules) -> int:
-    """Return the age of a window's first round up to which its audits survive a draw."""
-    return AUDIT_WINDOWS * rules.audit_interval_rounds
+    """Return the age of an interval's first round up to which its audits survive a draw."""
+    return AUDIT_INTERVALS * rules.audit_interval_rounds
 
 
 def is_awaiting_audits(state: State) -> bool:
     """Return True while the run's end waits for an audit that could lead to a conviction."""
+    return _count_awaited_replays(state) > 0
+
+
+def _count_awaited_replays(state: State) -> int:
+    """Return the replays of the longest audit that the run's end waits for."""
     is_last = state.phase is Phase.COOLDOWN and is_spent(state)
-    return is_last and any(a.auditor not in a.declined and has_jury(state, a) for a in state.audits)
+    served = (audit for audit in state.audits if is_last and audit.auditor not in audit.declined)
+    return max((audit.replays for audit in served if has_jury(state, audit)), default=0)
 
 
 def compute_cooldown_ms(state: State) -> int:
-    """Return the cooldown's least duration; awaited audits get the time of their usual life."""
-    rounds = count_open_rounds(state.rules) if is_awaiting_audits(state) else 0
+    """Return the cooldown's least duration; at the run's end it has time for open audits."""
+    rounds = min(_AWAITED_ROUNDS * _count_awaited_replays(state), count_open_rounds(state.rules))
     return state.rules.cooldown_ms + rounds * state.usual_round_ms
 
 
@@ -210,7 +234,7 @@ def find_audit(state: State, peer: PeerId, first_round: RoundIndex) -> Audit | N
 def list_judges(state: State, audit: Audit) -> frozenset[PeerId]:
     """Return an audit's jury: the auditor and a sample of the voters that can re-execute it.
 
-    A jury too small to convict still judges: each judge stops trusting a peer it finds guilty.
+    A jury too small to convict still judges: each judge shows its finding to its operator.
     """
     able = _list_able(state, audit.peer, audit.tier)
     if audit.auditor not in able:
@@ -314,23 +338,23 @@ def apply_jury_verdict(state: State, command: JuryVerdict, verify: Verify) -> St
     accuser = require_account(state, state.principal_of(audit.auditor))
     refuted = replace(accuser, false_accusations=accuser.false_accusations + 1)
     state = replace(state, accounts=state.accounts.updated({accuser.peer: refuted}))
-    return _pass(state, audit, audit.rounds)
+    return _pass(state, audit)
 
 
 def apply_record_verdict(state: State, command: RecordVerdict, verify: Verify) -> State:
-    """Record that the auditor passes the work, or that it or a judge could not re-execute it.
+    """Record that the auditor closes an audit, or that it or a judge could not re-execute the work.
 
     Work that a quorum finds unauditable costs its trainer points and weight. That is no conviction:
     a crash can cause it.
     """
     judge, verdict = command.judge, command.verdict
     audit = _require_audit(state, verdict.peer, verdict.first_round)
-    is_passed = verdict.outcome is AuditOutcome.PASS
-    if verdict.outcome is AuditOutcome.FAIL or (is_passed and judge != audit.auditor):
+    is_final = verdict.outcome in (AuditOutcome.PASS, AuditOutcome.INCONCLUSIVE)
+    if verdict.outcome is AuditOutcome.FAIL or (is_final and judge != audit.auditor):
         raise Rejected("this verdict counts only as part of a jury's")
     _require_verdict(state, judge, verdict, command.signature, verify)
-    if is_passed:
-        return _pass(state, audit, audit.rounds - verdict.skipped_rounds)
+    if is_final:
+        return _pass(state, audit) if verdict.outcome is AuditOutcome.PASS else _close(state, audit)
     blames = audit.unauditable_count + (verdict.outcome is AuditOutcome.UNAUDITABLE)
     audit = replace(audit, declined=(*audit.declined, judge), unauditable_count=blames)
     if has_jury(state, audit) and blames >= _count_quorum(
@@ -341,11 +365,9 @@ def apply_record_verdict(state: State, command: RecordVerdict, verify: Verify) -
     return _hand_over(state, audit) if judge == audit.auditor else state
 
 
-def _pass(state: State, audit: Audit, rounds: int) -> State:
-    """Close an audit whose first `rounds` were reproduced; a trial ends and proves its share."""
+def _pass(state: State, audit: Audit) -> State:
+    """Close an audit whose rounds were reproduced; a trial ends and proves its share."""
     state, account = _close(state, audit), require_account(state, audit.peer)
-    if rounds <= 0:
-        return state
     passed = replace(
         account,
         is_suspect=False,

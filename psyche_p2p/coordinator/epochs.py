@@ -11,7 +11,7 @@ from dataclasses import replace
 from operator import attrgetter
 
 from psyche_p2p.coordinator.assignment import open_rounds, trainers_of
-from psyche_p2p.coordinator.audits import compute_cooldown_ms, draw_window, has_jury
+from psyche_p2p.coordinator.audits import compute_cooldown_ms, draw_interval, has_jury
 from psyche_p2p.coordinator.final_roots import require_final_roots
 from psyche_p2p.coordinator.membership import (
     list_earned,
@@ -149,8 +149,8 @@ def _list_retained(state: State) -> Iterator[Member]:
 def list_late(state: State) -> dict[PeerId, Applicant]:
     """Return the waiting trainers that could enter this epoch.
 
-    An audit replays a window at one tier and in one helper mode, so a trainer with work in it
-    cannot return with others.
+    An interval's auditor is chosen for one tier, so a trainer with work in it cannot return with
+    another, or in another helper mode.
     """
     active = {member.peer for member in state.active_members}
     bound: dict[PeerId, Join | Slot] = {m.peer: m.join for m in state.members if m.largest_batch}
@@ -212,11 +212,11 @@ def _make_late(state: State, applicant: Applicant) -> Member:
 def enter_cooldown(state: State) -> State:
     """TRAIN -> COOLDOWN, once the last open round is settled.
 
-    The run's last window is drawn now, since no peer stays after the cooldown. Audits without a
+    The run's last interval is drawn now, since no peer stays after the cooldown. Audits without a
     jury could not change the outcome any more.
     """
     if is_spent(state):
-        state = draw_window(state, state.closed_count)
+        state = draw_interval(state, state.closed_count)
         state = replace(state, audits=tuple(a for a in state.audits if has_jury(state, a)))
     return replace(
         state,
@@ -234,7 +234,7 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
     require_elapsed(state, state.phase_since_ms, compute_cooldown_ms(state), reason)
     require_final_roots(state, command, verify)
     if not is_spent(state):
-        state = draw_window(state, state.closed_count)
+        state = draw_interval(state, state.closed_count)
     stay = tuple(Applicant(member.peer, member.join) for member in state.active_members)
     amended = enact_amendments(replace(state, epoch=EpochIndex(state.epoch + 1)))
     closed = replace(

@@ -102,8 +102,9 @@ def find_misconduct(before: State, after: State, block: Block) -> Iterator[PeerF
                 yield PeerFaulted(peer, f"block {first.height}: two votes for one view")
             case JuryVerdict() as command:
                 yield from _find_audit_faults(before, command)
-            case RecordVerdict(verdict=Verdict(peer, first, outcome)) if (
-                outcome is not AuditOutcome.PASS
+            case RecordVerdict(verdict=Verdict(peer, first, outcome)) if outcome in (
+                AuditOutcome.UNAUDITABLE,
+                AuditOutcome.ABSTAIN,
             ):
                 is_settled = find_audit(before, peer, first) and not find_audit(after, peer, first)
                 if is_settled and peer not in unauditable and is_suspect(after, peer):

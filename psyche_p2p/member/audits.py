@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TypeAlias
 
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.audits import count_open_rounds, list_judges
+from psyche_p2p.coordinator.audits import list_judges
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.ids import PeerId, RoundIndex
@@ -70,12 +70,10 @@ class AuditDuties:
             self._verdicts[key] = self._actions.publish(verdict)
 
     def _make_request(self, state: State, audit: Audit) -> RepeatWork:
-        """Describe an audit for the driver. It is due before it expires, an auditor's earlier."""
-        is_judge, window = audit.auditor != self._me, state.rules.audit_interval_rounds
+        """Describe an audit for the driver."""
         blobs = (blob for closed in state.closed_rounds for blob in closed.work)
         samples = max((blob.batch.size for blob in blobs if blob.trainer == self._me), default=0)
-        age = count_open_rounds(state.rules) + (window // 2 if is_judge else -window)
-        return RepeatWork(audit, is_judge, max(1, samples // _SLICES), audit.first_round + age)
+        return RepeatWork(audit, audit.auditor != self._me, max(1, samples // _SLICES))
 
     def _is_ours(self, state: State, audit: Audit) -> bool:
         if audit.auditor == self._me:

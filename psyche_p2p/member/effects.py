@@ -164,8 +164,6 @@ class RepeatWork:
     """True if this peer judges an accusation and others wait; False if it is the auditor."""
     micro_batch: int
     """The most samples to re-execute without giving way to our own work."""
-    due_round: int
-    """Once so many rounds have closed, the next re-executed round is the last."""
 
 
 @dataclass(frozen=True, slots=True)

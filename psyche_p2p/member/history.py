@@ -47,7 +47,6 @@ class RoundHistory:
         self._epochs: dict[RoundIndex, EpochIndex] = {}
         self.known_round = RoundIndex(0)
         """The first round that this history has seen: it may begin at an anchor."""
-        self._reset_interval_rounds = 1
         self._previous: State | None = None
         self.closed_count = RoundIndex(0)
         """The number of closed rounds."""
@@ -61,10 +60,7 @@ class RoundHistory:
 
     def on_state(self, state: State) -> None:
         """Record a state; call with the genesis or an anchor, and then after every block."""
-        self.closed_count, self._reset_interval_rounds = (
-            state.closed_count,
-            state.rules.audit_interval_rounds,
-        )
+        self.closed_count = state.closed_count
         if self._previous is None:
             self.start_round = state.rules.first_round
             self.known_round = state.closed_count
@@ -129,14 +125,6 @@ class RoundHistory:
     def epoch_of(self, index: RoundIndex) -> EpochIndex | None:
         """Return the epoch in which a round opened, or None if it was pruned."""
         return self._epochs.get(index)
-
-    def is_new_epoch(self, index: RoundIndex) -> bool:
-        """Return True if an epoch begins with this round."""
-        return self.epoch_of(index) != self.epoch_of(RoundIndex(index - 1))
-
-    def is_new_window(self, index: RoundIndex) -> bool:
-        """Return True if all trainers reset their optimizer state at this round."""
-        return index % self._reset_interval_rounds == 0 or self.is_new_epoch(index)
 
     def forget_before(self, first: RoundIndex) -> RoundIndex:
         """Prune the rounds before `first` that no peer may need; return the first one kept."""

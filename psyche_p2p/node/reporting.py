@@ -25,7 +25,7 @@ from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokeni
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, describe_model
 from psyche_p2p.observe.overfitting import find_warnings
-from psyche_p2p.observe.run_history import RunHistory
+from psyche_p2p.observe.run_history import RunHistory, advise_ban
 from psyche_p2p.observe.summary import describe_progress
 from psyche_p2p.text import round_off
 from psyche_p2p.wire import Block, Phase, Role
@@ -257,7 +257,7 @@ def _probation(before: State, after: State) -> Iterator[events.MemberChanged]:
 def _probation_terms(state: State, member: Member) -> str:
     if Role.TRAINER in member.join.roles and has_auditor(state, member):
         rounds = state.rules.min_trial_rounds
-        return f"its updates count once a voter has audited {rounds} or more rounds of its turn"
+        return f"its updates count once a voter has audited a turn of {rounds} or more rounds"
     if state.rules.owner is None:
         return "no voter can audit it, so its work will not count; it must be in members.allowlist"
     invite = f"psyche-peer run invite {member.peer}"
@@ -280,13 +280,21 @@ def log_event(event: events.Event, history: RunHistory) -> None:
         case events.PeerFaulted():
             _log.warning("peer misbehaved", peer=event.peer, reason=event.reason)
         case events.Audited():
-            peer, rounds = history.name_of(event.peer), f"{event.first_round}+{event.rounds}"
-            _log.info("audit finished", peer=peer, rounds=rounds, verdict=event.verdict)
+            _log_audit(event, history.name_of(event.peer))
         case events.Diverged():
             _log.debug("the roots differ", ours=event.ours[:16], theirs=event.theirs[:16])
             _log.error("weights diverged; resyncing from peers", rounds=event.param_round)
         case _:
             _log_progress(event, history)
+
+
+def _log_audit(event: events.Audited, peer: str) -> None:
+    rounds = ",".join(map(str, event.rounds))
+    fields = {"peer": peer, "rounds": rounds, "distance": event.distance, "limit": event.limit}
+    if event.verdict == "fail":
+        _log.error("a trainer failed its audit", **fields, remedy=advise_ban(event.peer))
+    else:
+        _log.info("audit finished", **fields, verdict=event.verdict)
 
 
 def _log_progress(event: events.Event, history: RunHistory) -> None:

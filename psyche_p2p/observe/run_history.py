@@ -51,6 +51,7 @@ _MOST_POINTS = 1000
 _ROUNDS_SHOWN = 48
 _OPEN_ROUNDS = 8
 """Upper bound on simultaneously open rounds; updates of older ones are dropped."""
+FAILED_AUDIT = "failed an audit"
 _MAX_NOTICES = 50
 _MOST_CREDITS = 1000
 _MOST_SAMPLES = 3
@@ -389,6 +390,11 @@ class RunHistory:
         return done
 
 
+def advise_ban(peer: PeerId) -> str:
+    """Return the remedy for a failed audit, which has no consequence in a run without a jury."""
+    return f"with fewer than five trainers only the owner can eject it: psyche-peer run ban {peer}"
+
+
 def _as_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
     match event:
         case MemberChanged():
@@ -396,8 +402,9 @@ def _as_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
         case PeerFaulted():
             return Notice(time_ms, "is at fault", event.peer, event.reason, False)
         case Audited(verdict="fail"):
-            reason = f"{event.rounds} rounds from {event.first_round} on were re-executed here"
-            return Notice(time_ms, "failed an audit", event.peer, reason, True)
+            found = f"round {event.rounds[-1]} is at distance {event.distance:.2f} from its replay"
+            reason = f"{found}; {advise_ban(event.peer)}"
+            return Notice(time_ms, FAILED_AUDIT, event.peer, reason, True)
         case Idle():
             detail = (
                 f"{event.detail}; it would with {event.remedy}" if event.remedy else event.detail

@@ -12,12 +12,14 @@ from typing import NamedTuple, TypeAlias
 
 from psyche_p2p.ids import PeerId
 from psyche_p2p.observe.run_history import (
+    FAILED_AUDIT,
     ClosedRound,
     Curve,
     Notice,
     PeerHistory,
     Point,
     RunHistory,
+    advise_ban,
     find_best_informed,
 )
 from psyche_p2p.text import show_bytes, show_count, show_duration
@@ -156,7 +158,7 @@ def describe_setup(seen: RunHistory) -> Iterator[Fact]:
 
 
 def describe_figures(seen: RunHistory) -> Iterator[Fact]:
-    """Yield the run's losses and speed, as far as they are known."""
+    """Yield the run's losses and speed as far as known, and the trainers that failed an audit."""
     for tier, curve in sorted(seen.heldout.items()):
         yield from _describe_curve(_name_heldout(seen, tier), curve)
     yield from _describe_curve("on general text", seen.general)
@@ -164,6 +166,8 @@ def describe_figures(seen: RunHistory) -> Iterator[Fact]:
         yield Fact(TRAINING_LOSS, f"{last.loss:.3f}", f"in round {last.round:,}")
     if seen.tokens_per_s:
         yield Fact("speed", show_count(seen.tokens_per_s), "tokens/s together")
+    for peer in dict.fromkeys(n.peer for n in seen.notices if n.what == FAILED_AUDIT):
+        yield Fact(FAILED_AUDIT, seen.name_of(peer), advise_ban(peer), "bad")
 
 
 def describe_progress(seen: RunHistory) -> dict[str, object]:

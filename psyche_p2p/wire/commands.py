@@ -261,7 +261,7 @@ class JuryVerdict:
 
 @dataclass(frozen=True, slots=True)
 class RecordVerdict:
-    """An auditor passes the work, or it or a judge could not re-execute it."""
+    """An auditor closes its audit, or it or a judge could not re-execute the work."""
 
     judge: PeerId
     verdict: Verdict

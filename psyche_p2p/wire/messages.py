@@ -229,7 +229,9 @@ class AuditOutcome(IntEnum):
     UNAUDITABLE = 3
     """The work lacks an input that its trainer must keep, or does not run."""
     ABSTAIN = 4
-    """The judge lacks the memory, the history or the time."""
+    """The judge lacks the memory, the history or an input."""
+    INCONCLUSIVE = 5
+    """The auditor found no work to replay, or rounding errors that would hide a cheat."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,8 +241,6 @@ class Verdict:
     peer: PeerId
     first_round: RoundIndex
     outcome: AuditOutcome
-    skipped_rounds: int = 0
-    """Of an auditor's pass: the audit's last rounds, which it did not replay conclusively."""
 
 
 @dataclass(frozen=True, slots=True)

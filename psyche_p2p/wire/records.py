@@ -78,15 +78,15 @@ class Member:
     turn_end_round: int = 0
     """For an untrusted trainer: the round before which it keeps its slot; 0 if it never had one."""
     trial_rounds: int = 0
-    """Updates that it delivered on trial in the current optimizer window."""
+    """Updates that it delivered on trial in the current audit interval."""
     paused_until_round: int = 0
     """It gets no slot before this round, because it is busy with an audit."""
     trial_permille: int = 0
-    """The sum of its trial updates' shares of their rounds, in the current optimizer window."""
+    """The sum of its trial updates' shares of their rounds, in the current audit interval."""
     max_permille: int | None = None
     """Its largest share of a round in this epoch, set once it was slower than it claimed."""
     largest_batch: int = 0
-    """The samples of its largest update in the current window, by which its auditor is chosen."""
+    """The samples of its largest update in the current interval, by which its auditor is chosen."""
     strikes: int = 0
     """The rounds of this epoch in which it failed as a reducer."""
 
@@ -119,7 +119,7 @@ class Account:
     proven_permille: int = 0
     """The largest share of a round for which it passed a trial audit; a conviction resets it."""
     is_suspect: bool = False
-    """True from a conviction or unauditable work to the next clean audit: all windows are drawn."""
+    """True from a conviction or unauditable work to the next clean audit: it is always drawn."""
     vesting: tuple[int, ...] = ()
     """The points of closed epochs that have not vested yet, oldest first."""
     name: str = ""
@@ -155,7 +155,7 @@ class Slot:
     teacher: PeerId | None
     trust: Trust = Trust.TRUSTED
     is_trial: bool = False
-    """True if its trainer is on probation or held back, so that its window will be audited."""
+    """True if its trainer is on probation or held back, so that its interval will be audited."""
     is_spare: bool = False
     """True if its samples are outside the token budget: they are neither counted nor returned."""
     helper: Helper | None = None
@@ -272,11 +272,14 @@ class Audit:
     auditor: PeerId
     first_round: RoundIndex
     rounds: int
+    """The length of the audited interval."""
+    replays: int
+    """How many of the trainer's rounds in it are re-executed."""
     seed: BlobHash
-    """The seed of the block that sampled it, which also selects the jury."""
+    """The seed of the block that sampled it, which selects those rounds and the jury."""
     tier: Tier
     samples: int
-    """The samples of the trainer's largest update in the window."""
+    """The samples of the trainer's largest update in the interval."""
     is_trial: bool = False
     """If True, the auditor's passing verdict ends a probation, and proves `share_permille`."""
     share_permille: int = 0

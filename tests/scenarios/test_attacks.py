@@ -125,9 +125,8 @@ def test_teacher_with_invalid_targets_is_dropped_and_its_students_are_not(world:
 
 @pytest.mark.slow
 def test_trainer_that_replays_old_updates_is_convicted(world: World) -> None:
-    """Even though it skips the rounds at which audits begin."""
     founder, *_, attacker = start_with_attacker(world, (0, 0, 0, 1, 1), *_AUDITED)
-    attacker.attack(Attack.OLD_WORK_WITH_GAPS)
+    attacker.attack(Attack.OLD_WORK)
     with pytest.raises(Rejected):
         world.until_exit(attacker)
     until_accused(world, attacker, "re-executed its work from round")

@@ -68,6 +68,7 @@ def _report_state(state: State) -> dict[str, Any]:
                 "auditor": audit.auditor,
                 "first_round": audit.first_round,
                 "rounds": audit.rounds,
+                "replays": audit.replays,
             }
             for audit in state.audits
         ],

@@ -10,11 +10,11 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
-from itertools import count, takewhile
 from typing import Protocol
 
 from psyche_p2p import events
 from psyche_p2p.blobs import BlobError
+from psyche_p2p.coordinator.audits import select_replays
 from psyche_p2p.errors import ExitCode, StorageError, Unavailable
 from psyche_p2p.ids import PeerId, RoundIndex, short_id
 from psyche_p2p.log import get_logger
@@ -23,47 +23,50 @@ from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Input, WorkRepeated
 from psyche_p2p.node.training.audit_turns import AuditTurns
 from psyche_p2p.node.training.trainer_client import TrainerFailed
-from psyche_p2p.train.ipc.messages import Apply, Reexecute, Reexecuted, ReplayStart, Work
+from psyche_p2p.train.ipc.messages import Reexecute, Reexecuted, Work
 from psyche_p2p.wire import AttestedBlob, AuditOutcome, Verdict
 from psyche_p2p.wire.records import Audit, ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 
 _FAULTS_OF_THE_WORK = (ExitCode.MODEL, ExitCode.INVALID)
 """Failures that any auditor would meet: a loss that is not finite, or invalid teacher targets."""
+_FARTHEST = 1000.0
+"""Events state no larger distance, since JSON has no infinity."""
 _log = get_logger(__name__)
 
 
-def list_work(history: RoundHistory, peer: PeerId, first: RoundIndex, most: int) -> list[Work]:
-    """List up to `most` of a trainer's updates in the reset interval that starts at `first`."""
-    works, missed = list[Work](), list[Apply]()
-    for index in map(RoundIndex, count(first)):
-        closed, epoch = history.round(index), history.epoch_of(index)
-        is_over = len(works) == most or (index > first and history.is_new_window(index))
-        if is_over or closed is None or epoch is None:
-            break
-        own, settled = _find_update(closed, peer), Apply.of(closed)
-        if own is None:
-            missed.append(settled)
-            continue
-        works.append(Work(epoch, settled, own, tuple(missed)))
-        missed.clear()
-    return works
+class _MissingWork(Unavailable):
+    """No peer serves an update, its pieces or its teacher targets, which its trainer must keep."""
 
 
-def make_replay_start(
-    history: RoundHistory, peer: PeerId, first: RoundIndex, offer: ParameterOffer
-) -> ReplayStart:
-    """Describe how to rebuild a trainer's state before round `first` from a snapshot."""
-    rounds = map(history.round, map(RoundIndex, range(offer.param_round, first)))
-    settled = tuple(Apply.of(closed) for closed in rounds if closed is not None)
-    if history.is_new_epoch(first):
-        return ReplayStart(offer.blob_hash, settled)
-    before = history.round(RoundIndex(first - 1))
-    if before is None:
-        raise StorageError(f"round {first - 1} is no longer in the local history")
-    own = _find_update(before, peer)
-    update = None if own is None else own.blob_hash
-    return ReplayStart(offer.blob_hash, settled, Apply.of(before), update)
+def list_replays(history: RoundHistory, audit: Audit) -> list[RoundIndex]:
+    """List the rounds that an audit replays; raise StorageError if its interval is not known."""
+    interval = map(RoundIndex, range(audit.first_round, audit.first_round + audit.rounds))
+    worked = (index for index in interval if _find_update(_get_round(history, index), audit.peer))
+    return select_replays(audit, worked)
+
+
+def find_base_round(history: RoundHistory, index: RoundIndex, pipeline_depth: int) -> RoundIndex:
+    """Return the fewest applied rounds from which a trainer may have begun round `index`."""
+    return RoundIndex(max(history.start_round, index - pipeline_depth))
+
+
+def make_work(
+    history: RoundHistory, peer: PeerId, index: RoundIndex, snapshot: ParameterOffer
+) -> Work:
+    """Describe a trainer's round for a replay, from a snapshot at or before its base round."""
+    *earlier, closed = (_get_round(history, i) for i in range(snapshot.param_round, index + 1))
+    epoch, update = history.epoch_of(index), _find_update(closed, peer)
+    if epoch is None or update is None:
+        raise StorageError(f"the local history has no work of {short_id(peer)} in round {index}")
+    return Work(epoch, closed, update, snapshot.blob_hash, tuple(earlier))
+
+
+def _get_round(history: RoundHistory, index: int) -> ClosedRound:
+    closed = history.round(RoundIndex(index))
+    if closed is None:
+        raise StorageError(f"round {index} is not in the local history")
+    return closed
 
 
 def _find_update(closed: ClosedRound, peer: PeerId) -> AttestedBlob | None:
@@ -79,6 +82,16 @@ class AuditTrainer(Protocol):
         """Run one slice of a round's re-execution."""
 
 
+class AuditInputs(Protocol):
+    """The subset of `Contributions` that audits use."""
+
+    async def fetch_accepted(self, closed: ClosedRound) -> None:
+        """Fetch the updates or sums that applying a closed round takes."""
+
+    async def fetch_work(self, closed: ClosedRound, blob: AttestedBlob) -> None:
+        """Fetch all of an update, and the teacher targets that it was trained on."""
+
+
 class AuditRunner:
     """Queue of audits, which run one at a time beside the peer's own jobs."""
 
@@ -86,16 +99,18 @@ class AuditRunner:
         self,
         trainer: AuditTrainer,
         history: RoundHistory,
-        find_parameters: Callable[[RoundIndex], Awaitable[ParameterOffer | None]],
-        fetch_work: Callable[[ClosedRound, AttestedBlob], Awaitable[None]],
+        pipeline_depth: int,
+        find_snapshot: Callable[[RoundIndex], Awaitable[ParameterOffer | None]],
+        inputs: AuditInputs,
         is_open: Callable[[Audit], bool],
         turns: AuditTurns,
         dispatch: Callable[[Input | events.Event], None],
     ) -> None:
         self._trainer = trainer
         self._history = history
-        self._find_parameters = find_parameters
-        self._fetch_work = fetch_work
+        self._pipeline_depth = pipeline_depth
+        self._find_snapshot = find_snapshot
+        self._inputs = inputs
         self._is_open = is_open
         self._turns = turns
         self._dispatch = dispatch
@@ -119,98 +134,86 @@ class AuditRunner:
 
     async def _audit(self, request: RepeatWork) -> None:
         """Run an audit to its verdict. One that may have crashed the trainer is not retried."""
-        audit, outcome, results = request.audit, None, list[Reexecuted]()
+        audit, results = request.audit, list[Reexecuted]()
         try:
-            while outcome is None and self._is_open(audit):
-                results.clear()
-                outcome = await self._replay(request, results)
+            outcome = await self._replay(request, results)
         except (TrainerFailed, Unavailable, StorageError, BlobError) as error:
             _log.warning("could not audit", peer=short_id(audit.peer), cause=str(error))
-            is_work = isinstance(error, TrainerFailed) and error.exit_code in _FAULTS_OF_THE_WORK
+            is_work = isinstance(error, _MissingWork) or (
+                isinstance(error, TrainerFailed) and error.exit_code in _FAULTS_OF_THE_WORK
+            )
             outcome = AuditOutcome.UNAUDITABLE if is_work else AuditOutcome.ABSTAIN
         if outcome is not None:
-            self._report(request, outcome, results)
+            self._report(audit, outcome, results)
 
     async def _replay(self, request: RepeatWork, results: list[Reexecuted]) -> AuditOutcome | None:
-        """Re-execute the audited rounds into `results`; return None if interrupted.
+        """Re-execute the drawn rounds into `results`; return None if the log closes the audit.
 
-        When time runs out an auditor passes what it has reproduced. A judge abstains, because the
-        accusation may concern a later round.
+        A judge acquits whenever no round fails: an accusation needs proof.
         """
-        audit, restarts = request.audit, self._trainer.restarts
-        offer = await self._find_parameters(audit.first_round)
-        if offer is None:
-            raise StorageError(f"no snapshot for round {audit.first_round} is left")
-        start = make_replay_start(self._history, audit.peer, audit.first_round, offer)
-        works = list_work(self._history, audit.peer, audit.first_round, audit.rounds)
-        try:
-            await self._fetch_works(audit, start, works)
-        except (Unavailable, BlobError) as error:
-            _log.warning(
-                "no pieces or targets to audit", peer=short_id(audit.peer), cause=str(error)
-            )
-            return AuditOutcome.UNAUDITABLE
-        for work in works:
-            is_last = work is works[-1] or self._history.closed_count >= request.due_round
-            command = Reexecute(work, None if results else start, is_last, request.micro_batch)
-            result = await self._run_slices(command, audit, restarts)
-            if result is None:
+        audit = request.audit
+        if not self._is_open(audit):
+            return None
+        rounds = list_replays(self._history, audit)
+        for index in rounds:
+            work = await self._prepare(audit.peer, index)
+            command = Reexecute(work, index == rounds[-1], request.micro_batch)
+            if (result := await self._run_slices(command, audit)) is None:
                 return None
             results.append(result)
             if not result.is_same:
                 return AuditOutcome.FAIL
-            if is_last:
-                break
-        is_cut_short = request.is_accused and len(results) < len(works)
-        return AuditOutcome.ABSTAIN if is_cut_short else AuditOutcome.PASS
+        is_clean = bool(results) and all(result.is_conclusive for result in results)
+        return AuditOutcome.PASS if is_clean or request.is_accused else AuditOutcome.INCONCLUSIVE
 
-    async def _fetch_works(self, audit: Audit, start: ReplayStart, works: list[Work]) -> None:
-        """Fetch the audited updates, and the one before them that the trainer looked ahead to."""
-        before = [audit.first_round - 1] if start.update else []
-        for index in (*before, *(work.round for work in works)):
-            closed = self._history.round(RoundIndex(index))
-            if closed is None or (update := _find_update(closed, audit.peer)) is None:
-                raise StorageError(f"round {index} is no longer in the local history")
-            await self._fetch_work(closed, update)
+    async def _prepare(self, peer: PeerId, index: RoundIndex) -> Work:
+        """Get a replay's inputs into the store: first this peer's own, then the trainer's."""
+        base_round = find_base_round(self._history, index, self._pipeline_depth)
+        if (snapshot := await self._find_snapshot(base_round)) is None:
+            raise StorageError(f"no snapshot for round {index} is left")
+        work = make_work(self._history, peer, index, snapshot)
+        for closed in work.earlier:
+            await self._inputs.fetch_accepted(closed)
+        for closed in (*work.earlier, work.closed):  # the trainer may have looked ahead
+            if closed.round >= base_round and (update := _find_update(closed, peer)):
+                try:
+                    await self._inputs.fetch_work(closed, update)
+                except (Unavailable, BlobError) as error:
+                    raise _MissingWork(f"its work in round {closed.round}: {error}") from error
+        return work
 
-    async def _run_slices(
-        self, command: Reexecute, audit: Audit, restarts: int
-    ) -> Reexecuted | None:
-        """Re-execute one round; return None if the audit closes or the trainer loses its state."""
+    async def _run_slices(self, command: Reexecute, audit: Audit) -> Reexecuted | None:
+        """Re-execute one round, anew if the trainer restarts; return None if the audit closes."""
+        suspended_in: int | None = None
         while True:
             await self._turns.wait_for_slice()
-            if not self._is_open(audit) or self._trainer.restarts != restarts:
+            if not self._is_open(audit):
                 return None
-            response = await self._trainer.ask(command)
+            is_resumed, suspended_in = (
+                suspended_in == self._trainer.restarts,
+                self._trainer.restarts,
+            )
+            response = await self._trainer.ask(replace(command, is_resumed=is_resumed))
             if isinstance(response, Reexecuted):
                 return response
-            command = replace(command, replay_start=None, is_resumed=True)
 
-    def _report(
-        self, request: RepeatWork, outcome: AuditOutcome, results: list[Reexecuted]
-    ) -> None:
-        """Publish a verdict. An inconclusive pass is not clean, but in a trial shows real work."""
-        audit, skipped, verdict = request.audit, 0, outcome.name.lower()
-        if outcome is AuditOutcome.PASS and not request.is_accused:
-            proven = list(takewhile(lambda result: result.is_conclusive, results))
-            if len(proven) < len(results):
-                _log.warning(
-                    "an audit is inconclusive: local steps amplify rounding too much; "
-                    "the owner should lower the learning rate with `run amend`",
-                    peer=short_id(audit.peer),
-                    from_round=results[len(proven)].round,
-                )
-                proven, verdict = proven if audit.is_trial else [], "inconclusive"
-            end = proven[-1].round + 1 if proven else audit.first_round
-            skipped = max(0, audit.first_round + audit.rounds - end)
+    def _report(self, audit: Audit, outcome: AuditOutcome, results: list[Reexecuted]) -> None:
+        if results and outcome is AuditOutcome.INCONCLUSIVE:
+            _log.warning(
+                "an audit is inconclusive: rounding errors would hide a cheat",
+                peer=short_id(audit.peer),
+                remedy="a lower learning rate (`run amend`), or fewer local steps",
+            )
+        worst = max(results, key=lambda result: result.distance - result.limit, default=None)
         self._dispatch(
             events.Audited(
                 peer=audit.peer,
                 first_round=audit.first_round,
-                rounds=len(results),
-                differing=round(max((result.differing for result in results), default=0.0), 6),
-                verdict=verdict,
+                rounds=tuple(result.round for result in results),
+                distance=round(min(worst.distance, _FARTHEST), 6) if worst else 0.0,
+                limit=round(min(worst.limit, _FARTHEST), 6) if worst else 0.0,
+                verdict=outcome.name.lower(),
                 seconds=round(sum(result.seconds for result in results), 3),
             )
         )
-        self._dispatch(WorkRepeated(Verdict(audit.peer, audit.first_round, outcome, skipped)))
+        self._dispatch(WorkRepeated(Verdict(audit.peer, audit.first_round, outcome)))

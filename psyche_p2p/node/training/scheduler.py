@@ -153,8 +153,9 @@ class TrainerScheduler:
         self._audits = AuditRunner(
             trainer,
             self._history,
+            member.state.rules.pipeline_depth,
             self._find_past,
-            contributions.fetch_work,
+            contributions,
             self._is_audited,
             self._turns,
             dispatch,
@@ -277,7 +278,7 @@ class TrainerScheduler:
         return find_audit(self._member.state, audit.peer, audit.first_round) is not None
 
     async def _find_past(self, index: RoundIndex) -> ParameterOffer | None:
-        """Return the newest valid local snapshot from before round `index`."""
+        """Return the newest valid local snapshot with at most `index` rounds applied."""
         first = self._history.first_round
         for offer in self._snapshots.own:
             is_known = first <= offer.param_round <= index
@@ -578,9 +579,7 @@ class TrainerScheduler:
         self._next_snapshot_at = now + _SNAPSHOT_SHARE * made.seconds
         oldest = self._snapshots.oldest_round
         if oldest is not None:
-            # an audit needs one more: others may have begun that round without the one before
-            first = RoundIndex(max(0, oldest - 1))
-            self._contributions.forget_before(self._history.forget_before(first))
+            self._contributions.forget_before(self._history.forget_before(oldest))
         return made.seconds
 
     def _may_replace_last(self, tier: Tier) -> bool:

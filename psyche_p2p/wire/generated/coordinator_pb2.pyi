@@ -517,11 +517,12 @@ class Delegation(_message.Message):
     def __init__(self, delegate: _Optional[bytes] = ..., principal: _Optional[bytes] = ...) -> None: ...
 
 class Audit(_message.Message):
-    __slots__ = ("peer", "auditor", "first_round", "rounds", "seed", "tier", "samples", "is_trial", "share_permille", "declined", "unauditable_count")
+    __slots__ = ("peer", "auditor", "first_round", "rounds", "replays", "seed", "tier", "samples", "is_trial", "share_permille", "declined", "unauditable_count")
     PEER_FIELD_NUMBER: _ClassVar[int]
     AUDITOR_FIELD_NUMBER: _ClassVar[int]
     FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
+    REPLAYS_FIELD_NUMBER: _ClassVar[int]
     SEED_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_FIELD_NUMBER: _ClassVar[int]
@@ -533,6 +534,7 @@ class Audit(_message.Message):
     auditor: bytes
     first_round: int
     rounds: int
+    replays: int
     seed: bytes
     tier: int
     samples: int
@@ -540,7 +542,7 @@ class Audit(_message.Message):
     share_permille: int
     declined: _containers.RepeatedScalarFieldContainer[bytes]
     unauditable_count: int
-    def __init__(self, peer: _Optional[bytes] = ..., auditor: _Optional[bytes] = ..., first_round: _Optional[int] = ..., rounds: _Optional[int] = ..., seed: _Optional[bytes] = ..., tier: _Optional[int] = ..., samples: _Optional[int] = ..., is_trial: _Optional[bool] = ..., share_permille: _Optional[int] = ..., declined: _Optional[_Iterable[bytes]] = ..., unauditable_count: _Optional[int] = ...) -> None: ...
+    def __init__(self, peer: _Optional[bytes] = ..., auditor: _Optional[bytes] = ..., first_round: _Optional[int] = ..., rounds: _Optional[int] = ..., replays: _Optional[int] = ..., seed: _Optional[bytes] = ..., tier: _Optional[int] = ..., samples: _Optional[int] = ..., is_trial: _Optional[bool] = ..., share_permille: _Optional[int] = ..., declined: _Optional[_Iterable[bytes]] = ..., unauditable_count: _Optional[int] = ...) -> None: ...
 
 class StateRecord(_message.Message):
     __slots__ = ("run_id", "schema_hash", "height", "block_hash", "time_ms", "seed", "phase", "phase_since_ms", "enough_since_ms", "epoch", "epoch_since_ms", "is_ending", "is_pause_pending", "owner_nonce", "members", "applicants", "entrants", "accounts", "next_round", "data_index", "open_rounds", "closed_rounds", "head_since_ms", "usual_round_ms", "param_round", "param_roots", "closing_committee", "points_issued", "points_forfeited", "genesis", "epoch_since_round", "audits", "invitations", "trained_samples", "returned_batches", "amendments", "payouts", "sealed")

@@ -15,11 +15,13 @@ class AuditOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     AUDIT_OUTCOME_FAIL: _ClassVar[AuditOutcome]
     AUDIT_OUTCOME_UNAUDITABLE: _ClassVar[AuditOutcome]
     AUDIT_OUTCOME_ABSTAIN: _ClassVar[AuditOutcome]
+    AUDIT_OUTCOME_INCONCLUSIVE: _ClassVar[AuditOutcome]
 AUDIT_OUTCOME_UNSPECIFIED: AuditOutcome
 AUDIT_OUTCOME_PASS: AuditOutcome
 AUDIT_OUTCOME_FAIL: AuditOutcome
 AUDIT_OUTCOME_UNAUDITABLE: AuditOutcome
 AUDIT_OUTCOME_ABSTAIN: AuditOutcome
+AUDIT_OUTCOME_INCONCLUSIVE: AuditOutcome
 
 class Commitment(_message.Message):
     __slots__ = ("epoch", "round", "batch", "blob_hash", "size_bytes", "payload_hash", "tokens_per_s", "needs_previous")
@@ -156,13 +158,11 @@ class Refusal(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., teacher: _Optional[bytes] = ..., blob_hash: _Optional[bytes] = ...) -> None: ...
 
 class Verdict(_message.Message):
-    __slots__ = ("peer", "first_round", "outcome", "skipped_rounds")
+    __slots__ = ("peer", "first_round", "outcome")
     PEER_FIELD_NUMBER: _ClassVar[int]
     FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
-    SKIPPED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     first_round: int
     outcome: AuditOutcome
-    skipped_rounds: int
-    def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., outcome: _Optional[_Union[AuditOutcome, str]] = ..., skipped_rounds: _Optional[int] = ...) -> None: ...
+    def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., outcome: _Optional[_Union[AuditOutcome, str]] = ...) -> None: ...

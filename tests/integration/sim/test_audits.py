@@ -14,7 +14,7 @@ ATTACKERS = (1, 4)
 
 
 def play(
-    *attacks: Attack, window: int = 1, abstainers: tuple[int, ...] = ()
+    *attacks: Attack, interval: int = 1, abstainers: tuple[int, ...] = ()
 ) -> tuple[World, list[Account]]:
     """Run with every round audited; return the world and the attackers' accounts."""
     byzantine = tuple((index, attacks) for index in ATTACKERS)
@@ -24,7 +24,7 @@ def play(
             peers=7,
             rounds=20,
             byzantine=byzantine,
-            audit_interval_rounds=window,
+            audit_interval_rounds=interval,
             abstainers=abstainers,
         )
     )
@@ -47,7 +47,7 @@ def test_false_work_is_ejected_despite_colluders(
 
 
 def test_late_false_work_is_convicted_despite_a_colluder_and_a_judge_without_memory() -> None:
-    _, byzantine = play(Attack.LATE_FALSE_WORK, Attack.FALSE_JUDGE, window=4, abstainers=(2,))
+    _, byzantine = play(Attack.LATE_FALSE_WORK, Attack.FALSE_JUDGE, interval=4, abstainers=(2,))
     assert all(account.failed_round is not None for account in byzantine)
 
 

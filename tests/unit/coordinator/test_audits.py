@@ -9,20 +9,21 @@ from dataclasses import replace
 import pytest
 
 from psyche_p2p.coordinator import Mempool, apply, due_commands, max_faulty
-from psyche_p2p.coordinator.auditors import AUDIT_WINDOWS
+from psyche_p2p.coordinator.auditors import AUDIT_INTERVALS
 from psyche_p2p.coordinator.audits import (
     MAX_FALSE_ACCUSATIONS,
+    THOROUGH_REPLAYS,
     draw_audits,
     find_audit,
     has_jury,
     is_suspect,
     list_judges,
     make_judgements,
+    select_replays,
 )
 from psyche_p2p.coordinator.epochs import ready_statement
 from psyche_p2p.coordinator.mempool import Statements
 from psyche_p2p.coordinator.misconduct import find_misconduct
-from psyche_p2p.coordinator.rollbacks import find_audited_round
 from psyche_p2p.coordinator.state.replicated import new_member
 from psyche_p2p.coordinator.state.require import require_account
 from psyche_p2p.errors import Rejected
@@ -40,19 +41,21 @@ from tests.support.coordinator.world import (
     total_points,
 )
 
-WINDOW = 2
-DRAWS = 9000
+INTERVAL = 2
+DRAWS = 2000
 
 
-def audited(peers: int = 5, share: float = 1.0, window: int = WINDOW, rounds: int = 100) -> World:
-    """Start a run in which, by default, every trainer is audited in every window."""
+def audited(
+    peers: int = 5, share: float = 1.0, interval: int = INTERVAL, rounds: int = 100
+) -> World:
+    """Start a run in which, by default, every trainer is audited in every interval."""
     config = make_config(
         run={"total_rounds": rounds},
-        committee={"audit_fraction": share, "audit_interval_rounds": window},
+        committee={"audit_fraction": share, "audit_interval_rounds": interval},
         rounds={"epoch_s": 100_000.0},
     )
     world = World.start(config, peers)
-    world.run_until(Phase.TRAIN, rounds=window + 1)
+    world.run_until(Phase.TRAIN, rounds=interval + 1)
     return world
 
 
@@ -85,7 +88,7 @@ def others(world: World, audit: Audit) -> list[PeerId]:
 
 def convict(world: World, peer: PeerId) -> None:
     """Train until the peer is audited, and have all judges fail it."""
-    for _ in range(4 * WINDOW):
+    for _ in range(4 * INTERVAL):
         drawn = [audit for audit in world.state.audits if audit.peer == peer]
         if drawn:
             assert deliver_verdicts(world, drawn[-1], list_judges(world.state, drawn[-1]))
@@ -101,9 +104,9 @@ def test_every_trainer_is_audited_and_none_by_itself() -> None:
     ]
     assert all(audit.auditor != audit.peer for audit in world.state.audits)
     assert {audit.first_round for audit in world.state.audits} == {0}
-    world.run_until(Phase.TRAIN, rounds=AUDIT_WINDOWS * WINDOW + 3)
+    world.run_until(Phase.TRAIN, rounds=AUDIT_INTERVALS * INTERVAL + 3)
     ages = {world.state.closed_count - audit.first_round for audit in world.state.audits}
-    assert max(ages) <= AUDIT_WINDOWS * WINDOW + 2
+    assert max(ages) <= AUDIT_INTERVALS * INTERVAL + 2
 
 
 def test_trainer_that_left_before_sampling_is_still_audited() -> None:
@@ -111,8 +114,8 @@ def test_trainer_that_left_before_sampling_is_still_audited() -> None:
     world = audited()
     leaver = world.state.members[0].peer
     withdraw(world, leaver)
-    first = RoundIndex(WINDOW)
-    world.run_until(Phase.TRAIN, rounds=2 * WINDOW + 1)
+    first = RoundIndex(INTERVAL)
+    world.run_until(Phase.TRAIN, rounds=2 * INTERVAL + 1)
     audit = find_audit(world.state, leaver, first)
     assert audit is not None
     assert deliver_verdicts(world, audit, list_judges(world.state, audit))
@@ -124,17 +127,36 @@ def test_trainer_that_left_before_sampling_is_still_audited() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("peers", [3, 16])
 def test_busiest_auditor_stays_within_the_audit_fraction(peers: int) -> None:
-    world = audited(peers, share=0.1, window=16)
+    world = audited(peers, share=0.05, interval=16)
     waited, pairs = 0, Counter[tuple[PeerId, PeerId]]()
     for number in range(DRAWS):
         seed = BlobHash(hash_bytes(b"%d" % number))
         drawn = draw_audits(replace(world.state, seed=seed, audits=())).audits
-        loads = Counter(audit.auditor for audit in drawn for _ in range(audit.rounds))
+        loads = Counter(audit.auditor for audit in drawn for _ in range(audit.replays))
         waited += max(loads.values(), default=0)
         pairs.update((audit.peer, audit.auditor) for audit in drawn)
-    assert waited / (DRAWS * 16) < 0.11
+    assert 0.048 < waited / (DRAWS * 16) < 0.052
     assert len(pairs) == peers * (peers - 1)
     assert max(pairs.values()) < 3 * min(pairs.values()), "colluders could predict their auditor"
+
+
+def test_replayed_rounds_are_worked_ones_and_each_is_equally_likely() -> None:
+    audit, worked = replace(audit_of(audited()), replays=2), list(map(RoundIndex, (3, 4, 9, 15)))
+    drawn = Counter[RoundIndex]()
+    for number in range(DRAWS):
+        seeded = replace(audit, seed=BlobHash(hash_bytes(b"%d" % number)))
+        assert select_replays(seeded, worked) == select_replays(seeded, reversed(worked))
+        drawn.update(select_replays(seeded, worked))
+    assert all(0.45 < drawn[index] / DRAWS < 0.55 for index in worked)
+    assert select_replays(audit, worked[:1]) == worked[:1]
+
+
+def test_only_the_auditor_closes_an_audit_alone() -> None:
+    world = audited()
+    audit = audit_of(world)
+    for outcome in (AuditOutcome.PASS, AuditOutcome.INCONCLUSIVE):
+        with pytest.raises(Rejected, match="only as part of a jury's"):
+            record(world, audit, others(world, audit)[0], outcome)
 
 
 def test_zero_audit_fraction_samples_no_audits() -> None:
@@ -152,7 +174,9 @@ def test_first_failed_audit_forfeits_points_and_second_ejects() -> None:
     totals = total_points(world.state)
     assert totals["forfeited"] > 0
     assert totals["issued"] == totals["pending"] + totals["settled"] + totals["forfeited"]
-    assert all(audit.peer != cheater for audit in world.state.audits), "earlier windows are exempt"
+    assert all(audit.peer != cheater for audit in world.state.audits), (
+        "earlier intervals are exempt"
+    )
     convict(world, cheater)
     account = world.state.find_account(cheater)
     assert account is not None
@@ -200,11 +224,9 @@ def test_auditor_with_two_false_accusations_audits_no_more() -> None:
         assert accuser not in {audit.auditor for audit in draw_audits(state).audits}
 
 
-def record(
-    world: World, audit: Audit, judge: PeerId, outcome: AuditOutcome, skipped: int = 0
-) -> Audit | None:
+def record(world: World, audit: Audit, judge: PeerId, outcome: AuditOutcome) -> Audit | None:
     """Put a single verdict into the log, and return the audit if it is still open."""
-    said = Verdict(audit.peer, audit.first_round, outcome, skipped)
+    said = Verdict(audit.peer, audit.first_round, outcome)
     world.decide(RecordVerdict(judge, said, world.sign(judge, said).signature))
     return find_audit(world.state, audit.peer, audit.first_round)
 
@@ -236,19 +258,21 @@ def test_declined_audit_goes_on_and_only_a_quorum_blames_the_work(outcome: Audit
         account = require_account(world.state, peer)
         assert (account.failed_round, account.epoch_points == 0) == (None, is_blamed)
         assert world.state.is_granted(peer) is not is_blamed
-        world.run_until(Phase.TRAIN, rounds=world.state.closed_count + WINDOW)
+        world.run_until(Phase.TRAIN, rounds=world.state.closed_count + INTERVAL)
 
 
-def test_suspect_is_audited_in_every_window_until_one_passes() -> None:
+def test_suspect_is_audited_in_every_interval_until_one_passes() -> None:
     world = audited()
     peer = world.state.members[0].peer
     convict(world, peer)
     world.state = replace(world.state, rules=replace(world.state.rules, audit_permille=1))
-    for skipped, stays in ((WINDOW, True), (0, False)):
+    for outcome, stays in ((AuditOutcome.INCONCLUSIVE, True), (AuditOutcome.PASS, False)):
         world.state = replace(world.state, audits=())
-        world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 3 * WINDOW)
+        world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 3 * INTERVAL)
         assert {audit.peer for audit in world.state.audits} == {peer}
-        record(world, audit_of(world), audit_of(world).auditor, AuditOutcome.PASS, skipped)
+        audit = audit_of(world)
+        assert audit.replays == min(INTERVAL, THOROUGH_REPLAYS)
+        assert record(world, audit, audit.auditor, outcome) is None
         assert is_suspect(world.state, peer) is stays
 
 
@@ -289,7 +313,7 @@ def test_audit_of_an_auditor_that_left_is_handed_over() -> None:
     world = audited(6)
     audit = audit_of(world)
     withdraw(world, audit.auditor)
-    world.run_until(Phase.TRAIN, rounds=2 * WINDOW + 1)
+    world.run_until(Phase.TRAIN, rounds=2 * INTERVAL + 1)
     handed = find_audit(world.state, audit.peer, audit.first_round)
     assert handed is not None
     assert deliver_verdicts(world, handed, list_judges(world.state, handed))
@@ -300,24 +324,24 @@ def test_expired_audit_of_a_silent_auditor_is_replaced_by_one_of_another() -> No
     answered, *silent = world.state.audits
     record(world, answered, answered.auditor, AuditOutcome.PASS)
     world.state = replace(world.state, rules=replace(world.state.rules, audit_permille=0))
-    world.run_until(Phase.TRAIN, rounds=(AUDIT_WINDOWS + 1) * WINDOW + 1)
+    world.run_until(Phase.TRAIN, rounds=(AUDIT_INTERVALS + 1) * INTERVAL + 1)
     assert len(world.state.audits) == len(silent)
     for expired in silent:
         audit = audit_of(world, expired.peer)
-        assert audit.first_round == AUDIT_WINDOWS * WINDOW
+        assert audit.first_round == AUDIT_INTERVALS * INTERVAL
         assert audit.auditor != expired.auditor
 
 
 def end_with_audits(peers: int = 5) -> World:
     """Return a run in its last cooldown, with the usual time of a cooldown over."""
-    world = audited(peers, window=8, rounds=12)
+    world = audited(peers, interval=8, rounds=12)
     world.run_until(Phase.COOLDOWN)
     world.state = replace(world.state, usual_round_ms=10_000)
     world.wait(world.state.rules.cooldown_ms / 1000 + 1)
     return world
 
 
-def test_run_ends_with_the_last_verdict_and_its_last_window_is_audited() -> None:
+def test_run_ends_with_the_last_verdict_and_its_last_interval_is_audited() -> None:
     world = end_with_audits()
     assert {audit.first_round for audit in world.state.audits} == {0, 8}
     for audit in world.state.audits:
@@ -329,18 +353,26 @@ def test_run_ends_with_the_last_verdict_and_its_last_window_is_audited() -> None
         world.pool = replace(world.pool, verdicts=mempool.statements().verdicts)
         assert world.step()
     assert world.state.phase is Phase.FINISHED
-    assert find_audited_round(world.state) == world.state.closed_count
 
 
-def test_cheater_in_the_last_window_is_rolled_back_before_the_run_ends() -> None:
+def test_cheater_in_the_last_interval_is_convicted_before_the_run_ends() -> None:
     world = end_with_audits()
     audit = audit_of(world)
     assert deliver_verdicts(world, audit, list_judges(world.state, audit))
-    world.wait(AUDIT_WINDOWS * 8 * 10)  # the other auditors are silent
-    world.run_until(Phase.TRAIN)
-    assert world.state.rollbacks[0].peer == audit.peer
+    world.wait(AUDIT_INTERVALS * 8 * 10)  # the other auditors are silent
     world.run_until(Phase.FINISHED)
-    assert not world.state.rollbacks
+    assert require_account(world.state, audit.peer).failed_round is not None
+
+
+def test_run_waits_eight_rounds_per_replay_for_a_silent_auditor() -> None:
+    world = end_with_audits()
+    audits = tuple(replace(audit, replays=1) for audit in world.state.audits)
+    world.state = replace(world.state, audits=audits)
+    world.wait(7 * 10)
+    assert not world.step()
+    world.wait(10)
+    assert world.step()
+    assert world.state.phase is Phase.FINISHED
 
 
 def test_run_without_a_jury_does_not_wait_for_audits() -> None:
@@ -350,7 +382,7 @@ def test_run_without_a_jury_does_not_wait_for_audits() -> None:
 
 
 def test_last_rounds_of_an_epoch_are_audited_even_if_their_trainer_leaves() -> None:
-    world = audited(window=8)
+    world = audited(interval=8)
     leaver = world.state.members[0].peer
     world.wait(100_000)
     world.run_until(Phase.COOLDOWN)
@@ -364,12 +396,12 @@ def test_last_rounds_of_an_epoch_are_audited_even_if_their_trainer_leaves() -> N
     assert is_suspect(world.state, leaver)
 
 
-def test_trainer_cannot_change_its_tier_within_a_window_and_is_convicted_for_it() -> None:
+def test_trainer_cannot_change_its_tier_within_an_interval_and_is_convicted_for_it() -> None:
     """It did true work at a small tier, and would return to fake the rest at the full one."""
-    window, cheater = 8, identity(1)
+    interval, cheater = 8, identity(1)
     config = make_config(
         run={"total_rounds": 100},
-        committee={"audit_fraction": 1.0, "audit_interval_rounds": window},
+        committee={"audit_fraction": 1.0, "audit_interval_rounds": interval},
     )
     world = World.start(config, {n: make_join(tier=int(n == 1)) for n in range(1, 8)})
     world.run_until(Phase.TRAIN, rounds=1)
@@ -380,13 +412,13 @@ def test_trainer_cannot_change_its_tier_within_a_window_and_is_convicted_for_it(
     with pytest.raises(Rejected, match="not a waiting trainer"):
         world.decide(Enter(world.state.epoch, (PeerSignature(ready.sender, ready.signature),)))
     tiers = set()
-    while (state := world.state).closed_count < 2 * window:
+    while (state := world.state).closed_count < 2 * interval:
         slots = [(opened.round, slot) for opened in state.open_rounds for slot in opened.slots]
-        tiers |= {(index // window, s.tier) for index, s in slots if s.trainer == cheater.peer_id}
+        tiers |= {(index // interval, s.tier) for index, s in slots if s.trainer == cheater.peer_id}
         world.run_until(Phase.TRAIN, rounds=state.closed_count + 1)
     assert tiers - {(2, 0)} == {(0, 1), (1, 0)}
     audit = audit_of(world, cheater.peer_id)
-    assert (audit.first_round, audit.rounds, audit.tier) == (0, window, 1)
+    assert (audit.first_round, audit.rounds, audit.tier) == (0, interval, 1)
     assert deliver_verdicts(world, audit, list_judges(world.state, audit))
 
 
@@ -513,14 +545,14 @@ def test_byzantine_majority_of_a_tier_cannot_convict(
     members = (new_member(identity(index).peer_id, join) for index, join in enumerate(joins))
     state = replace(World.start(make_config()).state, members=tuple(members))
     peer, auditor = identity(1).peer_id, identity(0).peer_id
-    audit = Audit(peer, auditor, RoundIndex(0), 1, state.seed, Tier(0), 1)
+    audit = Audit(peer, auditor, RoundIndex(0), 1, 1, state.seed, Tier(0), 1)
     assert (len(list_judges(state, audit)) if has_jury(state, audit) else 0) == judges
 
 
 def test_block_may_sample_and_settle_the_same_audit() -> None:
     """A Byzantine proposer knows which audits its block samples, and may have verdicts ready."""
     world = audited()
-    world.run_until(Phase.TRAIN, rounds=2 * WINDOW)
+    world.run_until(Phase.TRAIN, rounds=2 * INTERVAL)
     while not (closing := due_commands(world.state, world.statements(), world.clock_ms)):
         world.wait(0.5)
     before = world.state

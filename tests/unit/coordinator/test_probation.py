@@ -21,7 +21,7 @@ from psyche_p2p.wire.records import Audit, ClosedRound, Trust
 from tests.support.coordinator.closing import commitments_of, head, holding, points_of
 from tests.support.coordinator.world import World, admit, identity, make_config, make_join
 
-WINDOW = 4
+INTERVAL = 4
 NEWCOMER = identity(100).peer_id
 
 
@@ -36,7 +36,7 @@ def start(founders: int = 4, keys: int = 1, speed: int = 1000, **sections: Any) 
     """Begin training with founders and with uninvited keys, the first of which is NEWCOMER."""
     sections = {
         "run": {"total_rounds": 4000},
-        "committee": {"audit_interval_rounds": WINDOW},
+        "committee": {"audit_interval_rounds": INTERVAL},
     } | sections
     world = World.start(make_config(**sections), founders)
     join(world, range(100, 100 + keys), tokens_per_s=speed)
@@ -71,7 +71,7 @@ def test_a_hundred_keys_that_deliver_noise_get_no_update_no_points_and_no_vote(
     honest = set(committee_at(world.state))
     world.cheats = {identity(index).peer_id for index in range(100, 200)}
     for _ in range(3):
-        for closed in train(world, WINDOW + 1):
+        for closed in train(world, INTERVAL + 1):
             assert {update.trainer for update in closed.accepted} == honest
             assert sum(update.batch.size for update in closed.accepted) == 24
             assert len(closed.probation) == slots
@@ -82,11 +82,11 @@ def test_a_hundred_keys_that_deliver_noise_get_no_update_no_points_and_no_vote(
     assert not any(map(world.state.has_worked, world.cheats))
 
 
-def test_a_passing_audit_of_a_whole_window_ends_probation() -> None:
-    world = start(committee={"audit_fraction": 0.001})
-    assert all(len(closed.accepted) == 4 for closed in train(world, WINDOW))
+def test_a_passing_audit_of_an_interval_ends_probation() -> None:
+    world = start(committee={"audit_interval_rounds": INTERVAL, "audit_fraction": 0.001})
+    assert all(len(closed.accepted) == 4 for closed in train(world, INTERVAL))
     (audit,) = list_trials(world)
-    assert (audit.peer, audit.first_round, audit.rounds) == (NEWCOMER, 0, WINDOW)
+    assert (audit.peer, audit.first_round, audit.rounds) == (NEWCOMER, 0, INTERVAL)
     assert points_of(world, NEWCOMER) == 0
     last = train(world, 3)[-1]
     assert NEWCOMER in {update.trainer for update in last.accepted}
@@ -96,9 +96,9 @@ def test_a_passing_audit_of_a_whole_window_ends_probation() -> None:
 
 
 def test_only_the_drawn_auditors_passing_verdict_ends_probation() -> None:
-    world = start(committee={"audit_fraction": 1.0})
+    world = start(committee={"audit_interval_rounds": INTERVAL, "audit_fraction": 1.0})
     world.cheats = {NEWCOMER}
-    train(world, WINDOW + 1)
+    train(world, INTERVAL + 1)
     (audit,) = list_trials(world)
     other_voter = next(peer for peer in committee_at(world.state) if peer != audit.auditor)
     by_other = replace(sign_pass(world, audit, other_voter), judge=other_voter)
@@ -114,18 +114,18 @@ def test_only_the_drawn_auditors_passing_verdict_ends_probation() -> None:
     assert world.decide(sign_pass(world, audit, audit.auditor)).trust_of(NEWCOMER) is Trust.UNPROVEN
 
 
-def test_less_than_half_a_window_of_work_is_not_audited() -> None:
+def test_less_than_half_an_interval_of_work_is_not_audited() -> None:
     world = start(members={"max_missed_rounds": 10})
     for _ in range(2):
         world.busy = set()
         train(world, 1)
         world.busy = {NEWCOMER}
-        train(world, WINDOW - 1)
+        train(world, INTERVAL - 1)
         assert not list_trials(world)
     assert world.state.is_on_probation(NEWCOMER)
 
 
-def test_a_probation_audit_outlives_the_epoch_that_cut_its_window_short() -> None:
+def test_a_probation_audit_outlives_the_epoch_that_cut_its_interval_short() -> None:
     world = start(committee={"audit_interval_rounds": 6})
     world.cheats = {NEWCOMER}
     train(world, 1)
@@ -140,9 +140,9 @@ def test_a_probation_audit_outlives_the_epoch_that_cut_its_window_short() -> Non
 def test_keys_take_turns_of_a_window_each() -> None:
     world = start(keys=3)
     world.cheats = {identity(index).peer_id for index in range(100, 103)}
-    holders = [closed.probation[0].trainer for closed in train(world, 4 * WINDOW)]
+    holders = [closed.probation[0].trainer for closed in train(world, 4 * INTERVAL)]
     turns = [(peer, len(list(rounds))) for peer, rounds in groupby(holders)]
-    assert {length for _, length in turns} == {WINDOW}
+    assert {length for _, length in turns} == {INTERVAL}
     assert {peer for peer, _ in turns[:3]} == world.cheats
     assert turns[3] == turns[0]
 
@@ -163,7 +163,7 @@ def test_an_untrusted_key_never_teaches() -> None:
 
 def test_an_untrusted_copy_does_not_displace_the_original() -> None:
     world = start()
-    train(world, 2 * WINDOW)
+    train(world, 2 * INTERVAL)
     *originals, own = commitments_of(world)
     assert own.sender == NEWCOMER
     copy = world.sign(
@@ -195,7 +195,7 @@ def test_waiting_keys_do_not_keep_an_invited_trainer_out_of_the_epoch() -> None:
 @pytest.mark.parametrize(
     ("audit_fraction", "expected"),
     [
-        (0.06, [("on probation", "audited 2 or more rounds"), ("left probation", "passed")]),
+        (0.06, [("on probation", "a turn of 2 or more rounds"), ("left probation", "passed")]),
         (0.0, [("on probation", f"psyche-peer run invite {NEWCOMER}")]),
     ],
 )
@@ -204,12 +204,12 @@ def test_start_and_end_of_probation_are_reported(
 ) -> None:
     """Without audits it cannot end, and the event gives the remedy."""
     run = {"total_rounds": 100, "owner": identity(1).peer_id}
-    committee = {"audit_interval_rounds": WINDOW, "audit_fraction": audit_fraction}
+    committee = {"audit_interval_rounds": INTERVAL, "audit_fraction": audit_fraction}
     world = World.start(make_config(run=run, committee=committee), 4)
     world.run_until(Phase.TRAIN)
     join(world, [100])
     changes: list[MemberChanged] = []
-    while (before := world.state).closed_count < 4 * WINDOW:
+    while (before := world.state).closed_count < 4 * INTERVAL:
         assert world.step()
         events = report_step(before, world.state, world.blocks[-1])
         changes += (event for event in events if isinstance(event, MemberChanged))

@@ -82,7 +82,14 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         epoch_since_round=RoundIndex(1),
         audits=(
             Audit(
-                identity(1).peer_id, identity(2).peer_id, RoundIndex(0), 1, state.seed, Tier(0), 1
+                identity(1).peer_id,
+                identity(2).peer_id,
+                RoundIndex(0),
+                1,
+                1,
+                state.seed,
+                Tier(0),
+                1,
             ),
         ),
         rollbacks=(Rollback(identity(1).peer_id, RoundIndex(0), RoundIndex(1), RoundIndex(1)),),

@@ -6,33 +6,31 @@ from dataclasses import replace
 
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import Mempool, State
-from psyche_p2p.coordinator.auditors import AUDIT_WINDOWS
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.ids import PeerId
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.audits import AuditDuties, compute_allowance_s
 from psyche_p2p.member.effects import RepeatWork
-from tests.unit.coordinator.test_audits import WINDOW, audited, others, verdict
+from tests.unit.coordinator.test_audits import audited, others, verdict
 
 
-def test_audit_is_requested_once_and_is_due_before_it_expires() -> None:
+def test_audit_is_requested_once_of_its_auditor_and_of_each_judge() -> None:
     world = audited()
     state = replace(world.state, audits=world.state.audits[:1])
     (audit,) = state.audits
     mempool = Mempool(state)
     assert mempool.take(world.envelope(audit.auditor, verdict(audit)))
 
-    def request(peer: PeerId, now: State = state) -> list[int]:
+    def request(peer: PeerId, now: State = state) -> list[bool]:
         actions = Actions(IdentitySigner(world.people[peer], now.run_id, now.genesis), mempool)
         duties = AuditDuties(peer, mempool, actions)
         duties.on_state(now)
         duties.on_state(now)
-        return [work.due_round for work in actions.take_effects() if isinstance(work, RepeatWork)]
+        return [work.is_accused for work in actions.take_effects() if isinstance(work, RepeatWork)]
 
     judge = others(world, audit)[0]
-    (auditors,), (judges,) = request(audit.auditor), request(judge)
-    assert auditors + WINDOW < judges < (AUDIT_WINDOWS + 1) * WINDOW
+    assert (request(audit.auditor), request(judge)) == ([False], [True])
     assert request(audit.peer) == []
     assert request(judge, replace(state, audits=(replace(audit, declined=(judge,)),))) == []
 

@@ -11,7 +11,6 @@ from psyche_p2p.coordinator import Statements
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.ids import RoundIndex
 from psyche_p2p.member.history import RoundHistory, WorkDependencies
-from psyche_p2p.node.training.audit_runner import list_work
 from psyche_p2p.wire import Commitment, Phase
 from tests.support.coordinator.closing import commitments_of, head, holding
 from tests.support.coordinator.world import World, make_commitment, make_config
@@ -45,8 +44,12 @@ class TrainerTimeline:
             if index >= ahead:
                 self._close(fates[index - ahead])
 
-    def list_audited(self, first: int = 0, most: int = WINDOW) -> list[int]:
-        return [work.round for work in list_work(self.history, self.me, RoundIndex(first), most)]
+    def list_audited(self) -> list[int]:
+        return [
+            closed.round
+            for closed in map(self.history.round, map(RoundIndex, range(WINDOW)))
+            if closed is not None and any(blob.trainer == self.me for blob in closed.work)
+        ]
 
     def _train(self, index: RoundIndex, fate: str) -> None:
         self.builds_on[index] = (
@@ -102,13 +105,3 @@ def test_copied_update_does_not_reset_the_authors_optimizer() -> None:
     assert [blob.trainer for blob in timeline.world.state.closed_rounds[0].copies] == [timeline.me]
     assert timeline.list_audited() == [0, 1, 2]
     assert timeline.builds_on[2] == {0, 1}
-
-
-def test_an_audit_takes_the_first_rounds_with_work_up_to_the_end_of_the_window() -> None:
-    timeline = TrainerTimeline("skipped", "delivered", "skipped", "delivered", "delivered")
-    assert timeline.list_audited(most=1) == [1]
-    works = list_work(timeline.history, timeline.me, RoundIndex(0), WINDOW)
-    assert {work.round: [gap.closed.round for gap in work.missed] for work in works} == {
-        1: [0],
-        3: [2],
-    }

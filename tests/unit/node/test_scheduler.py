@@ -495,7 +495,7 @@ def test_audit_runs_without_own_work_and_gives_way_to_it(tmp_path: Path) -> None
     """The fake trainer never finishes the replay."""
     harness = Harness(tmp_path, closed=2)
     auditor, peer, *_ = (member.peer for member in harness.world.state.members)
-    audit = Audit(peer, auditor, RoundIndex(0), 1, BLOB, Tier(0), 1)
+    audit = Audit(peer, auditor, RoundIndex(0), 1, 1, BLOB, Tier(0), 1)
     harness.world.state = replace(harness.world.state, audits=(audit,))
     harness.audit_allowance_s = None
     opened = harness.world.state.open_rounds
@@ -506,7 +506,7 @@ def test_audit_runs_without_own_work_and_gives_way_to_it(tmp_path: Path) -> None
 
     async def act() -> None:
         harness.own = (ParameterOffer(Tier(0), RoundIndex(0), BLOB, 1),)
-        harness.scheduler.perform(RepeatWork(audit, False, micro_batch=1, due_round=100))
+        harness.scheduler.perform(RepeatWork(audit, False, micro_batch=1))
         await asyncio.wait_for(until_slice(), 60)
         harness.commands.clear()
         for own in opened:

@@ -33,7 +33,7 @@ from psyche_p2p.events import (
 from psyche_p2p.ids import PeerId
 from psyche_p2p.observe.metrics import render_metrics
 from psyche_p2p.observe.run_history import Outcome, PeerHistory, Point
-from psyche_p2p.observe.summary import Fact, Summary, summarize
+from psyche_p2p.observe.summary import Fact, Summary, describe_figures, summarize
 from tests.support.observe.run_events import (
     ALONE,
     BATCH,
@@ -155,10 +155,13 @@ def test_round_shows_late_missing_and_refused_updates() -> None:
     ]
 
 
-def test_only_failed_audits_become_notices() -> None:
-    audits = [Audited(OTHER, 16, 4, 0.5, verdict, 1.0) for verdict in ("pass", "fail")]
-    (notice,) = history_of(*resume(), *audits).run_history.notices
+def test_only_failed_audits_are_shown_with_the_owners_remedy() -> None:
+    audits = [Audited(OTHER, 16, (19,), 0.5, 0.2, verdict, 1.0) for verdict in ("pass", "fail")]
+    seen = history_of(*resume(), *audits).run_history
+    (notice,) = seen.notices
     assert (notice.peer, notice.what) == (OTHER, "failed an audit")
+    *_, figure = describe_figures(seen)
+    assert (figure.tone, figure.note.endswith(f"run ban {OTHER}")) == ("bad", True)
 
 
 @pytest.mark.parametrize("lie", [math.nan, math.inf, 1e300, -1e300])

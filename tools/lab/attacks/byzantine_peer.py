@@ -96,10 +96,6 @@ class ByzantineDriver(Driver):
 
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Train):
-            if self.attack is Attack.OLD_WORK_WITH_GAPS and self._member.history.is_new_window(
-                effect.opened.round
-            ):
-                return
             effect = replace(effect, slot=replace(effect.slot, batch=self._choose_batch(effect)))
         message, attack = effect.envelope.message if isinstance(effect, Send) else None, self.attack
         if (
@@ -136,8 +132,8 @@ class ByzantineDriver(Driver):
             case Attack.LAST_BATCH if last is not None:
                 return last
             case Attack.LATE_FALSE_WORK if last is not None:
-                window = self.state.rules.audit_interval_rounds
-                return last if train.opened.round % window >= window // 2 else own
+                interval = self.state.rules.audit_interval_rounds
+                return last if train.opened.round % interval >= interval // 2 else own
             case Attack.HALF_BATCH:
                 return BatchInterval(own.start, own.start + (own.size + 1) // 2)
             case _:
@@ -294,7 +290,6 @@ _WORK: dict[Attack, Callable[[ByzantineDriver, Commitment], Commitment | None]] 
     Attack.EMPTY_UPDATE: ByzantineDriver.with_empty_update,
     Attack.ANOTHERS_BLOB: ByzantineDriver.with_anothers_blob,
     Attack.OLD_WORK: ByzantineDriver.with_old_work,
-    Attack.OLD_WORK_WITH_GAPS: ByzantineDriver.with_old_work,
     Attack.STALE_UPDATE: ByzantineDriver.with_stale_update,
     Attack.SMALLER_TIER: ByzantineDriver.with_smaller_tier,
 }

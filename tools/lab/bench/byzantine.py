@@ -39,7 +39,6 @@ _TIERS = (0, 0, 0, 1, 1)
 _ATTACKS = (
     Attack.RANDOM_SIGNS,
     Attack.OLD_WORK,
-    Attack.OLD_WORK_WITH_GAPS,
     Attack.STALE_UPDATE,
     Attack.ANOTHERS_BATCH,
     Attack.LAST_BATCH,

@@ -105,8 +105,11 @@ class ByzantinePeer(SimPeer):
     def make_commitment(self, train: Train) -> Commitment:
         """Return the commitment as the active attacks alter it."""
         honest = super().make_commitment(train)
-        work, window = (self.keys.peer, train.opened.round), self.state.rules.audit_interval_rounds
-        is_late = Attack.LATE_FALSE_WORK in self._attacks and work[1] % window >= window // 2
+        work, interval = (
+            (self.keys.peer, train.opened.round),
+            self.state.rules.audit_interval_rounds,
+        )
+        is_late = Attack.LATE_FALSE_WORK in self._attacks and work[1] % interval >= interval // 2
         if is_late or self._attacks.intersection((Attack.FALSE_WORK, Attack.RUNAWAY)):
             self.world.false_work.add(work)
         if Attack.UNAUDITABLE_WORK in self._attacks:
@@ -136,7 +139,7 @@ class ByzantinePeer(SimPeer):
     def judge(self, audit: Audit) -> AuditOutcome | None:
         outcome, is_auditor = super().judge(audit), audit.auditor == self.keys.peer
         if Attack.OBSTRUCTING_JUDGE in self._attacks:
-            choices = (None, AuditOutcome.UNAUDITABLE, AuditOutcome.ABSTAIN, AuditOutcome.PASS)
+            choices = (None, *(said for said in AuditOutcome if said is not AuditOutcome.FAIL))
             return choices[(audit.seed[0] + self.index) % len(choices)]
         if is_auditor and Attack.FALSE_ACCUSER in self._attacks:
             return AuditOutcome.FAIL

@@ -18,6 +18,7 @@ from lab.sim.transfers import Transfers
 from psyche_p2p.config import RunConfig
 from psyche_p2p.consensus import DUPLICATE_MS, Persist, SignatureChecker, WalRecord
 from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.audits import select_replays
 from psyche_p2p.ids import BlobHash, Height, PeerId, RoundIndex, Tier
 from psyche_p2p.member.effects import (
     AppendBlock,
@@ -369,7 +370,7 @@ class SimPeer:
             case MakeTargets():
                 self.later(TEACH_MS, self._teach, effect)
             case RepeatWork(audit):
-                self.later(REPEAT_MS * audit.rounds, self._finish_audit, audit)
+                self.later(REPEAT_MS * audit.replays, self._finish_audit, audit)
 
     def _train(self, train: Train) -> None:
         """Queue a batch; a student without valid targets contributes nothing."""
@@ -416,8 +417,14 @@ class SimPeer:
 
     def judge(self, audit: Audit) -> AuditOutcome | None:
         """Return the outcome of re-executing the audited rounds; None to withhold it."""
-        rounds = range(audit.first_round, audit.first_round + audit.rounds)
-        replayed = {(audit.peer, index) for index in rounds}
+        worked = {
+            closed.round
+            for state in self.disk.states
+            for closed in state.closed_rounds[-1:]
+            if 0 <= closed.round - audit.first_round < audit.rounds
+            and any(blob.trainer == audit.peer for blob in closed.work)
+        }
+        replayed = {(audit.peer, index) for index in select_replays(audit, worked)}
         if self.index in self.world.schedule.abstainers:
             return AuditOutcome.ABSTAIN
         if replayed & self.world.unauditable_work:
