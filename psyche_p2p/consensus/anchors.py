@@ -28,6 +28,7 @@ from psyche_p2p.coordinator import (
     encode_state,
     state_root,
 )
+from psyche_p2p.coordinator.audits import count_past_rounds
 from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import restore_state
 from psyche_p2p.errors import Rejected, WireError
@@ -105,6 +106,11 @@ def _check_confirmations(anchor: Anchor, checker: SignatureChecker) -> Iterator[
             if not checker.is_signed(vote, signature.voter, signature.signature):
                 raise Rejected(f"{short_id(signature.voter)} did not sign block {block.height}")
             yield signature.voter
+
+
+def find_first_needed_round(state: State) -> int:
+    """Return the first round that a member's log must have for audits, from this state on."""
+    return state.closed_count - count_past_rounds(state.rules) - 1
 
 
 def verify_entries(genesis: State, entries: Iterable[DecidedBlock | Anchor]) -> Iterator[State]:

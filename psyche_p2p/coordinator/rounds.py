@@ -20,7 +20,7 @@ from functools import lru_cache
 from itertools import chain
 
 from psyche_p2p.coordinator.assignment import open_rounds, trainers_of
-from psyche_p2p.coordinator.audits import count_past_rounds, draw_audits, draw_trials
+from psyche_p2p.coordinator.audits import draw_audits, draw_trials
 from psyche_p2p.coordinator.epochs import enter_cooldown
 from psyche_p2p.coordinator.membership import (
     POINTS_PER_ATTESTED_BATCH,
@@ -62,8 +62,6 @@ WITNESS_SILENCE_FACTOR = 4  # a silent witness is dropped after this * max_misse
 MAX_CLOSED_ROUNDS = 4
 MAX_UNSETTLED_ROUNDS = 64
 """Rounds without agreed roots that end an epoch: later, a recount might lack the updates."""
-KEPT_ROUNDS = 96
-"""The fewest past rounds whose updates a peer keeps, for recounts and for returning peers."""
 _GRACE = 2  # stragglers are waited for this many times the usual duration of a round
 _MIN_PATIENCE_MS = 10_000  # a pause of a reducer's process must not cost it the seat
 
@@ -85,12 +83,6 @@ def close_sealed(state: State, sealed: SealedRound, equivocators: Iterable[PeerI
     settled = draw_audits(_eject_equivocators(_settle(state, sealed), equivocators))
     continued = _continue(settled)
     return draw_trials(continued)
-
-
-def find_first_needed_round(state: State) -> RoundIndex:
-    """Return the first round that a member keeps, for audits, recounts and returning peers."""
-    kept = max(KEPT_ROUNDS, count_past_rounds(state.rules) + 1)
-    return RoundIndex(max(0, state.closed_count - kept))
 
 
 def require_closable(

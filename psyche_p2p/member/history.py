@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.rounds import find_first_needed_round
+from psyche_p2p.coordinator.audits import count_past_rounds
 from psyche_p2p.coordinator.state.committee import get_present
 from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
@@ -15,6 +15,8 @@ from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, Rou
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.wire.records import ClosedRound
 
+KEPT_ROUNDS = 96
+"""The fewest past rounds whose updates a peer keeps, for recounts and for returning peers."""
 _KEPT_ROOTS = 512
 
 
@@ -129,7 +131,8 @@ class RoundHistory:
     def forget_before(self, first: RoundIndex) -> RoundIndex:
         """Prune the rounds before `first` that no peer may need; return the first one kept."""
         if self._previous is not None:
-            first = min(first, find_first_needed_round(self._previous))
+            kept = max(KEPT_ROUNDS, count_past_rounds(self._previous.rules) + 1)
+            first = RoundIndex(max(0, min(first, self.closed_count - kept)))
         self._rounds = {index: closed for index, closed in self._rounds.items() if index >= first}
         return first
 

@@ -168,7 +168,7 @@ class PeerOptions(TrainingOptions):
     usual one sums no shard for the others.
     """
     kept_blocks: Annotated[int, Flag("--keep-blocks", "N", minimum=0)] = 4096
-    """Prune the block log, but keep its newest N blocks and all that audits and recounts need. Of
+    """Prune the block log, but keep its newest N blocks and all that audits need. Of
     an older epoch, only the certified state at its end stays. 0 keeps every block.
     """
     parameters_bytes_per_s: Annotated[

@@ -23,8 +23,7 @@ from tests.support.cli.shell import run
 
 _PRUNING = (
     *SHORT_EPOCHS,
-    "committee.rollback_rounds=2",
-    "optimizer.reset_interval_rounds=2",
+    "committee.audit_interval_rounds=2",
     "members.open=true",
 )
 
@@ -42,7 +41,7 @@ def test_late_joiner_downloads_the_weights_and_trains(world: World) -> None:
 
 @pytest.mark.slow
 def test_stranger_in_an_open_run_counts_only_after_its_probation(world: World) -> None:
-    (founder,) = start_run(world, [0], "members.open=true", "optimizer.reset_interval_rounds=4")
+    (founder,) = start_run(world, [0], "members.open=true", "committee.audit_interval_rounds=4")
     world.until_round(0)
     stranger = world.add()
     stranger.start(bootstrap=(founder.address,))

@@ -75,7 +75,6 @@ def test_helpers_pass_audits_after_a_rotation(world: World, is_sharded: bool) ->
     )
     world.expect_one_root()
     assert {audit.verdict for audit in list_audits()} == {"pass"}
-    assert not trainers[0].seen(events.UpdateExcluded)
     assert trainers[1].has_logged("as a helper 50%")
     if is_sharded:
         require_equal_sums(world)

@@ -10,9 +10,8 @@ from contextlib import aclosing
 from dataclasses import dataclass
 
 from psyche_p2p.consensus import SignatureChecker
-from psyche_p2p.consensus.anchors import verify_anchor
+from psyche_p2p.consensus.anchors import find_first_needed_round, verify_anchor
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.rounds import find_first_needed_round
 from psyche_p2p.errors import RemoteError, Unavailable
 from psyche_p2p.ids import Height, short_id
 from psyche_p2p.log import get_logger
@@ -72,7 +71,7 @@ async def fetch_old_epochs(
 ) -> AsyncGenerator[Epoch, None]:
     """Yield the epochs that a member may skip: a later anchor proves that it needs none of them.
 
-    So no source can leave this peer without the rounds for an audit or a recount.
+    So no source can leave this peer without the rounds for an audit.
     """
     recent: deque[Epoch] = deque()
     async with aclosing(fetch_epochs(client, contacts, start, kept_height)) as epochs:

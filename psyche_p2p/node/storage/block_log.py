@@ -23,7 +23,7 @@ from tempfile import TemporaryDirectory
 
 from typing_extensions import Self
 
-from psyche_p2p.consensus.anchors import AnchorBuilder
+from psyche_p2p.consensus.anchors import AnchorBuilder, find_first_needed_round
 from psyche_p2p.coordinator import State, compute_block_hash, decode_state, genesis_hash
 from psyche_p2p.coordinator.log_format import (
     ANCHOR_HEADER,
@@ -37,7 +37,6 @@ from psyche_p2p.coordinator.log_format import (
     peek_anchor,
     unwrap_anchor,
 )
-from psyche_p2p.coordinator.rounds import find_first_needed_round
 from psyche_p2p.errors import StorageError, WireError
 from psyche_p2p.files import storage_error, sync_data, write_atomically
 from psyche_p2p.ids import BlockHash, Height

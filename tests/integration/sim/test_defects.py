@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from lab.attacks.catalogue import Attack
 from lab.sim.network import LinkModel
-from lab.sim.schedule import Fault, FaultKind, OrderKind, Schedule, conviction_schedule
+from lab.sim.schedule import Fault, FaultKind, OrderKind, Schedule
 from lab.sim.world import World
 
 from psyche_p2p.consensus import agreement, certificates, rules, run_application
@@ -22,19 +22,17 @@ from psyche_p2p.coordinator import (
     audits,
     epochs,
     membership,
+    payouts,
     proposal,
     refusals,
-    rollbacks,
     rounds,
     transition,
 )
-from psyche_p2p.coordinator.credit import exclusions, payouts
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state import replicated as state
 from psyche_p2p.coordinator.state.signed import require_signed
 from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import RoundIndex, View
-from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.ids import View
 from psyche_p2p.wire import Attestation
 from tests.unit.consensus import test_agreement, test_chain, test_recovery
 
@@ -67,11 +65,6 @@ def _simulate_crashes() -> None:
         )
         links = LinkModel(latency_ms=120, jitter_ms=50)
         _simulate(seeds=2, faults=faults, links=links)
-
-
-def _simulate_convictions() -> None:
-    for seed in range(4):
-        assert World(conviction_schedule(seed)).run(60_000).violations == ()
 
 
 def _locking(name: str) -> Callable[[], None]:
@@ -112,13 +105,6 @@ def _accept_stale(verify: Any, run_id: Any, sender: Any, message: Any, signature
     except Rejected:
         if not isinstance(message, Attestation):
             raise
-
-
-def _list_all_worked(history: RoundHistory, trainer: Any, indices: Any) -> Any:
-    """Fill the gaps between the rounds, and add the one before."""
-    span = range(min(indices, default=0) - 1, max(indices, default=-2) + 1)
-    rounds = map(history.round, map(RoundIndex, span))
-    return tuple(c for c in rounds if c and any(blob.trainer == trainer for blob in c.accepted))
 
 
 def _unbound_seed(run_id: bytes, _height: int, _previous: bytes) -> bytes:
@@ -231,27 +217,6 @@ DEFECTS = (
         ),
     ),
     Defect(
-        "a rollback takes back rounds that the log leaves",
-        ((RoundHistory, "list_worked", _list_all_worked),),
-        _simulate_convictions,
-    ),
-    Defect(
-        "a conviction without a rollback",
-        ((audits, "order_rollback", lambda state, _peers: state),),
-        _simulate_convictions,
-    ),
-    Defect(
-        "a rollback confirmed without a quorum",
-        ((rollbacks, "compute_quorum", lambda _size: 1),),
-        lambda: _simulate(
-            seeds=2,
-            peers=5,
-            audit_interval_rounds=1,
-            byzantine=((1, (Attack.FALSE_WORK,)),),
-            faults=tuple(Fault(FaultKind.EVICT, at_ms, 1, ()) for at_ms in range(0, 9000, 20)),
-        ),
-    ),
-    Defect(
         "certificates not checked",
         (
             (
@@ -280,7 +245,6 @@ DEFECTS = (
         ),
         _simulate,
     ),
-    Defect("excluded updates are paid", ((exclusions, "_debit", lambda state, *_: state),), _pay),
     Defect("points vest at once", ((epochs, "vest_points", _vest_at_once),), _pay),
     Defect("a statement is paid twice", ((payouts, "get_paid_epoch", lambda _: 0),), _pay),
 )

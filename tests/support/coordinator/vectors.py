@@ -17,7 +17,7 @@ from psyche_p2p.coordinator.state.committee import score
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.coordinator.state.schedule import compute_batch_size, compute_learning_rate_bits
 from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, PeerId, public_key_from_peer_id
+from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, public_key_from_peer_id
 from psyche_p2p.wire import Role, encode
 from psyche_p2p.wire.records import Slot
 from tests.support.coordinator.world import World, identity, make_config, make_genesis, make_join
@@ -124,8 +124,9 @@ def _schedule(**schedule: Any) -> dict[str, Any]:
         make_config(run={"total_rounds": 12}, schedule={"learning_rate": 2e-3} | schedule)
     )
     parts = [range(24 * index, 24 * index + 24) for index in range(14)]
-    bits = [f"{compute_learning_rate_bits(rules, part, 0, 0):08x}" for part in parts]
-    cold = f"{compute_learning_rate_bits(rules, parts[8], 8, 7):08x}"
+    bits = [f"{compute_learning_rate_bits(rules, part, 0):08x}" for part in parts]
+    continued = replace(rules, first_round=RoundIndex(7))
+    cold = f"{compute_learning_rate_bits(continued, parts[8], 8):08x}"
     return schedule | {
         "total_samples": rules.total_samples,
         "samples_per_round": 24,

@@ -51,7 +51,6 @@ def write_taken(
         first_sample=SAMPLE,
         tokens=rounds * CONFIG.round_tokens,
         param_roots=initial_roots(config.model, 0),
-        audited_round=RoundIndex(0),
     )
     write_atomically(folder / MANIFEST_FILE, replace(manifest, origin=origin).to_json())
     return folder

@@ -52,7 +52,7 @@ def test_every_shipped_configuration_round_trips(path: Path) -> None:
         ('name = "nano"', "name = 'nano'"),
         ('name = "nano"', 'name = "n\\u0061no"'),
         ("warmup_tokens = 15_360", "warmup_tokens = 15_360\nfinal_ratio = 0.1"),
-        ("[schedule]", "[optimizer]\nsign_step_scale = 2\nweight_decay = -0.0\n[schedule]"),
+        ("[schedule]", "[optimizer]\nmax_grad_norm = 1\nweight_decay = -0.0\n[schedule]"),
         ("[schedule]", "optimizer = { local_steps = 1 }"),
     ],
 )

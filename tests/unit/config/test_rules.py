@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import time
+from math import inf, nan
 from typing import Any
 
 import pytest
 
-from psyche_p2p.config import load_run_config
+from psyche_p2p.config import OptimizerConfig, load_run_config
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.config.rules import InvalidConfigError, find_contradictions
 from tests.support.paths import ROOT
@@ -35,6 +36,43 @@ def broken_by(**changes: Any) -> list[str]:
     except InvalidConfigError as error:
         return [problem.key for problem in error.problems]
     return []
+
+
+@pytest.mark.parametrize(
+    ("path", "allowed", "refused"),
+    [
+        ("optimizer__name", ("adamw", "muloco"), ("adam", "AdamW", "")),
+        ("optimizer__bits", (0, 1, 8), (-1, 9, 4.0)),
+        ("optimizer__max_grad_norm", (0.0, 1e6), (-1.0, 2e6, inf, nan)),
+        ("optimizer__weight_decay", (0.0, 0.99), (-0.1, 1.0, nan)),
+        ("optimizer__adam_beta1", (0.0, 0.99), (-0.1, 1.0, nan)),
+        ("optimizer__adam_beta2", (0.0, 0.9999), (-0.1, 1.0, nan)),
+        ("optimizer__adam_epsilon", (1e-12, 1.0), (0.0, 1e-13, 2.0, nan)),
+        ("optimizer__overlap", (False, True), (1, "no")),
+        ("optimizer__local_steps", (1,), (0, 10_001)),
+        ("optimizer__max_local_steps", (10_000,), (0, 10_001)),
+        ("rounds__max_batch_growth", (1,), (0, 17)),
+        ("committee__audit_interval_rounds", (1, 1 << 20), (0, (1 << 20) + 1)),
+    ],
+)
+def test_optimizer_key_is_refused_outside_its_range(
+    path: str, allowed: tuple[object, ...], refused: tuple[object, ...]
+) -> None:
+    for value in allowed:
+        assert broken_by(**{path: value}) == [], value
+    for value in refused:
+        assert broken_by(**{path: value}) == [path.replace("__", ".")], value
+
+
+@pytest.mark.parametrize(
+    ("name", "overlap", "depth", "steps"),
+    [("adamw", True, 1, 1), ("adamw", False, 0, 1), ("muloco", True, 0, 8)],
+)
+def test_only_gradients_overlap_and_only_muloco_takes_local_steps(
+    name: str, overlap: bool, depth: int, steps: int
+) -> None:
+    optimizer = OptimizerConfig.model_validate({"name": name, "overlap": overlap, "local_steps": 8})
+    assert (optimizer.pipeline_depth, optimizer.steps_per_round) == (depth, steps)
 
 
 @pytest.mark.slow

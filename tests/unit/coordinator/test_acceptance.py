@@ -108,7 +108,6 @@ def test_equivocating_trainer_is_ejected_and_others_are_unharmed() -> None:
     assert account.is_banned
     assert member.status is MemberStatus.EJECTED
     assert world.state.points_forfeited >= earned > 0
-    assert not world.state.rollbacks
     assert all(member.missed_rounds == 0 for member in world.state.active_members)
 
 

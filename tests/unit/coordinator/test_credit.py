@@ -1,23 +1,21 @@
-"""Points: only for aggregated updates, vested after some epochs, and paid once."""
+"""Points: vested after some epochs and paid once."""
 
 from __future__ import annotations
-
-from dataclasses import replace
 
 import pytest
 
 from psyche_p2p import events
 from psyche_p2p.cli.run.report import report_run
-from psyche_p2p.coordinator import Mempool, State, due_commands, due_times_ms
+from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.payouts import VestingHistory, count_points
 from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import EpochIndex, PeerId, RoundIndex
+from psyche_p2p.ids import EpochIndex
 from psyche_p2p.node.reporting import report_step
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.commands import CloseEpoch, Exclude, OwnerCommand, PeerSignature
-from psyche_p2p.wire.messages import Exclusion, OwnerAction, OwnerOrder, Payout
-from tests.support.coordinator.world import World, identity, make_config, total_points
+from psyche_p2p.wire.commands import OwnerCommand
+from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Payout
+from tests.support.coordinator.world import World, make_config, total_points
 from tests.unit.coordinator.test_owner import MEMBER, OWNER, order
 
 CONFIG = make_config(
@@ -25,7 +23,6 @@ CONFIG = make_config(
     rounds={"epoch_s": 1.2, "warmup_s": 1.0, "cooldown_s": 1.0, "max_round_train_s": 1.0},
     members={"vesting_epochs": 2},
 )
-VOTERS = sorted(identity(index).peer_id for index in range(1, 5))
 
 
 def close_epochs(world: World, count: int, history: VestingHistory | None = None) -> State:
@@ -37,64 +34,6 @@ def close_epochs(world: World, count: int, history: VestingHistory | None = None
         if history is not None:
             history.on_state(world.state)
     return world.state
-
-
-def exclude(world: World, exclusion: Exclusion, signers: list[str]) -> Exclude:
-    signed = (world.sign(peer, exclusion) for peer in world.people if peer in signers)
-    signatures = sorted((entry.sender, entry.signature) for entry in signed)
-    return Exclude(exclusion, tuple(PeerSignature(*entry) for entry in signatures))
-
-
-def test_excluded_update_loses_its_points_once_a_quorum_reports_it() -> None:
-    world = World.start(CONFIG)
-    world.run_until(Phase.TRAIN, rounds=1)
-    closed, before = world.state.closed_rounds[0], count_points(world.state)
-    exclusion, mempool = Exclusion(closed.round, (1,)), Mempool(world.state)
-    for voter in VOTERS[:3]:
-        assert not mempool.has_urgent
-        assert mempool.take(world.envelope(voter, exclusion))
-    assert mempool.has_urgent
-    assert not mempool.take(world.envelope(identity(9).peer_id, exclusion))
-    (command,) = due_commands(world.state, mempool.statements(), world.clock_ms)
-    state = world.decide(command)
-    assert before - count_points(state) == {closed.accepted[1].trainer: closed.points[1]}
-    assert total_points(state)["issued"] == total_points(state)["pending"]
-    with pytest.raises(Rejected, match="no points to take back"):
-        world.decide(command)
-
-
-def test_epoch_waits_a_limited_time_for_the_quorum_of_a_reported_exclusion() -> None:
-    world = World.start(CONFIG)
-    world.run_until(Phase.COOLDOWN)
-    exclusion = Exclusion(world.state.closed_rounds[-1].round, (1,))
-    cooled_ms, last_ms = due_times_ms(world.state)
-
-    def list_due(reporters: list[PeerId], now_ms: int) -> list[type]:
-        reports = tuple(world.sign(peer, exclusion) for peer in reporters)
-        statements = replace(world.statements(), exclusions=reports)
-        return [type(command) for command in due_commands(world.state, statements, now_ms)]
-
-    assert list_due([], cooled_ms) == [CloseEpoch]
-    assert list_due(VOTERS[:1], last_ms - 1) == []
-    assert list_due(VOTERS[:1], last_ms) == [CloseEpoch]
-    assert list_due(VOTERS[:3], cooled_ms) == [Exclude, CloseEpoch]
-
-
-def test_exclusion_needs_a_quorum_of_genuine_reports_about_accepted_updates() -> None:
-    world = World.start(CONFIG)
-    world.run_until(Phase.TRAIN, rounds=1)
-    exclusion = Exclusion(RoundIndex(0), (1,))
-    genuine = exclude(world, exclusion, [*VOTERS])
-    for command, message in (
-        (exclude(world, exclusion, [*VOTERS[:2]]), "signatures of 3 voters"),
-        (exclude(world, exclusion, [*VOTERS[:2], identity(9).peer_id]), "signatures of 3 voters"),
-        (replace(genuine, signatures=genuine.signatures[:1] * 3), "not unique"),
-        (replace(genuine, exclusion=replace(exclusion, places=(2,))), "did not sign"),
-        (exclude(world, replace(exclusion, places=(1, 1)), [*VOTERS]), "no points"),
-        (exclude(world, replace(exclusion, places=(4,)), [*VOTERS]), "no points"),
-    ):
-        with pytest.raises(Rejected, match=message):
-            world.decide(command)
 
 
 def test_points_vest_after_two_more_epochs_and_a_ban_takes_the_rest() -> None:

@@ -170,11 +170,10 @@ def test_owner_bans_one_delegate_or_a_member_with_all_its_delegates() -> None:
     assert is_banned(order(world, OwnerAction.BAN, MEMBER.peer_id), SERVER)
 
 
-def test_member_forfeits_its_points_only_if_a_banned_delegate_is_rolled_back() -> None:
+def test_member_keeps_its_points_if_its_delegate_is_banned() -> None:
     world = with_delegates(start_invited(), [LAPTOP, SERVER])
     close_rounds(world, 4)
     assert earned(order(world, OwnerAction.BAN, SERVER.peer_id), MEMBER) > 0
-    assert earned(order(world, OwnerAction.BAN_AND_ROLL_BACK, LAPTOP.peer_id), MEMBER) == 0
 
 
 def test_owner_promotes_a_delegate() -> None:

@@ -437,7 +437,6 @@ def test_the_owner_pauses_and_resumes() -> None:
     world.wait(100)
     assert not world.step()
     order_resume(world, 2)
-    assert world.state.cold_since_round == world.state.next_round > 0
     world.run_until(Phase.TRAIN)
 
 

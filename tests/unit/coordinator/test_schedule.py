@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -17,6 +18,7 @@ from psyche_p2p.coordinator.state.schedule import (
     learning_rate_to_bits,
 )
 from psyche_p2p.errors import ConfigError
+from psyche_p2p.ids import RoundIndex
 from tests.support.coordinator.world import make_config
 
 
@@ -25,9 +27,9 @@ def rules(total: int = 100, **schedule: Any) -> Rules:
     return rules_of(make_config(run=run, schedule={"learning_rate": 2e-3} | schedule))
 
 
-def rate(of: Rules, round_index: int, cold_since: int = 0) -> float:
+def rate(of: Rules, round_index: int) -> float:
     samples = range(24 * round_index, 24 * (round_index + 1))
-    return learning_rate_from_bits(compute_learning_rate_bits(of, samples, round_index, cold_since))
+    return learning_rate_from_bits(compute_learning_rate_bits(of, samples, round_index))
 
 
 def test_warm_up_is_linear_and_reaches_the_peak() -> None:
@@ -70,16 +72,17 @@ def test_every_schedule_has_a_rate_for_every_round(total: int, data: st.DataObje
         assert rates[:warmup] == sorted(rates[:warmup])
 
 
-def test_a_cold_start_grows_linearly_from_the_pause_on() -> None:
+def test_rate_of_a_continued_run_grows_linearly_from_its_first_round() -> None:
     of = rules(kind="constant", cold_start_warmup_rounds=4)
-    assert rate(of, 20, 20) == pytest.approx(5e-4, rel=1e-7)
-    assert rate(of, 23, 20) == rate(of, 24, 20) == rate(of, 24)
+    continued = replace(of, first_round=RoundIndex(20))
+    assert rate(continued, 20) == pytest.approx(5e-4, rel=1e-7)
+    assert rate(continued, 23) == rate(continued, 24) == rate(of, 0)
 
 
 def test_rate_follows_the_tokens_and_not_the_round() -> None:
     of = rules(kind="linear", warmup_rounds=4, final_ratio=0.0)
     parts = (range(48), range(48, 1248), range(1248, 1249))
-    rates = [learning_rate_from_bits(compute_learning_rate_bits(of, part, 7, 0)) for part in parts]
+    rates = [learning_rate_from_bits(compute_learning_rate_bits(of, part, 7)) for part in parts]
     assert rates == pytest.approx([1e-3, 2e-3, 1e-3], rel=1e-7)
 
 

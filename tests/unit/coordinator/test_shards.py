@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from psyche_p2p.coordinator import decode_command, encode_command
-from psyche_p2p.coordinator.audits import convict
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.shards.settlement import make_settle_round
 from psyche_p2p.coordinator.state.groups import list_seats
@@ -106,11 +105,6 @@ def test_two_strikes_by_more_than_f_witnesses_give_the_seat_to_a_spare(accusers:
         world.decide(make_settle_round(world.state, accusing + others))
     after = list_seats(world.state.open_rounds[-1].groups)
     assert (after[1:], before[0] in after) == (before[1:], accusers == 2)
-
-
-def test_conviction_between_the_two_blocks_takes_back_the_sealed_update() -> None:
-    state = convict(start_sealed().state, identity(1).peer_id)
-    assert (state.rollbacks[0].first_round, state.rollbacks[0].end_round) == (0, 1)
 
 
 def _change_first(command: SettleRound, **changes: Any) -> SettleRound:

@@ -19,12 +19,11 @@ from psyche_p2p.coordinator import (
 from psyche_p2p.errors import Rejected, WireError
 from psyche_p2p.ids import BatchInterval, BlockHash, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.messages import Amendment, Payout, RollbackStep
+from psyche_p2p.wire.messages import Amendment, Payout
 from psyche_p2p.wire.records import (
     Audit,
     ClosedRound,
     InvitationRecord,
-    Rollback,
     SealedRound,
     StateRecord,
 )
@@ -73,7 +72,6 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         is_ending=True,
         is_pause_pending=True,
         owner_nonce=1,
-        cold_since_round=RoundIndex(1),
         members=state.members[1:],
         points_forfeited=1,
         payouts=(Payout(state.epoch, state.epoch, state.seed),),
@@ -92,9 +90,6 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
                 1,
             ),
         ),
-        rollbacks=(Rollback(identity(1).peer_id, RoundIndex(0), RoundIndex(1), RoundIndex(1)),),
-        rollback_steps=(RollbackStep(identity(1).peer_id, RoundIndex(0), RoundIndex(1), ()),),
-        unreverted_round=RoundIndex(0),
         sealed=SealedRound(ClosedRound(RoundIndex(0), 0, 1, ()), 0, 0, 0, 0),
         genesis=BlockHash(bytes(32)),
         invitations=(InvitationRecord(state.seed, identity(1).peer_id, 1, (), True),),
@@ -148,7 +143,7 @@ def test_resumed_run_continues_the_round_and_sample_counters() -> None:
     genesis = replace(make_genesis(config, {1: make_join()}), param_roots=first)
     state = genesis_state(config, genesis)
     assert (state.next_round, state.closed_count, state.param_round) == (7, 7, 7)
-    assert (state.data_index, state.cold_since_round) == (168, 7)
+    assert state.data_index == 168
     world = World(state, START_MS, {identity(1).peer_id: identity(1)})
     world.run_until(Phase.TRAIN)
     opened = world.state.open_rounds[0]

@@ -209,8 +209,7 @@ def test_stalled_cooldown_triggers_a_recount_that_is_published() -> None:
     member.start()
     member.follow_until(Phase.COOLDOWN)
     state, rules = member.world.state, member.world.state.rules
-    longest_ms = rules.cooldown_ms + max(rules.cooldown_ms, state.usual_round_ms)  # with exclusions
-    assert of_kind(RecountParameters, member.wait(longest_ms + RECOUNT_AFTER_MS - 1)) == []
+    assert of_kind(RecountParameters, member.wait(rules.cooldown_ms + RECOUNT_AFTER_MS - 1)) == []
     (request, *_) = of_kind(RecountParameters, member.wait(2 * REPEAT_MS))
     assert request == RecountParameters(state.epoch, Tier(0), state.closed_count)
     roots = param_roots(state.closed_count)

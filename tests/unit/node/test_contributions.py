@@ -29,13 +29,12 @@ from psyche_p2p.coordinator import Signed
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.events import Event, Received
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
-from psyche_p2p.member.effects import FetchPastRounds, FetchTargets, FetchUpdate, ForgetRounds
-from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input, PastRoundsFetched
+from psyche_p2p.member.effects import FetchTargets, FetchUpdate, ForgetRounds
+from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.wire import Commitment, SignedCommitment
-from psyche_p2p.wire.messages import AttestedBlob, RollbackStep
-from psyche_p2p.wire.records import ClosedRound, OpenRound, Slot
+from psyche_p2p.wire.records import OpenRound, Slot
 from tests.support.codec.builders import make_signs
 from tests.support.coordinator.closing import head
 from tests.support.coordinator.world import SCHEMA, make_config
@@ -253,23 +252,6 @@ def test_commitment_that_mismatches_its_blob_is_refused(tmp_path: Path) -> None:
     other_payload = harness.committed(good, payload_hash=BlobHash(bytes(32)))
     for signed, expected in ((too_small, "size: "), (other_payload, "payload_hash ")):
         assert expected in reason(harness.check(FetchTargets(signed, is_needed=False)))
-
-
-async def test_past_round_with_an_update_that_no_peer_holds_is_reported(tmp_path: Path) -> None:
-    harness, dispatched = Harness(tmp_path), list[Input | Event]()
-    here = harness.store.add(harness.targets())
-    held, gone = (
-        AttestedBlob(harness.slot.batch, harness.student, blob, blob)
-        for blob in (here, BlobHash(bytes(32)))
-    )
-    rounds = (
-        ClosedRound(RoundIndex(1), 0, 1, (held,)),
-        ClosedRound(RoundIndex(2), 0, 1, (held, gone)),
-    )
-    step = RollbackStep(harness.student, RoundIndex(1), RoundIndex(3), ())
-    await harness.open(dispatched.append).fetch_past(FetchPastRounds(step, rounds, RoundIndex(9)))
-    assert dispatched == [PastRoundsFetched(step, frozenset({RoundIndex(2)}))]
-    assert harness.store.holders(here) == [9]
 
 
 async def test_pinned_set_is_modified_only_on_the_event_loop(tmp_path: Path) -> None:

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner
-from psyche_p2p.coordinator.rollbacks import find_oldest_needed
 
 from psyche_p2p.cli.inspection.log import log as log_command
 from psyche_p2p.cli.inspection.log import verify_log
+from psyche_p2p.consensus.anchors import find_first_needed_round
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import BrokenLog, encode_log_entry, encode_log_head
 from psyche_p2p.coordinator.payouts import VestingHistory
@@ -65,13 +65,13 @@ def mark(state: State) -> TrustedBlock:
     return TrustedBlock(state.height, state.block_hash)
 
 
-def test_restart_replays_only_what_rollbacks_need(tmp_path: Path) -> None:
+def test_restart_replays_only_the_last_epochs(tmp_path: Path) -> None:
     run, states = play(), list[State]()
     run.write(tmp_path / "log").close()
     head = replay_own(BlockLog.open(tmp_path / "log"), states.append)
     assert head == run.states[-1]
     assert states[0] == run.start_of(EPOCHS - 1)
-    assert states[0].closed_count < find_oldest_needed(head)
+    assert states[0].closed_count < find_first_needed_round(head)
 
 
 def test_pruned_log_restarts_and_verifies(tmp_path: Path) -> None:
@@ -165,7 +165,7 @@ def test_new_or_returning_peer_skips_old_epochs(kept: int, height: int, tmp_path
     history = sync(log, source).history
     assert restart(log.path) == verify_log(log.path)[1] == run.states[-1]
     assert min(source.sent_heights) == run.start_of(EPOCHS - 1).height + 1
-    assert history.start_round == 0 < history.first_round < find_oldest_needed(run.states[-1])
+    assert history.start_round == 0 < history.first_round < find_first_needed_round(run.states[-1])
     assert read_anchors(log) == read_anchors(source.stored)
     sync(third := run.write(tmp_path / "c", height=0), Source(log))
     assert third.height == log.height

@@ -61,7 +61,7 @@ class Harness:
     """A scheduler, and recording fakes of all its collaborators."""
 
     def __init__(self, folder: Path, closed: int = 0, fetched: int = 0) -> None:
-        self.world = in_training(run={"total_rounds": 100}, committee={"rollback_rounds": 0})
+        self.world = in_training(run={"total_rounds": 100})
         self.history = RoundHistory()
         self.history.on_state(self.world.state)
         self.close_rounds(closed)

@@ -21,7 +21,7 @@ from psyche_p2p.config import run_id
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.events import Event, Received, Reduced
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
-from psyche_p2p.member.effects import CheckSums, FetchPastRounds, FetchPiece, FetchSum, ReduceShard
+from psyche_p2p.member.effects import CheckSums, FetchPiece, FetchSum, ReduceShard
 from psyche_p2p.member.inputs import Input, PieceFetched, ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.net.bulk.chunks import ChunkReader
@@ -29,7 +29,7 @@ from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.shards import ShardWork, ShardWorker
 from psyche_p2p.optim.aggregation import SignAggregator
 from psyche_p2p.train.ipc.rounds import list_shards, open_held, open_signs, store_pieces
-from psyche_p2p.wire.messages import AttestedBlob, RollbackStep, ShardSum
+from psyche_p2p.wire.messages import AttestedBlob, ShardSum
 from psyche_p2p.wire.records import ClosedRound, Group, OpenRound, Slot
 from tests.support.codec.builders import make_signs
 from tests.support.coordinator.world import identity, make_config
@@ -86,7 +86,7 @@ class Node:
     async def excerpt(self, contact: Any, blob_hash: BlobHash, place: int) -> bytes:
         return self.tamper(ChunkReader(self._source).read_excerpt(blob_hash, place))
 
-    def perform(self, effect: ShardWork | FetchPastRounds) -> Any:
+    def perform(self, effect: ShardWork) -> Any:
         async def scenario() -> Input:
             answers = asyncio.Queue[Input]()
 
@@ -103,10 +103,7 @@ class Node:
             worker = ShardWorker(
                 CONFIG, self.me, self.store, contributions, self, members, dispatch
             )
-            if isinstance(effect, FetchPastRounds):
-                await contributions.fetch_past(effect)
-            else:
-                worker.perform(effect)
+            worker.perform(effect)
             await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
             return await asyncio.wait_for(answers.get(), 60)
 
@@ -222,19 +219,6 @@ def test_reducers_hold_only_their_pieces_and_seal_the_same_sum(published: Round)
 def test_reducing_without_a_piece_fails(published: Round) -> None:
     answer = published.node().perform(ReduceShard(EPOCH, published.closed, 1))
     assert answer == ShardReduced(ROUND, 1, None)
-
-
-def test_rollback_fetches_only_the_convicted_trainers_pieces(published: Round) -> None:
-    reducer, named = published.reduce()
-    published.store.add(reseal(reducer.store, named.blob_hash))
-    closed, node = replace(published.closed, sums=(named,)), published.node()
-    step = RollbackStep(PEERS[2], ROUND, RoundIndex(ROUND + 1), ())
-    assert node.perform(FetchPastRounds(step, (closed,), ROUND)).missing == set()
-    assert node.list_held(published) == {(2, 1)}
-    published.store.remove(published.list_pieces()[2][1].blob_hash)
-    assert published.node("late").perform(FetchPastRounds(step, (closed,), ROUND)).missing == {
-        ROUND
-    }
 
 
 def test_trainer_follows_a_tip_to_the_reporters_shard(published: Round) -> None:

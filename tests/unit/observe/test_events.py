@@ -76,10 +76,10 @@ def test_event_names_are_stable() -> None:
         "continued", "distill_progress", "diverged", "evaluated",
         "finished", "former_points",
         "idle", "invited", "join_refused", "member", "members", "metrics", "paths",
-        "peer_fault", "phase", "received", "reduced", "restarted", "resynced", "rollback_ordered",
-        "rolled_back", "root_agreed",
+        "peer_fault", "phase", "received", "reduced", "restarted", "resynced",
+        "root_agreed",
         "round_closed", "run_found", "sampled", "started", "stopped",
-        "traffic", "trained", "update_excluded", "weights_download_progress",
+        "traffic", "trained", "weights_download_progress",
     ]  # fmt: skip
 
 

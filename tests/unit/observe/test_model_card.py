@@ -9,7 +9,6 @@ from huggingface_hub import ModelCard
 
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.rollbacks import mark_audited
 from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.events import Evaluated, Event
 from psyche_p2p.ids import PeerId, RoundIndex, short_id
@@ -51,14 +50,6 @@ def test_model_card_is_the_same_however_much_later_a_peer_writes_it() -> None:
     tokens = next(state.trained_tokens for state in states if state.closed_count == 3)
     assert f"after 3 rounds and {tokens:,} tokens" in readme
     assert readme.count("% |") == 4
-
-
-def test_model_card_says_up_to_which_round_work_is_audited() -> None:
-    states = list_states(4)
-    assert "No round is audited yet" in describe(states, 4)
-    for member in states[-1].members:
-        states = [mark_audited(state, member.peer, 2) for state in states]
-    assert "audited up to round 2:" in describe(states, 4)
 
 
 def test_former_member_keeps_credit_and_ejected_one_does_not() -> None:

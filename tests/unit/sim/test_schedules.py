@@ -40,11 +40,11 @@ def test_invariants_hold_in_small_networks(batch: int) -> None:
         require_no_violation(seed, None, None, LIMIT_MS)
 
 
-def test_invariants_hold_through_convictions_and_rollbacks() -> None:
+def test_invariants_hold_through_convictions() -> None:
     worlds = [World(conviction_schedule(seed)) for seed in range(max(3, COUNT // BATCHES))]
     for world in worlds:
         assert world.run(LIMIT_MS).violations == (), f"--convictions --seed {world.schedule.seed}"
-    assert any(world.monitor.convictions and world.monitor.reverted for world in worlds)
+    assert any(world.monitor.convictions for world in worlds)
 
 
 @pytest.mark.slow
@@ -61,12 +61,6 @@ def test_run_finishes_when_one_of_two_tier_0_holders_reports_false_roots(seed: i
     result = World(random_schedule(seed, None, None, rounds=3)).run(LIMIT_MS)
     assert result.violations == ()
     assert result.is_finished
-
-
-@pytest.mark.slow
-def test_excluded_update_of_an_epochs_last_round_is_not_paid() -> None:
-    """Found by the 10,000: the final attestations overtook the reports of the exclusion."""
-    require_no_violation(8701, None, None, LIMIT_MS)
 
 
 @pytest.mark.slow

@@ -9,7 +9,6 @@ from psyche_p2p.cli.exit_codes import run_command
 
 BENCHMARKS = {
     "adapters": "LoRA fine-tuning by three peers against peft and AdamW on one machine.",
-    "backdoor": "A backdoor on a real network, before and after conviction and rollback.",
     "bulk": "Blob transfer throughput between two processes, against raw gRPC.",
     "codec": "Time to compute, encode, decode and apply a sign update.",
     "curve": "The loss of nano with AdamW, against a stored curve.",
@@ -51,7 +50,6 @@ _MODULES = {
     "fleet": "scaling.fleet",
     "scale": "scaling.scale",
     "generate": "training.generate",
-    "backdoor": "attacks.backdoor",
     "bulk": "transfer.bulk",
     "filters": "attacks.filters",
     "plan": "training.plan",

@@ -8,7 +8,6 @@ audits are on, and the attacker does not see the other updates first.
 from __future__ import annotations
 
 import tempfile
-from dataclasses import dataclass
 from pathlib import Path
 
 import click
@@ -21,7 +20,7 @@ from lab.localnet.peer import Peer
 from lab.localnet.plan import Plan, make_run_config
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.events import Evaluated, UpdateExcluded
+from psyche_p2p.events import Evaluated
 
 _HONEST, _SAMPLES = 2, 4
 """With more honest peers, audits would soon eject the attacker (`tools/bench byzantine`)."""
@@ -40,13 +39,6 @@ class _AttackedNetwork(LocalNetwork):
         return self.peers
 
 
-@dataclass(frozen=True, slots=True)
-class _Ending:
-    loss: float
-    excluded: list[int]
-    """Number of rounds in which each peer's update was excluded."""
-
-
 @click.command(help=__doc__, epilog="Example: tools/bench harm --seeds 1 --rounds 100")
 @click.option(
     "--seeds", type=click.IntRange(1), default=3, show_default=True, help="Number of seeds."
@@ -61,21 +53,17 @@ def bench(seeds: int, rounds: int, path: Path, check: bool) -> ExitCode:
         without = _train(path, seed, rounds, Attack.NONE)
         for attack in _ATTACKS:
             beside = _train(path, seed, rounds, attack)
-            about = {"attack": attack.value, "seed": seed, "excluded_rounds": beside.excluded}
-            cost = round(beside.loss - without.loss, 4)
-            report("harm.cost", cost, "nats", without=round(without.loss, 4), **about)
-            run, (*honest, attacker) = f"{attack.value}, seed {seed}", beside.excluded
-            is_met[f"cost of {run}"] = cost < _MOST_NATS
-            is_met[f"honest updates excluded beside {run}"] = not any(honest)
-            if attack is Attack.COVERED_SQUARES:
-                is_met[f"exclusions of {run}"] = attacker > rounds / 2
+            about = {"attack": attack.value, "seed": seed}
+            cost = round(beside - without, 4)
+            report("harm.cost", cost, "nats", without=round(without, 4), **about)
+            is_met[f"cost of {attack.value}, seed {seed}"] = cost < _MOST_NATS
     return check_bounds(is_met, check)
 
 
-def _train(path: Path, seed: int, rounds: int, attack: Attack) -> _Ending:
+def _train(path: Path, seed: int, rounds: int, attack: Attack) -> float:
     plan = Plan((0,) * (_HONEST + (attack is not Attack.NONE)), seed=seed)
     sizes = (f"rounds.global_batch_size_{end}={_SAMPLES * plan.peers}" for end in ("start", "end"))
-    changes = ("rounds.equal_batches=true", "rounds.max_stretch=1", *sizes)
+    changes = ("rounds.equal_batches=true", *sizes)
     config = make_run_config(load_run_config(path), plan, rounds, changes)
     with tempfile.TemporaryDirectory(prefix="psyche-harm-") as folder:
         network = _AttackedNetwork(plan, config, Path(folder), None, {_HONEST: BYZANTINE_PEER})
@@ -83,7 +71,4 @@ def _train(path: Path, seed: int, rounds: int, attack: Attack) -> _Ending:
         peers = train_to_end(network)
     noted = peers[0].tally.noted
     *_, last = (event for event in noted if isinstance(event, Evaluated) and event.tier == 0)
-    excluded = [
-        peer for event in noted if isinstance(event, UpdateExcluded) for peer in event.trainers
-    ]
-    return _Ending(last.loss, [excluded.count(peer.tally.peer) for peer in peers])
+    return last.loss

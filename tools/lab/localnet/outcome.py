@@ -22,7 +22,6 @@ from psyche_p2p.events import (
     PeerFaulted,
     Restarted,
     Resynced,
-    UpdateExcluded,
 )
 from psyche_p2p.ids import Tier, short_id
 from psyche_p2p.model.spec.schema import count_parameters
@@ -202,7 +201,6 @@ def _events(peers: Sequence[Peer]) -> dict[str, list[dict[str, Any]]]:
         "restarts": _collect_events(tallies, Restarted),
         "accusations": _collect_events(tallies, PeerFaulted),
         "audits": _collect_events(tallies, Audited),
-        "left_out": _collect_events(tallies, UpdateExcluded),
         "resyncs": _collect_events(tallies, Resynced),
         "divergences": _collect_events(tallies, Diverged),
         "kills": [{"by": peer.tally.peer, "count": peer.kills} for peer in peers if peer.kills],

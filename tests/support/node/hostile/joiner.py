@@ -144,7 +144,7 @@ class Machine:
                     0,
                     0,
                     batch if batch > 1 << 30 else 2,
-                    compute_learning_rate_bits(rules, range(2), 0, 0),
+                    compute_learning_rate_bits(rules, range(2), 0),
                 )
             )
         directory.checkpoints.mkdir(exist_ok=True)

@@ -71,7 +71,7 @@ def bench(blocks: int, peers: int, keep: Path | None, check: bool) -> int:
 
 
 def _make_config(peers: int) -> RunConfig:
-    """Return a run with the default audits and rollback reach, and one block a round."""
+    """Return a run with the default audits, and one block a round."""
     values = make_config(Schedule(0, peers, rounds=10**7, epoch_s=3600.0)).model_dump()
     values["rounds"]["max_round_train_s"] = 3500.0
     values["committee"] = {"group_size": 256}
