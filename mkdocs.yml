@@ -50,7 +50,6 @@ nav:
       - concepts/tiers.md
       - concepts/consensus.md
       - concepts/audits.md
-      - concepts/rollback.md
       - concepts/threat-model.md
       - concepts/related-work.md
       - concepts/source-designs.md
