@@ -21,15 +21,7 @@ from psyche_p2p.blobs.teacher_targets import (
     seal_run_targets,
     seal_teacher_targets,
 )
-from psyche_p2p.blobs.update import (
-    StoredSigns,
-    Update,
-    has_signs,
-    list_tensors,
-    open_update,
-    read_update,
-    seal_update,
-)
+from psyche_p2p.blobs.update import list_tensors, seal_update
 from psyche_p2p.blobs.validate import Flaw, Reason, validate_blob
 
 __all__ = [
@@ -44,13 +36,8 @@ __all__ = [
     "read_rollouts",
     "read_layout",
     "Origin",
-    "Update",
-    "StoredSigns",
     "list_tensors",
     "seal_update",
-    "open_update",
-    "read_update",
-    "has_signs",
     "seal_dense",
     "read_dense",
     "seal_teacher_targets",

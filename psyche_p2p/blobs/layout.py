@@ -173,6 +173,7 @@ def draft_header(
     base_precision: str = "",
     param_round: int = 0,
     previous: BlobHash | None = None,
+    max_tier: int = 0,
 ) -> BlobHeader:
     """Build a header without sections, for `seal_blob` to complete."""
     return BlobHeader(
@@ -196,6 +197,7 @@ def draft_header(
         param_round=param_round,
         previous=previous,
         helper=origin.helper,
+        max_tier=max_tier,
     )
 
 
@@ -285,6 +287,8 @@ def check_kind(header: BlobHeader) -> Iterator[str]:
         yield "a piece or a sum lists no tensors" if is_striped else "no tensors"
     if header.shard >= (header.shard_count if is_striped else 1):
         yield f"shard {header.shard} of {header.shard_count}"
+    if header.max_tier > (MAX_TIER if header.kind is BlobKind.UPDATE else 0):
+        yield f"max_tier {header.max_tier} is not possible"
     if header.tier > MAX_TIER:
         yield f"tier {header.tier}, at most {MAX_TIER} is possible"
     for what, names in (

@@ -1,19 +1,20 @@
-"""The blobs of a sharded round: an update's index, its pieces, and each shard's sum.
+"""Stripes in blobs, and the blobs of a sharded round: an update's pieces, and each shard's sum.
 
-An index has the header of an update, and lists one piece for each shard. A piece and a sum have two
-sections: a table with the size and hash of each of the shard's stripes, and then the stripes. The
-index pins each piece's table, so one stripe of a piece can be fetched and verified alone.
+Stripes take two sections: a table with the size and hash of each, and then the stripes. An index
+has the header of an update, and lists one piece for each shard. It pins each piece's table, so one
+stripe of a piece can be fetched and verified alone, and states each piece's norm.
 
-Neither names its producer. So all reducers seal the same sum, and equal signs give equal indexes,
-whose payload hashes reveal copies.
+No piece or sum names its producer. So all reducers seal the same sum, and equal updates give equal
+indexes, whose payload hashes reveal copies.
 """
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass, replace
 from itertools import accumulate, pairwise
 
 from psyche_p2p.blobs.layout import (
@@ -25,19 +26,18 @@ from psyche_p2p.blobs.layout import (
     seal_blob,
 )
 from psyche_p2p.blobs.manifest import BlobError
-from psyche_p2p.codec import SignUpdate, Stripe, StripeSum
-from psyche_p2p.codec.signs import pack_signs, unpack_signs
+from psyche_p2p.codec import Quantized, Stripe
+from psyche_p2p.codec.grid import max_encoded_bytes
 from psyche_p2p.errors import WireError
 from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, Tier
+from psyche_p2p.ids import BlobHash
 from psyche_p2p.wire import BlobHeader, BlobKind, encode
 
-_INDEX_ENTRY, _TABLE_ENTRY = struct.Struct("<32sQ32s"), struct.Struct("<I32s")
-_INDEX, _TABLE, _STRIPES = "pieces", "table", "stripes"
+_INDEX_ENTRY, _TABLE_ENTRY = struct.Struct("<32sQ32sd"), struct.Struct("<I32s")
+_INDEX, _TABLE, _STRIPES, SALT = "pieces", "table", "stripes", "salt"
+_MAX_SQUARED_NORM = 1e30  # so that sums of them stay finite
 HEADER_BYTES = 1 << 10
 """The size limit of a piece's or a sum's header."""
-PIECE_BITS, SUM_BITS = 3, 11
-"""The most bits a parameter: in a sum, a matrix of one column has a level for each."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +47,7 @@ class PieceEntry:
     blob_hash: BlobHash
     size_bytes: int
     table_hash: BlobHash
+    squared_norm: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,63 +60,52 @@ class Shard:
 
     def bound_bytes(self, bits: int) -> int:
         """Return the size limit of a blob of this shard with so many bits a parameter."""
-        sizes = (HEADER_BYTES + bits * stripe.largest.size // 8 for stripe in self.stripes)
-        return HEADER_BYTES + sum(sizes)
+        sizes = (max_encoded_bytes(stripe.count_blocks(0), bits) for stripe in self.stripes)
+        return HEADER_BYTES + sum(sizes) + len(self.stripes) * _TABLE_ENTRY.size
 
 
-@dataclass(frozen=True, slots=True)
-class StripedSigns:
-    """An update's signs on some stripes, decoded one stripe at a time on each iteration."""
-
-    tier: Tier
-    stripes: Sequence[tuple[Stripe, memoryview]]
-
-    def segments(self) -> Iterator[SignUpdate]:
-        """Yield each stripe's signs at their places in the vector; BlobError if malformed."""
-        for stripe, data in sorted(self.stripes, key=lambda pair: pair[0].parts[self.tier].start):
-            part = stripe.parts[self.tier]
-            with _as_blob_error():
-                signs = unpack_signs(data, part.stop - part.start)
-            yield SignUpdate(signs.positions + part.start, signs.down)
+def encode_stripes(stripes: Sequence[bytes]) -> list[tuple[str, bytes]]:
+    """Return the sections of some encoded stripes."""
+    table = b"".join(_TABLE_ENTRY.pack(len(data), hash_bytes(data)) for data in stripes)
+    return [(_TABLE, table), (_STRIPES, b"".join(stripes))]
 
 
-def seal_piece(origin: Origin, shard: Shard, signs: SignUpdate) -> SealedBlob:
-    """Seal the part of a whole update that lies in a shard."""
-    parts = (stripe.parts[origin.tier] for stripe in shard.stripes)
-    stripes = [pack_signs(signs.on(part), part.stop - part.start) for part in parts]
-    return _seal_stripes(_draft(BlobKind.PIECE, origin, shard), stripes)
-
-
-def seal_index(draft: BlobHeader, pieces: Sequence[SealedBlob]) -> SealedBlob:
-    """Seal an update's header with the list of its pieces."""
+def encode_index(pieces: Sequence[SealedBlob], squared_norms: Sequence[float]) -> tuple[str, bytes]:
+    """Return the section that lists an update's pieces."""
     entries = (
-        PieceEntry(
-            piece.blob_hash, piece.manifest.size_bytes, BlobHash(hash_bytes(piece.pieces[1]))
-        )
-        for piece in pieces
+        (piece.blob_hash, piece.manifest.size_bytes, hash_bytes(piece.pieces[1]), squared_norm)
+        for piece, squared_norm in zip(pieces, squared_norms, strict=True)
     )
-    listed = b"".join(_INDEX_ENTRY.pack(*astuple(entry)) for entry in entries)
-    return seal_blob(replace(draft, shard_count=len(pieces)), [(_INDEX, listed)])
+    return _INDEX, b"".join(_INDEX_ENTRY.pack(*entry) for entry in entries)
+
+
+def seal_piece(origin: Origin, shard: Shard, stripes: Sequence[bytes]) -> SealedBlob:
+    """Seal an update's encoded stripes in a shard."""
+    return seal_blob(_draft(BlobKind.PIECE, origin, shard), encode_stripes(stripes))
 
 
 def seal_sum(origin: Origin, shard: Shard, stripes: Sequence[bytes]) -> SealedBlob:
-    """Seal the encoded `StripeSum` of each of a shard's stripes."""
-    return _seal_stripes(_draft(BlobKind.SUM, origin, shard), stripes)
+    """Seal the encoded mean on each of a shard's stripes."""
+    return seal_blob(_draft(BlobKind.SUM, origin, shard), encode_stripes(stripes))
 
 
 def read_index(view: BlobView) -> list[PieceEntry]:
     """Return the pieces that an index lists, or raise BlobError."""
     count, names = view.header.shard_count, [section.name for section in view.header.sections]
-    if names != [_INDEX] or count < 2 or len(view.payload) != count * _INDEX_ENTRY.size:
-        raise BlobError(f"the sections are not a list of {count} pieces")
-    return [PieceEntry(*entry) for entry in _INDEX_ENTRY.iter_unpack(view.payload)]
+    if names != [_INDEX, SALT] or count < 2 or len(view.sections()[0]) != count * _INDEX_ENTRY.size:
+        raise BlobError(f"the sections are not a list of {count} pieces and a salt")
+    entries = [PieceEntry(*entry) for entry in _INDEX_ENTRY.iter_unpack(view.sections()[0])]
+    if not all(0 <= entry.squared_norm <= _MAX_SQUARED_NORM for entry in entries):
+        raise BlobError("the norm of a piece is negative, huge or not a number")
+    return entries
 
 
 def split_stripes(view: BlobView) -> list[tuple[BlobHash, memoryview]]:
-    """Return each stripe of a piece or a sum with the hash that its table claims."""
-    if [section.name for section in view.header.sections] != [_TABLE, _STRIPES]:
+    """Return each stripe of a blob with the hash that its table claims."""
+    salt = [SALT] if view.header.kind is BlobKind.UPDATE else []
+    if [section.name for section in view.header.sections] != [_TABLE, _STRIPES, *salt]:
         raise BlobError("the sections are not a table and its stripes")
-    table, data = view.sections()
+    table, data, *_ = view.sections()
     if len(table) % _TABLE_ENTRY.size:
         raise BlobError(f"a table of {len(table)} bytes ends inside an entry")
     entries = list(_TABLE_ENTRY.iter_unpack(table))
@@ -129,40 +119,47 @@ def split_stripes(view: BlobView) -> list[tuple[BlobHash, memoryview]]:
 
 
 def check_table(view: BlobView) -> None:
-    """Raise BlobError unless a piece's or a sum's table matches its stripes."""
+    """Raise BlobError unless a blob's table matches its stripes."""
     for place, (claimed, data) in enumerate(split_stripes(view)):
         if hash_bytes(data) != claimed:
             raise BlobError(f"stripe {place} is not what the table's hash says")
 
 
-def check_piece(view: BlobView, origin: Origin, shard: Shard, entry: PieceEntry) -> None:
+def check_piece(view: BlobView, origin: Origin, shard: Shard, entry: PieceEntry, bits: int) -> None:
     """Raise BlobError unless this is a valid piece, and the one that `entry` describes."""
-    _require_canonical(view, _draft(BlobKind.PIECE, origin, shard), shard)
+    _require_canonical(view, _draft(BlobKind.PIECE, origin, shard))
     if (len(view.data), hash_bytes(view.sections()[0])) != (entry.size_bytes, entry.table_hash):
         raise BlobError("the piece's size or table is not what its index says")
-    for _ in StripedSigns(origin.tier, pair_stripes(view, shard)).segments():
-        pass
+    if measure_stripes(view, shard, bits) != entry.squared_norm:
+        raise BlobError("the piece's norm is not what its index says")
 
 
-def check_sum(view: BlobView, origin: Origin, shard: Shard) -> None:
-    """Raise BlobError unless header and table are a sum's; `read_sum` checks the stripes."""
-    _require_canonical(view, _draft(BlobKind.SUM, origin, shard), shard)
+def check_sum(view: BlobView, origin: Origin, shard: Shard, bits: int, max_norm: float) -> None:
+    """Raise BlobError unless this is a well-formed sum, which valid updates could have."""
+    _require_canonical(view, _draft(BlobKind.SUM, origin, shard))
+    if (norm := math.sqrt(measure_stripes(view, shard, bits))) > max_norm:
+        raise BlobError(f"the sum's norm is {norm:.4g}, valid updates give at most {max_norm:.4g}")
 
 
-def read_sum(view: BlobView, shard: Shard, updates: int) -> Iterator[StripeSum]:
-    """Decode a sum of so many updates; raise BlobError on reaching a malformed stripe."""
-    for stripe, data in pair_stripes(view, shard):
-        with _as_blob_error():
-            stripe_sum = StripeSum.decode(data, stripe, updates)
-        yield stripe_sum
+def measure_stripes(view: BlobView, shard: Shard, bits: int) -> float:
+    """Return the squared norm of a blob's stripes; BlobError unless they decode with these bits."""
+    encoded, squares = map_stripes(view, shard), []
+    for stripe in shard.stripes:
+        with as_blob_error():
+            part = Quantized.decode(encoded[stripe.index], stripe.count_blocks(view.header.tier))
+        if part.bits != bits:
+            raise BlobError(f"stripe {stripe.index} has {part.bits} bits, the round has {bits}")
+        squares.append(part.compute_squared_norm())
+    return math.fsum(squares)
 
 
-def pair_stripes(view: BlobView, shard: Shard) -> list[tuple[Stripe, memoryview]]:
-    """Return each of a shard's stripes with its bytes in a piece or a sum."""
+def map_stripes(view: BlobView, shard: Shard) -> dict[int, memoryview]:
+    """Return the bytes of each of a shard's stripes, by index; BlobError if they are damaged."""
     listed = split_stripes(view)
     if len(listed) != len(shard.stripes):
         raise BlobError(f"{len(listed)} stripes, shard {shard.index} has {len(shard.stripes)}")
-    return [(stripe, data) for stripe, (_, data) in zip(shard.stripes, listed, strict=True)]
+    check_table(view)
+    return {stripe.index: data for stripe, (_, data) in zip(shard.stripes, listed, strict=True)}
 
 
 def make_excerpt(view: BlobView, place: int) -> bytes:
@@ -189,25 +186,19 @@ def _draft(kind: BlobKind, origin: Origin, shard: Shard) -> BlobHeader:
     return replace(header, shard_count=shard.count, shard=shard.index)
 
 
-def _seal_stripes(draft: BlobHeader, stripes: Sequence[bytes]) -> SealedBlob:
-    table = b"".join(_TABLE_ENTRY.pack(len(data), hash_bytes(data)) for data in stripes)
-    return seal_blob(draft, [(_TABLE, table), (_STRIPES, b"".join(stripes))])
-
-
-def _require_canonical(view: BlobView, draft: BlobHeader, shard: Shard) -> None:
-    """Require the one header and table that fit the stripes: two valid sums differ in a stripe."""
-    pair_stripes(view, shard)
-    check_table(view)
+def _require_canonical(view: BlobView, draft: BlobHeader) -> None:
+    """Require the one header that fits the sections: two valid sums differ in a stripe."""
     expected = replace(
         draft, sections=view.header.sections, payload_hash=hash_payload(view.payload)
     )
     if encode(view.header) != encode(expected):
-        what = f"{draft.kind.name.lower()} of shard {shard.index} of {shard.count}"
+        what = f"{draft.kind.name.lower()} of shard {draft.shard} of {draft.shard_count}"
         raise BlobError(f"the header is not that of the {what} in round {draft.round}")
 
 
 @contextmanager
-def _as_blob_error() -> Iterator[None]:
+def as_blob_error() -> Iterator[None]:
+    """Translate the codec's errors."""
     try:
         yield
     except WireError as error:

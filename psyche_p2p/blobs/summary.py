@@ -6,6 +6,7 @@ For display and for `--json`. All functions expect blobs that passed `validate_b
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import numpy as np
@@ -13,15 +14,7 @@ import numpy as np
 from psyche_p2p.blobs.dense import Tensor, read_dense
 from psyche_p2p.blobs.layout import BlobView
 from psyche_p2p.blobs.teacher_targets import INDICES, read_teacher_targets
-from psyche_p2p.blobs.update import Update
-from psyche_p2p.codec import (
-    SignUpdate,
-    VectorLayout,
-    compute_bound_bits,
-    encode_signs,
-    index_bound_bits,
-    map_positions,
-)
+from psyche_p2p.codec import index_bound_bits, take_corner
 
 _BITS_PER_BYTE = 8
 _STEP_ELEMENTS = 1 << 20
@@ -29,24 +22,19 @@ _INDEX_SECTIONS = (INDICES, "low", "unary")
 
 
 @dataclass(frozen=True, slots=True)
-class SignSummary:
-    """Statistics of the signs on one tensor, or on all."""
+class UpdateSummary:
+    """Statistics of an update's values on one tensor, or on all."""
 
     name: str
     shape: tuple[int, ...]
-    signs: int
-    up: int
-    share: float
-    """The fraction of parameters with a sign."""
-    bits_each: float
-    """Bits per sign when the tensor is encoded on its own."""
-    bound_ratio: float
-    """The encoded size over the entropy bound for uniformly spread signs."""
+    nonzero: int
+    positive: int
+    norm: float
 
 
 @dataclass(frozen=True, slots=True)
 class Overlap:
-    """The overlap of two sign updates."""
+    """The overlap of two updates."""
 
     common: int
     """Parameters that both update."""
@@ -113,17 +101,21 @@ def summarise_targets(view: BlobView) -> TargetsSummary:
     )
 
 
-def summarise_update(update: Update) -> list[SignSummary]:
-    """Summarise each tensor of an update, sorted by name."""
-    return [
-        _summarise_signs(name, update.layout.shapes[name], signs)
-        for name, signs in split_signs(update).items()
+def summarise_update(update: Mapping[str, Tensor]) -> list[UpdateSummary]:
+    """Summarise each tensor of a decoded update, and then all of them as `total`."""
+    rows = [
+        UpdateSummary(
+            name,
+            values.shape,
+            int(np.count_nonzero(values)),
+            int(np.count_nonzero(np.greater(values, 0))),
+            _summarise_dense(name, values).norm,
+        )
+        for name, values in update.items()
     ]
-
-
-def summarise_whole(update: Update) -> SignSummary:
-    """Summarise all tensors of an update together."""
-    return _summarise_signs("total", (update.layout.size,), update.signs)
+    size, norm = sum(math.prod(row.shape) for row in rows), math.hypot(*(row.norm for row in rows))
+    counts = sum(row.nonzero for row in rows), sum(row.positive for row in rows)
+    return [*rows, UpdateSummary("total", (size,), *counts, norm)]
 
 
 def summarise_dense(view: BlobView) -> list[DenseSummary]:
@@ -131,60 +123,23 @@ def summarise_dense(view: BlobView) -> list[DenseSummary]:
     return [_summarise_dense(name, array) for name, array in read_dense(view).items()]
 
 
-def split_signs(update: Update) -> dict[str, SignUpdate]:
-    """Split an update by tensor, with positions relative to each tensor."""
-    positions, down, by_tensor = update.signs.positions, update.signs.down, {}
-    for name, part in update.layout.parts.items():
-        chosen = slice(*np.searchsorted(positions, (part.start, part.stop)))
-        by_tensor[name] = SignUpdate(positions[chosen] - part.start, down[chosen])
-    return by_tensor
-
-
-def compare_updates(first: Update, second: Update) -> dict[str, Overlap]:
+def compare_updates(
+    first: Mapping[str, Tensor], second: Mapping[str, Tensor]
+) -> dict[str, Overlap]:
     """Return the overlap for each shared tensor, on the parameters that both tiers hold."""
-    shapes, others = first.layout.shapes, second.layout.shapes
-    left, right = split_signs(first), split_signs(second)
     return {
-        name: _compare_signs(
-            *(
-                _keep_common(signs[name], own[name], theirs[name])
-                for signs, own, theirs in ((left, shapes, others), (right, others, shapes))
-            )
-        )
-        for name in shapes
-        if name in others and len(shapes[name]) == len(others[name])
+        name: _compare_signs(take_corner(own, other.shape), take_corner(other, own.shape))
+        for name, own in first.items()
+        if (other := second.get(name)) is not None and other.ndim == own.ndim
     }
 
 
-def _summarise_signs(name: str, shape: tuple[int, ...], signs: SignUpdate) -> SignSummary:
-    size, count = math.prod(shape), len(signs)
-    bits = _BITS_PER_BYTE * sum(map(len, encode_signs(signs, size).values()))
-    bound = compute_bound_bits(signs, size)
-    return SignSummary(
-        name=name,
-        shape=shape,
-        signs=count,
-        up=count - int(np.count_nonzero(signs.down)),
-        share=count / size,
-        bits_each=bits / count if count else 0.0,
-        bound_ratio=bits / bound if bound else 0.0,
+def _compare_signs(first: Tensor, second: Tensor) -> Overlap:
+    products = np.sign(first) * np.sign(second)
+    common, same, left, right = (
+        int(np.count_nonzero(values)) for values in (products, products > 0, first, second)
     )
-
-
-def _keep_common(signs: SignUpdate, own: tuple[int, ...], theirs: tuple[int, ...]) -> SignUpdate:
-    """Restrict signs to the corner that both shapes hold, with positions in that corner."""
-    common = VectorLayout({"": tuple(map(min, own, theirs))})
-    positions, held = map_positions(signs.positions, VectorLayout({"": own}), common)
-    return SignUpdate(positions, signs.down[held])
-
-
-def _compare_signs(first: SignUpdate, second: SignUpdate) -> Overlap:
-    """Compute the overlap of two updates in the same layout."""
-    _, left, right = np.intersect1d(
-        first.positions, second.positions, assume_unique=True, return_indices=True
-    )
-    same = int(np.count_nonzero(first.down[left] == second.down[right]))
-    return Overlap(len(left), same, len(first) - len(left), len(second) - len(left))
+    return Overlap(common, same, left - common, right - common)
 
 
 def _summarise_dense(name: str, array: Tensor) -> DenseSummary:

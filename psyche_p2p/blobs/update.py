@@ -1,116 +1,77 @@
-"""Update blobs: a trainer's sign update for one batch."""
+"""Update blobs: a trainer's quantized gradient or local steps for one batch.
+
+With one shard an update holds its stripes. With more it is an index, which lists a piece for each
+shard (`shards.py`). Equal payloads reveal a copied update, so the payload ends with a salt, which
+tells honest zero updates apart: their batch's first sample. In any other update it is empty.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from typing import Generic
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
-from psyche_p2p.blobs.layout import BlobView, Origin, SealedBlob, draft_header, seal_blob
+from psyche_p2p.blobs.layout import BlobView, Origin, SealedBlob, seal_blob
 from psyche_p2p.blobs.manifest import BlobError
-from psyche_p2p.blobs.shards import read_index, seal_index
-from psyche_p2p.codec import (
-    SignsT_co,
-    SignUpdate,
-    VectorLayout,
-    encode_signs,
-    iterate_signs,
-    join_signs,
+from psyche_p2p.blobs.shards import (
+    SALT,
+    Shard,
+    check_table,
+    encode_index,
+    encode_stripes,
+    measure_stripes,
+    read_index,
+    seal_piece,
 )
-from psyche_p2p.errors import WireError
-from psyche_p2p.ids import PeerId
-from psyche_p2p.wire import BlobHeader, BlobKind, SignedCommitment, TensorEntry
+from psyche_p2p.codec import Quantized, VectorLayout
+from psyche_p2p.wire import BlobHeader, TensorEntry
 
 _PARAMETER_DTYPE = "float32"
 _MAX_DIMENSIONS = 5  # of a convolution
 _MAX_PARAMETERS = 1 << 40
 
 
-@dataclass(frozen=True, slots=True)
-class Update(Generic[SignsT_co]):
-    """A parsed update blob."""
-
-    header: BlobHeader
-    layout: VectorLayout
-    signs: SignsT_co
-
-
-@dataclass(frozen=True, slots=True)
-class StoredSigns:
-    """A sign update in a blob, decoded one segment at a time on each iteration."""
-
-    view: BlobView
-    size: int
-
-    def segments(self) -> Iterator[SignUpdate]:
-        """Yield the segments; raise BlobError on reaching a malformed one."""
-        sections = (section.name for section in self.view.header.sections)
-        named = dict(zip(sections, self.view.sections(), strict=True))
-        try:
-            yield from iterate_signs(named, self.size)
-        except WireError as error:
-            raise BlobError(str(error)) from error
-
-
 def seal_update(
-    origin: Origin,
-    layout: VectorLayout,
-    signs: SignUpdate | Sequence[SealedBlob],
-    *,
-    tokens: int,
-    loss: float,
-    distrusted: tuple[PeerId, ...] = (),
-    targets_commitment: SignedCommitment | None = None,
-    base_precision: str = "",
-    param_round: int = 0,
-    is_fresh: bool = False,
-) -> SealedBlob:
-    """Seal a sign update, or the index of its pieces; the last four arguments are for auditors."""
-    header = draft_header(
-        BlobKind.UPDATE,
-        origin,
-        list_tensors(layout.shapes),
-        tokens=tokens,
-        loss=loss,
-        targets_commitment=targets_commitment,
-        base_precision=base_precision,
-        param_round=param_round,
-        is_fresh=is_fresh,
-        distrusted=distrusted,
-    )
-    if not isinstance(signs, SignUpdate):
-        return seal_index(header, signs)
-    return seal_blob(header, list(encode_signs(signs, layout.size).items()))
+    draft: BlobHeader, shards: Sequence[Shard], stripes: Sequence[Quantized]
+) -> tuple[SealedBlob, list[SealedBlob]]:
+    """Seal all stripes of an update, in the model's order; return its blob and its pieces."""
+    encoded = [[stripes[stripe.index].encode() for stripe in shard.stripes] for shard in shards]
+    norms = [
+        math.fsum(stripes[stripe.index].compute_squared_norm() for stripe in shard.stripes)
+        for shard in shards
+    ]
+    salt = SALT, _make_salt(draft, math.fsum(norms))
+    if len(shards) == 1:
+        return seal_blob(draft, [*encode_stripes(encoded[0]), salt]), []
+    origin = Origin(draft.run_id, draft.epoch, draft.round, draft.tier, draft.schema_hash)
+    pieces = [seal_piece(origin, *pair) for pair in zip(shards, encoded, strict=True)]
+    index = replace(draft, shard_count=len(shards))
+    return seal_blob(index, [encode_index(pieces, norms), salt]), pieces
 
 
-def open_update(view: BlobView) -> Update[StoredSigns]:
-    """Open an untrusted update lazily; BlobError is raised now or while its signs are read.
+def check_update_layout(view: BlobView) -> None:
+    """Raise BlobError unless the header lists parameters, and the sections an index or stripes."""
+    read_update_layout(view.header)
+    if view.header.shard_count:
+        read_index(view)
+    else:
+        check_table(view)
 
-    Use `validate_blob` to check that it is the expected update.
+
+def check_update_values(view: BlobView, whole: Shard, bits: int, max_norm: float) -> None:
+    """Raise BlobError unless an update of valid layout has these bits and at most this norm.
+
+    `whole` has the stripes of a round with one shard. An index is believed about its pieces' norms,
+    which their reducers verify.
     """
-    layout = _read_layout(view.header)
-    return Update(view.header, layout, StoredSigns(view, layout.size))
-
-
-def read_update(view: BlobView) -> Update:
-    """Decode a whole update into memory."""
-    update = open_update(view)
-    return Update(update.header, update.layout, join_signs(list(update.signs.segments())))
-
-
-def check_update(view: BlobView) -> None:
-    """Raise BlobError if `read_update` or `read_index` would, holding one segment in memory."""
-    signs = open_update(view).signs
-    for _ in read_index(view) if view.header.shard_count else signs.segments():
-        pass
-
-
-def has_signs(header: BlobHeader) -> bool:
-    """Return whether a valid update is non-empty; an index does not tell, and passes."""
-    return header.shard_count > 0 or any(
-        section.name == "down" and section.size_bytes > 0 for section in header.sections
-    )
+    if view.header.shard_count:
+        squared_norm = math.fsum(entry.squared_norm for entry in read_index(view))
+    else:
+        squared_norm = measure_stripes(view, whole, bits)
+    if (norm := math.sqrt(squared_norm)) > max_norm:
+        raise BlobError(f"the update's norm is {norm:.4g}, at most {max_norm:.4g} is allowed")
+    if view.sections()[-1] != _make_salt(view.header, squared_norm):
+        raise BlobError("the salt is not the first sample of a zero update, or else empty")
 
 
 def list_tensors(shapes: Mapping[str, tuple[int, ...]]) -> tuple[TensorEntry, ...]:
@@ -118,7 +79,7 @@ def list_tensors(shapes: Mapping[str, tuple[int, ...]]) -> tuple[TensorEntry, ..
     return tuple(TensorEntry(name, shapes[name], _PARAMETER_DTYPE) for name in sorted(shapes))
 
 
-def _read_layout(header: BlobHeader) -> VectorLayout:
+def read_update_layout(header: BlobHeader) -> VectorLayout:
     """Return the layout of the parameters that a header lists, or raise BlobError."""
     layout = VectorLayout.of({entry.name: entry.shape for entry in header.tensors})
     if header.tensors != list_tensors(layout.shapes):
@@ -126,6 +87,11 @@ def _read_layout(header: BlobHeader) -> VectorLayout:
     for name, shape in layout.shapes.items():
         if len(shape) > _MAX_DIMENSIONS or not all(shape):
             raise BlobError(f"tensor {name!r:.100} of shape {shape!r:.60} is no parameter")
-    if not 0 < sum(map(math.prod, layout.shapes.values())) <= _MAX_PARAMETERS:
+    if not 0 < layout.size <= _MAX_PARAMETERS:
         raise BlobError(f"more than {_MAX_PARAMETERS} parameters, or none")
     return layout
+
+
+def _make_salt(header: BlobHeader, squared_norm: float) -> bytes:
+    assert header.batch is not None, "every update has one"
+    return b"" if squared_norm else header.batch.start.to_bytes(8, "little")

@@ -26,7 +26,7 @@ from psyche_p2p.blobs.layout import (
 from psyche_p2p.blobs.manifest import BlobError, Buffer
 from psyche_p2p.blobs.shards import check_table
 from psyche_p2p.blobs.teacher_targets import check_compact_targets, check_teacher_targets
-from psyche_p2p.blobs.update import check_update
+from psyche_p2p.blobs.update import check_update_layout
 from psyche_p2p.ids import BlobHash
 from psyche_p2p.wire import BlobHeader, BlobKind, TensorEntry
 
@@ -112,7 +112,7 @@ def _check_expected(header: BlobHeader, expected: Expectation) -> Iterator[Reaso
 
 def _check_content(view: BlobView, expected: Expectation) -> Iterator[str]:
     if view.header.kind is BlobKind.UPDATE:
-        check_update(view)
+        check_update_layout(view)
         return
     if view.header.kind in STRIPED:
         check_table(view)

@@ -1,125 +1,137 @@
-"""Decode many peers' sign updates in lockstep, one stripe of the model at a time.
+"""Stripes: the slices of a model that are quantized, sent and summed one at a time.
 
-Memory thus stays small for any model size and peer count. A stripe is dense int8, one row per peer:
-1 for up, -1 for down, 0 for no sign. It stays in the CPU cache, where it is compared and summed
-faster than lists of positions.
+Memory thus stays small for any model size and peer count. With G shards, stripe i belongs to shard
+i mod G.
 
-With G shards, stripe i belongs to shard i mod G.
+For the codec a stripe is cut into blocks, none of which spans two tensors or a tier's boundary.
+The blocks of the smallest tier come first, so each tier's blocks are a prefix of the next one's.
+
+Shape suffixes: b block, k value in a block, n parameter.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import TypeVar
+from functools import cached_property
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from psyche_p2p.codec.signs import SignSource, SignUpdate
-from psyche_p2p.codec.vector import VectorLayout, copy_common
-from psyche_p2p.errors import ModelError
+from psyche_p2p.codec.grid import BLOCK
+from psyche_p2p.codec.vector import VectorLayout
 
 _STRIP, _MOST_ROWS = 1 << 19, 1 << 12
 """Maximum elements and rows of a strip of a large tensor (docs/reference/protocol.md)."""
 _STRIPES_A_SHARD = 4
 """A small model is cut into about so many, so that all shards get a part."""
-_ValueT = TypeVar("_ValueT", bound=np.generic)
 
 
 @dataclass(frozen=True, slots=True)
-class Stripe:
-    """A slice of the model at several tiers: one strip of rows from each of some tensors."""
+class _Segment:
+    """The rows and columns that a tier adds to a strip, which fill whole blocks from `begin` on."""
 
+    name: str
+    rows: range
+    columns: range
+    begin: int
+
+    @property
+    def end(self) -> int:
+        return self.begin + len(self.rows) * len(self.columns)
+
+    def pair(self, strip: Any, blocks_bk: Any) -> tuple[Any, Any]:
+        """Return views of the segment in its strip and in the blocks, of numpy or torch."""
+        matrix, rows, columns = strip.reshape(_as_matrix(strip.shape)), self.rows, self.columns
+        packed = blocks_bk.reshape(-1)[self.begin : self.end].reshape(len(rows), len(columns))
+        return matrix[rows.start : rows.stop, columns.start : columns.stop], packed
+
+
+@dataclass(frozen=True, eq=False)
+class Stripe:
+    """A slice of the model at every tier: one strip of rows from each of some tensors."""
+
+    index: int
     layouts: Mapping[int, VectorLayout]
     parts: Mapping[int, slice]
     """The stripe's slice of each tier's vector."""
-    largest: VectorLayout
     rows: Mapping[str, slice]
     """The rows that it takes from each tensor."""
 
-    def narrow(self, values_n: NDArray[_ValueT], tier: int) -> NDArray[_ValueT]:
-        """Restrict values in the largest tier's layout to `tier`."""
-        layout = self.layouts[tier]
-        if layout.size == self.largest.size:
-            return values_n
-        held_n = np.empty(layout.size, values_n.dtype)
-        copy_common(self.largest.split(values_n), layout.split(held_n))
-        return held_n
+    def count_blocks(self, tier: int) -> int:
+        return -(-max((segment.end for segment in self._segments[tier][-1:]), default=0) // BLOCK)
 
+    def count_values(self, tier: int) -> NDArray[np.float32]:
+        """Return the number of parameters in each of a tier's blocks; the rest is padding."""
+        counts_b = np.full(self.count_blocks(tier), BLOCK, np.float32)
+        for segment in self._segments[tier]:
+            counts_b[(segment.end - 1) // BLOCK] -= -segment.end % BLOCK
+        return counts_b
 
-def read_together(
-    layouts: Mapping[int, VectorLayout],
-    sources: Sequence[tuple[int, SignSource]],
-    stripes: Iterable[Stripe] | None = None,
-) -> Iterator[tuple[Stripe, NDArray[np.int8]]]:
-    """Yield each stripe with one row of signs per source, in the largest tier's layout.
+    def take_strips(self, tensors: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the stripe's rows of those of its tensors that are given."""
+        held = {name: tensors[name] for name in self.rows if name in tensors}
+        return {name: held[name][self.rows[name] if held[name].ndim else ...] for name in held}
 
-    `sources` pairs each update with its tier, a key of `layouts`. `stripes` selects some stripes,
-    in order. Raises ModelError at the end if an update reaches beyond its tier's vector.
-    """
-    readers = [(tier, _Reader(signs)) for tier, signs in sources]
-    for stripe in cut_stripes(layouts) if stripes is None else stripes:
-        signs_pn = np.zeros((len(readers), stripe.largest.size), np.int8)
-        for signs_n, (tier, reader) in zip(signs_pn, readers, strict=True):
-            layout = stripe.layouts[tier]
-            if layout.size == len(signs_n):
-                reader.fill(signs_n, stripe.parts[tier])
-            else:
-                own_n = reader.fill(np.zeros(layout.size, np.int8), stripe.parts[tier])
-                copy_common(layout.split(own_n), stripe.largest.split(signs_n))
-        yield stripe, signs_pn
-    for tier, reader in readers:
-        if reader.reaches(layouts[tier].size):
-            raise ModelError(
-                f"signs on more than the {layouts[tier].size} parameters of tier {tier}"
-            )
+    def pack(self, strips: Mapping[str, Any], tier: int, blocks_bk: Any) -> None:
+        """Copy a tier's strips into its blocks, which are zero and stay so for a missing strip."""
+        for segment in self._segments[tier]:
+            if segment.name in strips:
+                source, target = segment.pair(strips[segment.name], blocks_bk)
+                target[...] = source
 
+    def unpack(self, blocks_bk: NDArray[np.float32], tier: int) -> NDArray[np.float32]:
+        """Return a tier's slice of the vector, from its blocks or those of a larger tier."""
+        values_n = np.empty(self.layouts[tier].size, np.float32)
+        strips = self.layouts[tier].split(values_n)
+        for segment in self._segments[tier]:
+            target, source = segment.pair(strips[segment.name], blocks_bk)
+            target[...] = source
+        return values_n
 
-class _Reader:
-    """A sequential reader of a sign update that holds one segment at a time."""
-
-    def __init__(self, source: SignSource) -> None:
-        self._segments = source.segments()
-        self._segment = SignUpdate(np.zeros(0, np.int64), np.zeros(0, np.bool_))
-
-    def reaches(self, position: int) -> bool:
-        """Return whether the current segment has a sign at or beyond `position`."""
-        positions = self._segment.positions
-        return len(positions) > 0 and int(positions[-1]) >= position
-
-    def fill(self, signs_n: NDArray[np.int8], part: slice) -> NDArray[np.int8]:
-        """Write the signs of the vector's next part into `signs_n`."""
-        while True:
-            signs = self._segment.on(part)
-            signs_n[signs.positions] = signs.values
-            if self.reaches(part.stop) or (following := next(self._segments, None)) is None:
-                return signs_n
-            self._segment = following
+    @cached_property
+    def _segments(self) -> dict[int, list[_Segment]]:
+        by_tier, segments, begin = {}, list[_Segment](), 0
+        smaller = dict.fromkeys(self.rows, (0, 0))
+        for tier in sorted(self.layouts, reverse=True):
+            for name, shape in self.layouts[tier].shapes.items():
+                (rows, columns), (had_rows, had_columns) = _as_matrix(shape), smaller[name]
+                added = range(had_rows, rows), range(columns)
+                if rows == had_rows:
+                    added = range(rows), range(had_columns, columns)
+                if all(added):
+                    segments.append(_Segment(name, *added, begin))
+                    begin = segments[-1].end + -segments[-1].end % BLOCK
+                smaller[name] = rows, columns
+            by_tier[tier] = segments.copy()
+        return by_tier
 
 
 def cut_stripes(layouts: Mapping[int, VectorLayout], shards: int = 1) -> Iterator[Stripe]:
-    """Yield the stripes that cover the model in a round with so many shards."""
-    if not layouts:
-        return
-    ends, largest = dict.fromkeys(layouts, 0), max(layouts, key=lambda tier: layouts[tier].size)
-    enough = layouts[largest].size // (_STRIPES_A_SHARD * shards) if shards > 1 else _STRIP
-    for rows in _group_strips(layouts[largest].shapes, enough):
+    """Yield the stripes of a round with so many shards; `layouts` has every tier from 0 on."""
+    ends, full = dict.fromkeys(layouts, 0), layouts[0]
+    enough = full.size // (_STRIPES_A_SHARD * shards) if shards > 1 else _STRIP
+    for index, rows in enumerate(_group_strips(full.shapes, enough)):
         cut, parts = {}, {}
         for tier, layout in layouts.items():
             shapes = {name: _take_rows(layout.shapes[name], part) for name, part in rows.items()}
             cut[tier] = VectorLayout(shapes)
             parts[tier] = slice(ends[tier], ends[tier] + cut[tier].size)
             ends[tier] = parts[tier].stop
-        yield Stripe(cut, parts, cut[largest], rows)
+        yield Stripe(index, cut, parts, rows)
+
+
+def _as_matrix(shape: tuple[int, ...]) -> tuple[int, int]:
+    return shape[0] if shape else 1, math.prod(shape[1:])
 
 
 def _group_strips(shapes: Mapping[str, tuple[int, ...]], enough: int) -> Iterator[dict[str, slice]]:
     """Yield the rows that each stripe takes from each tensor; it ends at `enough` elements."""
     rows, room = dict[str, slice](), _STRIP
     for name, shape in shapes.items():
-        count, width = shape[0] if shape else 1, math.prod(shape[1:])
+        count, width = _as_matrix(shape)
         at_once = max(1, min(_STRIP // width, _MOST_ROWS))
         for begin in range(0, count, at_once):
             size = min(at_once, count - begin) * width

@@ -13,6 +13,7 @@ from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.member.inputs import Roots
+from psyche_p2p.wire import Commitment
 from psyche_p2p.wire.records import ClosedRound
 
 KEPT_ROUNDS = 96
@@ -124,6 +125,15 @@ class RoundHistory:
         """Return a closed round, or None if it is still open or was pruned."""
         return self._rounds.get(index)
 
+    def may_hold(self, commitment: Commitment, trainer: PeerId) -> bool:
+        """Return False if the log has omitted an update, or the one that it builds on."""
+        first = commitment.round - commitment.needs_previous
+        settled = range(first, min(commitment.round + 1, self.closed_count))
+        return all(
+            closed is not None and any(blob.trainer == trainer for blob in closed.work)
+            for closed in map(self.round, map(RoundIndex, settled))
+        )
+
     def epoch_of(self, index: RoundIndex) -> EpochIndex | None:
         """Return the epoch in which a round opened, or None if it was pruned."""
         return self._epochs.get(index)
@@ -144,37 +154,6 @@ class RoundHistory:
         self._epochs |= {opened.round: state.epoch for opened in state.open_rounds}
         _keep_last(self._progress)
         _keep_last(self._epochs)
-
-
-class WorkDependencies:
-    """Ensures that a trainer's optimizer state depends only on work that is in the log.
-
-    Audits rely on that. Otherwise a Byzantine trainer could withhold a round, and claim that all
-    its later updates follow from work that no other peer has seen.
-    """
-
-    def __init__(self, history: RoundHistory) -> None:
-        self._history = history
-        self._unsettled: dict[RoundIndex, bool] = {}
-        """Rounds begun but not yet confirmed by the log, and whether each was finished."""
-
-    def begin(self, index: RoundIndex, trainer: PeerId) -> bool:
-        """Begin a round. Return True if the trainer must reset its optimizer state first."""
-        is_lost = any(self._is_lost(earlier, trainer) for earlier in self._unsettled)
-        first = index if is_lost else self._history.closed_count
-        self._unsettled = {k: v for k, v in self._unsettled.items() if k >= first} | {index: False}
-        return is_lost
-
-    def finish(self, index: RoundIndex) -> bool:
-        """Finish a round. Return True if it builds on work that the log may still omit."""
-        self._unsettled[index] = True
-        return len(self._unsettled) > 1
-
-    def _is_lost(self, index: RoundIndex, trainer: PeerId) -> bool:
-        if index >= self._history.closed_count:
-            return not self._unsettled[index]
-        closed = self._history.round(index)
-        return closed is None or all(blob.trainer != trainer for blob in closed.work)
 
 
 def _count_certified(before: State) -> int:

@@ -112,7 +112,6 @@ class Driver:
         )
         self._shards = ShardWorker(
             services.run.config,
-            services.local.peer_id,
             services.served.store,
             services.contributions,
             endpoint.client,

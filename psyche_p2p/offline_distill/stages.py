@@ -1,7 +1,7 @@
 """The stages of offline distillation: warm start, rescored data, on-policy rollouts.
 
 The student is a run's `Trainer`, on one device or many. It has no peers, so a stage is a single
-round of local steps, whose result it keeps instead of publishing a sign update.
+round of local steps, whose result it keeps instead of publishing an update.
 
 In stage 3 a copy of the student generates a batch while the teacher scores the previous one and the
 student trains on the one before that. So rollouts are at least two steps stale
@@ -40,7 +40,6 @@ from psyche_p2p.train.teacher import RolloutModel
 from psyche_p2p.train.trainer import Trainer
 
 _log = get_logger(__name__)
-_ENDLESS = 1 << 40  # local steps
 _FINAL_LR_FRACTION = 0.1
 _LOG_INTERVAL_S = 5.0
 
@@ -100,6 +99,8 @@ class StagedDistiller:
         self._canary = canary
         self._emit = emit
         self._next_line_s = -math.inf
+        self._token_counts_v = torch.zeros(student.config.model.vocab_size)
+        """The tokens trained on so far: a lone trainer needs no public frequencies."""
 
     def warm_start(self) -> None:
         """Run stage 1: cross-entropy on the data."""
@@ -121,8 +122,8 @@ class StagedDistiller:
         student, copy = self._student, RolloutModel(self._student.config.model)
 
         def sync_student() -> Any:
-            student.optimizer.keep_working()
-            copy.sync_weights(student.optimizer.masters, student.device)
+            student.working.store(student.masters)
+            copy.sync_weights(student.masters, student.device)
             return copy.model
 
         with ThreadPoolExecutor(2, thread_name_prefix="rollouts") as workers:
@@ -138,17 +139,19 @@ class StagedDistiller:
 
     def _train(self, stage: str, budget: int, choose: Callable[[float], DistillBatch]) -> None:
         """Train on `budget` tokens; `choose` maps the stage's progress to the next batch."""
-        plan, student, optimizer = self._plan, self._student, self._student.optimizer
-        optimizer.reset_state()
-        optimizer.begin_round(0, 0, plan.learning_rate, _ENDLESS)
+        plan, student, gradients = self._plan, self._student, self._trainer.gradients
+        student.working.load(student.masters)
         step = done = 0
         began_s = time.monotonic()
         while done < budget:
             batch = choose(done / budget).to(student.device)
             warmup = min(1.0, (step + 1) / (plan.warmup_steps + 1))
             decay = 1 - (1 - _FINAL_LR_FRACTION) * done / budget
-            optimizer.learning_rate = plan.learning_rate * warmup * decay
-            loss = self._trainer.take_step(0, batch.tokens_bt, batch)
+            ids_n = torch.where(batch.tokens_bt < 0, ~batch.tokens_bt, batch.tokens_bt).flatten()
+            self._token_counts_v += ids_n.cpu().bincount(minlength=len(self._token_counts_v))
+            loss = gradients.compute(0, batch.tokens_bt, batch)
+            rate = plan.learning_rate * warmup * decay
+            student.working.descend(gradients.read(), self._token_counts_v, rate)
             done += int((batch.shares_bt > 0).sum())
             step += 1
             if step % plan.evaluate_every == 0 or done >= budget:
@@ -163,7 +166,7 @@ class StagedDistiller:
                     canary=math.nan if self._canary is None else self._measure(self._canary),
                 )
                 self._report(progress, is_last=done >= budget)
-        optimizer.keep_working()
+        student.working.store(student.masters)
 
     def _report(self, progress: DistillProgressed, *, is_last: bool) -> None:
         self._emit(progress)

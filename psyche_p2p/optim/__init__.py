@@ -1,1 +1,1 @@
-"""Local Muon steps, sparse sign updates, and their bit-exact, Byzantine-robust aggregation."""
+"""The two optimizers, the state that peers replicate, and the bit-exact mean of their updates."""

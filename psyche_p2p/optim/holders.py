@@ -8,15 +8,14 @@ Shape suffixes: p update, b band, n parameter.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from itertools import pairwise
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from psyche_p2p.codec import Stripe
-from psyche_p2p.model.spec.tiers import UNIVERSAL, Neurons, matformer_prefix_dim
+from psyche_p2p.model.spec.tiers import Neurons, matformer_prefix_dim
 
 
 class Holders:
@@ -31,27 +30,14 @@ class Holders:
             for part in own:
                 self.is_held_pb[index] |= (part.start <= starts_b) & (starts_b < part.stop)
 
-    def cut(
-        self, stripe: Stripe, values_n: NDArray[Any], tier: int = UNIVERSAL
-    ) -> Iterator[tuple[str, int, NDArray[Any]]]:
-        """Yield the name, the band and a view of each piece of a stripe's tensors.
-
-        The last axis of `values_n` is the stripe at `tier`; any other axes stay in front.
-        """
-        layout = stripe.layouts[tier]
-        for name, shape in layout.shapes.items():
-            tensor = values_n[..., layout.parts[name]].reshape((*values_n.shape[:-1], *shape))
-            dimension = matformer_prefix_dim(name)
-            if dimension is None or len(self._edges) == 2:
-                yield name, 0, tensor
+    def scale(
+        self, stripe: Stripe, values_n: NDArray[np.float32], tier: int, factors_b: Sequence[float]
+    ) -> None:
+        """Multiply the neurons in a stripe at `tier` by the factors of their bands, in place."""
+        for name, tensor in stripe.layouts[tier].split(values_n).items():
+            if (dimension := matformer_prefix_dim(name)) is None:
                 continue
             first = 0 if dimension else stripe.rows[name].start
-            for band, (begin, end) in enumerate(pairwise(self._edges)):
-                if end > first and begin < first + shape[dimension]:
-                    part = slice(max(0, begin - first), end - first)
-                    yield name, band, tensor[..., part] if dimension else tensor[..., part, :]
-
-    def drop_others(self, stripe: Stripe, signs_pn: NDArray[np.int8]) -> None:
-        """Zero each update's signs on the neurons that it does not hold: no filter counts them."""
-        for _, band, piece_p in self.cut(stripe, signs_pn):
-            piece_p[~self.is_held_pb[:, band]] = 0
+            for factor, (begin, end) in zip(factors_b, pairwise(self._edges), strict=True):
+                part = slice(max(0, begin - first), max(0, end - first))
+                tensor[(slice(None),) * dimension + (part,)] *= np.float32(factor)

@@ -3,11 +3,15 @@
 For momentum M, in units of the learning rate (K. Jordan et al., "Muon", 2024):
 
     hidden matrix    0.2 * sqrt(max(rows, columns)) * U V^T, where U S V^T = balance(M)
-    embedding, head  0.8 * M_i / (rms(M_i) + 0.33 * rms(M)) for each row i
+    embedding, head  1.5 * Y / rms(Y), where Y_i = M_i / sqrt(c_i / mean(c) + 0.1)
     norm, bias       0.8 * M / rms(M)
 
-Steps of even size lose little when they are reduced to signs. `balance` equalizes the neurons'
-norms first, which trains better and leaves less for the Newton-Schulz iterations to do.
+`balance` equalizes the neurons' norms first, which trains better and leaves less for the
+Newton-Schulz iterations to do.
+
+c_i is the count of token i in the data. A token's row has a large gradient in the few batches that
+hold it, and a small opposite one in all others. Dividing a row by its own RMS would even these out,
+a bias that no mean over trainers removes. Dividing by a public function of c_i is linear.
 """
 
 from __future__ import annotations
@@ -18,7 +22,8 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.model.nn.gradients import emulate_if_slow, is_bfloat16_fast, may_use_bfloat16
-from psyche_p2p.model.spec.lora import INSIDE_BLOCKS
+from psyche_p2p.model.nn.moe import BALANCE_SIZE, ROUTER_BIAS
+from psyche_p2p.optim.muloco import MATRIX_SIZE, TABLE_SIZE, choose_step_size
 
 _NARROW = 256
 _POLYNOMIALS = ((7.9424, -22.2873, 15.8239), (3.5875, -2.5845, 0.4893), (2.6604, -1.9134, 0.4194))
@@ -29,14 +34,8 @@ et al., arXiv 2505.16932), with a margin of 2% for rounding.
 """
 _NARROW_POLYNOMIALS = ((7.5738, -20.8914, 14.7576), (3.1843, -2.3021, 0.4596))
 """From [0.02, 1] to within 0.53: as good with up to `_NARROW` singular values, untried beyond."""
-MATRIX_SIZE, ROW_SIZE = 0.2, 0.8
-"""RMS of a step, in learning rates."""
-_ROW_FLOOR = 0.33
-"""Damping of rare tokens' rows, relative to the RMS of all rows.
-
-It is not relative to the largest row, which stands out more in a larger vocabulary, so that only
-the most frequent tokens would learn. Without a floor an absent token is unlearned at full speed.
-"""
+_COUNT_FLOOR = 0.1
+"""Damping of rare tokens' rows, relative to the mean count."""
 _UNIT_FLOOR = 0.1
 """Damping in hidden matrices, where a dead neuron's gradient may be only rounding error."""
 _EPSILON = 1e-12
@@ -50,6 +49,7 @@ _IN_CACHE = 1 << 18  # the same on a CPU
 
 def muon_step_(
     momentum: Mapping[str, Tensor],
+    token_counts_v: Tensor,
     dtype: torch.dtype | None = None,
     device: torch.device | None = None,
 ) -> None:
@@ -60,15 +60,17 @@ def muon_step_(
     alike: dict[torch.Size, list[Tensor]] = {}
     dtype = dtype or choose_dtype(momentum.values(), device)
     for name, tensor in momentum.items():
-        if tensor.ndim < 2:
-            tensor.mul_(ROW_SIZE * tensor.numel() ** 0.5 / (_measure(tensor) + _EPSILON))
-        elif INSIDE_BLOCKS in name:
+        size = choose_step_size(name, tensor.shape, len(token_counts_v))
+        if size == MATRIX_SIZE:
             matrix = tensor.flatten(1)  # a convolution's is one, too
             alike.setdefault(matrix.shape, []).append(matrix)
-        else:
-            sizes_r1 = _measure(tensor, 1) / tensor.shape[1] ** 0.5
-            floor = _ROW_FLOOR * sizes_r1.square().mean().sqrt()
-            tensor.mul_(ROW_SIZE / (sizes_r1 + floor + _EPSILON))
+            continue
+        if size == TABLE_SIZE:
+            counts_v1 = token_counts_v.to(tensor)[:, None]
+            tensor.mul_((counts_v1 / counts_v1.mean() + _COUNT_FLOOR).rsqrt())
+        # a router's bias moves more slowly the better its experts are balanced
+        floor = BALANCE_SIZE if name.endswith(ROUTER_BIAS) else _EPSILON
+        tensor.mul_(size * tensor.numel() ** 0.5 / (_measure(tensor) + floor))
     for (rows, columns), tensors in alike.items():
         is_on_cpu = (device or tensors[0].device).type == "cpu"
         at_once = max(1, (_IN_CACHE if is_on_cpu else _AT_ONCE) // (rows * columns))

@@ -33,7 +33,7 @@ from psyche_p2p.model.spec.memory import estimate_bytes, limit_cpu_micro_batch
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.training.checkpoints import count_eval_samples
-from psyche_p2p.optim.optimizer import SignMuon
+from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.train.devices.memory import (
     available_bytes,
@@ -43,7 +43,7 @@ from psyche_p2p.train.devices.memory import (
 from psyche_p2p.train.devices.select import choose_device, set_threads
 from psyche_p2p.train.ipc.messages import Apply, Evaluate, Save, Train
 from psyche_p2p.train.options import TrainingOptions
-from psyche_p2p.train.state import TrainingState
+from psyche_p2p.train.state import TrainingState, make_replica
 from psyche_p2p.train.trainer import Trainer
 from psyche_p2p.wire import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound
@@ -166,9 +166,11 @@ def _time_round(trainer: Trainer, state: TrainingState, index: int) -> tuple[flo
     made, train_s = _time(lambda: trainer.train(command))
     own = made.commitment
     update = AttestedBlob(own.batch, state.peer, own.blob_hash, own.payload_hash)
-    _, apply_s = _time(lambda: trainer.apply(Apply(ClosedRound(own.round, rate, 1, (update,)))))
+    _, apply_s = _time(
+        lambda: trainer.apply(Apply(ClosedRound(own.round, rate, 1, command.bits, (update,))))
+    )
     sample_s = state.config.data.sequence_length / made.speed.tokens_per_s
-    return evaluate_s, sample_s, (train_s - size * sample_s) / state.optimizer.local_steps, apply_s
+    return evaluate_s, sample_s, train_s - size * sample_s, apply_s
 
 
 def _time(action: Callable[[], _Result]) -> tuple[_Result, float]:
@@ -219,7 +221,8 @@ def _open_state(
         devices=(device,),
         micro_batch=largest_micro_batch(config, UNIVERSAL, device, batch),
         model=model,
-        optimizer=SignMuon(config.optimizer, config.model, dict(model.named_parameters())),
+        working=WorkingCopy(dict(model.named_parameters()), config.optimizer.max_grad_norm),
+        replica=make_replica(config, UNIVERSAL, model),
         samples=samples,
         store=BlobStore.open(scratch / "store", MAX_BLOB_BYTES),
         first_roots=(),

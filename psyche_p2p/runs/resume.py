@@ -17,9 +17,10 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import begin_log
 from psyche_p2p.coordinator.payouts import VestingHistory, count_points, get_paid_epoch
 from psyche_p2p.errors import ConfigError, ModelError, VersionError
-from psyche_p2p.ids import PeerId
+from psyche_p2p.ids import ParamRoot, PeerId
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointOrigin
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
+from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.node.options import (
     ADAPTER_FOLDER,
     BASE_FOLDER,
@@ -77,9 +78,9 @@ def resume_from_checkpoint(
     """
     opened = open_checkpoint(checkpoint)
     origin = _require_origin(opened)
-    _require_agreed(opened, origin)
+    root = _require_agreed(opened, origin)
     state, carried = _replay_earlier_run(checkpoint, origin, home)
-    config = _make_config(origin, state, carried, total_tokens, name)
+    config = _make_config(origin, root, state, carried, total_tokens, name)
     make_run_folder(out)
     earlier = checkpoint.absolute().parent
     is_linked = checkpoint.name in (MODEL_FOLDER, ADAPTER_FOLDER) and (earlier / RUN_FILE).exists()
@@ -107,21 +108,24 @@ def _require_origin(checkpoint: Checkpoint) -> CheckpointOrigin:
     return origin
 
 
-def _require_agreed(checkpoint: Checkpoint, origin: CheckpointOrigin) -> None:
-    """Require the checkpoint to be the full model, with the param roots that the log agreed on."""
+def _require_agreed(checkpoint: Checkpoint, origin: CheckpointOrigin) -> ParamRoot:
+    """Return the root of a checkpoint's weights, which must be the log's full model."""
     if checkpoint.is_sliced:
         raise ModelError(
             f"{str(checkpoint.folder)!r} is the slice of tier {checkpoint.held_tier}: the rest of "
             "the model is not in it",
             "use the checkpoint of a peer at tier 0",
         )
-    roots = checkpoint.compute_roots(origin.config.model)
+    weight_roots = checkpoint.compute_roots(origin.config.model)
+    is_linked = len(origin.optimizer_roots) == len(weight_roots)
+    roots = bind_roots(weight_roots, origin.optimizer_roots if is_linked else ())
     if roots != origin.param_roots:
         raise ModelError(
             f"{str(checkpoint.folder)!r} holds param root {roots[-1].hex()}, the log of its run "
             f"named {origin.param_roots[-1].hex()} at height {origin.height}",
             "it was modified after it was written: use another checkpoint",
         )
+    return weight_roots[-1]
 
 
 def _replay_earlier_run(
@@ -149,6 +153,7 @@ def _replay_earlier_run(
 
 def _make_config(
     origin: CheckpointOrigin,
+    root: ParamRoot,
     state: State | None,
     carried: tuple[CarriedCredit, ...],
     tokens: int | None,
@@ -162,7 +167,7 @@ def _make_config(
             rate = amendment.learning_rate or values["schedule"]["learning_rate"]
             values["schedule"]["learning_rate"] = rate
     values["resume"] = {
-        "param_root": origin.param_roots[-1].hex(),
+        "param_root": root.hex(),
         "round": origin.param_round,
         "sample": origin.first_sample,
         "tokens": origin.tokens,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 from collections.abc import Callable, Mapping
 
 import torch
@@ -10,7 +12,7 @@ from torch import Tensor
 from psyche_p2p.config import RunConfig
 from psyche_p2p.distill.loss import StudentLoss, compute_gate
 from psyche_p2p.distill.token_losses import DistillBatch, cross_entropy, find_spans, span_shares
-from psyche_p2p.errors import ResourceError
+from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.model.nn.custom import CustomModel
 from psyche_p2p.model.nn.gradients import BatchLoss, Precision, accumulate_gradients, best_precision
 from psyche_p2p.model.nn.loss import count_predicted
@@ -52,6 +54,8 @@ class GradientAccumulator:
         self._emit = emit
         self._sums = sums
         self._pause = pause
+        self.seconds = self.loss_sum = 0.0
+        """Running sums of the time in `compute`, and of its loss times the predicted tokens."""
 
     def read(self) -> Mapping[str, Tensor]:
         """Return the last gradients by parameter name; the caller may overwrite them."""
@@ -63,8 +67,11 @@ class GradientAccumulator:
     def compute(self, round_index: int, tokens_bt: Tensor, loss: BatchLoss | None = None) -> float:
         """Compute the mean gradient and return the mean loss: cross-entropy unless one is given.
 
-        After an out-of-memory error the samples are recomputed.
+        After an out-of-memory error the samples are recomputed. Raises ModelError for a loss that
+        is not finite.
         """
+        wait_for_device(tokens_bt.device)  # or the last optimizer step would be timed with this
+        began = time.perf_counter()
         if isinstance(loss, StudentLoss):
             loss.register_batch(tokens_bt)
         config = self._config
@@ -80,6 +87,11 @@ class GradientAccumulator:
         while (value := self._try(round_index, tokens_bt, loss)) is None:
             # libraries that allocate on the GPU themselves cannot use torch's cache
             return_freed_memory(self._model.output_weight.device)
+        if not math.isfinite(value):
+            cause = f"the loss in round {round_index} is {value}"
+            raise ModelError(cause, "lower the learning rate")
+        self.loss_sum += value * count_predicted(tokens_bt)
+        self.seconds += time.perf_counter() - began
         return value
 
     def _try(self, round_index: int, tokens_bt: Tensor, loss: BatchLoss | None) -> float | None:
@@ -115,6 +127,12 @@ class GradientAccumulator:
         self._full_micro_batch = self._full_micro_batch or self.micro_batch
         self.micro_batch = (self.micro_batch + 1) // 2
         self._emit(Warned(f"out of memory; micro-batch size reduced to {self.micro_batch}"))
+
+
+def wait_for_device(device: torch.device) -> None:
+    """Block until queued GPU kernels have run, so that a timer includes them."""
+    if device.type != "cpu":
+        torch.zeros((), device=device).item()
 
 
 def is_out_of_memory(error: RuntimeError) -> bool:

@@ -9,8 +9,8 @@ from functools import partial
 import torch
 
 from psyche_p2p.ids import BatchInterval
-from psyche_p2p.optim.muon import muon_step_
-from psyche_p2p.train.gradients import GradientAccumulator
+from psyche_p2p.optim.optimizer import LocalWork
+from psyche_p2p.train.gradients import GradientAccumulator, wait_for_device
 from psyche_p2p.train.ipc.messages import Measured
 from psyche_p2p.train.state import TrainingState
 
@@ -23,19 +23,16 @@ _GROWTH = 4
 
 
 def measure_speed(state: TrainingState, gradients: GradientAccumulator) -> Measured:
-    """Time the gradient of a few samples and one Muon step.
-
-    Only the gradient buffers are written: weights, optimizer state and torch's generators stay as
-    they are.
-    """
+    """Time the gradient of a few samples and one local step, on the working copy."""
     sample_1t = torch.as_tensor(state.samples.train_samples(BatchInterval(0, 1))).to(state.device)
 
     def compute(count: int) -> None:
         gradients.compute(0, sample_1t.repeat(count, 1))
 
     def step() -> None:
-        muon_step_(gradients.read(), state.optimizer.dtype, state.device)
-        wait_for_devices(state)
+        work = LocalWork(1, lambda _: gradients.read(), lambda: state.token_counts_v, 0.0, 1)
+        state.replica.optimizer.local(state.working, work)
+        wait_for_device(state.device)
 
     count, gpus = len(state.devices), [state.device] if state.device.type == "cuda" else []
     with torch.random.fork_rng(gpus):
@@ -47,12 +44,6 @@ def measure_speed(state: TrainingState, gradients: GradientAccumulator) -> Measu
             seconds = _time_fastest(partial(compute, count))
     with torch.no_grad():
         return Measured(count * state.config.data.sequence_length / seconds, _time_fastest(step))
-
-
-def wait_for_devices(state: TrainingState) -> None:
-    """Block until queued GPU kernels have run, so that a timer includes them."""
-    if state.device.type != "cpu":
-        torch.zeros((), device=state.device).item()
 
 
 def _time_fastest(action: Callable[[], None]) -> float:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
+from torch import Tensor
 
 from psyche_p2p.blobs import (
     BlobStore,
@@ -28,6 +28,7 @@ from psyche_p2p.data.manifest import require_manifest
 from psyche_p2p.data.samples import NoSamples, NumberedSamples, SampleSource
 from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.ids import (
+    BatchInterval,
     BlobHash,
     Helper,
     ParamRoot,
@@ -53,10 +54,21 @@ from psyche_p2p.model.nn.gradients import (
     is_large,
     refuse_tf32,
 )
-from psyche_p2p.model.nn.transformer import Transformer, initial_model, recompute_activations
-from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
+from psyche_p2p.model.nn.transformer import (
+    Transformer,
+    initial_model,
+    model_from_state,
+    recompute_activations,
+)
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, is_token_table
 from psyche_p2p.model.spec.schema import count_parameters, model_schema, schema_hash
-from psyche_p2p.model.spec.tiers import as_tier, helper_seed, tier_width, view_slice
+from psyche_p2p.model.spec.tiers import (
+    as_tier,
+    draw_neurons,
+    helper_seed,
+    helper_width,
+    slice_state,
+)
 from psyche_p2p.model.spec.tokenizer_files import (
     TokenizerFiles,
     bundled_files,
@@ -65,9 +77,8 @@ from psyche_p2p.model.spec.tokenizer_files import (
     split_tokenizer_files,
 )
 from psyche_p2p.model.spec.tokenizer_settings import require_sanitized
-from psyche_p2p.optim.aggregation import SignAggregator
-from psyche_p2p.optim.helper import make_helper
-from psyche_p2p.optim.optimizer import SignMuon
+from psyche_p2p.optim.replica import Replica
+from psyche_p2p.optim.working import HelperCopy, OffloadedCopy, WorkingCopy
 from psyche_p2p.train.devices.memory import (
     choose_offload,
     choose_recomputation,
@@ -83,14 +94,17 @@ from psyche_p2p.train.ipc.messages import Setup
 from psyche_p2p.train.lora_base import FrozenBase, load_adapted, open_frozen_base
 from psyche_p2p.train.options import TrainingOptions
 from psyche_p2p.train.ranks.leader import Launch
-from psyche_p2p.train.ranks.sharded import ShardedModel, ShardedSignMuon
+from psyche_p2p.train.ranks.sharded import ShardedCopy, ShardedModel
 from psyche_p2p.train.teacher import RunTeacher, open_run_teacher
 from psyche_p2p.wire import BlobKind
+
+_COUNTED_TOKENS, _COUNTED_A_ROW = 1 << 18, 128
+"""Token frequencies are counted in the run's first tokens: so many, or fewer by the vocabulary."""
 
 
 @dataclass(frozen=True)
 class TrainingState:
-    """A trainer's model, optimizer, data and store. The model's parameters are the working copy."""
+    """A trainer's model, replicated state, data and store."""
 
     config: RunConfig
     options: TrainingOptions
@@ -101,7 +115,9 @@ class TrainingState:
     micro_batch: int
     """The initial micro-batch size per device."""
     model: Transformer
-    optimizer: SignMuon
+    working: WorkingCopy
+    """The model's parameters."""
+    replica: Replica
     samples: SampleSource
     store: BlobStore
     first_roots: tuple[ParamRoot, ...]
@@ -140,8 +156,21 @@ class TrainingState:
         )
 
     @cached_property
-    def aggregator(self) -> SignAggregator:
-        return SignAggregator(self.config.model, self.tier)
+    def masters(self) -> dict[str, Tensor]:
+        """Views of the replica's weights."""
+        return {name: torch.from_numpy(array) for name, array in self.replica.weights.items()}
+
+    @cached_property
+    def token_counts_v(self) -> Tensor:
+        """The frequency of each token, which is the same on every trainer."""
+        vocab_size = self.config.model.vocab_size
+        if not any(map(is_token_table, self.masters)):
+            return torch.ones(1)
+        tokens = min(_COUNTED_TOKENS, _COUNTED_A_ROW * vocab_size)
+        first = BatchInterval(0, -(-tokens // self.config.data.sequence_length))
+        ids_bt = self.samples.train_samples(first)
+        ids_n = np.where(ids_bt < 0, ~ids_bt, ids_bt).ravel()
+        return torch.from_numpy(np.bincount(ids_n, minlength=vocab_size)).float()
 
     @cached_property
     def run_id(self) -> RunId:
@@ -164,10 +193,11 @@ class _Engine(NamedTuple):
     """The fields of `TrainingState` that depend on whether it is sharded."""
 
     model: Transformer
-    optimizer: SignMuon
+    working: WorkingCopy
     devices: tuple[torch.device, ...]
     micro_batch: int
     recomputes: bool
+    sums: GradientSums | None = None
 
 
 def open_training_state(
@@ -200,8 +230,9 @@ def open_training_state(
     else:
         model = _load_model(config, setup, checkpoint, trainable)
         model = model if plan.is_offloaded or launch or setup.helper else model.to(device)
+    replica = make_replica(config, tier, model)
     if launch is None:
-        engine = _open_alone(config, setup, model, devices, plan, entropy)
+        engine = _open_alone(config, setup, model, devices, plan)
     else:
         engine = _open_sharded(config, model, device, launch)
     return TrainingState(
@@ -210,6 +241,7 @@ def open_training_state(
         peer=PeerId(setup.peer),
         tier=tier,
         **engine._asdict(),
+        replica=replica,
         samples=samples or _load_samples(config, setup, trainable),
         store=BlobStore.open(Path(setup.store), setup.store_bytes),
         first_roots=() if checkpoint is None else checkpoint.compute_roots(config.model),
@@ -218,7 +250,6 @@ def open_training_state(
         else {},
         base=plan.base,
         teacher=None if setup.only_applies else open_run_teacher(config, setup, device, plan.base),
-        sums=enable_offload(engine.model) if plan.is_offloaded else None,
         helper=setup.helper,
         entropy=entropy,
     )
@@ -244,29 +275,49 @@ def _open_alone(
     model: Transformer,
     devices: tuple[torch.device, ...],
     plan: _MemoryPlan,
-    entropy: Random,
 ) -> _Engine:
-    """Size the micro-batch and build the optimizer of a single process."""
+    """Size the micro-batch and build the working copy of a single process."""
     tier, device, batch = Tier(setup.tier), devices[0], config.rounds.global_batch_size_end
     micro_batch = setup.micro_batch or largest_micro_batch(
         *as_tier(config, tier, setup.helper), device, batch, is_offloaded=plan.is_offloaded
     )
-    rng = np.random.default_rng(entropy.getrandbits(128))
     if setup.helper is None:
-        parameters, gpu = dict(model.named_parameters()), device if plan.is_offloaded else None
-        optimizer = SignMuon(
-            config.optimizer, config.model, parameters, tier, offload_from=gpu, rng=rng
-        )
+        kind = OffloadedCopy if plan.is_offloaded else WorkingCopy
+        working = kind(dict(model.named_parameters()), config.optimizer.max_grad_norm)
     else:
-        seed = helper_seed(run_id(config), setup.peer)
-        model, optimizer = make_helper(config.optimizer, model, setup.helper, seed, device, rng)
+        model, working = _make_helper(config, model, setup.helper, setup.peer, device)
+    sums = enable_offload(model, device) if plan.is_offloaded else None
     if plan.recomputes:
         recompute_activations(model)
     if setup.compile:
         compile_blocks(model)
     base_recomputes = plan.base is not None and plan.base.form.recomputes
     recomputes = plan.recomputes or plan.is_offloaded or base_recomputes
-    return _Engine(model, optimizer, devices, micro_batch, recomputes)
+    return _Engine(model, working, devices, micro_batch, recomputes, sums)
+
+
+def _make_helper(
+    config: RunConfig, full: Transformer, helper: Helper, peer: str, device: torch.device
+) -> tuple[Transformer, WorkingCopy]:
+    """Build a helper's narrow model on a device, from the full model on the host."""
+    width, seed = helper_width(config.model, helper), helper_seed(run_id(config), peer)
+    narrow = slice_state(dict(full.named_parameters()), width)
+    model = model_from_state(full.config, narrow, helper.tier, width).to(device)
+    return model, HelperCopy(
+        dict(model.named_parameters()),
+        config.optimizer.max_grad_norm,
+        config.model.intermediate_size,
+        partial(draw_neurons, config.model, helper, seed),
+    )
+
+
+@torch.no_grad()
+def make_replica(config: RunConfig, tier: Tier, model: Transformer) -> Replica:
+    """Build the replicated state before the run's first round, which has the model's weights."""
+    replica = Replica(config.optimizer, config.model, tier, config.resume.round)
+    for name, parameter in model.named_parameters():
+        torch.from_numpy(replica.weights[name]).copy_(parameter)
+    return replica
 
 
 def _open_sharded(
@@ -276,11 +327,11 @@ def _open_sharded(
     gains = is_large(count_parameters(config.model, whole.held_tier)) and is_bfloat16_fast(device)
     team = launch.join(Precision.BFLOAT16 if gains else Precision.FLOAT32)
     model = ShardedModel(team)
-    optimizer = ShardedSignMuon(config, dict(whole.named_parameters()), team)
-    model.load_weights(optimizer.masters)
+    model.load_weights(dict(whole.named_parameters()))
     devices = tuple(torch.device(member.device) for member in team.members)
     micro_batch = min(member.micro_batch for member in team.members)
-    return _Engine(model, optimizer, devices, micro_batch, team.members[0].recomputes)
+    working = ShardedCopy(model, config.optimizer.max_grad_norm)
+    return _Engine(model, working, devices, micro_batch, team.members[0].recomputes)
 
 
 def settle_offload(setup: Setup) -> Setup:
@@ -304,59 +355,51 @@ def settle_offload(setup: Setup) -> Setup:
 
 
 def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> TrainingState:
-    """Build a second model and optimizer for audits, sharing the device, data and store.
+    """Build a second model and replica for audits, sharing the device, data and store.
 
     `precision` is that of the base model in a LoRA run. A helper's is that of `state.peer`.
     """
     config, base = state.config, None
-    if state.helper is not None:
-        full, seed = initial_model(config.model, 0), helper_seed(state.run_id, state.peer)
-        narrow, muon = make_helper(config.optimizer, full, state.helper, seed, state.device)
-        return replace(state, tier=tier, model=narrow, optimizer=muon, sums=None)
     if state.base is None:
-        model = initial_model(config.model, config.run.seed, tier).to(state.device)
+        model = initial_model(config.model, config.run.seed, tier)
     else:
         base = replace(state.base, form=BaseForm(precision, recomputes=True))
         model = load_adapted(config, None, base, state.device)
-    optimizer = SignMuon(config.optimizer, config.model, dict(model.named_parameters()), tier)
-    alone = replace(state, devices=(state.device,), sums=None)
-    return replace(alone, tier=tier, model=model, optimizer=optimizer, base=base)
+    if state.helper is None:
+        parameters = dict(model.to(state.device).named_parameters())
+        working = WorkingCopy(parameters, config.optimizer.max_grad_norm)
+    else:
+        model, working = _make_helper(config, model, state.helper, state.peer, state.device)
+    replica = Replica(config.optimizer, config.model, tier)
+    alone = replace(state, devices=(state.device,), sums=None, base=base)
+    return replace(alone, tier=tier, model=model, working=working, replica=replica)
 
 
 def seal_parameters(state: TrainingState, param_round: RoundIndex, tier: Tier) -> SealedBlob:
-    """Serialize the master weights, sliced to a tier, as a blob that is identical on all peers."""
+    """Serialize the replicated state at a tier, as a blob that is identical on all peers."""
     if tier < state.tier:
         raise ModelError(f"a trainer at tier {state.tier} has no parameters of tier {tier}")
-    held = state.optimizer.masters
-    cut = view_slice(held, tier_width(state.config.model, tier)) if tier > state.tier else held
     origin = Origin(state.run_id, ANY_EPOCH, param_round, tier, state.schema_hash)
-    arrays: dict[str, NDArray[np.generic]] = {name: tensor.numpy() for name, tensor in cut.items()}
-    return seal_dense(
-        BlobKind.PARAMETERS, origin, arrays | pack_tokenizer_files(state.tokenizer_files)
-    )
+    arrays = state.replica.to_arrays(tier) | pack_tokenizer_files(state.tokenizer_files)
+    return seal_dense(BlobKind.PARAMETERS, origin, arrays)
 
 
-@torch.no_grad()
-def load_parameters(state: TrainingState, blob: BlobHash) -> int:
-    """Overwrite the weights with a blob's, and return the number of rounds applied to them.
+def load_parameters(state: TrainingState, blob: BlobHash) -> None:
+    """Overwrite the replicated state with a blob's.
 
     Raises:
         ModelError: The blob does not hold exactly this trainer's tensors. Nothing is changed.
     """
     data = state.store.read(blob)
-    masters = state.optimizer.masters
     expected = expect_parameters(state.config, state.tier, None, len(data))
     reasons = validate_blob(data, expected)
     if reasons:
         raise ModelError(f"blob {short_id(blob)} is not this peer's parameters: {reasons[0]}")
     view = read_layout(data)
-    parameters, files = split_tokenizer_files(read_dense(view))
+    arrays, files = split_tokenizer_files(read_dense(view))
     require_sanitized(files)
     state.tokenizer_files.update(files)
-    for name, array in parameters.items():
-        masters[name].copy_(torch.from_numpy(array.copy()))
-    state.model.load_weights(masters)
-    return view.header.round
+    state.replica.load(arrays, state.tier, view.header.round)
 
 
 def _load_samples(config: RunConfig, setup: Setup, trainable: Trainable | None) -> SampleSource:

@@ -561,6 +561,8 @@ class BlobHeader:
     """The round's shards, for a piece, a sum, or an update that only lists its pieces."""
     shard: int = 0
     helper: Helper | None = None
+    max_tier: int = 0
+    """The run's smallest tier, for an update: its blocks end at every tier's width."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,12 +9,14 @@ from pathlib import Path
 
 import click
 
-from psyche_p2p.blobs import BlobStore, Expectation, Update, read_layout, read_update
+from psyche_p2p.blobs import BlobStore, Expectation, read_layout
 from psyche_p2p.blobs.folders import StoreFolders, parse_hash
 from psyche_p2p.cli.inspection.blob_report import (
     BlobSource,
     Report,
+    Update,
     blob_sheets,
+    decode_update,
     describe_blob,
     describe_difference,
     describe_fit,
@@ -68,8 +70,8 @@ def inspect_blob(
     """Show and validate the blob in FILE, or the stored blob whose hash starts with HASH.
 
     Prints the header and sections. For each tensor of an update it also prints the shape, the
-    slice, the number of signs, their density, the number of positive signs, and the bits per sign
-    with their ratio to the entropy bound. In a sharded run an update lists its pieces, and a piece
+    slice, the number of values that are not zero, their density, the number of positive ones, and
+    the norm. In a sharded run an update lists its pieces, and a piece
     or a sum its stripes.
 
     Exit codes: 0: valid. 5: not found or unreadable. 11: invalid, or it does not fit the
@@ -139,7 +141,7 @@ def _require_update(source: BlobSource) -> Update:
         raise click.UsageError(f"{source.name} is of kind {kind}, this needs an update")
     if view.header.shard_count:
         raise click.UsageError(f"{source.name} only lists its pieces, this needs a whole update")
-    return read_update(view)
+    return decode_update(view)
 
 
 def _print(report: Report, sheets: Iterable[Sheet], as_json: bool) -> None:

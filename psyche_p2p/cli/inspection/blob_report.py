@@ -2,54 +2,49 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
 
 from psyche_p2p.blobs import (
     BlobView,
     Expectation,
     Flaw,
     Reason,
-    Update,
     compute_blob_hash,
     compute_manifest,
     read_layout,
-    read_update,
     validate_blob,
 )
 from psyche_p2p.blobs.layout import STRIPED
 from psyche_p2p.blobs.manifest import BlobError, count_chunks
-from psyche_p2p.blobs.shards import read_index, split_stripes
+from psyche_p2p.blobs.shards import as_blob_error, read_index, split_stripes
 from psyche_p2p.blobs.summary import (
     Overlap,
     compare_updates,
     summarise_dense,
     summarise_targets,
     summarise_update,
-    summarise_whole,
 )
+from psyche_p2p.blobs.update import read_update_layout
 from psyche_p2p.cli.terminal import Sheet
+from psyche_p2p.codec import BLOCK, Quantized, VectorLayout, cut_stripes
 from psyche_p2p.ids import BlobHash, short_id
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
 from psyche_p2p.model.spec.tiers import matformer_prefix_dim
 from psyche_p2p.wire import BlobHeader, BlobKind
 
-_UPDATE_COLUMNS = (
-    "tensor",
-    "shape",
-    "slice",
-    ">signs",
-    ">density",
-    ">positive",
-    ">bits/sign",
-    ">of bound",
-)
+_UPDATE_COLUMNS = ("tensor", "shape", "slice", ">nonzero", ">density", ">positive", ">norm")
 _DENSE_COLUMNS = ("tensor", ">shape", "dtype", ">bytes", ">min", ">max", ">norm")
 _OVERLAP_COLUMNS = ("tensor", ">in both", ">only A", ">only B", ">overlap", ">agreement")
 _FITS = "fits"
 Report = dict[str, Any]
+Update = dict[str, NDArray[np.float32]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -71,7 +66,42 @@ def validate_source(source: BlobSource, expected: Expectation) -> list[Reason]:
     if source.wanted_hash is not None and source.compute_hash() != source.wanted_hash:
         cause = f"the file of blob {short_id(source.wanted_hash)} has other content"
         reasons.append(Reason(Flaw.PAYLOAD_HASH, cause))
+    view = None if reasons else read_layout(source.data)
+    if view is not None and view.header.kind is BlobKind.UPDATE and not view.header.shard_count:
+        try:
+            decode_update(view)
+        except BlobError as error:
+            reasons.append(Reason(Flaw.CONTENT, str(error)))
     return reasons
+
+
+def decode_update(view: BlobView) -> Update:
+    """Decode a whole update by its header alone, without its run; BlobError if it is malformed."""
+    header, listed = view.header, split_stripes(view)
+    own = read_update_layout(header)
+    if header.tier > header.max_tier or own.size > BLOCK * len(view.payload):
+        raise BlobError("the stripes cannot hold these tensors at this tier")
+    layouts = {
+        tier: VectorLayout(
+            {name: _at_tier(name, s, header.tier, tier) for name, s in own.shapes.items()}
+        )
+        for tier in range(header.max_tier + 1)
+    }
+    stripes, values_n = list(cut_stripes(layouts)), np.empty(own.size, np.float32)
+    if len(stripes) != len(listed):
+        raise BlobError(f"{len(listed)} stripes, these tensors have {len(stripes)}")
+    for stripe, (_, data) in zip(stripes, listed, strict=True):
+        with as_blob_error():
+            part = Quantized.decode(data, stripe.count_blocks(header.tier))
+        values_n[stripe.parts[header.tier]] = stripe.unpack(part.expand(), header.tier)
+    return own.split(values_n)
+
+
+def _at_tier(name: str, shape: tuple[int, ...], held: int, tier: int) -> tuple[int, ...]:
+    tiered = matformer_prefix_dim(name) if len(shape) == 2 else None  # the name is untrusted
+    return tuple(
+        max(1, size << held >> tier) if axis == tiered else size for axis, size in enumerate(shape)
+    )
 
 
 def describe_blob(source: BlobSource, reasons: list[Reason]) -> Report:
@@ -107,7 +137,7 @@ def describe_difference(first: Update, second: Update) -> Report:
             {"name": name, **_describe_overlap(overlap)} for name, overlap in overlaps.items()
         ],
         "total": _describe_overlap(total),
-        "not_compared": sorted({*first.layout.shapes, *second.layout.shapes} - set(overlaps)),
+        "not_compared": sorted({*first, *second} - set(overlaps)),
     }
 
 
@@ -158,7 +188,8 @@ def blob_sheets(report: Report) -> Iterator[Sheet]:
     if "totals" in report:
         rows = tuple(_update_row(tensor) for tensor in report["tensors"])
         total = ("total", "", "", *_counts(report["totals"]))
-        yield Sheet("tensors", _UPDATE_COLUMNS, (*rows, total))
+        title = f"tensors, at {report['bits_per_parameter']:.2f} bits a parameter"
+        yield Sheet(title, _UPDATE_COLUMNS, (*rows, total))
     elif "tensors" in report:
         yield Sheet("tensors", _DENSE_COLUMNS, tuple(map(_dense_row, report["tensors"])))
 
@@ -215,7 +246,8 @@ def _describe_header(header: BlobHeader) -> Report:
         "codec": None if header.codec is None else asdict(header.codec),
         "tokens": header.tokens,
         "loss": header.loss,
-        "distrusted": list(header.distrusted),
+        "param_round": header.param_round,
+        "previous": None if header.previous is None else header.previous.hex(),
         "payload_hash": header.payload_hash.hex(),
         "tensors": len(header.tensors),
         **({"shard_count": header.shard_count} if header.shard_count else {}),
@@ -235,12 +267,13 @@ def _describe_content(view: BlobView) -> Report:
         return targets if view.header.codec is not None else {**targets, **_describe_dense(view)}
     if view.header.kind is not BlobKind.UPDATE:
         return _describe_dense(view)
-    update = read_update(view)
+    *rows, total = summarise_update(decode_update(view))
     tensors = [
-        {**asdict(summary), "slice": describe_slice(summary.name, summary.shape, view.header.tier)}
-        for summary in summarise_update(update)
+        {**asdict(row), "slice": describe_slice(row.name, row.shape, view.header.tier)}
+        for row in rows
     ]
-    return {"tensors": tensors, "totals": asdict(summarise_whole(update))}
+    bits = 8 * len(view.payload) / total.shape[0]
+    return {"tensors": tensors, "totals": asdict(total), "bits_per_parameter": bits}
 
 
 def _describe_dense(view: BlobView) -> Report:
@@ -271,11 +304,10 @@ def _update_row(tensor: Report) -> tuple[str, ...]:
 def _counts(numbers: Report) -> tuple[str, ...]:
     """Format the numeric columns of a tensor row or the total row."""
     return (
-        str(numbers["signs"]),
-        f"{numbers['share']:.2%}",
-        str(numbers["up"]),
-        f"{numbers['bits_each']:.2f}",
-        f"{numbers['bound_ratio']:.3f}",
+        str(numbers["nonzero"]),
+        f"{numbers['nonzero'] / math.prod(numbers['shape']):.2%}",
+        str(numbers["positive"]),
+        f"{numbers['norm']:.4g}",
     )
 
 

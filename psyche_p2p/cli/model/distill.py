@@ -131,7 +131,7 @@ def distill(
             log.write(Metrics(0, logprobs))
         for name in wanted[len(done) :]:
             stages[name][1](StagedDistiller(student, plan, source, canary_batch, log.write))
-            write_checkpoint(out / name, first.config, student.optimizer.masters, options=options)
+            write_checkpoint(out / name, first.config, student.masters, options=options)
             click.echo(str(out / name))
 
 

@@ -64,6 +64,8 @@ class CheckpointOrigin:
     """Number of tokens of the run's budget that the weights have been trained on."""
     param_roots: tuple[ParamRoot, ...]
     """The committed parameter root of each tier, smallest first."""
+    optimizer_roots: tuple[BlobHash, ...] = ()
+    """The hashes of the optimizer's state up to this tier, which link the weights to them."""
 
     @property
     def run_id(self) -> RunId:
@@ -80,6 +82,7 @@ class CheckpointOrigin:
             "first_sample": self.first_sample,
             "tokens": self.tokens,
             "param_roots": [root.hex() for root in self.param_roots],
+            "optimizer_roots": [root.hex() for root in self.optimizer_roots],
             "data_manifest": self.data_manifest.hex(),
             "config": canonical_bytes(self.config).decode(),
         }
@@ -182,6 +185,7 @@ def _origin(values: Mapping[str, Any]) -> CheckpointOrigin:
         _count(values["first_sample"]),
         _count(values["tokens"]),
         tuple(ParamRoot(_digest(root)) for root in values["param_roots"]),
+        tuple(BlobHash(_digest(root)) for root in values["optimizer_roots"]),
     )
 
 

@@ -3,7 +3,7 @@
 A router scores the experts for each token. The top-k are selected by score plus a bias, and
 weighted by score alone. The bias gives auxiliary-loss-free load balancing (arXiv 2408.15664): it
 falls for experts with more tokens than the mean, and rises for the others. It is an ordinary
-parameter, so each peer's sign update reflects its own tokens, and all peers hold the same bits.
+parameter, so each peer's update reflects its own tokens, and all peers hold the same bits.
 
 A tier holds the first neurons of every expert, and the whole router.
 
@@ -24,10 +24,9 @@ from psyche_p2p.model.nn.feed_forward import ACTIVATIONS, FeedForward, FfnView
 from psyche_p2p.model.spec.init import initial_values
 from psyche_p2p.model.spec.schema import parameter_shapes
 
-_BALANCE_SIZE = 1e-12
-"""Scale of the bias gradients. Steps are normalized with an epsilon of about this size
-(`optim/muon.py`), so a bias moves more slowly the better the experts are balanced.
-"""
+ROUTER_BIAS = "e_score_correction_bias"
+BALANCE_SIZE = 1e-5
+"""Scale of the bias gradients: far above Adam's epsilon, and too small to affect clipping."""
 
 _EXPERTS = ".mlp.experts."
 
@@ -60,7 +59,7 @@ class Router(nn.Module):
     def balance(self) -> Tensor:
         """Return a zero-valued loss term whose gradient lowers the bias of overloaded experts."""
         assert self.loads_e is not None, "no forward pass has run"
-        pull = (self.e_score_correction_bias * (self.loads_e - 1)).sum() * _BALANCE_SIZE
+        pull = (self.e_score_correction_bias * (self.loads_e - 1)).sum() * BALANCE_SIZE
         return pull - pull.detach()
 
 

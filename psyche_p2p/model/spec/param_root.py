@@ -8,6 +8,8 @@ has a Merkle root, and the groups are chained from the core outwards:
 
 So `root(t)` is exactly what a model sliced to tier t can compute, and with the few group roots of
 the larger tiers (`suffix_roots`) it proves that it is a part of the full model's `root(0)`.
+
+From a run's first step on, the roots in its log also cover the optimizer's state (`bind_roots`).
 """
 
 from __future__ import annotations
@@ -72,6 +74,10 @@ class ParamTree:
             root = _extend(root, self.group_root(Tier(group)))
         return root
 
+    def list_roots(self) -> tuple[ParamRoot, ...]:
+        """Return the roots from the smallest tier, which all peers hold, to the held tier."""
+        return tuple(self.root(Tier(tier)) for tier in reversed(self._groups))
+
     def group_root(self, tier: Tier) -> bytes:
         """Return the Merkle root of the leaves that `tier` adds to the next smaller tier."""
         if tier not in self._groups:
@@ -109,6 +115,16 @@ def extend_root(prefix_root: ParamRoot, suffix_roots: tuple[bytes, ...]) -> Para
     for group_root in suffix_roots:
         root = _extend(root, group_root)
     return root
+
+
+def bind_roots(
+    roots: Sequence[ParamRoot], optimizer_roots: Sequence[bytes]
+) -> tuple[ParamRoot, ...]:
+    """Return the log's roots for weights and optimizer state; the initial state has no roots."""
+    if not optimizer_roots:
+        return tuple(roots)
+    pairs = zip(roots, optimizer_roots, strict=True)
+    return tuple(ParamRoot(hash_parts("trained root", *pair)) for pair in pairs)
 
 
 def group_names(config: ModelConfig, tier: Tier) -> tuple[str, ...]:

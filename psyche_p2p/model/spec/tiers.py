@@ -49,13 +49,13 @@ def helper_width(config: ModelConfig, helper: Helper) -> int:
     return prefix + (config.intermediate_size - prefix) * helper.percent // 100
 
 
-def draw_neurons(config: ModelConfig, helper: Helper, seed: bytes, window: int) -> Neurons:
-    """Return a helper's neurons in an optimizer window: its prefix, and a block of the suffix.
+def draw_neurons(config: ModelConfig, helper: Helper, seed: bytes, round_index: int) -> Neurons:
+    """Return a helper's neurons in a round: its prefix, and a block of the suffix.
 
     The block starts at a random neuron and wraps around, so all are equally likely.
     """
     prefix, full = tier_width(config, helper.tier), config.intermediate_size
-    drawn = hash_parts("helper neurons", seed, window.to_bytes(8, "little"))
+    drawn = hash_parts("helper neurons", seed, round_index.to_bytes(8, "little"))
     start = prefix + int.from_bytes(drawn, "little") % (full - prefix)
     stop = start + helper_width(config, helper) - prefix
     return range(prefix + max(0, stop - full)), range(start, min(stop, full))
@@ -65,9 +65,8 @@ def find_neurons(config: RunConfig, header: BlobHeader) -> Neurons:
     """Return the neurons of a helper's update; none for any other."""
     if header.helper is None:
         return ()
-    window = header.round // config.optimizer.reset_interval_rounds
     seed = helper_seed(header.run_id, header.producer or "")
-    return draw_neurons(config.model, header.helper, seed, window)
+    return draw_neurons(config.model, header.helper, seed, header.round)
 
 
 def helper_seed(run: bytes, peer: str) -> bytes:

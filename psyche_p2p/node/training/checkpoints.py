@@ -32,6 +32,7 @@ from psyche_p2p.model.checkpoint.manifest import (
     read_manifest,
 )
 from psyche_p2p.model.spec.json_file import read_json_object
+from psyche_p2p.model.spec.param_root import bind_roots, extend_root
 from psyche_p2p.observe.run_history import RunHistory
 
 _PUBLISHED = re.compile(r"round-(\d{8,})")
@@ -50,6 +51,7 @@ class Decision:
     param_round: RoundIndex
     folder: Path
     agreed: AgreedRoots | None
+    optimizer_roots: tuple[BlobHash, ...] = ()
 
 
 def count_eval_samples(config: RunConfig) -> int:
@@ -101,7 +103,8 @@ class Checkpoints:
         self._tier = tier
         self._history = history
         self._data_manifest = data_manifest
-        self._unproven: dict[RoundIndex, Path] = {}
+        self._unproven: dict[RoundIndex, tuple[BlobHash, ...]] = {}
+        """The optimizer's roots at each checkpoint that is written, but not published."""
         self.on_published: Callable[[Path, RoundIndex], None] = lambda _folder, _round: None
         """Called for each newly published checkpoint."""
 
@@ -134,9 +137,9 @@ class Checkpoints:
         """Return the path at which the trainer writes this round's checkpoint."""
         return self._folder / f"{_UNPROVEN}{self._place(applied).name}"
 
-    def take(self, applied: RoundIndex) -> None:
+    def take(self, applied: RoundIndex, optimizer_roots: tuple[BlobHash, ...] = ()) -> None:
         """Register a checkpoint that the trainer has written."""
-        self._unproven[applied] = self.unproven_place(applied)
+        self._unproven[applied] = optimizer_roots
 
     @property
     def stopped_place(self) -> Path:
@@ -145,7 +148,7 @@ class Checkpoints:
 
     def find(self, applied: RoundIndex) -> Path | None:
         """Return this round's checkpoint, verified or not."""
-        place = self._unproven.get(applied, self._place(applied))
+        place = self.unproven_place(applied) if applied in self._unproven else self._place(applied)
         return place if place.exists() else None
 
     def find_newest(self) -> tuple[RoundIndex, Path] | None:
@@ -182,7 +185,10 @@ class Checkpoints:
         decided = sorted(param_round for param_round in self._unproven if param_round <= through)
         return [
             Decision(
-                param_round, self._unproven.pop(param_round), self._history.agreement(param_round)
+                param_round,
+                self.unproven_place(param_round),
+                self._history.agreement(param_round),
+                self._unproven.pop(param_round),
             )
             for param_round in decided
         ]
@@ -208,7 +214,8 @@ class Checkpoints:
     def _find_fault(self, decision: Decision) -> str | None:
         if decision.agreed is None:
             return "the members agreed on a later one instead"
-        ours = _require_manifest(decision.folder).param_root
+        weights_root = _require_manifest(decision.folder).param_root
+        (ours,) = bind_roots([weights_root], decision.optimizer_roots[-1:])
         theirs = decision.agreed.roots[self._config.model.max_tier - self._tier]
         if ours == theirs:
             return None
@@ -228,6 +235,7 @@ class Checkpoints:
             first_sample=agreed.first_sample,
             tokens=agreed.tokens,
             param_roots=agreed.roots,
+            optimizer_roots=decision.optimizer_roots,
         )
         manifest = replace(_require_manifest(decision.folder), origin=origin)
         write_atomically(decision.folder / MANIFEST_FILE, manifest.to_json())
@@ -255,8 +263,9 @@ class Checkpoints:
 def has_resume_checkpoint(folder: Path, resume: ResumeConfig) -> bool:
     """Return whether `resume` names one of the checkpoints in another run's directory."""
     manifest = read_manifest(_place(folder, RoundIndex(resume.round)))
-    origin = None if manifest is None else manifest.origin
-    return origin is not None and origin.param_roots[-1].hex() == resume.param_root
+    if manifest is None or manifest.origin is None:
+        return False
+    return extend_root(manifest.param_root, manifest.suffix_roots).hex() == resume.param_root
 
 
 def _place(folder: Path, applied: RoundIndex) -> Path:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
-from contextlib import suppress
 from random import Random
 from typing import Protocol
 
@@ -20,12 +19,11 @@ from psyche_p2p.blobs import (
     Origin,
     Reason,
     expect_run_targets,
-    has_signs,
     list_tensors,
     read_layout,
     validate_blob,
 )
-from psyche_p2p.blobs.shards import HEADER_BYTES, PIECE_BITS, PieceEntry, check_piece, read_index
+from psyche_p2p.blobs.shards import HEADER_BYTES, PieceEntry, check_piece, read_index
 from psyche_p2p.blobs.validate import Flaw
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator.state.signed import require_signed
@@ -46,25 +44,20 @@ from psyche_p2p.ids import (
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.distillation import is_student
 from psyche_p2p.member.effects import (
-    FetchPastRounds,
     FetchPiece,
     FetchTargets,
     FetchUpdate,
     ForgetRounds,
 )
-from psyche_p2p.member.history import list_reverted
-from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input, PastRoundsFetched
+from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.tasks import end_tasks
-from psyche_p2p.optim.aggregation import SignAggregator
-from psyche_p2p.train.ipc.rounds import list_shards
+from psyche_p2p.train.ipc.rounds import check_update, list_shards
 from psyche_p2p.wire import BlobHeader, BlobKind, Commitment, TensorEntry
 from psyche_p2p.wire.messages import AttestedBlob
-from psyche_p2p.wire.records import ClosedRound, Slot
+from psyche_p2p.wire.records import ClosedRound, OpenRound, Slot
 
-_EMPTY_UPDATE = Reason(Flaw.CONTENT, "the update is empty: it has no signs")
 _log = get_logger(__name__)
 
 
@@ -105,7 +98,6 @@ class Contributions:
         self._run_id = run_id(config)
         self._schema_hash = schema_hash
         self._store = store
-        self._aggregator = SignAggregator(config.model, UNIVERSAL)
         self._swarm = swarm
         self._directory = directory
         self.entropy = entropy
@@ -153,7 +145,7 @@ class Contributions:
         began_s = clock()
         try:
             expected = self._expect(request)
-            require_size(commitment.size_bytes, expected.most_bytes)
+            require_size(commitment.size_bytes, self._bound_bytes(request, expected))
             await self._fetch(commitment.blob_hash, (signed.sender,), commitment.size_bytes)
             fetched_s = clock()
             reasons, received = await self._check(request, expected)
@@ -206,7 +198,7 @@ class Contributions:
         size_bytes = None if commitment is None else commitment.size_bytes
         expected = self._expect_update(request, request.epoch, blob.payload_hash, size_bytes)
         if commitment is not None:
-            require_size(commitment.size_bytes, expected.most_bytes)
+            require_size(commitment.size_bytes, self._bound_bytes(request, expected))
 
         def check(data: memoryview) -> None:
             if reasons := self._check_update(request, data, expected):
@@ -217,78 +209,41 @@ class Contributions:
         view = read_layout(self._store.read(blob.blob_hash))
         if is_new and key not in self._reported:  # its pieces may be fetched side by side
             self._reported.add(key)
-            self._dispatch(_describe_received(view.header, request.slot))
+            self._dispatch(self._describe_received(view.header, request.slot))
 
     async def fetch_piece(
-        self, index: BlobHash, shard_index: int, kept_for: RoundIndex, holders: Iterable[PeerId]
+        self,
+        index: BlobHash,
+        shard_index: int,
+        of: OpenRound | ClosedRound,
+        holders: Iterable[PeerId],
     ) -> None:
         """Fetch, validate and pin one piece of an update whose valid index is here."""
         view = read_layout(self._store.read(index))
         header, entry = view.header, read_index(view)[shard_index]
-        shard = list_shards(self._aggregator, header.shard_count)[shard_index]
+        shard = list_shards(self._config.model, header.shard_count)[shard_index]
         origin = Origin(self._run_id, header.epoch, header.round, header.tier, self._schema_hash)
 
         def check(data: memoryview) -> None:
-            check_piece(read_layout(data, HEADER_BYTES), origin, shard, entry)
+            check_piece(read_layout(data, HEADER_BYTES), origin, shard, entry, of.bits)
 
-        require_size(entry.size_bytes, shard.bound_bytes(PIECE_BITS))
-        await self.fetch_valid(entry.blob_hash, entry.size_bytes, kept_for, holders, check)
-
-    async def fetch_pieces(
-        self, closed: ClosedRound, blob: AttestedBlob, kept_for: RoundIndex, shards: Iterable[int]
-    ) -> None:
-        """Fetch an update of a closed round, or its index and these of its pieces."""
-        await self.fetch(blob.blob_hash, kept_for, (blob.trainer,))
-        holders = {i: (*self._shuffle(closed.groups[i].seats), blob.trainer) for i in shards}
-        await asyncio.gather(
-            *(self.fetch_piece(blob.blob_hash, i, kept_for, peers) for i, peers in holders.items())
-        )
-
-    async def fetch_indexes(self, closed: ClosedRound, kept_for: RoundIndex) -> None:
-        """Fetch the blob of each accepted update, which in a sharded round is its index."""
-        await asyncio.gather(
-            *(self.fetch(blob.blob_hash, kept_for, (blob.trainer,)) for blob in closed.accepted)
-        )
+        require_size(entry.size_bytes, shard.bound_bytes(of.bits))
+        await self.fetch_valid(entry.blob_hash, entry.size_bytes, of.round, holders, check)
 
     async def fetch_accepted(self, closed: ClosedRound) -> None:
-        """Fetch the updates or sums that applying a closed round takes, and its rollback."""
-        await asyncio.gather(
-            self._fetch_round(closed, closed.round),
-            *(self._fetch_share(u.closed, u.trainer, closed.round) for u in list_reverted(closed)),
-        )
-
-    async def _fetch_share(self, past: ClosedRound, trainer: PeerId, kept_for: RoundIndex) -> None:
-        """Fetch what taking a trainer's update out of a past round takes."""
-        await self._fetch_round(past, kept_for)
-        if past.sums:
-            await self.fetch_indexes(past, kept_for)
-            blob = next(blob for blob in past.accepted if blob.trainer == trainer)
-            await self.fetch_pieces(past, blob, kept_for, (named.shard for named in past.sums))
-
-    async def _fetch_round(self, closed: ClosedRound, kept_for: RoundIndex) -> None:
+        """Fetch the updates or sums that applying a closed round takes."""
+        holders = {s.blob_hash: self._shuffle(closed.groups[s.shard].seats) for s in closed.sums}
         if not closed.groups:
-            await self.fetch_indexes(closed, kept_for)
-        seats = {named.blob_hash: closed.groups[named.shard].seats for named in closed.sums}
-        await asyncio.gather(
-            *(self.fetch(blob, kept_for, self._shuffle(seats[blob])) for blob in seats)
-        )
-
-    async def fetch_past(self, request: FetchPastRounds) -> None:
-        """Fetch past rounds' updates for as long as a round may last, and report the missing."""
-        missing = {closed.round for closed in request.rounds}
-
-        async def fetch_round(closed: ClosedRound) -> None:
-            with suppress(Unavailable, StorageError, BlobError, asyncio.TimeoutError):
-                fetching = self._fetch_share(closed, request.step.peer, request.head_round)
-                await asyncio.wait_for(fetching, self._config.rounds.max_round_train_s)
-                missing.remove(closed.round)
-
-        await asyncio.gather(*map(fetch_round, request.rounds))
-        self._dispatch(PastRoundsFetched(request.step, frozenset(missing)))
+            holders = {blob.blob_hash: [blob.trainer] for blob in closed.accepted}
+        await asyncio.gather(*(self.fetch(blob, closed.round, holders[blob]) for blob in holders))
 
     async def fetch_work(self, closed: ClosedRound, blob: AttestedBlob) -> None:
         """Fetch all of an update and the teacher targets that it was trained on, for an audit."""
-        await self.fetch_pieces(closed, blob, closed.round, range(len(closed.groups)))
+        await self.fetch(blob.blob_hash, closed.round, (blob.trainer,))
+        holders = [(*self._shuffle(group.seats), blob.trainer) for group in closed.groups]
+        await asyncio.gather(
+            *(self.fetch_piece(blob.blob_hash, i, closed, peers) for i, peers in enumerate(holders))
+        )
         signed = read_layout(self._store.read(blob.blob_hash)).header.targets_commitment
         if signed is not None:
             await self.fetch(signed.commitment.blob_hash, closed.round)
@@ -324,7 +279,9 @@ class Contributions:
         if isinstance(request, FetchUpdate):
             reasons = await asyncio.to_thread(self._check_update, request, data, expected)
             header = None if reasons else read_layout(data).header
-            return reasons, None if header is None else _describe_received(header, request.slot)
+            return reasons, None if header is None else self._describe_received(
+                header, request.slot
+            )
         async with self._targets_lock:
             return await asyncio.to_thread(validate_blob, data, expected), None
 
@@ -363,9 +320,17 @@ class Contributions:
     ) -> list[Reason]:
         if reasons := validate_blob(data, expected):
             return reasons
-        header = read_layout(data).header
-        if request.opened.learning_rate_bits != 0 and not has_signs(header):
-            return [_EMPTY_UPDATE]
+        view = read_layout(data)
+        header = view.header
+        commitment = (
+            request.commitment if isinstance(request, FetchPiece) else request.signed.message
+        )
+        if commitment is not None and commitment.needs_previous != (header.previous is not None):
+            return [Reason(Flaw.UNEXPECTED, "previous: it contradicts the commitment")]
+        try:
+            check_update(self._config, request.opened, view)
+        except BlobError as error:
+            return [Reason(Flaw.CONTENT, str(error))]
         fault = self._find_targets_fault(header, request)
         return [] if fault is None else [Reason(Flaw.UNEXPECTED, f"targets: {fault}")]
 
@@ -443,7 +408,7 @@ class Contributions:
             schema_hash=self._schema_hash,
             codec=None,
             tensors=self._tensors(slot.tier),
-            tokens=slot.batch.size * self._config.data.sequence_length,
+            tokens=None,
             payload_hash=payload_hash,
             vocab_size=None,
             shard_count=len(opened.groups),
@@ -454,10 +419,18 @@ class Contributions:
             self._entries[tier] = list_tensors(parameter_shapes(self._config.model, tier))
         return self._entries[tier]
 
+    def _bound_bytes(
+        self, request: FetchUpdate | FetchTargets | FetchPiece, expected: Expectation
+    ) -> int:
+        if isinstance(request, FetchTargets):
+            return expected.most_bytes
+        opened = request.opened
+        (whole,) = list_shards(self._config.model, 1)
+        return expected.most_header_bytes + whole.bound_bytes(opened.bits)
 
-def _describe_received(header: BlobHeader, slot: Slot) -> Received:
-    batch = slot.batch
-    return Received(header.round, slot.trainer, batch.start, batch.end, header.loss, header.tokens)
+    def _describe_received(self, header: BlobHeader, slot: Slot) -> Received:
+        batch, tokens = slot.batch, slot.batch.size * self._config.data.sequence_length
+        return Received(header.round, slot.trainer, batch.start, batch.end, header.loss, tokens)
 
 
 def _list_pieces(data: memoryview) -> list[PieceEntry]:

@@ -81,7 +81,7 @@ class Recounter:
                 if closed is None:
                     raise Unavailable(f"round {index} is no longer in the local history")
                 await self._contributions.fetch_accepted(closed)
-                done = await trainer.ask(messages.Apply.of(closed))
+                done = await trainer.ask(messages.Apply(closed))
         assert isinstance(done, messages.Loaded | messages.Applied), f"{done} has no roots"
         return done.roots
 

@@ -40,7 +40,6 @@ from psyche_p2p.member.effects import (
     StoreParameters,
     Train,
 )
-from psyche_p2p.member.history import WorkDependencies
 from psyche_p2p.member.inputs import (
     Input,
     ParametersChanged,
@@ -63,6 +62,7 @@ from psyche_p2p.node.training.trainer_client import (
     TrainerLost,
 )
 from psyche_p2p.train.ipc import messages
+from psyche_p2p.wire import Commitment
 from psyche_p2p.wire.records import Audit, ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 
@@ -128,7 +128,8 @@ class TrainerScheduler:
         self._member = member
         self._history = member.history
         self._divergences = DivergenceStreak(member.history)
-        self._remembered = WorkDependencies(member.history)
+        self._last_update: tuple[Commitment, int] | None = None
+        """This peer's last commitment, and the learning rate bits of its round."""
         self._contributions = contributions
         self._snapshots = snapshots
         self._source = source
@@ -196,9 +197,10 @@ class TrainerScheduler:
             learning_rate_bits=opened.learning_rate_bits,
             teacher=train.slot.teacher,
             targets_commitment=train.targets_commitment,
-            stretch=opened.stretch,
+            local_steps=opened.local_steps,
+            bits=opened.bits,
+            previous=self._find_previous(train),
             shard_count=opened.shard_count,
-            is_fresh=self._remembered.begin(opened.round, train.slot.trainer),
         )
         made = await self._ask(command, messages.Trained)
         self._report(opened.round, made)
@@ -220,8 +222,21 @@ class TrainerScheduler:
         self._dispatch(speed)
         commitment = replace(made.commitment, tokens_per_s=speed.tokens_per_s)
         self._contributions.keep_own(commitment)
-        needs_previous = self._remembered.finish(opened.round)
-        self._dispatch(UpdateTrained(replace(commitment, needs_previous=needs_previous)))
+        self._last_update = commitment, opened.learning_rate_bits
+        self._dispatch(UpdateTrained(commitment))
+
+    def _find_previous(self, train: Train) -> messages.Previous | None:
+        """Return this peer's update of the round before, unless the log is sure to omit it.
+
+        An update that builds on an omitted one cannot be audited, so it would be omitted too.
+        """
+        if self._last_update is None:
+            return None
+        last, rate_bits = self._last_update
+        is_usable = last.round == train.opened.round - 1 and self._history.may_hold(
+            last, train.slot.trainer
+        )
+        return messages.Previous(last.blob_hash, rate_bits) if is_usable else None
 
     def measure(self) -> None:
         """Queue a benchmark of the trainer, whose result goes to the member.
@@ -529,7 +544,7 @@ class TrainerScheduler:
         """Fetch and apply all accepted updates of a round."""
         await self._contributions.fetch_accepted(closed)
         self._is_fresh = False
-        applied = await self._ask(messages.Apply.of(closed), messages.Applied)
+        applied = await self._ask(messages.Apply(closed), messages.Applied)
         self._report(closed.round, applied)
         self._applied = RoundIndex(closed.round + 1)
         self._roots[self._applied] = applied.roots
@@ -557,11 +572,11 @@ class TrainerScheduler:
             return
         place = self._checkpoints.unproven_place(param_round)
         try:
-            await self._ask(messages.Save(str(place)), messages.Saved)
+            saved = await self._ask(messages.Save(str(place)), messages.Saved)
         except TrainerFailed as failed:  # a full disk must not hold up the parameters
             _log.error("no checkpoint", rounds=param_round, cause=str(failed))
             return
-        self._checkpoints.take(param_round)
+        self._checkpoints.take(param_round, saved.optimizer_roots)
 
     async def _settle_checkpoints(self) -> None:
         for decision in self._checkpoints.take_decided():

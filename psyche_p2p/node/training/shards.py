@@ -7,7 +7,7 @@ thread of this process, so it neither waits for the trainer nor needs one.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol, TypeAlias
@@ -16,22 +16,20 @@ from psyche_p2p import events
 from psyche_p2p.blobs import BlobError, BlobStore, BlobView, Origin, read_layout
 from psyche_p2p.blobs.shards import (
     HEADER_BYTES,
-    SUM_BITS,
     Shard,
-    StripedSigns,
+    as_blob_error,
     check_sum,
     make_excerpt,
     read_excerpt,
     read_index,
-    read_sum,
     seal_sum,
     split_stripes,
 )
-from psyche_p2p.codec import SignSource, Stripe, StripeSum
+from psyche_p2p.codec import Stripe
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.errors import PsycheError, StorageError, Unavailable
 from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, EpochIndex, PeerId, RoundIndex, short_id
+from psyche_p2p.ids import BlobHash, EpochIndex, RoundIndex, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import CheckSums, FetchPiece, FetchSum, ReduceShard
 from psyche_p2p.member.inputs import Input, PieceFetched, ShardReduced, SumFetched, SumsChecked
@@ -40,9 +38,8 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.tasks import Watchdog, cancel_all
 from psyche_p2p.node.training.contributions import Contributions, Members, require_size
-from psyche_p2p.optim.aggregation import Contribution, SignAggregator, is_too_sharp
-from psyche_p2p.optim.tips import draw_tips
-from psyche_p2p.train.ipc.rounds import list_shards, open_contributions
+from psyche_p2p.optim.aggregation import SUM_ROUNDING, Contribution, WeightedMean, choose_sum_bits
+from psyche_p2p.train.ipc.rounds import compute_norm_bound, list_shards, open_contributions
 from psyche_p2p.wire.messages import AttestedBlob, ShardSum
 from psyche_p2p.wire.records import ClosedRound, OpenRound
 
@@ -67,7 +64,6 @@ class ShardWorker:
     def __init__(
         self,
         config: RunConfig,
-        me: PeerId,
         store: BlobStore,
         contributions: Contributions,
         client: ExcerptClient,
@@ -75,11 +71,8 @@ class ShardWorker:
         dispatch: Callable[[Input | events.Event], None],
     ) -> None:
         self._config = config
-        self._me = me
-        self._tipped_round = -1
         self._run_id = run_id(config)
         self._schema_hash = schema_hash(model_schema(config.model))
-        self._aggregator = SignAggregator(config.model, UNIVERSAL)
         self._store = store
         self._contributions = contributions
         self._client = client
@@ -100,46 +93,30 @@ class ShardWorker:
                 start(self._reduce_shard(effect), effect.closed.round)
             case CheckSums():
                 start(self._check_sums(effect), effect.closed.round)
-        if isinstance(effect, FetchSum | ReduceShard) and effect.closed.round > self._tipped_round:
-            self._tipped_round = effect.closed.round
-            start(self._follow_tips(effect.closed), RoundIndex(effect.closed.round + 1))
 
     async def _fetch_piece(self, request: FetchPiece) -> None:
         index, blob, shard = request.opened.round, request.blob, request.shard
 
         async def fetch() -> None:
             await self._contributions.fetch_index(request)
-            await self._contributions.fetch_piece(blob.blob_hash, shard, index, request.holders)
+            await self._contributions.fetch_piece(
+                blob.blob_hash, shard, request.opened, request.holders
+            )
 
         self._dispatch(PieceFetched(index, blob, shard, *await _attempt(fetch())))
-
-    async def _follow_tips(self, closed: ClosedRound) -> None:
-        """Fetch other shards' pieces for the trainer's private tests; applying does not wait."""
-        trainers = [blob.trainer for blob in closed.accepted]
-        if self._me not in trainers:
-            return
-        seats = {peer: shard for shard, group in enumerate(closed.groups) for peer in group.seats}
-        with suppress(StorageError, Unavailable, BlobError):
-            await self._contributions.fetch_indexes(closed, closed.round)
-            updates = await asyncio.to_thread(self._open, closed, ())
-            own = trainers.index(self._me)
-            tips = draw_tips(updates, list(map(seats.get, trainers)), own, self._secret)
-            fetch = self._contributions.fetch_pieces
-            fetches = (fetch(closed, closed.accepted[i], closed.round, [of]) for i, of in tips)
-            await asyncio.gather(*map(_attempt, fetches))
 
     async def _fetch_sum(self, request: FetchSum) -> None:
         closed, named = request.closed, request.sum
         shard = self._find_shard(closed, named.shard)
+        bits = choose_sum_bits(closed.bits)
+        max_norm = SUM_ROUNDING * compute_norm_bound(self._config, closed.local_steps)
 
         def check(data: memoryview) -> None:
-            view = read_layout(data, HEADER_BYTES)
-            check_sum(view, self._origin(request.epoch, closed.round), shard)
-            if any(map(is_too_sharp, read_sum(view, shard, len(closed.accepted)))):
-                raise BlobError("the sum moves further than all its updates together could")
+            origin = self._origin(request.epoch, closed.round)
+            check_sum(read_layout(data, HEADER_BYTES), origin, shard, bits, max_norm)
 
         async def fetch() -> None:
-            require_size(named.size_bytes, shard.bound_bytes(SUM_BITS))
+            require_size(named.size_bytes, shard.bound_bytes(bits))
             await self._contributions.fetch_valid(
                 named.blob_hash, named.size_bytes, closed.round, request.holders, check
             )
@@ -161,10 +138,9 @@ class ShardWorker:
     async def _make_sum(self, request: ReduceShard) -> ShardSum:
         closed, shard = request.closed, self._find_shard(request.closed, request.shard)
         updates = await asyncio.to_thread(self._open, closed, (shard.index,))
-        encoded, stripes = map(StripeSum.encode, self._reduce(closed, updates, shard.stripes)), []
+        mean = await asyncio.to_thread(WeightedMean, self._config.model, updates)
         # a stripe at a time, so that a cancellation does not wait for the whole shard
-        while (stripe := await asyncio.to_thread(next, encoded, None)) is not None:
-            stripes.append(stripe)
+        stripes = [await asyncio.to_thread(_reduce, mean, part, closed) for part in shard.stripes]
         origin = self._origin(request.epoch, closed.round)
         sealed = await asyncio.to_thread(seal_sum, origin, shard, stripes)
         await self._contributions.keep_in_thread(sealed.blob_hash, closed.round)
@@ -214,10 +190,10 @@ class ShardWorker:
 
         def compute() -> bytes:
             updates = [
-                replace(update, signs=StripedSigns(update.tier, [(stripe, data)]))
+                replace(update, stripes={stripe.index: data})
                 for update, data in zip(self._open(closed, ()), parts, strict=True)
             ]
-            return hash_bytes(next(self._reduce(closed, updates, [stripe])).encode())
+            return hash_bytes(_reduce(WeightedMean(self._config.model, updates), stripe, closed))
 
         return await asyncio.to_thread(compute)
 
@@ -240,31 +216,22 @@ class ShardWorker:
                     return read_excerpt(excerpt, entry, shard, place)
         raise Unavailable(f"no peer serves piece {short_id(entry.blob_hash)}")
 
-    def _open(self, closed: ClosedRound, shards: Sequence[int]) -> list[Contribution[SignSource]]:
-        return open_contributions(self._config, self._store, self._aggregator, closed, shards)
-
-    def _reduce(
-        self,
-        closed: ClosedRound,
-        updates: Sequence[Contribution[SignSource]],
-        stripes: Sequence[Stripe],
-    ) -> Iterator[StripeSum]:
-        return self._aggregator.reduce(
-            updates,
-            stripes,
-            fault_bound=closed.fault_bound,
-            missing_samples=closed.missing_samples,
-            local_steps=self._config.optimizer.local_steps * closed.stretch,
-        )
+    def _open(self, closed: ClosedRound, shards: Sequence[int]) -> list[Contribution]:
+        return open_contributions(self._config, self._store, closed, shards)
 
     def _find_shard(self, of: OpenRound | ClosedRound, index: int) -> Shard:
-        return list_shards(self._aggregator, of.shard_count)[index]
+        return list_shards(self._config.model, of.shard_count)[index]
 
     def _origin(self, epoch: EpochIndex, index: RoundIndex) -> Origin:
         return Origin(self._run_id, epoch, index, UNIVERSAL, self._schema_hash)
 
     def _read(self, blob_hash: BlobHash) -> BlobView:
         return read_layout(self._store.read(blob_hash))
+
+
+def _reduce(mean: WeightedMean, stripe: Stripe, closed: ClosedRound) -> bytes:
+    with as_blob_error():
+        return mean.reduce(stripe, closed.bits).encode()
 
 
 async def _attempt(fetch: Awaitable[None]) -> tuple[bool, str]:

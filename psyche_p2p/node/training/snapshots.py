@@ -19,7 +19,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.files import write_atomically
 from psyche_p2p.ids import BlobHash, ParamRoot, RoundIndex, Tier
 from psyche_p2p.log import get_logger
-from psyche_p2p.model.spec.param_root import ParamTree
+from psyche_p2p.model.spec.param_root import ParamTree, bind_roots
 from psyche_p2p.model.spec.tokenizer_files import (
     bundled_files,
     describe_tokenizer_files,
@@ -27,6 +27,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
 )
 from psyche_p2p.net.sync.parameters import ParameterOffers
 from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS, SNAPSHOT_ROUNDS
+from psyche_p2p.optim.replica import STATE_PREFIX, compute_optimizer_roots
 from psyche_p2p.train.ipc.formats import expect_parameters
 from psyche_p2p.wire.requests import ParameterOffer
 
@@ -140,8 +141,12 @@ def find_parameters_fault(
     if roots is None:
         return f"the log names no parameters of round {offer.param_round}"
     tree, tokenizer_files = ParamTree(config.model, offer.tier), dict[str, bytes]()
+    optimizer_state: dict[str, NDArray[np.generic]] = {}
 
     def on_tensor(name: str, tensor: NDArray[np.generic]) -> None:
+        if name.startswith(STATE_PREFIX):
+            optimizer_state[name] = tensor
+            return
         parameters, files = split_tokenizer_files({name: tensor})
         tree.update(parameters)
         tokenizer_files.update(files)
@@ -152,7 +157,8 @@ def find_parameters_fault(
         return str(reasons[0])
     if describe_tokenizer_files(tokenizer_files) != bundled_files(config.model):
         return "the tokenizer's files in it are not those of the run"
-    root = tree.root()
+    optimizer_roots = compute_optimizer_roots(config.model, offer.tier, optimizer_state)
+    root = bind_roots(tree.list_roots(), optimizer_roots)[-1]
     expected = roots[config.model.max_tier - offer.tier]
     if root != expected:
         return f"param root {root.hex()[:16]}, the log says {expected.hex()[:16]}"

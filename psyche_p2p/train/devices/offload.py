@@ -55,11 +55,13 @@ def _offload_gradient(total: Tensor, staging: tuple[Tensor, Tensor], parameter: 
     parameter.grad = None
 
 
-def enable_offload(model: Transformer) -> GradientSums:
-    """Install the hooks that run a model on the device where its optimizer put the weights."""
+def enable_offload(model: Transformer, device: torch.device) -> GradientSums:
+    """Move a model to a device in bf16, and install the hooks that bring its gradients back."""
     recompute_activations(model)
+    for parameter in model.parameters():
+        parameter.data = parameter.detach().to(device, torch.bfloat16)
     for buffer in model.buffers():
-        buffer.data = buffer.to(model.output_weight.device)
+        buffer.data = buffer.to(device)
     # keep the residual stream in fp32, as it is without offload
     model.model.embed_tokens.register_forward_hook(_to_float)
     return GradientSums(model)

@@ -15,12 +15,13 @@ from psyche_p2p.model.spec.schema import (
     schema_hash,
 )
 from psyche_p2p.model.spec.tokenizer_files import tokenizer_file_entries
-from psyche_p2p.wire import BlobHeader, BlobKind, max_encoded_bytes
+from psyche_p2p.optim.replica import STATE_PREFIX, STEP_COUNT, make_optimizer
+from psyche_p2p.wire import BlobHeader, BlobKind, TensorEntry, max_encoded_bytes
 
 ANY_EPOCH = EpochIndex(0)
 """The epoch in weight blobs: weights are identified by their round count alone."""
 _BESIDE_BYTES = 256 << 20  # the blob's header, and the tokenizer's files
-MAX_PARAMETERS = (MAX_BLOB_BYTES - _BESIDE_BYTES) // 4
+MAX_PARAMETERS = (MAX_BLOB_BYTES - _BESIDE_BYTES) // 12  # with AdamW's moments
 
 
 def require_possible_size(model: ModelConfig) -> None:
@@ -48,7 +49,12 @@ def require_possible_size(model: ModelConfig) -> None:
 def expect_parameters(
     config: RunConfig, tier: Tier, param_round: RoundIndex | None, size_bytes: int
 ) -> Expectation:
-    """Describe a valid weight blob of a tier and round; of any round if `param_round` is None."""
+    """Describe a valid snapshot of a tier and round; of any round if `param_round` is None."""
+    moments = make_optimizer(config.optimizer, config.model).moment_names
+    flat = (count_parameters(config.model, tier),)
+    shapes = {**parameter_shapes(config.model, tier), **{STATE_PREFIX + m: flat for m in moments}}
+    step_count = TensorEntry(STEP_COUNT, (1,), "uint32")
+    entries = (*tokenizer_file_entries(config.model), *list_tensors(shapes), step_count)
     return Expectation(
         max_bytes=size_bytes,
         kind=BlobKind.PARAMETERS,
@@ -60,10 +66,7 @@ def expect_parameters(
         tier=tier,
         schema_hash=schema_hash(model_schema(config.model)),
         codec=None,
-        tensors=(
-            *tokenizer_file_entries(config.model),
-            *list_tensors(parameter_shapes(config.model, tier)),
-        ),
+        tensors=tuple(sorted(entries, key=lambda entry: entry.name)),
         tokens=None,
         payload_hash=None,
         vocab_size=None,

@@ -26,7 +26,6 @@ from psyche_p2p.ids import (
     SchemaHash,
 )
 from psyche_p2p.member.effects import CompareTargets, MakeTargets
-from psyche_p2p.member.history import RevertedUpdate, list_reverted
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.train.options import TrainingOptions
 from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
@@ -64,6 +63,14 @@ class Setup(TrainingOptions):
 
 
 @dataclass(frozen=True, slots=True)
+class Previous:
+    """A trainer's own update of the round before, which is in the store, and that round's rate."""
+
+    blob: BlobHash
+    learning_rate_bits: int
+
+
+@dataclass(frozen=True, slots=True)
 class Train:
     """Compute this peer's contribution for a batch and put it into the store."""
 
@@ -75,10 +82,10 @@ class Train:
     """The peer whose targets a student trains on; None if the round has no teacher."""
     targets_commitment: SignedCommitment | None = None
     """The teacher's commitment, which the update carries; None if the targets have not arrived."""
-    stretch: int = 1
-    """The round's multiplier of samples and local steps."""
-    is_fresh: bool = False
-    """Reset the optimizer state first, because the log omits some of this trainer's work."""
+    local_steps: int = 1
+    bits: int = 4
+    previous: Previous | None = None
+    """The update to look ahead with, unless its round has been applied when training begins."""
     shard_count: int = 1
     """With more than one, the update is stored as an index and so many pieces."""
 
@@ -89,55 +96,35 @@ class Apply:
 
     closed: ClosedRound
     """With several shards its sums are applied, and its updates need not be in the store."""
-    reverts: tuple[RevertedUpdate, ...] = ()
-    """Past updates to subtract afterwards, in this order; their rounds are in the store too."""
-
-    @classmethod
-    def of(cls, closed: ClosedRound) -> Self:
-        """Build the command for a round of a `RoundHistory`."""
-        return cls(closed, list_reverted(closed))
 
 
 @dataclass(frozen=True, slots=True)
 class Work:
-    """A settled round, with the audited trainer's update in it."""
+    """An update to audit, and the inputs from which its round's state can be rebuilt."""
 
     epoch: EpochIndex
-    settled: Apply
-    """The round as every trainer applied it."""
+    closed: ClosedRound
     update: AttestedBlob
-    missed: tuple[Apply, ...] = ()
-    """The rounds of this window just before it, in which the log has no work of this trainer."""
+    snapshot: BlobHash
+    """In the store, and no newer than the earliest state that the round could train from."""
+    earlier: tuple[ClosedRound, ...] = ()
+    """The rounds from the snapshot up to this one."""
 
     @property
     def round(self) -> RoundIndex:
-        return self.settled.closed.round
-
-
-@dataclass(frozen=True, slots=True)
-class ReplayStart:
-    """The state from which an audit replays a trainer's rounds."""
-
-    parameters: BlobHash
-    """The hash of a weight blob in the store."""
-    settled: tuple[Apply, ...]
-    """The rounds still to apply to these weights."""
-    before: Apply | None = None
-    """The preceding round, which the trainer may not have applied; None at an epoch's start."""
-    update: BlobHash | None = None
-    """The hash of the trainer's update in `before`, if the log has one."""
+        return self.closed.round
 
 
 @dataclass(frozen=True, slots=True)
 class Reexecute:
-    """Re-execute a round of another trainer; the first of a series carries `replay_start`.
+    """Re-execute a round of another trainer.
 
     The trainer runs one slice of it, and answers `Suspended` unless that was the last.
     """
 
     work: Work
-    replay_start: ReplayStart | None = None
     is_last: bool = False
+    """Free the second model afterwards."""
     micro_batch: int = 0
     """The most samples between two points of suspension; 0 for the trainer's micro-batch size."""
     is_resumed: bool = False
@@ -167,9 +154,9 @@ class Save:
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """Put the weights, sliced to a tier, into the store, for joining peers and restarts.
+    """Put the replicated state, sliced to a tier, into the store, for joining peers and restarts.
 
-    Equal weights give the same blob on every peer.
+    Equal states give the same blob on every peer.
     """
 
     param_round: int
@@ -178,7 +165,7 @@ class Snapshot:
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """Load the weights from a blob in the store, which must be of this trainer's tier."""
+    """Load the replicated state from a blob in the store, which must be of this trainer's tier."""
 
     blob: BlobHash
 
@@ -275,8 +262,6 @@ class Applied(WithMetrics):
     round: int
     roots: Roots
     seconds: float
-    uncounted: tuple[int, ...] = ()
-    """The positions of the accepted updates that an outlier filter excluded from aggregation."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,18 +274,20 @@ class Reexecuted:
     """The result of re-executing a round."""
 
     round: int
-    signs: int
-    differing: float
-    """The signs that only one side has, as a fraction of the trainer's; at worst above 1."""
-    is_fresh: bool
-    """True if the update states that the optimizer state was reset before the round."""
-    is_same: bool
-    """False if the audit fails with this round: rounding does not explain the signs so far."""
+    distance: float
+    """The update's error beyond its rounding, relative to the replay's length."""
+    limit: float
+    """The largest distance that an honest trainer's arithmetic explains."""
     seconds: float
-    distance: float | None = None
-    """The update's distance from ours, in units of our bf16 error; None if bf16 is ruled out."""
-    is_conclusive: bool = True
-    """False if other data would pass as well, because rounding errors have grown so large."""
+
+    @property
+    def is_same(self) -> bool:
+        return self.distance <= self.limit
+
+    @property
+    def is_conclusive(self) -> bool:
+        """False for a pass at a limit that other data would meet as well."""
+        return self.limit < 1 or not self.is_same
 
 
 @dataclass(frozen=True, slots=True)
@@ -328,6 +315,9 @@ class Saved:
 
     folder: str
     root: ParamRoot
+    """The log's root of this tier, if it agrees with this peer."""
+    optimizer_roots: tuple[BlobHash, ...] = ()
+    """The hashes that link the saved weights to the log's roots (`bind_roots`)."""
 
 
 @dataclass(frozen=True, slots=True)

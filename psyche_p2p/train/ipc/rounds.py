@@ -1,44 +1,33 @@
-"""A round's blobs as the aggregator's inputs. Imports no torch, so that the node can reduce."""
+"""A round's blobs as the optimizer's inputs. Imports no torch, so that the node can use it."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from contextlib import suppress
 
-from psyche_p2p.blobs import BlobStore, Origin, SealedBlob, Update, open_update, read_layout
-from psyche_p2p.blobs.shards import (
-    PieceEntry,
-    Shard,
-    StripedSigns,
-    pair_stripes,
-    read_index,
-    read_sum,
-    seal_piece,
-)
-from psyche_p2p.codec import SignSource, SignUpdate, Stripe, StripeSum
-from psyche_p2p.config import RunConfig
-from psyche_p2p.errors import StorageError
-from psyche_p2p.ids import BlobHash
-from psyche_p2p.model.spec.tiers import find_neurons
-from psyche_p2p.optim.aggregation import Contribution, SignAggregator
-from psyche_p2p.wire import BlobHeader, BlobKind, Commitment
-from psyche_p2p.wire.records import ClosedRound
+from psyche_p2p.blobs import BlobError, BlobStore, BlobView, SealedBlob, read_layout
+from psyche_p2p.blobs.shards import Shard, as_blob_error, map_stripes, read_index
+from psyche_p2p.blobs.update import check_update_values
+from psyche_p2p.codec import Quantized, Stripe
+from psyche_p2p.config import ModelConfig, RunConfig
+from psyche_p2p.coordinator import learning_rate_from_bits
+from psyche_p2p.ids import BlobHash, Tier
+from psyche_p2p.model.spec.tiers import UNIVERSAL, find_neurons
+from psyche_p2p.optim.aggregation import ROUNDING, Contribution, WeightedMean, list_stripes
+from psyche_p2p.optim.optimizer import Step, Vector
+from psyche_p2p.optim.replica import Means, make_optimizer
+from psyche_p2p.wire import BlobHeader, Commitment
+from psyche_p2p.wire.records import ClosedRound, OpenRound
 
 
-def list_shards(aggregator: SignAggregator, count: int) -> list[Shard]:
-    """Return the shards of a round that has so many."""
-    return [Shard(index, count, part) for index, part in enumerate(aggregator.list_shards(count))]
+def list_shards(model: ModelConfig, count: int) -> list[Shard]:
+    """Return the shards of a round that has so many; those of a tiny model may have no stripes."""
+    stripes = list_stripes(model, count)
+    return [Shard(index, count, stripes[index::count]) for index in range(count)]
 
 
-def store_pieces(
-    store: BlobStore, aggregator: SignAggregator, origin: Origin, signs: SignUpdate, count: int
-) -> list[SealedBlob]:
-    """Cut an update into pieces for `count` shards and store them; one shard needs none."""
-    shards = list_shards(aggregator, count) if count > 1 else []
-    pieces = [seal_piece(origin, shard, signs) for shard in shards]
-    for piece in pieces:
-        store.add(piece)
-    return pieces
+def compute_norm_bound(config: RunConfig, local_steps: int) -> float:
+    """Return the norm to which the trainers of a round clip their updates."""
+    return make_optimizer(config.optimizer, config.model).compute_norm_bound(local_steps)
 
 
 def make_commitment(sealed: SealedBlob) -> Commitment:
@@ -53,93 +42,93 @@ def make_commitment(sealed: SealedBlob) -> Commitment:
         size_bytes,
         header.payload_hash,
         0,
+        needs_previous=header.previous is not None,
     )
 
 
-def open_signs(
-    store: BlobStore,
-    aggregator: SignAggregator,
-    blob: BlobHash,
-    shards: Collection[int] | None = None,
-) -> Update[SignSource]:
-    """Open a valid update lazily; of a sharded one, only the pieces of `shards` if it is given."""
+def check_update(config: RunConfig, opened: OpenRound, view: BlobView) -> None:
+    """Raise BlobError if an update that passed `validate_blob` breaks a rule of its round."""
+    header = view.header
+    assert header.batch is not None, "validated"
+    if header.tokens > (most := header.batch.size * config.data.sequence_length):
+        raise BlobError(f"{header.tokens} predicted tokens, the batch has {most}")
+    if header.max_tier != config.model.max_tier:
+        raise BlobError(f"max_tier {header.max_tier}, the run has {config.model.max_tier}")
+    earliest = max(config.resume.round, opened.round - config.optimizer.pipeline_depth)
+    if header.param_round < earliest:
+        raise BlobError(f"trained after {header.param_round} rounds, {earliest} were closed")
+    if header.previous is not None and header.param_round == header.round:
+        raise BlobError("it looks ahead from weights that have the previous round")
+    max_norm = ROUNDING * compute_norm_bound(config, opened.local_steps)
+    check_update_values(view, list_shards(config.model, 1)[0], opened.bits, max_norm)
+
+
+def open_update(
+    config: RunConfig, store: BlobStore, blob: BlobHash, shards: Collection[int] | None = None
+) -> tuple[BlobHeader, dict[int, memoryview]]:
+    """Return a valid update's header, and its encoded stripes in these shards or in all."""
     view = read_layout(store.read(blob))
-    update, header = open_update(view), view.header
-    if not header.shard_count:
-        return update
-    pieces = zip(list_shards(aggregator, header.shard_count), read_index(view), strict=True)
-    stripes = [
-        pair
-        for shard, entry in pieces
-        if shards is None or shard.index in shards
-        for pair in _read_stripes(store, entry, shard)
-    ]
-    return Update(header, update.layout, StripedSigns(header.tier, stripes))
+    listed = list_shards(config.model, view.header.shard_count or 1)
+    if not view.header.shard_count:
+        return view.header, map_stripes(view, listed[0])
+    stripes: dict[int, memoryview] = {}
+    for shard, entry in zip(listed, read_index(view), strict=True):
+        if shards is None or shard.index in shards:
+            stripes |= map_stripes(read_layout(store.read(entry.blob_hash)), shard)
+    return view.header, stripes
+
+
+def read_update(
+    config: RunConfig, store: BlobStore, blob: BlobHash
+) -> Iterator[tuple[Stripe, Quantized]]:
+    """Decode all of a valid update, a stripe at a time."""
+    header, encoded = open_update(config, store, blob)
+    for stripe in list_stripes(config.model, header.shard_count or 1):
+        with as_blob_error():
+            yield stripe, Quantized.decode(encoded[stripe.index], stripe.count_blocks(header.tier))
 
 
 def open_contributions(
-    config: RunConfig,
-    store: BlobStore,
-    aggregator: SignAggregator,
-    closed: ClosedRound,
-    shards: Collection[int] | None = None,
-) -> list[Contribution[SignSource]]:
-    """Open a round's updates with `open_signs`; signs stay on disk until they are aggregated."""
-    updates = (open_signs(store, aggregator, blob.blob_hash, shards) for blob in closed.accepted)
-    return [_describe(config, update.header, update.signs, closed) for update in updates]
+    config: RunConfig, store: BlobStore, closed: ClosedRound, shards: Collection[int] | None = None
+) -> list[Contribution]:
+    """Open a round's accepted updates, in the block's order; they stay on disk until summed."""
+    updates = (open_update(config, store, blob.blob_hash, shards) for blob in closed.accepted)
+    return [
+        Contribution(
+            header.tier,
+            stripes,
+            weight=header.tokens,
+            peer=closed.principal_of(header.producer),
+            is_trusted=header.producer not in closed.unproven,
+            neurons=find_neurons(config, header),
+        )
+        for header, stripes in updates
+    ]
 
 
-def open_held(
-    config: RunConfig, store: BlobStore, aggregator: SignAggregator, closed: ClosedRound
-) -> list[tuple[Contribution[SignSource], dict[int, SignSource]]]:
-    """Open each update of a sharded round whose index is here, with its pinned pieces by shard."""
-    held, shards = [], list_shards(aggregator, closed.shard_count)
-    for blob in closed.accepted:
-        with suppress(StorageError):
-            view = read_layout(store.read(blob.blob_hash))
-            header, pieces = view.header, dict[int, SignSource]()
-            for shard, entry in zip(shards, read_index(view), strict=True):
-                if _is_validated(store, entry, header, shard):
-                    stripes = _read_stripes(store, entry, shard)
-                    pieces[shard.index] = StripedSigns(header.tier, stripes)
-            held.append((_describe(config, header, StripedSigns(header.tier, ()), closed), pieces))
-    return held
+def find_step(closed: ClosedRound) -> Step | None:
+    """Return a round's step; None if it has no trusted update, or all its shards are void."""
+    batches = [blob.batch.size for blob in closed.accepted if blob.trainer not in closed.unproven]
+    if not batches or (closed.groups and not closed.sums):
+        return None
+    return Step(learning_rate_from_bits(closed.learning_rate_bits), closed.local_steps, batches)
 
 
-def open_sums(
-    store: BlobStore, aggregator: SignAggregator, closed: ClosedRound
-) -> dict[int, Iterator[StripeSum]]:
-    """Open a sharded round's sums now, by shard, and decode them as they are iterated."""
-    shards = list_shards(aggregator, closed.shard_count)
-    views = [read_layout(store.read(blob.blob_hash)) for blob in closed.sums]
-    updates = len(closed.accepted)
-    return {v.header.shard: read_sum(v, shards[v.header.shard], updates) for v in views}
+def open_means(config: RunConfig, store: BlobStore, closed: ClosedRound, tier: Tier) -> Means:
+    """Open a round's updates or its shards' sums, and compute their mean as it is iterated.
 
+    A blob that is missing or damaged raises now, before any weight can have changed.
+    """
+    if not closed.groups:
+        mean = WeightedMean(config.model, open_contributions(config, store, closed))
+        return ((stripe, mean.compute(stripe, tier)) for stripe in list_stripes(config.model))
+    shards, sums = list_shards(config.model, closed.shard_count), dict[int, memoryview]()
+    for named in closed.sums:
+        sums |= map_stripes(read_layout(store.read(named.blob_hash)), shards[named.shard])
 
-def _is_validated(store: BlobStore, entry: PieceEntry, index: BlobHeader, shard: Shard) -> bool:
-    """Only valid blobs are pinned, but an index may list one that is not this piece."""
-    if not store.is_pinned(entry.blob_hash, index.round):
-        return False
-    header = read_layout(store.read(entry.blob_hash)).header
-    return (header.kind, header.tier, header.shard) == (BlobKind.PIECE, index.tier, shard.index)
+    def expand(stripe: Stripe) -> Vector:
+        mean = Quantized.decode(sums[stripe.index], stripe.count_blocks(UNIVERSAL))
+        return stripe.unpack(mean.expand(), tier)
 
-
-def _read_stripes(
-    store: BlobStore, entry: PieceEntry, shard: Shard
-) -> list[tuple[Stripe, memoryview]]:
-    return pair_stripes(read_layout(store.read(entry.blob_hash)), shard)
-
-
-def _describe(
-    config: RunConfig, header: BlobHeader, signs: SignSource, closed: ClosedRound
-) -> Contribution[SignSource]:
-    assert header.batch is not None, "witnesses have compared it with the slot's"
-    return Contribution(
-        header.tier,
-        signs,
-        closed.principal_of(header.producer),
-        header.distrusted,
-        is_trusted=header.producer not in closed.unproven,
-        weight=header.batch.size,
-        neurons=find_neurons(config, header),
-    )
+    stripes = list_stripes(config.model, closed.shard_count)
+    return ((stripe, expand(stripe)) for stripe in stripes if stripe.index in sums)

@@ -21,20 +21,18 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from psyche_p2p.codec import SignUpdate
 from psyche_p2p.distill import token_losses
 from psyche_p2p.distill.loss import DistillationPlan, LossWeights, StudentLoss
 from psyche_p2p.distill.stats import DistillationStats
 from psyche_p2p.distill.targets import TeacherTargets
 from psyche_p2p.model.nn.feed_forward import GatedView, PrefixView, SuffixGate
-from psyche_p2p.optim.reputation import GradientSignSample
 
 LOOPBACK = "127.0.0.1"
 HEARTBEAT_S, SILENCE = 0.25, timedelta(minutes=2)
 """A rank or a rendezvous that is silent for so long counts as lost."""
 _IDLE = timedelta(days=3650)
 _ALLOWED = (
-    *(SignUpdate, GradientSignSample, PrefixView, GatedView, SuffixGate),
+    *(PrefixView, GatedView, SuffixGate),
     *(StudentLoss, DistillationPlan, LossWeights, TeacherTargets, DistillationStats),
     *(token_losses.DistillBatch, token_losses.cross_entropy),
     *(token_losses.reverse_divergence, token_losses.sampled_divergence),

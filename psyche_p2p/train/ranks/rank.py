@@ -1,8 +1,8 @@
 """One rank's work, which all ranks do at once.
 
 FSDP2 shards every tensor's rows across the ranks. Muon needs whole matrices, so each tensor also
-has one owner, which holds its momentum and residual: gradient rows go to the owner, and the rows of
-the new working weights come back (as in J. Liu et al., "Muon is Scalable", arXiv 2502.16982).
+has one owner, which holds its momentum and its steps: gradient rows go to the owner, and the rows
+of the new working weights come back (as in J. Liu et al., "Muon is Scalable", arXiv 2502.16982).
 """
 
 from __future__ import annotations
@@ -12,12 +12,11 @@ from collections.abc import Callable, Mapping
 from importlib.metadata import version
 from typing import Any
 
-import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from psyche_p2p.codec import SignUpdate, VectorLayout, join_signs
+from psyche_p2p.codec import VectorLayout
 from psyche_p2p.config import RunConfig, decode_run_config
 from psyche_p2p.distill.loss import StudentLoss
 from psyche_p2p.distill.stats import DistillationStats
@@ -35,8 +34,7 @@ from psyche_p2p.model.nn.gradients import (
 from psyche_p2p.model.nn.moe import Router
 from psyche_p2p.model.nn.transformer import Transformer, recompute_activations, unfilled_model
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.optim.optimizer import SignMuon, without_idle_experts
-from psyche_p2p.optim.reputation import GradientSignSample
+from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.train.devices.memory import (
     choose_recomputation,
     largest_micro_batch,
@@ -80,24 +78,25 @@ def assign_owners(layout: VectorLayout, ranks: int) -> dict[str, int]:
 
 
 class Rank:
-    """A shard of the model, and a `SignMuon` of the tensors that this rank owns."""
+    """A shard of the model, and a working copy of the tensors that this rank owns."""
 
     def __init__(
         self, config: RunConfig, model: Transformer, precision: Precision, group: RankGroup
     ) -> None:
         """Shard `model` in place."""
         self.model, self.group, self.precision = model, group, precision
-        self._layout = VectorLayout.of({name: p.shape for name, p in model.named_parameters()})
-        self._owners = assign_owners(self._layout, group.ranks)
+        self.layout = VectorLayout.of({name: p.shape for name, p in model.named_parameters()})
+        self._owners = assign_owners(self.layout, group.ranks)
         self._units = _shard_model(model, precision, group)
         self._shards: dict[str, Any] = dict(model.named_parameters())
         self._working = {
             name: torch.empty(shape, device=group.device)
-            for name, shape in self._layout.shapes.items()
+            for name, shape in self.layout.shapes.items()
             if self._owners[name] == group.rank
         }
-        self.optimizer = SignMuon(config.optimizer, config.model, self._working, model.held_tier)
-        self.optimizer.dtype = precision.dtype
+        self._owned = WorkingCopy(self._working, config.optimizer.max_grad_norm)
+        self._owned.dtype = precision.dtype
+        self._has_descended = False
         self.masters: Mapping[str, Tensor] = {}
         """On rank 0, the weights of the whole model that the next call reads or writes."""
         self.gradients: Mapping[str, Tensor] = {}
@@ -106,27 +105,20 @@ class Rank:
         """Called after each micro-batch."""
 
     def load_weights(self) -> None:
-        """Make `masters` the working weights."""
+        """Make `masters` the working weights, and begin a round."""
         self._receive_masters(self._working)
+        self._owned.load(self._working)
+        self._has_descended = False
         self._publish()
 
-    def keep_working(self) -> None:
+    def store_weights(self) -> None:
         """Copy the owners' working weights to `masters`."""
-        for name, owner in self._owners.items():
-            if self.group.rank == owner == 0:
-                self.masters[name].copy_(self._working[name])
-            elif self.group.rank == 0:
-                dist.recv(arrived := self.masters[name].to(self.group.device), owner)
-                self.masters[name].copy_(arrived)
-            elif self.group.rank == owner:
-                dist.send(self._working[name], 0)
+        self._gather(self._working)
 
-    def begin_round(self, first_pending: int, args: Any, kwargs: Any) -> None:
-        """Run `SignMuon.begin_round` on `masters`, with the updates from `first_pending` on."""
-        self._receive_masters(self.optimizer.masters)
-        self.optimizer.forget_before(first_pending)
-        self.optimizer.begin_round(*args, **kwargs)
-        self._publish()
+    def gather_update(self) -> None:
+        """Copy the owners' steps to `masters`, or their gradients if they have taken none."""
+        update = self._owned.descent if self._has_descended else self.gradients
+        self._gather({name: update.get(name, 0 * w) for name, w in self._working.items()})
 
     @torch.no_grad()
     def compute_hidden(self, tokens_bt: Tensor, view: FfnView) -> Tensor:
@@ -157,33 +149,28 @@ class Rank:
             shard.grad = None
         return value, loss.list_records() if isinstance(loss, StudentLoss) else []
 
-    def inspect_gradients(self, seed: int | None) -> tuple[Tensor, GradientSignSample | None]:
-        """Return the norms of `gradients`, and with a seed their part of a sample of the whole."""
-        norms = torch.stack([torch.linalg.vector_norm(part) for part in self.gradients.values()])
-        if seed is None:
-            return norms, None
-        rng = np.random.default_rng(seed)
-        return norms, GradientSignSample.of(self.gradients, self._layout, rng)
+    def measure_gradients(self) -> Tensor:
+        """Return the norms of `gradients`."""
+        return torch.stack([torch.linalg.vector_norm(part) for part in self.gradients.values()])
 
-    def descend(self, clip_scale: float, learning_rate: float) -> None:
+    def descend(
+        self, clip_scale: float, counts_v: Tensor, learning_rate: float, gain: float
+    ) -> None:
         """Take a local step."""
-        self.optimizer.learning_rate = learning_rate
-        self.optimizer.descend(without_idle_experts(self.gradients), clip_scale)
-        if self.optimizer.local_steps > 1:
-            self._publish()
+        self._owned.descend_scaled(self.gradients, clip_scale, counts_v, learning_rate, gain)
+        self._has_descended = True
+        self._publish()
 
-    def choose_signs(self) -> tuple[SignUpdate, float]:
-        """Return the owned tensors' signs in the whole model's positions, and their peak."""
-        signs = _move_signs(self.optimizer.choose_signs(), self.optimizer.layout, self._layout)
-        return signs, self.optimizer.measure_peak()
-
-    def commit_update(self, round_index: int, signs: SignUpdate) -> None:
-        """Subtract the owned part of the peer's update from the residual."""
-        own = _move_signs(signs, self._layout, self.optimizer.layout)
-        self.optimizer.commit_update(round_index, own)
-
-    def reset_state(self) -> None:
-        self.optimizer.reset_state()
+    def _gather(self, owned: Mapping[str, Tensor]) -> None:
+        """Copy each owner's tensor into rank 0's `masters`."""
+        for name, owner in self._owners.items():
+            if self.group.rank == owner == 0:
+                self.masters[name].copy_(owned[name])
+            elif self.group.rank == 0:
+                dist.recv(arrived := self.masters[name].to(self.group.device), owner)
+                self.masters[name].copy_(arrived)
+            elif self.group.rank == owner:
+                dist.send(owned[name], 0)
 
     @torch.no_grad()
     def _receive_masters(self, owned: Mapping[str, Tensor]) -> None:
@@ -224,14 +211,6 @@ class Rank:
                     shards[name].copy_(rows)
         for work in dist.batch_isend_irecv([dist.P2POp(*move) for move in moves if len(move[1])]):
             work.wait()
-
-
-def _move_signs(signs: SignUpdate, source: VectorLayout, target: VectorLayout) -> SignUpdate:
-    """Return the signs in the tensors that both layouts have, at their positions in `target`."""
-    parts = {name: signs.on(part) for name, part in source.parts.items() if name in target.parts}
-    return join_signs(
-        [SignUpdate(on.positions + target.parts[name].start, on.down) for name, on in parts.items()]
-    )
 
 
 def _shard_model(model: Transformer, precision: Precision, group: RankGroup) -> list[Any]:

@@ -1,22 +1,20 @@
-"""The model, gradients and optimizer of all ranks, behind the interfaces of a single process."""
+"""The model, gradients and working copy of all ranks, behind the interfaces of a single process."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import replace
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
-from psyche_p2p.codec import SignUpdate, join_signs
 from psyche_p2p.config import RunConfig
 from psyche_p2p.distill.loss import StudentLoss
 from psyche_p2p.model.nn.feed_forward import FfnView
 from psyche_p2p.model.nn.gradients import BatchLoss
 from psyche_p2p.model.nn.transformer import Transformer
-from psyche_p2p.optim.optimizer import SignMuon, compute_clip_scale
+from psyche_p2p.optim.optimizer import Tensors
+from psyche_p2p.optim.working import WorkingCopy, compute_clip_scale
 from psyche_p2p.train.gradients import GradientAccumulator
 from psyche_p2p.train.ranks.leader import Team
 from psyche_p2p.train.ranks.rank import Rank
@@ -38,6 +36,7 @@ class ShardedModel(Transformer):
     def load_weights(self, weights: Mapping[str, Tensor]) -> None:
         self.team.rank.masters = weights
         self.team.call(Rank.load_weights)
+        self.team.rank.masters = {}
 
 
 class ShardedAccumulator(GradientAccumulator):
@@ -62,48 +61,31 @@ class ShardedAccumulator(GradientAccumulator):
         return sum(value for value, _ in results)
 
 
-class ShardedSignMuon(SignMuon):
-    """The optimizer of a `ShardedModel`: master weights here, all other state at its owners."""
+class ShardedCopy(WorkingCopy):
+    """The working copy of a `ShardedModel`, each of whose tensors is at the rank that owns it."""
 
-    def __init__(self, config: RunConfig, weights: Mapping[str, Tensor], team: Team) -> None:
-        tier = team.rank.model.held_tier
-        super().__init__(config.optimizer, config.model, weights, tier, has_state=False)
-        self._team = team
+    def __init__(self, model: ShardedModel, max_grad_norm: float) -> None:
+        super().__init__({}, max_grad_norm)
+        self._model = model
+        self._team = model.team
 
-    def begin_round(self, *args: Any, **kwargs: Any) -> None:
-        super().begin_round(*args, **kwargs)
-        self._team.rank.masters = self.masters
-        self._team.call(Rank.begin_round, min(self._pending, default=1 << 62), args, kwargs)
+    def load(self, weights: Tensors, round_index: int = 0) -> None:  # noqa: ARG002
+        self._model.load_weights(weights)
 
-    def step(self, _gradients: Mapping[str, Tensor]) -> None:
-        seed = None if self._gradient_sample else int(self._rng.integers(1 << 62))
-        norms, samples = zip(*self._team.call(Rank.inspect_gradients, seed), strict=True)
-        scale = compute_clip_scale({"all": torch.cat(norms)}, self._config.clip_grad_norm)
-        if seed is not None:
-            downhill_2n = np.sum([sample.downhill_2n for sample in samples], 0, np.int8)
-            self._gradient_sample = replace(samples[0], downhill_2n=downhill_2n)
-        self._team.call(Rank.descend, scale, self.learning_rate)
+    def store(self, weights: Tensors) -> None:
+        self._team.rank.masters = weights
+        self._team.call(Rank.store_weights)
 
-    def keep_working(self) -> None:
-        self._team.rank.masters = self.masters
-        self._team.call(Rank.keep_working)
+    def descend(
+        self, gradients: Tensors, token_counts_v: Tensor, learning_rate: float, gain: float = 1.0
+    ) -> Tensors:
+        norms = torch.cat(self._team.call(Rank.measure_gradients))
+        scale = compute_clip_scale({"all": norms}, self._max_grad_norm)
+        self._team.call(Rank.descend, scale, token_counts_v, learning_rate, gain)
+        return gradients  # `complete` gathers the steps
 
-    def choose_signs(self) -> SignUpdate:
-        chosen = self._team.call(Rank.choose_signs)
-        above = [signs for signs, peak in chosen if peak > np.float32(self._threshold)]
-        signs = join_signs(above or [max(chosen, key=lambda result: result[1])[0]])
-        order = np.argsort(signs.positions, kind="stable")  # merges the sorted runs
-        return SignUpdate(signs.positions[order], signs.down[order])
-
-    def commit_update(self, round_index: int, signs: SignUpdate) -> None:
-        self._team.call(Rank.commit_update, round_index, signs)
-        if self._gradient_sample is not None:
-            self._gradient_sample.hide(0, signs)
-        super().commit_update(round_index, signs)
-
-    def reset_state(self) -> None:
-        self._team.call(Rank.reset_state)
-        super().reset_state()
-
-    def _send_working(self, _share: float) -> None:
-        """Do nothing: the owners compute the look-ahead weights."""
+    def complete(self, update: Tensors) -> Tensors:  # noqa: ARG002 - only rank 0's part
+        rank = self._team.rank
+        whole = rank.masters = rank.layout.split(torch.empty(rank.layout.size))
+        self._team.call(Rank.gather_update)
+        return whole

@@ -1,0 +1,74 @@
+"""Replicated AdamW: trainers send gradients, and every peer takes the same step.
+
+That is DDP, up to quantization, overlap and clipping by trainer. For the mean gradient g of step t
+(I. Loshchilov and F. Hutter, arXiv 1711.05101), with the weight decay in `replica.py`:
+
+    m = beta1 * m + (1 - beta1) * g
+    v = beta2 * v + (1 - beta2) * g^2
+    w -= lr * m / (1 - beta1^t) / (sqrt(v / (1 - beta2^t)) + epsilon)
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import numpy as np
+
+from psyche_p2p.config import OptimizerConfig
+from psyche_p2p.config.schema import MAX_GRAD_NORM
+from psyche_p2p.optim.optimizer import (
+    Descending,
+    LocalWork,
+    Step,
+    Tensors,
+    Vector,
+    flush_tiny_,
+    in_chunks,
+)
+
+_LEAST_VARIANCE = np.float32(2.0**-100)
+"""Added to v in each step. It keeps v normal, and absorbs any subnormal term."""
+
+
+class AdamW:
+    """The `Optimizer` for fine-tuning."""
+
+    moment_names = ("exp_avg", "exp_avg_sq")
+
+    def __init__(self, config: OptimizerConfig) -> None:
+        self._config = config
+
+    def compute_norm_bound(self, local_steps: int) -> float:  # noqa: ARG002 - always 1
+        return self._config.max_grad_norm or MAX_GRAD_NORM
+
+    def local(self, working: Descending, work: LocalWork) -> Tensors:  # noqa: ARG002
+        return work.backpropagate(slice(0, work.samples))
+
+    def step(self, state: Sequence[Vector], mean_n: Vector, step: Step, count: int) -> None:
+        beta1, beta2, f32 = self._config.adam_beta1, self._config.adam_beta2, np.float32
+        root = math.sqrt(1 - _power(beta2, count))
+        rate = step.learning_rate * root / (1 - _power(beta1, count))
+        for weights, first, second, gradient in in_chunks(*state, mean_n):
+            first *= f32(beta1)
+            first += gradient * f32(1 - beta1)
+            flush_tiny_(first)
+            gradient *= gradient
+            gradient *= f32(1 - beta2)
+            gradient += _LEAST_VARIANCE
+            second *= f32(beta2)
+            second += gradient
+            move = np.sqrt(second, out=gradient)
+            move += f32(self._config.adam_epsilon * root)
+            np.divide(first, move, out=move)
+            move *= f32(rate)
+            weights -= move
+            flush_tiny_(weights)
+
+
+def _power(base: float, exponent: int) -> float:
+    """Square and multiply: `pow` differs between math libraries."""
+    result = 1.0
+    for bit in f"{exponent:b}":
+        result *= result * base if bit == "1" else result
+    return result

@@ -1,0 +1,103 @@
+"""MuLoCo: trainers take local Muon steps, and every peer takes the same Nesterov step.
+
+After B. Therien et al., arXiv 2505.23725, but trainers begin each round with zero momentum, so that
+a round can be audited alone. With H local steps, and n trainers of equal speed:
+
+    trainer:   u = the sum of H Muon steps (`muon.py`), in units of the learning rate
+    everyone:  d = lr * mean(u)
+               v = mu * v + d
+               w -= min(cbrt(n) / 2, 1) * (d + mu * v)
+
+The mean of several trainers' steps is shorter than each of them, and less noisy. The cube root
+makes up for that, so that one machine's learning rate suits any number of them.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_right
+from collections.abc import Sequence
+
+import numpy as np
+
+from psyche_p2p.config import ModelConfig
+from psyche_p2p.model.spec.lora import INSIDE_BLOCKS, is_token_table
+from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.optim.optimizer import (
+    Descending,
+    LocalWork,
+    Step,
+    Tensors,
+    Vector,
+    flush_tiny_,
+    in_chunks,
+    split_samples,
+)
+
+OUTER_MOMENTUM = 0.6
+MATRIX_SIZE, TABLE_SIZE, VECTOR_SIZE = 0.2, 1.5, 0.8
+"""The RMS of a Muon step, in learning rates."""
+_LAST_GAINS = (2.0, 1.75, 1.5, 1.25)
+"""Gains of a round's last steps, last step first: their momentum is about to be lost."""
+_RATE_STEPS = 128
+
+
+class MuLoCo:
+    """The `Optimizer` for pre-training."""
+
+    moment_names = ("momentum_buffer",)
+
+    def __init__(self, model: ModelConfig) -> None:
+        sizes = (
+            (choose_step_size(name, shape, model.vocab_size), math.prod(shape))
+            for name, shape in parameter_shapes(model).items()
+        )
+        self._step_norm = math.sqrt(math.fsum(size * size * count for size, count in sizes))
+
+    def compute_norm_bound(self, local_steps: int) -> float:
+        """Return the length of so many steps of the full model in a straight line."""
+        return sum(_list_gains(local_steps)) * self._step_norm
+
+    def local(self, working: Descending, work: LocalWork) -> Tensors:
+        parts, counts_v = split_samples(work.samples, work.local_steps), work.count_tokens()
+        for part, gain in zip(parts, _list_gains(len(parts)), strict=True):
+            descent = working.descend(work.backpropagate(part), counts_v, work.learning_rate, gain)
+        return descent
+
+    def step(self, state: Sequence[Vector], mean_n: Vector, step: Step, count: int) -> None:  # noqa: ARG002
+        outer_rate, momentum = (
+            np.float32(compute_outer_rate(step.batches)),
+            np.float32(OUTER_MOMENTUM),
+        )
+        for weights, velocity, move in in_chunks(*state, mean_n):
+            move *= np.float32(step.learning_rate)
+            velocity *= momentum
+            velocity += move
+            flush_tiny_(velocity)
+            move += velocity * momentum
+            move *= outer_rate
+            weights -= move
+            flush_tiny_(weights)
+
+
+def choose_step_size(name: str, shape: Sequence[int], vocab_size: int) -> float:
+    """Return the RMS of a tensor's Muon step, which also tells its kind."""
+    if len(shape) < 2:
+        return VECTOR_SIZE
+    if INSIDE_BLOCKS in name:
+        return MATRIX_SIZE
+    return TABLE_SIZE if is_token_table(name) and shape[0] == vocab_size else VECTOR_SIZE
+
+
+def compute_outer_rate(batches: Sequence[int]) -> float:
+    """Return min(cbrt(n) / 2, 1) for the effective number of trainers, (sum b)^2 / sum b^2.
+
+    It is rounded down by integer arithmetic, since a cube root differs between math libraries.
+    """
+    squares, limit = sum(batch**2 for batch in batches), _RATE_STEPS**3 * sum(batches) ** 2
+    candidates = range(1, _RATE_STEPS + 1)
+    return bisect_right(candidates, limit, key=lambda i: 8 * i**3 * squares) / _RATE_STEPS
+
+
+def _list_gains(steps: int) -> list[float]:
+    return [*[1.0] * (steps - len(_LAST_GAINS)), *reversed(_LAST_GAINS[:steps])]

@@ -1,0 +1,137 @@
+"""The replicated training state: fp32 master weights, the optimizer's moments and its step count.
+
+It is in host memory and bit-identical on all peers, as far as their tiers overlap. The log's roots
+cover all of it, and so does a snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from psyche_p2p.codec import Stripe, VectorLayout, take_corner
+from psyche_p2p.config import ModelConfig, OptimizerConfig
+from psyche_p2p.hashing import hash_parts
+from psyche_p2p.ids import BlobHash, ParamRoot, Tier
+from psyche_p2p.model.spec.param_root import ParamTree, bind_roots
+from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.optim.adamw import AdamW
+from psyche_p2p.optim.muloco import MuLoCo
+from psyche_p2p.optim.optimizer import Optimizer, Step, Vector
+
+Means: TypeAlias = Iterable[tuple[Stripe, Vector]]
+"""A round's mean update by stripe, at the replica's tier; those of a void shard are absent."""
+Arrays: TypeAlias = Mapping[str, NDArray[Any]]
+STATE_PREFIX = "optimizer."
+STEP_COUNT = f"{STATE_PREFIX}step"
+
+
+def make_optimizer(config: OptimizerConfig, model: ModelConfig) -> Optimizer:
+    """Build the optimizer that a run names."""
+    return AdamW(config) if config.name == "adamw" else MuLoCo(model)
+
+
+class Replica:
+    """One peer's copy of the replicated state, at its tier."""
+
+    def __init__(
+        self, config: OptimizerConfig, model: ModelConfig, tier: Tier, first_round: int = 0
+    ) -> None:
+        """The caller fills in the initial `weights`."""
+        self.optimizer = make_optimizer(config, model)
+        self._weight_decay = config.weight_decay
+        self._model = model
+        self._tier = tier
+        self._layout = _find_layout(model, tier)
+        self._weights_n = np.zeros(self._layout.size, np.float32)
+        self._moments = {
+            STATE_PREFIX + name: np.zeros(self._layout.size, np.float32)
+            for name in self.optimizer.moment_names
+        }
+        self._step_count = 0
+        self.weights = self._layout.split(self._weights_n)
+        self.rounds = first_round
+        """The rounds applied, including those without a step."""
+
+    def step(self, means: Means, step: Step) -> None:
+        """Take the optimizer's next step."""
+        self._step_count += 1
+        for stripe, mean_n in means:
+            part = stripe.parts[self._tier]
+            state = [vector[part] for vector in (self._weights_n, *self._moments.values())]
+            self._step_stripe(stripe, state, mean_n, step, self._step_count)
+
+    def look_ahead(self, means: Means, step: Step) -> dict[str, Vector]:
+        """Return the weights that `step` would give, and change nothing."""
+        ahead_n = self._weights_n.copy()
+        for stripe, mean_n in means:
+            part = stripe.parts[self._tier]
+            state = [ahead_n[part], *(vector[part].copy() for vector in self._moments.values())]
+            self._step_stripe(stripe, state, mean_n, step, self._step_count + 1)
+        return self._layout.split(ahead_n)
+
+    def compute_roots(self, threads: int = 1) -> tuple[tuple[ParamRoot, ...], tuple[BlobHash, ...]]:
+        """Return the log's roots and the optimizer's, each from the smallest tier to this one."""
+        tree = ParamTree(self._model, self._tier, threads)
+        tree.update(self.weights)
+        arrays = self.to_arrays(self._tier)
+        optimizer_roots = compute_optimizer_roots(self._model, self._tier, arrays, threads)
+        return bind_roots(tree.list_roots(), optimizer_roots), optimizer_roots
+
+    def to_arrays(self, tier: Tier) -> dict[str, NDArray[Any]]:
+        """Return the state at this tier or a smaller one; each moment is one flat vector."""
+        layout, moments = _find_layout(self._model, tier), self._moments
+        if tier != self._tier:
+            moments = {name: np.empty(layout.size, np.float32) for name in moments}
+            for name, vector in moments.items():
+                _copy_corners(self._layout.split(self._moments[name]), layout.split(vector))
+        weights = {name: take_corner(self.weights[name], s) for name, s in layout.shapes.items()}
+        return weights | moments | {STEP_COUNT: np.array([self._step_count], np.uint32)}
+
+    def load(self, arrays: Arrays, tier: Tier, rounds: int) -> None:
+        """Overwrite the state with the result of `to_arrays` at this tier or a larger one."""
+        layout = _find_layout(self._model, tier)
+        _copy_corners(arrays, self.weights)
+        for name, vector in self._moments.items():
+            _copy_corners(layout.split(arrays[name]), self._layout.split(vector))
+        self._step_count, self.rounds = int(arrays[STEP_COUNT][0]), rounds
+
+    def _step_stripe(
+        self, stripe: Stripe, state: Sequence[Vector], mean_n: Vector, step: Step, count: int
+    ) -> None:
+        if self._weight_decay:  # as in transformers, not of norms and biases
+            kept = max(0.0, 1 - step.learning_rate * step.local_steps * self._weight_decay)
+            for tensor in stripe.layouts[self._tier].split(state[0]).values():
+                tensor *= np.float32(kept if tensor.ndim > 1 else 1)
+        self.optimizer.step(state, mean_n, step, count)
+
+
+def compute_optimizer_roots(
+    model: ModelConfig, tier: Tier, arrays: Arrays, threads: int = 1
+) -> tuple[BlobHash, ...]:
+    """Hash the optimizer's part of a state, for each tier up to `tier`; none if it is initial."""
+    state = {name: arrays[name] for name in sorted(arrays) if name.startswith(STATE_PREFIX)}
+    count = state.pop(STEP_COUNT)
+    if not any(array.view(np.uint32).any() for array in (count, *state.values())):
+        return ()
+    roots, layout = [], _find_layout(model, tier)
+    for vector in state.values():
+        tree = ParamTree(model, tier, threads)
+        tree.update(layout.split(vector))
+        roots.append(tree.list_roots())
+    by_tier = zip(*roots, strict=True)
+    return tuple(
+        BlobHash(hash_parts("optimizer", count.tobytes(), *moments)) for moments in by_tier
+    )
+
+
+def _find_layout(model: ModelConfig, tier: Tier) -> VectorLayout:
+    return VectorLayout.of(parameter_shapes(model, tier))
+
+
+def _copy_corners(source: Arrays, target: Arrays) -> None:
+    for name, tensor in target.items():
+        tensor[...] = take_corner(source[name], tensor.shape)

@@ -1,0 +1,156 @@
+"""The working copy: the weights on a trainer's device, and its local Muon steps within one round.
+
+For each local step, with the clipped gradient g and a momentum m that begins each round at zero:
+
+    m = beta * m + (1 - beta) * g
+    w -= lr * gain * muon((1 - beta) * g + beta * m)
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+
+import torch
+from torch import Tensor
+
+from psyche_p2p.errors import ModelError
+from psyche_p2p.model.spec.tiers import Neurons, matformer_prefix_dim
+from psyche_p2p.optim.muon import muon_step_
+from psyche_p2p.optim.optimizer import Tensors
+
+MOMENTUM = 0.85
+_EXPERT = ".experts."
+
+
+class WorkingCopy:
+    """A model's parameters, which each round overwrites with the replicated weights."""
+
+    def __init__(self, parameters: Mapping[str, Tensor], max_grad_norm: float) -> None:
+        self._parameters = parameters
+        self._max_grad_norm = max_grad_norm
+        self._momentum: dict[str, Tensor] = {}
+        self.descent: dict[str, Tensor] = {}
+        """The sum of the steps since `load`, in learning rates; it is beside the gradients."""
+        self.dtype: torch.dtype | None = None
+        """The dtype for orthogonalization; None to choose by device."""
+
+    @torch.no_grad()
+    def load(self, weights: Tensors, round_index: int = 0) -> None:  # noqa: ARG002 - for helpers
+        """Begin a round at these weights, without momentum."""
+        self._momentum, self.descent = {}, {}
+        for name, parameter in self._parameters.items():
+            parameter.copy_(weights[name])
+
+    @torch.no_grad()
+    def store(self, weights: Tensors) -> None:
+        """Copy the working weights to `weights`, to train alone and without updates."""
+        for name, parameter in self._parameters.items():
+            weights[name].copy_(parameter)
+
+    def descend(
+        self, gradients: Tensors, token_counts_v: Tensor, learning_rate: float, gain: float = 1.0
+    ) -> Tensors:
+        """Take a local step and return `descent`. The gradients are overwritten."""
+        scale = compute_clip_scale(gradients, self._max_grad_norm)
+        self.descend_scaled(gradients, scale, token_counts_v, learning_rate, gain)
+        return self.descent
+
+    @torch.no_grad()
+    def descend_scaled(
+        self, gradients: Tensors, scale: float, counts_v: Tensor, learning_rate: float, gain: float
+    ) -> None:
+        """Take a local step in these tensors, with the gradients clipped by `scale`."""
+        steps = _without_idle_experts(gradients)
+        for name, gradient in steps.items():
+            if name not in self._momentum:
+                self._momentum[name], self.descent[name] = gradient.new_zeros(2, *gradient.shape)
+            gradient.lerp_(self._momentum[name].lerp_(gradient.mul_(scale), 1 - MOMENTUM), MOMENTUM)
+        muon_step_(steps, counts_v, self.dtype, next(iter(self._parameters.values())).device)
+        for name, step in steps.items():
+            self.descent[name].add_(step.mul_(gain))
+            self._move(name, step, learning_rate)
+
+    def complete(self, update: Tensors) -> Tensors:
+        """Return a gradient or `descent` in the shapes of the replicated weights."""
+        return update
+
+    def _move(self, name: str, step: Tensor, learning_rate: float) -> None:
+        self._parameters[name].sub_(step, alpha=learning_rate)
+
+
+class OffloadedCopy(WorkingCopy):
+    """A working copy in bf16, whose gradients and momentum stay in host memory."""
+
+    def __init__(self, parameters: Mapping[str, Tensor], max_grad_norm: float) -> None:
+        super().__init__(parameters, max_grad_norm)
+        self._start: Tensors = {}
+
+    def load(self, weights: Tensors, round_index: int = 0) -> None:
+        super().load(weights, round_index)
+        self._start = weights
+
+    def _move(self, name: str, step: Tensor, learning_rate: float) -> None:
+        """Round each weight once: bf16 would lose a small step."""
+        moved = torch.add(self._start[name], self.descent[name], alpha=-learning_rate, out=step)
+        self._parameters[name].copy_(moved)
+
+
+class HelperCopy(WorkingCopy):
+    """Helper mode: a tier's FFN prefix and, beside it, a block of the suffix drawn for the round.
+
+    A helper holds the full replicated state in host memory, so to other peers it is a holder of
+    tier 0 whose updates are zero on the neurons that it did not train.
+    """
+
+    def __init__(
+        self,
+        parameters: Mapping[str, Tensor],
+        max_grad_norm: float,
+        full_width: int,
+        draw_neurons: Callable[[int], Neurons],
+    ) -> None:
+        super().__init__(parameters, max_grad_norm)
+        self._full_width = full_width
+        self._draw_neurons = draw_neurons
+        self._neurons_f = torch.arange(0)
+
+    def load(self, weights: Tensors, round_index: int = 0) -> None:
+        parts = self._draw_neurons(round_index)
+        self._neurons_f = torch.cat([torch.arange(part.start, part.stop) for part in parts])
+        super().load({name: self._narrow(name, whole) for name, whole in weights.items()})
+
+    def complete(self, update: Tensors) -> Tensors:
+        return {name: self._widen(name, part.cpu()) for name, part in update.items()}
+
+    def _narrow(self, name: str, whole: Tensor) -> Tensor:
+        dimension = matformer_prefix_dim(name)
+        return whole if dimension is None else whole.index_select(dimension, self._neurons_f)
+
+    def _widen(self, name: str, part: Tensor) -> Tensor:
+        if (dimension := matformer_prefix_dim(name)) is None:
+            return part
+        shape = (*part.shape[:dimension], self._full_width, *part.shape[dimension + 1 :])
+        return part.new_zeros(shape).index_copy_(dimension, self._neurons_f, part)
+
+
+def _without_idle_experts(gradients: Tensors) -> Tensors:
+    """Drop the gradients of experts that got no token: stale momentum would move them."""
+    experts = [name for name in gradients if _EXPERT in name]
+    if not experts:
+        return gradients
+    are_busy = torch.stack([gradients[name].any() for name in experts]).tolist()
+    idle = {name for name, is_busy in zip(experts, are_busy, strict=True) if not is_busy}
+    return {name: gradient for name, gradient in gradients.items() if name not in idle}
+
+
+def compute_clip_scale(tensors: Tensors, max_norm: float) -> float:
+    """Return the factor that clips the global norm to `max_norm` (0: no clipping).
+
+    Raises ModelError for a non-finite norm, before it can reach an update.
+    """
+    norms = torch.stack([torch.linalg.vector_norm(tensor) for tensor in tensors.values()])
+    norm = float(torch.linalg.vector_norm(norms))
+    if not math.isfinite(norm):
+        raise ModelError(f"the gradient's norm is {norm}", "lower the learning rate")
+    return min(1.0, max_norm / norm) if max_norm > 0 and norm > 0 else 1.0
