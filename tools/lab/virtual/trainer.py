@@ -66,19 +66,19 @@ class _Engine:
         response = execute_command(self.trainer, self._audits, command)
         if isinstance(command, messages.Apply) and self._device.bit_flips:
             self._device.bit_flips -= 1
-            masters = self._state.optimizer.masters
+            masters = self._state.masters
             masters[min(masters)].view(torch.int32).view(-1)[0] ^= 1 << 20
         return response
 
     def compute_cost_s(self, command: messages.Command) -> float:
         device, config = self._device, self._state.config
         sample_s = config.data.sequence_length / device.tokens_per_s
-        steps_s = config.optimizer.local_steps * device.step_s
         match command:
-            case messages.Train(batch=batch, stretch=stretch):
-                return batch.size * sample_s + stretch * steps_s
+            case messages.Train(batch=batch, local_steps=steps):
+                return batch.size * sample_s + min(steps, batch.size) * device.step_s
             case messages.Reexecute(work=work):
-                return work.update.batch.size * sample_s + work.settled.closed.stretch * steps_s
+                size = work.update.batch.size
+                return size * sample_s + min(work.closed.local_steps, size) * device.step_s
             case MakeTargets(batch=batch):
                 return batch.size * sample_s * _FORWARD_SHARE
             case messages.Evaluate(samples=samples):
