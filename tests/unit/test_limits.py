@@ -3,17 +3,11 @@
 from __future__ import annotations
 
 from psyche_p2p.config.schema import MembersConfig
-from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.net.bulk.rpc import MAX_CHANNELS
-from psyche_p2p.wire.messages import MAX_DISTRUSTED
 
 (MAX_MEMBERS,) = (
     bound.le for bound in MembersConfig.model_fields["max_members"].metadata if hasattr(bound, "le")
 )
-
-
-def test_a_trainer_can_report_every_byzantine_member() -> None:
-    assert max_faulty(MAX_MEMBERS) <= MAX_DISTRUSTED
 
 
 def test_a_peer_keeps_a_channel_to_every_member() -> None:

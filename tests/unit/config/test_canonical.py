@@ -52,14 +52,14 @@ def test_every_shipped_configuration_round_trips(path: Path) -> None:
         ('name = "nano"', "name = 'nano'"),
         ('name = "nano"', 'name = "n\\u0061no"'),
         ("warmup_tokens = 15_360", "warmup_tokens = 15_360\nfinal_ratio = 0.1"),
-        ("[schedule]", "[optimizer]\nmax_grad_norm = 1\nweight_decay = -0.0\n[schedule]"),
-        ("[schedule]", "optimizer = { local_steps = 1 }"),
+        ("[optimizer]", "[optimizer]\nmax_grad_norm = 1\nweight_decay = -0.0"),
+        ("[schedule]", "resume = { round = 0 }"),
     ],
 )
 def test_spelling_does_not_matter(old: str, new: str) -> None:
     assert old in NANO
     text = NANO.replace(old, new)
-    if new.startswith("optimizer ="):  # an inline table must stand before the first header
+    if new.startswith("resume ="):  # an inline table must stand before the first header
         text = new + "\n" + NANO
     assert nano_id(text) == nano_id(NANO)
 

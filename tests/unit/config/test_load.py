@@ -36,7 +36,7 @@ def changed(old: str, new: str) -> str:
     ("old", "new", "expected"),
     [
         ("hidden_size", "hiden_size", "model.hiden_size: is not a known key; did you mean model.hidden_size?"),
-        ("[schedule]", "[optimizer]\nlearning_rate = 1.0\n[schedule]", "optimizer.learning_rate: is not a known key; did you mean schedule.learning_rate?"),
+        ("[optimizer]", "[optimizer]\nlearning_rate = 1.0", "optimizer.learning_rate: is not a known key; did you mean schedule.learning_rate?"),
         ("[members]", "[membrs]", "membrs: is not a known key; did you mean members?"),
         ("max_tier = 2", 'max_tier = "2"', 'model.max_tier = "2": must be a whole number'),
         ("max_tier = 2", "max_tier = true", "model.max_tier = true: must be a whole number"),

@@ -137,7 +137,7 @@ class AnyCommandInAnyPhase(RuleBasedStateMachine):
     @rule(judge=people, outcome=st.sampled_from(AuditOutcome), data=st.data())
     def record(self, judge: PeerId, outcome: AuditOutcome, data: st.DataObject) -> None:
         audit = data.draw(st.sampled_from(self.world.state.audits))
-        verdict = Verdict(audit.peer, audit.first_round, outcome, data.draw(st.integers(0, 3)))
+        verdict = Verdict(audit.peer, audit.first_round, outcome)
         self.offer(RecordVerdict(judge, verdict, self.world.sign(judge, verdict).signature))
 
     @rule(epoch=st.integers(0, 3))

@@ -42,7 +42,7 @@ def assign_slots(rules: Rules, crowd: list[Member], seed: bytes, size: int) -> t
         pipeline_depth=0,
     )
     state = replace(FOUNDED, rules=rules, members=tuple(crowd), seed=BlobHash(seed))
-    return open_rounds(state, 1).open_rounds[0].slots
+    return open_rounds(state).open_rounds[0].slots
 
 
 @st.composite
@@ -142,12 +142,9 @@ def test_no_trainer_is_favoured_over_many_seeds() -> None:
     ("witnesses", "trainers", "bound"),
     [(0, 3, 0), (0, 4, 1), (1, 3, 1), (2, 2, 0), (1, 6, 2), (7, 3, 1), (0, 10, 3)],
 )
-def test_fault_bound_follows_the_voters_and_reaches_the_trainer(
-    witnesses: int, trainers: int, bound: int
-) -> None:
+def test_fault_bound_follows_the_voters(witnesses: int, trainers: int, bound: int) -> None:
     roles = [Role.WITNESS] * witnesses + [Role.TRAINER] * trainers
     joins = {index: make_join((role,)) for index, role in enumerate(roles, 1)}
     world = World.start(make_config(), joins)
     world.run_until(Phase.TRAIN, rounds=1)
     assert world.state.open_rounds[0].fault_bound == bound
-    assert world.state.closed_rounds[-1].fault_bound == bound

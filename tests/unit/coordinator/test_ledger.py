@@ -9,6 +9,7 @@ import pytest
 
 from psyche_p2p.coordinator import State, apply, due_commands, membership
 from psyche_p2p.coordinator.membership import prune_accounts
+from psyche_p2p.coordinator.state.replicated import new_account
 from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS
 from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.coordinator.transition import apply_command
@@ -162,3 +163,12 @@ def test_block_cost_is_nearly_independent_of_ledger_size() -> None:
         times.append(time_a_block(world))
     few, many = times
     assert many < 20 * few
+
+
+def test_suspect_without_points_cannot_clear_its_record_by_leaving() -> None:
+    state, peer = World.start(make_config(), 1).state, identity(9).peer_id
+    state = replace(state, time_ms=state.time_ms + 2 * JOIN_LIFE_MS)
+    for is_suspect in (False, True):
+        account = replace(new_account(peer), is_suspect=is_suspect)
+        pruned = prune_accounts(replace(state, accounts=state.accounts.updated({peer: account})))
+        assert pruned.find_account(peer) == (account if is_suspect else None)

@@ -236,7 +236,7 @@ def test_weakness_11_members_are_found_by_name_after_one_in_the_middle_left() ->
 def test_weakness_12_the_learning_rate_stays_at_its_end(kind: str) -> None:
     rules = rules_of(make_config(schedule={"kind": kind, "learning_rate": 1e-3}))
     parts = (range(24 * index, 24 * index + 24) for index in range(20, 200))
-    rates = {compute_learning_rate_bits(rules, part, 20, 0) for part in parts}
+    rates = {compute_learning_rate_bits(rules, part, 20) for part in parts}
     assert rates == {learning_rate_to_bits(1e-4)}
 
 
