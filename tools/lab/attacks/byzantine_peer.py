@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from types import MappingProxyType
+from typing import Any
 
 import numpy as np
 
@@ -22,23 +23,19 @@ from psyche_p2p.blobs import (
     BlobStore,
     Origin,
     SealedBlob,
-    Update,
     read_layout,
     read_teacher_targets,
-    read_update,
     seal_run_targets,
-    seal_update,
 )
 from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.manifest import compute_manifest
 from psyche_p2p.cli.main import main
-from psyche_p2p.codec import SignUpdate, VectorLayout, map_positions
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval, ParamRoot, PeerId, Tier
+from psyche_p2p.ids import BatchInterval, ParamRoot, PeerId
 from psyche_p2p.member.effects import Effect, Send, Train
 from psyche_p2p.member.inputs import (
     Input,
@@ -48,7 +45,6 @@ from psyche_p2p.member.inputs import (
     TargetsMade,
     UpdateTrained,
 )
-from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.node.driver import Driver
 from psyche_p2p.node.peer import Peer
 from psyche_p2p.wire import BlobHeader, Commitment, Join
@@ -109,7 +105,7 @@ class ByzantineDriver(Driver):
             for _ in range(_JOINS_EACH):
                 self._join_as_sybil()
         if isinstance(message, Commitment) and attack is Attack.EQUIVOCATING_TRAINER:
-            self._send_as(self._services.local.identity, self.with_empty_update(message))
+            self._send_as(self._services.local.identity, self.with_header(message, loss=0.0))
 
     def _send_as(self, identity: Identity, message: Commitment | Join) -> None:
         signer = IdentitySigner(identity, self.state.rules.run_id, self.state.genesis)
@@ -174,11 +170,12 @@ class ByzantineDriver(Driver):
         header = read_layout(data).header
         return self.with_blob(honest, SealedBlob(header, compute_manifest([data]), (data,)))
 
-    def with_empty_update(self, honest: Commitment) -> Commitment:
-        """Commit to an update without any signs."""
-        update = read_update(read_layout(self.store.read(honest.blob_hash)))
-        nothing = SignUpdate(update.signs.positions[:0], update.signs.down[:0])
-        return self.with_blob(honest, _seal_again(update, nothing))
+    def with_header(self, honest: Commitment, **changes: Any) -> Commitment:
+        """Put the same payload under a changed header."""
+        view = read_layout(self.store.read(honest.blob_hash))
+        names = (section.name for section in view.header.sections)
+        sections = list(zip(names, view.sections(), strict=True))
+        return self.with_blob(honest, seal_blob(replace(view.header, **changes), sections))
 
     def with_anothers_blob(self, honest: Commitment) -> Commitment | None:
         """Commit to another trainer's blob of this round; None until there is one."""
@@ -221,15 +218,6 @@ class ByzantineDriver(Driver):
             names = (section.name for section in view.header.sections)
             self._old_work = dict(zip(names, map(bytes, view.sections()), strict=True))
         return self.with_blob(honest, seal_blob(view.header, list(self._old_work.items())))
-
-    def with_smaller_tier(self, honest: Commitment) -> Commitment:
-        """Drop the signs outside the next smaller tier, but keep our tier in the header."""
-        update = read_update(read_layout(self.store.read(honest.blob_hash)))
-        model = self._services.run.config.model
-        smaller = parameter_shapes(model, Tier(min(update.header.tier + 1, model.max_tier)))
-        _, held = map_positions(update.signs.positions, update.layout, VectorLayout.of(smaller))
-        signs = SignUpdate(update.signs.positions[held], update.signs.down[held])
-        return self.with_blob(honest, _seal_again(update, signs))
 
     def with_stale_update(self, honest: Commitment) -> Commitment:
         """Put the previous round's signs under this round's header."""
@@ -287,31 +275,15 @@ _WORK: dict[Attack, Callable[[ByzantineDriver, Commitment], Commitment | None]] 
     Attack.STRAGGLER: ByzantineDriver.with_straggling,
     Attack.FALSE_SIZE: ByzantineDriver.with_false_size,
     Attack.FLIPPED_BITS: ByzantineDriver.with_flipped_bits,
-    Attack.EMPTY_UPDATE: ByzantineDriver.with_empty_update,
     Attack.ANOTHERS_BLOB: ByzantineDriver.with_anothers_blob,
     Attack.OLD_WORK: ByzantineDriver.with_old_work,
     Attack.STALE_UPDATE: ByzantineDriver.with_stale_update,
-    Attack.SMALLER_TIER: ByzantineDriver.with_smaller_tier,
 }
 
 
 def with_false_root(roots: Roots) -> Roots:
     """Replace the root of the largest tier with a false one."""
     return (*roots[:-1], ParamRoot(hash_bytes(roots[-1])))
-
-
-def _seal_again(update: Update, signs: SignUpdate) -> SealedBlob:
-    """Seal `update` again with different signs."""
-    header = update.header
-    return seal_update(
-        _extract_origin(header),
-        update.layout,
-        signs,
-        tokens=header.tokens,
-        loss=header.loss,
-        param_round=header.param_round,
-        is_fresh=header.is_fresh,
-    )
 
 
 def _extract_origin(header: BlobHeader) -> Origin:

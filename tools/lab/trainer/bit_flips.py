@@ -19,7 +19,7 @@ def install(trigger: Path) -> None:
         if trigger.exists():
             if not trigger.read_bytes():
                 trigger.unlink()
-            masters = trainer._state.optimizer.masters
+            masters = trainer._state.masters
             masters[min(masters)].view(torch.int32).view(-1)[0] ^= 1 << 20
         return applied
 

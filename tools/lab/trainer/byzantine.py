@@ -11,18 +11,13 @@ import numpy as np
 
 from lab.attacks.backdoor import plant
 from lab.attacks.catalogue import Attack, read_attack
-from lab.attacks.poisoning import POISONING_ATTACKS
 from lab.trainer.patch import Wrapper, wrap
-from psyche_p2p.codec import SignUpdate, VectorLayout
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.samples import Samples, SampleSource
 from psyche_p2p.ids import BatchInterval, RunId
-from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.train import __main__ as train
 from psyche_p2p.train import audit, teacher
-from psyche_p2p.train.ipc.messages import Train
 from psyche_p2p.train.state import TrainingState
-from psyche_p2p.train.trainer import Trainer
 
 _ELSEWHERE = 1 << 20
 _WRONG_SHARE = 0.1
@@ -61,21 +56,6 @@ class TamperedSamples:
         return np.where(are_wrong, rng.integers(self._vocab_size, size=tokens.shape), tokens)
 
 
-def _seal_poisoned(
-    home: Path, original: Wrapper, trainer: Trainer, command: Train, signs: SignUpdate, *args: Any
-) -> Any:
-    state, attack = trainer._state, read_attack(home)
-    window = state.config.optimizer.reset_interval_rounds
-    is_late = command.round % window >= window / 4
-    if attack is Attack.LATE_POISONING and is_late:
-        attack = Attack.COVERED_FAINT
-    if attack in POISONING_ATTACKS:
-        layout = VectorLayout.of(parameter_shapes(state.config.model, state.tier))
-        # our own update stands in for the others, which are about as dense
-        signs = POISONING_ATTACKS[attack](signs, [signs], layout)
-    return original(trainer, command, signs, *args)
-
-
 def _open_tampered_state(home: Path, original: Wrapper, *args: Any) -> TrainingState:
     state: TrainingState = original(*args)
     vocab_size = state.config.model.vocab_size
@@ -96,5 +76,4 @@ def install(home: Path) -> None:
     """Make this process carry out the current attack of the peer with this home directory."""
     wrap(train, "open_training_state", partial(_open_tampered_state, home))
     wrap(audit, "open_beside", _open_for_audit)
-    wrap(Trainer, "seal", partial(_seal_poisoned, home))
     wrap(teacher, "derive_uniforms", partial(_derive_uniforms, home))

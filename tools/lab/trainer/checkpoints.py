@@ -31,7 +31,7 @@ class _Checkpoints:
         self._tokens += samples * state.config.data.sequence_length
         if self._recorder is not None:
             is_last = self._tokens >= state.config.run.total_tokens
-            self._recorder.note(applied.round + 1, state.optimizer.masters, is_last=is_last)
+            self._recorder.note(applied.round + 1, state.masters, is_last=is_last)
         return applied
 
 

@@ -10,8 +10,7 @@ from typing import Any
 
 from lab.trainer.patch import Wrapper, wrap
 from psyche_p2p.model.nn import gradients
-from psyche_p2p.optim.optimizer import SignMuon
-from psyche_p2p.train import speed
+from psyche_p2p.optim import working
 
 
 @contextmanager
@@ -39,5 +38,4 @@ def install(sample_s: float, step_s: float, nice: int) -> None:
             return original(*args, **kwargs)
 
     wrap(gradients, "backpropagate", backpropagate)
-    wrap(SignMuon, "step", step)
-    wrap(speed, "muon_step_", step)
+    wrap(working, "muon_step_", step)
