@@ -152,7 +152,7 @@ class Distillation:
             self._train_in_order()
 
     def _train_in_order(self) -> None:
-        """Start ready batches in round order, as audits replay them; any other order would fail."""
+        """Start ready batches in round order: an update may look ahead by the one before."""
         for index in sorted(self._ready):
             if all(index < waiting for waiting, _ in self._waiting):
                 self._actions.do(self._ready.pop(index))

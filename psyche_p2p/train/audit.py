@@ -28,7 +28,7 @@ from psyche_p2p.codec import Quantized, Stripe, quantize
 from psyche_p2p.codec.grid import STEPS
 from psyche_p2p.errors import LocalError, ResourceError, StorageError
 from psyche_p2p.ids import PeerId, Tier
-from psyche_p2p.model.nn.gradients import Precision, may_use_bfloat16
+from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.tiers import as_tier
 from psyche_p2p.optim.aggregation import list_stripes
@@ -56,7 +56,6 @@ _MARGIN, _LOCAL_STEPS_MARGIN = 4, 8
 """The limit in units of our own bf16 error, which local steps amplify unevenly."""
 FAR = 10.0
 """The largest distance reported, which is also that of a header that contradicts the log."""
-_MAX_LIMIT = FAR / 2
 _BLOCK_FLOOR = 0.1  # of the mean squared norm of a block
 SLICE_S = 0.01
 """A slice ends with the first micro-batch or step after this time, which amortizes its command."""
@@ -142,12 +141,11 @@ def replay(
 
     exact, _ = compute(Precision.FLOAT32)
     distance = measure_distance(read_update(config, state.store, blob), exact, state.tier)
-    has_steps, limit = command.local_steps > 1, MIN_LIMIT
-    may_drift = has_steps or may_use_bfloat16((*state.model.parameters(), *state.model.buffers()))
-    if distance > limit and may_drift:
+    limit = MIN_LIMIT
+    if distance > limit:  # even in a float32 model: ill-conditioning amplifies any rounding
         ours = zip(stripes, compute(Precision.BFLOAT16)[1], strict=True)
-        margin = _LOCAL_STEPS_MARGIN if has_steps else _MARGIN
-        limit = min(max(limit, margin * measure_distance(ours, exact, state.tier)), _MAX_LIMIT)
+        margin = _LOCAL_STEPS_MARGIN if command.local_steps > 1 else _MARGIN
+        limit = min(max(limit, margin * measure_distance(ours, exact, state.tier)), FAR)
     return Reexecuted(work.round, distance, limit, 0.0)
 
 

@@ -1,4 +1,4 @@
-"""`psyche-peer audit`: re-execute trainers' rounds and compare their sign updates."""
+"""`psyche-peer audit`: re-execute a round and compare its trainers' updates."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from psyche_p2p.runs.audit import PeerAudit, audit_run
     "--round",
     "round_index",
     type=click.IntRange(0),
-    help="Audit the optimizer reset interval with this round.  [default: the last complete one]",
+    help="The round to audit.  [default: the newest closed one]",
 )
 @click.option(
     "--threads",
@@ -54,11 +54,11 @@ def audit(
     threads: int,
     as_json: bool,
 ) -> int:
-    """Re-execute the recent rounds of each PEER, or of all trainers, and compare the updates.
+    """Re-execute a round of each PEER, or of all trainers, and compare the updates.
 
-    An honest trainer's sign updates follow from the block log, a snapshot of the weights and the
-    updates since, which are all in a trainer's home directory. The audit takes as much CPU time as
-    the original training, for up to optimizer.reset_interval_rounds rounds.
+    An honest trainer's update follows from the block log, a snapshot and the updates since, which
+    are all in a trainer's home directory. The audit takes as much CPU time as the round's training.
+    The distance is close to 0 for honest work, and above 1 for other data.
 
     Exit codes: 0: no audit failed. 5: there is nothing to re-execute. 11: an audit failed.
     """
@@ -74,40 +74,28 @@ def audit(
     )
     if as_json:
         for result in report.trainers:
-            click.echo(json.dumps(_describe(result)))
+            click.echo(json.dumps(_describe(result, report.round)))
     else:
-        columns = ("trainer", ">rounds", ">signs", ">max mismatch", "verdict")
+        columns = ("trainer", ">distance", ">limit", "verdict")
         rows = tuple(map(_row, report.trainers))
-        print_sheets([Sheet(f"from round {report.first_round} on", columns, rows)], sys.stdout)
+        print_sheets([Sheet(f"round {report.round}", columns, rows)], sys.stdout)
     has_failed = any(result.verdict == "fail" for result in report.trainers)
     return ExitCode.INVALID if has_failed else ExitCode.OK
 
 
-def _row(result: PeerAudit) -> tuple[str, ...]:
-    signs = sum(replay.signs for replay in result.rounds)
-    worst = max((replay.differing for replay in result.rounds), default=0.0)
-    return (
-        short_id(result.peer),
-        str(len(result.rounds)),
-        str(signs),
-        f"{worst:.2%}",
-        "FAIL" if result.verdict == "fail" else result.verdict,
-    )
+def _row(audited: PeerAudit) -> tuple[str, ...]:
+    result, verdict = audited.result, "FAIL" if audited.verdict == "fail" else audited.verdict
+    figures = ("", "") if result is None else (f"{result.distance:.3f}", f"{result.limit:.3f}")
+    return short_id(audited.peer), *figures, verdict
 
 
-def _describe(result: PeerAudit) -> dict[str, Any]:
+def _describe(audited: PeerAudit, index: int) -> dict[str, Any]:
+    result = audited.result
     return {
-        "peer": result.peer,
-        "passed": {"pass": True, "fail": False}.get(result.verdict),
-        "verdict": result.verdict,
-        "rounds": [
-            {
-                "round": replay.round,
-                "signs": replay.signs,
-                "differing": round(replay.differing, 6),
-                "distance": replay.distance,
-                "was_restarted": replay.is_fresh,
-            }
-            for replay in result.rounds
-        ],
+        "peer": audited.peer,
+        "round": index,
+        "passed": {"pass": True, "fail": False}.get(audited.verdict),
+        "verdict": audited.verdict,
+        "distance": None if result is None else round(result.distance, 6),
+        "limit": None if result is None else round(result.limit, 6),
     }

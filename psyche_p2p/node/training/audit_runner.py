@@ -30,8 +30,6 @@ from psyche_p2p.wire.requests import ParameterOffer
 
 _FAULTS_OF_THE_WORK = (ExitCode.MODEL, ExitCode.INVALID)
 """Failures that any auditor would meet: a loss that is not finite, or invalid teacher targets."""
-_FARTHEST = 1000.0
-"""Events state no larger distance, since JSON has no infinity."""
 _log = get_logger(__name__)
 
 
@@ -210,8 +208,8 @@ class AuditRunner:
                 peer=audit.peer,
                 first_round=audit.first_round,
                 rounds=tuple(result.round for result in results),
-                distance=round(min(worst.distance, _FARTHEST), 6) if worst else 0.0,
-                limit=round(min(worst.limit, _FARTHEST), 6) if worst else 0.0,
+                distance=round(worst.distance, 6) if worst else 0.0,
+                limit=round(worst.limit, 6) if worst else 0.0,
                 verdict=outcome.name.lower(),
                 seconds=round(sum(result.seconds for result in results), 3),
             )

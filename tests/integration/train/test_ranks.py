@@ -76,12 +76,8 @@ def test_bf16_ranks_with_local_steps_pass_an_audit(
     """As on GPUs, layers are gathered in bf16; rank 0 also checkpoints its activations."""
     monkeypatch.setattr(state, "is_bfloat16_fast", lambda _: True)
     monkeypatch.setattr(rank, "choose_recomputation", lambda *_: True)
-    config = make_config(
-        SMALLEST_BF16 | {"num_layers": 2, "num_experts": 2, "experts_per_token": 2}, 4
-    )
-    config = config.model_copy(
-        update={"optimizer": config.optimizer.model_copy(update={"local_steps": 4})}
-    )
+    experts = {"num_layers": 2, "num_experts": 2, "experts_per_token": 2}
+    config = make_config("muloco", model=SMALLEST_BF16 | experts)
     with (
         trainer_on("cpu,cpu", tmp_path, config, tier=0) as team,
         trainer_on("cpu", tmp_path, config, tier=0) as auditor,

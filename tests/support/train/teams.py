@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 import pytest
-from lab.trainer.commands import make_apply, make_work
+from lab.trainer.commands import make_apply
 
-from psyche_p2p.blobs import read_layout, read_update
+from psyche_p2p.blobs import read_layout
 from psyche_p2p.config import RunConfig, canonical_bytes
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.samples import Samples, SampleSource, without_prediction
@@ -22,15 +22,18 @@ from psyche_p2p.train.audit import AuditExecutor
 from psyche_p2p.train.ipc.messages import (
     Reexecute,
     Reexecuted,
-    ReplayStart,
     Setup,
     Snapshot,
     Train,
     Trained,
+    Work,
 )
+from psyche_p2p.train.ipc.rounds import read_update
 from psyche_p2p.train.ranks.leader import launch_ranks
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.wire import AttestedBlob
+from psyche_p2p.wire.records import ClosedRound
 
 PEER = Identity.from_seed(b"s" * 32).peer_id
 SAME_SIGNS = 0.999
@@ -127,10 +130,12 @@ def compare_rounds(
 
 def audit_round(auditor: Trainer, command: Train, trained: Trained) -> Reexecuted:
     """Re-execute a run's first round, which the auditor has not applied."""
-    start = ReplayStart(auditor.snapshot(Snapshot(0, auditor._state.tier)).offer.blob_hash, ())
-    settled = make_apply(0, (trained.commitment.blob_hash,), command.learning_rate_bits)
-    work = make_work(settled, command.batch.start, command.batch.end, trained.commitment.blob_hash)
-    return AuditExecutor(auditor._state).reexecute(Reexecute(work, start))
+    snapshot = auditor.snapshot(Snapshot(0, auditor._state.tier)).offer.blob_hash
+    blob, rate_bits = trained.commitment.blob_hash, command.learning_rate_bits
+    update = AttestedBlob(command.batch, PEER, blob, blob)
+    closed = ClosedRound(command.round, rate_bits, command.local_steps, command.bits, (update,))
+    work = Work(command.epoch, closed, update, snapshot)
+    return AuditExecutor(auditor._state).reexecute(Reexecute(work))
 
 
 def compare_signs(reader: Trainer, *updates: Trained) -> float:

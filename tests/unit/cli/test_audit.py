@@ -1,4 +1,4 @@
-"""The errors and verdicts of `psyche-peer audit`. The integration tier covers a real audit."""
+"""The errors and verdicts of `psyche-peer audit`. A scenario covers a real audit."""
 
 from __future__ import annotations
 
@@ -29,28 +29,22 @@ def test_audit_without_a_block_log_is_a_storage_error(
 
 
 @pytest.mark.parametrize(
-    ("is_same", "is_conclusive", "is_auditable", "verdict", "passed"),
+    ("result", "verdict", "passed"),
     [
-        (True, True, True, "pass", True),
-        (True, False, True, "inconclusive", None),
-        (False, False, True, "fail", False),
-        (True, True, False, "unauditable", None),
+        (Reexecuted(0, 0.04, 0.2, 0.0), "pass", True),
+        (Reexecuted(0, 0.7, 0.8, 0.0), "inconclusive", None),
+        (Reexecuted(0, 1.3, 0.8, 0.0), "fail", False),
+        (None, "unauditable", None),
     ],
 )
 def test_only_conclusive_rounds_pass(
-    is_same: bool,
-    is_conclusive: bool,
-    is_auditable: bool,
+    result: Reexecuted | None,
     verdict: str,
     passed: bool | None,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    rounds = (
-        Reexecuted(0, 100, 0.2, True, True, 0.0, 4.0, is_conclusive),
-        Reexecuted(1, 100, 0.2, False, is_same, 0.0, 1.0),
-    )
-    report = AuditReport(RoundIndex(0), (PeerAudit(PeerId("trainer"), rounds, is_auditable),))
+    report = AuditReport(RoundIndex(0), (PeerAudit(PeerId("trainer"), result),))
     monkeypatch.setattr(audit, "audit_run", lambda *_, **__: report)
     code = shell.run("audit", "--json")
     row = json.loads(capsys.readouterr().out)
