@@ -417,8 +417,8 @@ class OptimizerConfig(Section):
     local_steps: Annotated[int, Field(ge=1, le=10000)] = 8
     """For `muloco`: the Muon steps into which each trainer divides its samples of a round."""
     max_local_steps: Annotated[int, Field(ge=1, le=10000)] = 128
-    """For `muloco`: if trainers would otherwise wait, the run doubles a round's local steps and
-    samples, up to so many steps.
+    """For `muloco`: if trainers would otherwise wait, the run multiplies a round's local steps
+    and samples, up to so many steps.
     """
 
     @property

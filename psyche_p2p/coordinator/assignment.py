@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from psyche_p2p.coordinator.membership import with_members
+from psyche_p2p.coordinator.planner import find_max_growth
 from psyche_p2p.coordinator.shares import Plan, Share
 from psyche_p2p.coordinator.state.budget import (
     count_budgeted,
@@ -51,8 +52,8 @@ def _open_round(state: State) -> State:
         round=round_index,
         seed=seed,
         learning_rate_bits=_schedule_round(state, slots),
-        local_steps=state.rules.local_steps,
-        bits=state.rules.bits or 4,
+        local_steps=plan.local_steps,
+        bits=state.sizing.bits,
         slots=slots,
         committee=select_committee(state.rules, state.voters, seed),
         fault_bound=compute_fault_bound(state, slots),
@@ -75,13 +76,18 @@ def _schedule_round(state: State, slots: Sequence[Slot]) -> int:
 
 
 def _plan_round(state: State, seed: bytes) -> Plan:
-    """Divide a round among the trusted trainers, with batches that amortize the optimizer step."""
+    """Divide a round among the trusted trainers, at the size that the planner has chosen."""
     rules = state.rules
     able = [member for member in trainers_of(state.active_members) if state.is_trusted(member.peer)]
     students = [member for member in able if member.peer not in rules.teachers]
     by_peer = {member.peer: member for member in students or able}
     trainers = [by_peer[peer] for peer in rank(by_peer, seed, "batch")]
-    return Plan(state, trainers, compute_batch_size(rules, state.data_index), rules.local_steps)
+    batch_size, growth = compute_batch_size(rules, state.data_index), state.sizing.growth
+    steps = rules.local_steps * growth if rules.has_local_steps else 1
+    plan = Plan(state, trainers, batch_size * growth, steps)
+    if plan.proven_samples < plan.samples and steps > 1:  # a local step keeps its batch size
+        return Plan(state, trainers, plan.samples, -(-steps * plan.proven_samples // plan.samples))
+    return plan.round_up(batch_size * find_max_growth(rules))
 
 
 def _take_turns(state: State, plan: Plan, seed: bytes) -> list[Member]:

@@ -37,7 +37,6 @@ from psyche_p2p.coordinator.state.committee import get_present, rank
 from psyche_p2p.coordinator.state.replicated import State, state_root
 from psyche_p2p.coordinator.state.rules import (
     MAX_CONTRIBUTIONS,
-    MAX_TRANSFER_PERCENT,
     find_size_fault,
 )
 from psyche_p2p.coordinator.state.signed import Sign, Signed, latest_by_sender, trust
@@ -322,7 +321,7 @@ def make_close_round(state: State, opened: OpenRound, statements: Statements) ->
                 signed.message.param_round,
                 signed.message.param_roots,
                 signed.message.pace_ms,
-                signed.message.transfer_percent,
+                signed.message.turnaround_ms,
                 signed.signature,
                 signed.message.overdue_slot,
             )
@@ -373,10 +372,7 @@ def _attestations(
             or signed.sender not in index_of
         ):
             continue
-        if (
-            attestation.param_round > state.closed_count
-            or attestation.transfer_percent > MAX_TRANSFER_PERCENT
-        ):
+        if attestation.param_round > state.closed_count:
             continue
         if len(attestation.param_roots) != root_counts.get(signed.sender, 0):
             continue

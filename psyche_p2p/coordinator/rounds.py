@@ -29,6 +29,7 @@ from psyche_p2p.coordinator.membership import (
     eject,
     with_members,
 )
+from psyche_p2p.coordinator.planner import resize
 from psyche_p2p.coordinator.refusals import commitment_of, excused_slots, require_refused
 from psyche_p2p.coordinator.shares import estimate_cost, to_permille
 from psyche_p2p.coordinator.state.budget import settle_samples
@@ -41,7 +42,7 @@ from psyche_p2p.coordinator.state.require import (
     require_phase,
     require_rising,
 )
-from psyche_p2p.coordinator.state.rules import MAX_TRANSFER_PERCENT, find_size_fault
+from psyche_p2p.coordinator.state.rules import find_size_fault
 from psyche_p2p.coordinator.state.signed import Verify, require_signed, trust
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex, short_id
@@ -80,7 +81,7 @@ def apply_close_round(state: State, command: CloseRound, verify: Verify) -> Stat
 
 def close_sealed(state: State, sealed: SealedRound, equivocators: Iterable[PeerId] = ()) -> State:
     """Close the head round, whose step is now fixed, and open the next."""
-    settled = draw_audits(_eject_equivocators(_settle(state, sealed), equivocators))
+    settled = draw_audits(_eject_equivocators(_settle(resize(state, sealed), sealed), equivocators))
     continued = _continue(settled)
     return draw_trials(continued)
 
@@ -197,8 +198,8 @@ class RoundResult:
     """The newest roots that have a quorum of holders at every tier, and their round."""
     pace_ms: int | None
     """The round's duration without its slowest trainers; None if too few witnesses know it."""
-    transfer_percent: int | None
-    """Transfer time as a percentage of a usual batch's training time; None if unknown."""
+    turnaround_ms: int | None
+    """The time from its opening to its close, without its slowest trainers; None if unknown."""
     overdue_slot: int | None
     """The slot that most witnesses had to wait for, if any."""
     refused: frozenset[PeerId]
@@ -245,9 +246,7 @@ def check_close_round(
         equivocators=equivocators,
         param_roots=_agreed_roots(state, opened, command.witnessings, present),
         pace_ms=_find_median(witnessing.pace_ms for witnessing in command.witnessings),
-        transfer_percent=_find_median(
-            witnessing.transfer_percent for witnessing in command.witnessings
-        ),
+        turnaround_ms=_find_median(witnessing.turnaround_ms for witnessing in command.witnessings),
         overdue_slot=_find_overdue(command.witnessings),
         refused=refused,
         excused=excused_slots(opened, refused),
@@ -312,9 +311,6 @@ def _check_witnessings(
             raise Rejected(f"{short_id(witness)}'s bits are not those of {count} contributions")
         if witnessing.param_round > state.closed_count:
             raise Rejected(f"{short_id(witness)} applied rounds that are not settled")
-        if witnessing.transfer_percent > MAX_TRANSFER_PERCENT:
-            claim = f"{short_id(witness)} reports {witnessing.transfer_percent}% transfer time"
-            raise Rejected(f"{claim}, at most {MAX_TRANSFER_PERCENT}% are allowed")
         given, expected = len(witnessing.param_roots), root_counts.get(witness, 0)
         if given != expected:
             raise Rejected(f"{given} param roots of {short_id(witness)}, its tier has {expected}")
@@ -342,7 +338,7 @@ def _require_attested(state: State, opened: OpenRound, command: CloseRound, veri
                 witnessing.param_round,
                 witnessing.param_roots,
                 witnessing.pace_ms,
-                witnessing.transfer_percent,
+                witnessing.turnaround_ms,
                 witnessing.overdue_slot,
             ),
             Attestation(
@@ -352,7 +348,7 @@ def _require_attested(state: State, opened: OpenRound, command: CloseRound, veri
                 param_round=witnessing.param_round,
                 param_roots=witnessing.param_roots,
                 pace_ms=witnessing.pace_ms,
-                transfer_percent=witnessing.transfer_percent,
+                turnaround_ms=witnessing.turnaround_ms,
                 overdue_slot=witnessing.overdue_slot,
             ),
         )
@@ -582,7 +578,7 @@ def _seal(state: State, opened: OpenRound, result: RoundResult) -> SealedRound:
     return SealedRound(
         _closed_round(state, opened, result),
         result.pace_ms or 0,
-        result.transfer_percent or 0,
+        result.turnaround_ms or 0,
         patience_ms,
         state.time_ms + patience_ms + most_ms,
     )

@@ -2,7 +2,8 @@
 
 A trainer needs `min(H, k) * step + k * sample` for k samples in H local steps. Each sample goes to
 the trainer that would finish it first, so one more machine never makes a round longer, and a
-machine that is too slow for a single sample gets none.
+machine that is too slow for a single sample gets none. No trainer gets more than it finishes well
+before the deadline, even if the round then has fewer samples.
 
 Speeds are claims, and samples are weight in the aggregate. The founder and invited members are
 believed. Any other trainer takes at most the share that it has proven in an audit. Unproven samples
@@ -27,23 +28,24 @@ _MAX_UNPROVEN_MACHINES = 4
 """Machines of one member with unproven samples in a round: every peer downloads each update."""
 _SLACK = 8
 """A round may get longer by one part in this many, so that a slow trainer has one sample."""
+_ROUNDING = 16
+"""A batch is rounded up if that raises the throughput by more than one part in this many."""
 
 
 @dataclass(frozen=True, slots=True)
 class Cost:
-    """The time that a trainer needs per sample and per optimizer step, in a round of H steps."""
+    """The time that a trainer needs per sample and per local step, in a round of H steps.
+
+    With AdamW H is 1, and the step is the quantization of the gradient.
+    """
 
     sample_us: int = 1
     step_us: int = 0
     local_steps: int = 1
 
-    def compute_overhead_us(self, samples: int) -> int:
-        """Return the time spent in optimizer steps; each step needs a sample."""
-        return min(self.local_steps, samples) * self.step_us
-
     def compute_time_us(self, samples: int) -> int:
-        """Return the time to train on this many samples."""
-        return samples * self.sample_us + self.compute_overhead_us(samples)
+        """Return the time to train on this many samples; each step needs a sample."""
+        return samples * self.sample_us + min(self.local_steps, samples) * self.step_us
 
     def count_samples(self, time_us: int) -> int:
         """Return the most samples that are done within this time."""
@@ -103,7 +105,7 @@ class Plan:
         self.samples = samples
         self._state = state
         self._trainers = trainers
-        self._local_steps = local_steps
+        self.local_steps = local_steps
         speeds = [speed for trainer in trainers if (speed := _get_speed(trainer))]
         is_timed = bool(speeds) and not state.rules.has_equal_batches
         self._usual_speed = median_low(speeds) if is_timed else 0
@@ -122,10 +124,21 @@ class Plan:
         working = zip(self._trainers, self._sizes, strict=True)
         return len({self._state.principal_of(member.peer) for member, size in working if size})
 
-    def has_overhead_above(self, part: int) -> bool:
-        """Return True if optimizer steps take more than 1 / `part` of the trainers' time."""
-        overhead_us = sum(map(Cost.compute_overhead_us, self._costs, self._sizes))
-        return part * overhead_us > sum(map(Cost.compute_time_us, self._costs, self._sizes))
+    @property
+    def proven_samples(self) -> int:
+        """The round's own samples: fewer than `samples` if limits or the deadline cut them."""
+        return sum(self._sizes)
+
+    def round_up(self, most: int) -> Plan:
+        """Return a plan of up to `most` samples in which trainers do not idle for a last sample."""
+        time_us = self._time_us * (_ROUNDING + 1) // _ROUNDING
+        pairs = zip(self._costs, self._sizes, strict=True)
+        samples = self.samples + sum(cost.count_samples(time_us) > size for cost, size in pairs)
+        if not self._usual_speed or not self.samples < samples <= most:
+            return self
+        larger = Plan(self._state, self._trainers, samples, self.local_steps)
+        gained = larger.proven_samples * self._time_us * _ROUNDING
+        return larger if gained > self.proven_samples * larger._time_us * (_ROUNDING + 1) else self
 
     def count_fitting(self, member: Member) -> int:
         """Return how many samples a trainer finishes in this round; 0 if it is too slow.
@@ -158,13 +171,22 @@ class Plan:
 
     def _divide_proven(self) -> list[int]:
         """Divide the round's own samples. Auditors pause only if the others can do without them."""
-        limits = self._list_limits()
+        limits = self._fit_deadline(self._list_limits())
         unpaused = [
             0 if trainer.paused_until_round > self._state.next_round else limit
             for trainer, limit in zip(self._trainers, limits, strict=True)
         ]
         is_enough = sum(unpaused) >= self.samples
         return divide(self.samples, self._costs, unpaused if is_enough else limits)
+
+    def _fit_deadline(self, limits: list[int]) -> list[int]:
+        """Lower the limits to the samples that are done in time, but leave the round one."""
+        if not self._usual_speed:
+            return limits
+        pairs = list(zip(self._costs, limits, strict=True))
+        first_us = min((cost.compute_time_us(1) for cost, limit in pairs if limit), default=0)
+        time_us = max(first_us, self._state.rules.max_planned_ms * _US_PER_MS)
+        return [min(limit, cost.count_samples(time_us)) for cost, limit in pairs]
 
     def _list_limits(self) -> list[int]:
         """Return each trainer's proven samples. Without a granted one, members share equally."""
@@ -224,7 +246,7 @@ class Plan:
     def _estimate_cost(self, member: Member) -> Cost:
         if not self._usual_speed:
             return Cost()
-        return estimate_cost(self._state.rules, member, self._local_steps, self._usual_speed)
+        return estimate_cost(self._state.rules, member, self.local_steps, self._usual_speed)
 
 
 def estimate_cost(rules: Rules, member: Member, local_steps: int, default_speed: int = 1) -> Cost:

@@ -223,9 +223,7 @@ class Pieces:
             if update.vouched_count == (shard_count + 1) // 2:
                 update.half_ms = now_ms
             if update.vouched_count == shard_count and update.signed.sender != self._me:
-                half_ms = (update.half_ms or now_ms) - update.seen_ms
-                took_ms = min(now_ms - update.seen_ms, 2 * half_ms)  # a late group is no slow link
-                self._complete.append(BlobHeld(update.signed, took_ms / 1000))
+                self._complete.append(BlobHeld(update.signed, (now_ms - update.seen_ms) / 1000))
 
     # Fetching
 

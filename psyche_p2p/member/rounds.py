@@ -13,7 +13,7 @@ from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import Signed, State, order_blobs
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.rounds import count_awaited, list_expected
-from psyche_p2p.coordinator.state.rules import MAX_TRANSFER_PERCENT, find_size_fault
+from psyche_p2p.coordinator.state.rules import find_size_fault
 from psyche_p2p.coordinator.state.signed import as_signed
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
 from psyche_p2p.member.actions import Actions
@@ -33,12 +33,6 @@ from psyche_p2p.wire.records import OpenRound, Slot, Trust
 ATTEST_TIMEOUT_MS = 2000
 """Least timeout after which a witness that still lacks updates attests those it holds."""
 _RETRIES_A_ROUND = 8
-TRANSFER_WINDOW_ROUNDS = 8
-"""Transfer time is the median over this many rounds, so one disturbed round has no effect."""
-LATENCY_ALLOWANCE_S = 1.0
-"""Transfer time attributed to latency, not bandwidth; consensus on a round takes about as long."""
-_SHARDED_TRANSFER = 5 / 3
-"""Transfer time of pieces and sums over that of the pieces. One reducer could delay the sums."""
 KEPT_COMMITMENT_ROUNDS = 16
 """Rounds for which own commitments are kept: far more than are ever open at once."""
 _Contribution: TypeAlias = tuple[PeerId, BatchInterval]
@@ -59,8 +53,6 @@ class _Round:
     """Updates that are being fetched, or were invalid and are not retried."""
     spent_s: list[tuple[float, float]] = field(default_factory=list)
     """Fetch time and validation time of each other trainer's update."""
-    transfer_and_train_s: list[tuple[float, float]] = field(default_factory=list)
-    """Transfer time (0 for ours) and training time of each trusted update."""
     attested_count: int = -1
     """The number of updates in our last attestation; -1 if there is no valid one."""
     published: dict[object, Envelope] = field(default_factory=dict)
@@ -72,15 +64,19 @@ class _Round:
     """True once the log has fixed its updates, and waits for their sums."""
     needed_ms: list[int] = field(default_factory=list)
     """The time each update took, from the moment that its trainer could begin."""
+    delivered_ms: int = 0
+    """The age of the round when all but f of its trusted updates had arrived; 0 until then."""
     slowest: dict[bool, tuple[int, Slot]] = field(default_factory=dict)
     """The longest of those times and its slot, among trainers with and without granted weight."""
     awaited: set[BatchInterval] | None = None
     """The expected batches that are not held; None after a change of what is expected."""
     slots: dict[tuple[BatchInterval, PeerId], Slot] = field(init=False)
     """The round's slots, by batch and trainer."""
+    awaited_count: int = field(init=False)
 
     def __post_init__(self) -> None:
         self.slots = {(slot.batch, slot.trainer): slot for slot in self.opened.slots}
+        self.awaited_count = count_awaited(self.opened)
 
 
 def compute_retry_ms(state: State, wall_ms: int, least_ms: int) -> int:
@@ -121,6 +117,8 @@ class _RoundTimeEstimator:
             tracked.slowest[is_granted] = needed_ms, slot
         if slot.trust is Trust.TRUSTED:
             tracked.needed_ms.append(needed_ms)
+            if len(tracked.needed_ms) == tracked.awaited_count:
+                tracked.delivered_ms = max(1, now_ms - tracked.opened_ms)
 
     def on_closed(self, tracked: _Round | None, now_ms: int) -> None:
         """Record that a round has closed."""
@@ -132,11 +130,19 @@ class _RoundTimeEstimator:
 
     def measure_ms(self, tracked: _Round) -> int:
         """Return `pace_ms` for an attestation; 0 while it is unknown."""
-        awaited = count_awaited(tracked.opened)
+        awaited = tracked.awaited_count
         if len(tracked.needed_ms) < awaited:
             return 0
         needed_ms = sorted(tracked.needed_ms)[awaited - 1]
         return max(1, needed_ms + min(self._consensus_ms, default=needed_ms))
+
+    def measure_turnaround_ms(self, tracked: _Round) -> int:
+        """Return `turnaround_ms` for an attestation; 0 while it is unknown.
+
+        With overlap, a straggler lengthens the pace, because it exposes transfers that were hidden.
+        It cannot lengthen the turnaround, which always includes them.
+        """
+        return tracked.delivered_ms and tracked.delivered_ms + min(self._consensus_ms, default=0)
 
 
 def _find_overdue(tracked: _Round) -> int | None:
@@ -146,35 +152,6 @@ def _find_overdue(tracked: _Round) -> int | None:
     needed_ms, slot = tracked.slowest[False]
     others_ms = max(tracked.opened.planned_ms, tracked.slowest.get(True, (0, slot))[0])
     return tracked.opened.slots.index(slot) if 4 * needed_ms > 5 * others_ms else None
-
-
-class _TransferTimeEstimator:
-    """Estimates the transfer time of updates as a percentage of a usual batch's training time.
-
-    The f slowest transfers and the f slowest trainers are ignored.
-    """
-
-    def __init__(self) -> None:
-        self._percents: deque[int] = deque(maxlen=TRANSFER_WINDOW_ROUNDS)
-
-    @property
-    def transfer_percent(self) -> int:
-        """The median over recent rounds, for an attestation; 0 while it is unknown."""
-        known = sorted(self._percents)
-        return known[len(known) // 2] if known else 0
-
-    def on_closed(self, tracked: _Round) -> None:
-        """Record a closed round, unless fewer updates arrived than could be awaited."""
-        awaited = count_awaited(tracked.opened)
-        if not 0 < awaited <= len(tracked.transfer_and_train_s):
-            return
-        fetched_s, trained_s = (
-            sorted(times)[awaited - 1] for times in zip(*tracked.transfer_and_train_s, strict=True)
-        )
-        trained_s = max(trained_s, tracked.opened.planned_ms / 1000)  # with the optimizer steps
-        batches = max(0.0, fetched_s - LATENCY_ALLOWANCE_S) / trained_s
-        batches *= _SHARDED_TRANSFER if tracked.opened.groups else 1
-        self._percents.append(min(max(1, round(100 * batches)), MAX_TRANSFER_PERCENT))
 
 
 class Rounds:
@@ -212,7 +189,6 @@ class Rounds:
         self._root_count = 0
         """The number of roots that our attestations need; it changes when we become a member."""
         self._pace = _RoundTimeEstimator()
-        self._transfer = _TransferTimeEstimator()
 
     def on_state(self, state: State) -> None:
         """Drop the rounds that have closed, and begin those that have opened.
@@ -223,10 +199,7 @@ class Rounds:
         self._epoch, is_new = state.epoch, state is not self._state
         self._state = state
         if state.closed_count > self._closed_count:
-            closed = self._rounds.get(self._closed_count)
-            self._pace.on_closed(closed, self._actions.now_ms)
-            if closed is not None:
-                self._transfer.on_closed(closed)
+            self._pace.on_closed(self._rounds.get(self._closed_count), self._actions.now_ms)
             self._forget_before(state)
         self._closed_count = state.closed_count
         if self._has_lost_commitments:
@@ -345,7 +318,7 @@ class Rounds:
             self._distillation.on_held(signed)
             return
         tracked.spent_s.append((event.fetch_s, event.check_s))
-        self._hold(tracked, signed, event.fetch_s)
+        self._hold(tracked, signed)
 
     def on_missing(self, event: BlobMissing) -> None:
         """Handle a failed fetch; the next poll retries it."""
@@ -379,7 +352,7 @@ class Rounds:
         for signed in list(self._mempool.commitments_of(tracked.opened.round)):
             self.on_commitment(signed)
 
-    def _hold(self, tracked: _Round, signed: Signed, fetched_s: float = 0.0) -> None:
+    def _hold(self, tracked: _Round, signed: Signed) -> None:
         if self._mempool.is_convicted(signed.sender):
             return
         commitment: Commitment = signed.message
@@ -387,11 +360,6 @@ class Rounds:
         if tracked.awaited is not None:
             tracked.awaited.discard(commitment.batch)
         slot = tracked.slots[commitment.batch, signed.sender]
-        if slot.trust is Trust.TRUSTED:
-            tokens = commitment.batch.size * self._state.rules.sequence_length
-            tracked.transfer_and_train_s.append(
-                (fetched_s, tokens / max(1, commitment.tokens_per_s))
-            )
         is_granted = self._state.is_granted(slot.trainer)
         self._pace.on_held(tracked, slot, self._actions.now_ms, is_granted=is_granted)
         self._attest_if_complete(tracked)
@@ -468,7 +436,7 @@ class Rounds:
             order_blobs(blobs),
             *reached,
             self._pace.measure_ms(tracked),
-            self._transfer.transfer_percent,
+            self._pace.measure_turnaround_ms(tracked),
             _find_overdue(tracked),
         )
         tracked.published[Attestation] = self._actions.publish(statement)

@@ -161,7 +161,7 @@ class Witnessing:
     param_round: RoundIndex
     param_roots: tuple[ParamRoot, ...]
     pace_ms: int
-    transfer_percent: int
+    turnaround_ms: int
     signature: Signature
     overdue_slot: int | None = None
 

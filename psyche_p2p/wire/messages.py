@@ -138,8 +138,8 @@ class Attestation:
             previous one. Empty for a witness without a model.
         pace_ms: The round's duration without its f slowest trainers: the time until the other
             updates arrived, plus the time that the last round then took to close. 0 if unknown.
-        transfer_percent: The transfer time of updates, as a percentage of a usual batch's training
-            time. 0 if unknown.
+        turnaround_ms: Like `pace_ms`, but counted from the round's opening, also for a trainer that
+            was still busy with the round before. 0 if unknown.
         overdue_slot: The slot of a trainer whose weight is not granted, if its update came last
             and well after both the planned time and all granted trainers' updates.
     """
@@ -150,7 +150,7 @@ class Attestation:
     param_round: RoundIndex
     param_roots: tuple[ParamRoot, ...]
     pace_ms: int
-    transfer_percent: int
+    turnaround_ms: int
     overdue_slot: int | None = None
 
 

@@ -251,13 +251,33 @@ class ClosedRound:
 
 
 @dataclass(frozen=True, slots=True)
+class Sizing:
+    """The size of the rounds that open next, and the measurements that may change it."""
+
+    bits: int
+    growth: int = 1
+    """The multiplier on the configured samples and, with MuLoCo, local steps."""
+    since_round: int = 0
+    """The first round of this size."""
+    busy_permilles: tuple[int, ...] = ()
+    """The part of each of the last rounds of this size that trainers spent training."""
+    before_bits: int = 0
+    before_permille: int = 0
+    """That part with `before_bits`, until it is known whether fewer bits have helped; else 0."""
+    futile_permille: int = 0
+    """That part when fewer bits last failed to help; 0 if it never did."""
+    probe_round: int = 0
+    """The round from which more bits, or with overlap less growth, are tried."""
+
+
+@dataclass(frozen=True, slots=True)
 class SealedRound:
     """The head round, once its accepted updates are fixed and while its sums are not."""
 
     closed: ClosedRound
     pace_ms: int
-    """The witnesses' median, like `transfer_percent`; 0 if unknown."""
-    transfer_percent: int
+    """The witnesses' median, like `turnaround_ms`; 0 if unknown."""
+    turnaround_ms: int
     patience_ms: int
     """How long witnesses wait for a silent reducer."""
     deadline_ms: int
@@ -335,3 +355,4 @@ class StateRecord:
     """The owner's amendments, past and future, each with its epoch and sorted by it."""
     payouts: tuple[Payout, ...]
     sealed: SealedRound | None
+    sizing: Sizing

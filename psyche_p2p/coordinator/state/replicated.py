@@ -45,6 +45,7 @@ from psyche_p2p.wire.records import (
     Member,
     MemberStatus,
     OpenRound,
+    Sizing,
     StateRecord,
     Trust,
 )
@@ -343,6 +344,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         amendments=(),
         payouts=(),
         sealed=None,
+        sizing=Sizing(rules.max_bits),
         rules=rules,
     )
     return note_enough(state)

@@ -35,8 +35,8 @@ MAX_ADMIT_BYTES = 4096
 """Upper bound on the encoded size of one member in a genesis."""
 MAX_CONTRIBUTIONS = 264
 """Contributions per round that fit in a block with the largest committee's attestations."""
-MAX_TRANSFER_PERCENT = (1 << 14) - 1
-"""Limit on `transfer_percent`: two bytes in a block, far above what makes rounds grow."""
+_MAX_CHOSEN_BITS = 4
+"""More bits do not improve training."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +71,12 @@ class Rules:
     batch_size_end: int
     batch_size_warmup_tokens: int
     has_equal_batches: bool
-    bits: int
+    max_bits: int
+    min_bits: int
+    max_growth: int
+    """The largest multiplier on a round's samples."""
+    has_local_steps: bool
+    """True if the local steps grow and shrink with the samples."""
     audit_interval_rounds: int
     local_steps: int
     sequence_length: int
@@ -92,6 +97,16 @@ class Rules:
         return self.total_samples * self.sequence_length
 
     @property
+    def max_planned_ms(self) -> int:
+        """The longest round that is planned; the rest of the deadline is a margin."""
+        return 2 * self.max_round_ms // 3
+
+    @property
+    def min_busy_permille(self) -> int:
+        """Rounds grow if trainers train less than this part of the time."""
+        return 750 if self.has_local_steps else 850
+
+    @property
     def max_tier(self) -> Tier:
         return Tier(len(self.active_parameters) - 1)
 
@@ -108,7 +123,8 @@ class Rules:
 
 def rules_of(config: RunConfig) -> Rules:
     """Derive the rules from a run configuration."""
-    members, rounds = config.members, config.rounds
+    members, rounds, optimizer = config.members, config.rounds, config.optimizer
+    has_local_steps = optimizer.name == "muloco"
     return Rules(
         run_id=run_id(config),
         total_samples=-(-config.run.total_tokens // config.data.sequence_length),
@@ -127,7 +143,7 @@ def rules_of(config: RunConfig) -> Rules:
         is_open=members.open,
         allowlist=frozenset(map(PeerId, members.allowlist)),
         denylist=frozenset(map(PeerId, members.denylist)),
-        pipeline_depth=config.optimizer.pipeline_depth,
+        pipeline_depth=optimizer.pipeline_depth,
         epoch_ms=_milliseconds(rounds.epoch_s),
         warmup_ms=_milliseconds(rounds.warmup_s),
         cooldown_ms=_milliseconds(rounds.cooldown_s),
@@ -136,9 +152,12 @@ def rules_of(config: RunConfig) -> Rules:
         batch_size_end=rounds.global_batch_size_end,
         batch_size_warmup_tokens=rounds.global_batch_size_warmup_tokens,
         has_equal_batches=rounds.equal_batches,
-        bits=config.optimizer.bits,
+        max_bits=optimizer.bits or _MAX_CHOSEN_BITS,
+        min_bits=optimizer.bits or (2 if has_local_steps else 1),  # local steps suffer from signs
+        max_growth=_max_growth(config),
+        has_local_steps=has_local_steps,
         audit_interval_rounds=config.committee.audit_interval_rounds,
-        local_steps=config.optimizer.steps_per_round,
+        local_steps=optimizer.steps_per_round,
         sequence_length=config.data.sequence_length,
         witness_nodes=config.committee.witness_nodes,
         authorities=tuple(map(PeerId, config.committee.authorities)),
@@ -175,6 +194,16 @@ def require_supported(rules: Rules) -> None:
             f"this software speaks {PROTOCOL_VERSION}",
             "update psyche-p2p on this machine",
         )
+
+
+def _max_growth(config: RunConfig) -> int:
+    """Return the limit on growth. With teachers it would not help: targets grow with samples."""
+    optimizer = config.optimizer
+    if config.distillation.enabled:
+        return 1
+    if optimizer.name == "muloco":
+        return max(1, optimizer.max_local_steps // optimizer.local_steps)
+    return config.rounds.max_batch_growth
 
 
 def _audit_permille(config: RunConfig) -> int:

@@ -163,23 +163,6 @@ def test_no_member_is_dropped_when_all_slow_down(factor: float) -> None:
     assert all(member.missed_rounds == 0 for member in world.state.members)
 
 
-def test_no_member_is_dropped_when_rounds_grow() -> None:
-    """Transfer takes 6.1 s and training 3.9 s (9.9 s on the slowest); then training doubles."""
-    world, needs_s = steady(5)
-    slowest = max(needs_s)
-    needs_s = dict.fromkeys(needs_s, 10) | {slowest: 16.0}
-    for _ in range(11):
-        train(world, needs_s)
-    world.transfer_percents = dict.fromkeys(needs_s, 156)
-    for _ in range(2):
-        train(world, needs_s)
-    while (opened := world.state.head_round) is not None and opened.round < 24:
-        times = opened.stretch
-        train(world, {peer: 6.1 + times * (needed - 6.1) for peer, needed in needs_s.items()})
-    assert times == 2
-    assert statuses(world) == {MemberStatus.ACTIVE}
-
-
 def test_no_member_is_dropped_after_a_one_round_outage_of_all() -> None:
     world, needs_s = steady(6)
     world.dead.update(needs_s)

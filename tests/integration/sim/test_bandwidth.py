@@ -1,51 +1,121 @@
-"""Adaptive local steps: rounds grow while links are slow, and only then."""
+"""The size of rounds on slow links, with the costs of training on an RTX 4090."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from functools import cache
 
+import pytest
 from lab.attacks.catalogue import Attack
 from lab.sim.network import LinkModel
 from lab.sim.schedule import Schedule
-from lab.sim.world import World
+from lab.sim.world import SEQUENCE_LENGTH, World
 
-FAST = LinkModel(latency_ms=20, jitter_ms=5)
-SLOW = replace(FAST, bandwidth_bytes_per_ms=70)
-"""An update takes 0.7 s, and three of them far longer than to train."""
+from psyche_p2p.wire.records import MemberStatus
 
-
-def list_sizes(world: World) -> list[int]:
-    """Return each round's stretch factor, from an honest peer's states."""
-    closed = {
-        settled.round: settled.stretch
-        for state in world.peers[0].disk.states
-        for settled in state.closed_rounds
-    }
-    return list(closed.values())
+MBITS = (20, 100, 1000)
+APPLY_NS = 10
+"""For each trained parameter."""
 
 
-def test_rounds_grow_on_slow_links_and_shrink_on_fast_ones() -> None:
-    world = World(Schedule(seed=0, peers=4, rounds=300, links=SLOW))
+def make_run(peers: int, parameters: int, samples: int, step_s: float, rounds: int) -> Schedule:
+    """Describe equal GPUs, of which one alone trains a batch of `samples` in `step_s`."""
+    return Schedule(
+        seed=0,
+        peers=peers,
+        rounds=rounds,
+        speeds=(round(samples * SEQUENCE_LENGTH / step_s),) * peers,
+        samples=samples,
+        parameters=parameters,
+        apply_ms=parameters * APPLY_NS // 1_000_000,
+        max_round_s=300.0,
+        audit_fraction=0.0,
+    )
+
+
+LORA = make_run(3, 42_000_000, 16, 5.3, 96)
+"""An 8B model with LoRA of rank 16, on samples of 1,024 tokens."""
+GROWING = replace(LORA, rounds=256, max_batch_growth=4)
+PRETRAINING = replace(make_run(3, 135_000_000, 8 * 128, 8 * 2.2, 512), optimizer="muloco")
+"""A 135M model, in 8 local steps of 128 such samples."""
+
+
+@dataclass(frozen=True)
+class Outcome:
+    speedup: float
+    """Tokens a second over the whole run, against one GPU that never waits."""
+    sizes: list[tuple[int, int, int]]
+    """The bits, samples and local steps of each round."""
+
+
+def connect(schedule: Schedule, mbit: int) -> Schedule:
+    links = LinkModel(latency_ms=20, jitter_ms=5, bandwidth_bytes_per_ms=125 * mbit)
+    return replace(schedule, links=links, uplinks=(125 * mbit,) * schedule.peers)
+
+
+def finish(world: World) -> Outcome:
+    result = world.run(100_000_000)
+    assert (result.violations, result.is_finished) == ((), True)
+    states = world.peers[0].disk.states
+    assert {member.status for state in states for member in state.members} == {MemberStatus.ACTIVE}
+    rounds = {opened.round: opened for state in states for opened in state.open_rounds}
+    seconds = (states[-1].head_since_ms - states[-1].epoch_since_ms) / 1000
+    return Outcome(
+        speedup=states[-1].trained_tokens / seconds / world.schedule.speeds[0],
+        sizes=[(opened.bits, opened.samples, opened.local_steps) for opened in rounds.values()],
+    )
+
+
+@cache
+def play(schedule: Schedule, mbit: int) -> Outcome:
+    return finish(World(connect(schedule, mbit)))
+
+
+@pytest.mark.parametrize(
+    "schedule",
+    [LORA, replace(LORA, seed=2), replace(LORA, speeds=(388, 386, 384)), GROWING],
+    ids=["fixed batch", "another seed", "one GPU always has the odd sample", "growing batch"],
+)
+def test_three_gpus_fine_tune_8b_two_and_a_half_times_as_fast_at_100_mbit(
+    schedule: Schedule,
+) -> None:
+    assert play(schedule, 100).speedup >= 2.5
+
+
+@pytest.mark.parametrize(
+    "schedule", [LORA, GROWING, PRETRAINING], ids=["fixed batch", "growing batch", "muloco"]
+)
+def test_faster_link_never_makes_a_run_slower(schedule: Schedule) -> None:
+    speedups = [play(schedule, mbit).speedup for mbit in MBITS]
+    assert speedups == sorted(speedups)
+
+
+def test_batch_that_the_user_has_set_stays_on_every_link() -> None:
+    assert {samples for mbit in MBITS for _, samples, _ in play(LORA, mbit).sizes} == {16}
+
+
+def test_fast_link_keeps_all_bits() -> None:
+    assert {bits for bits, _, _ in play(LORA, 1000).sizes} == {4}
+
+
+def test_rounds_return_to_their_size_when_the_link_recovers() -> None:
+    slow = replace(connect(replace(PRETRAINING, rounds=256), 100), uplinks=())
+    world = World(slow)
 
     def restore_bandwidth() -> None:
-        if world.peers[0].state.closed_count < 40:
-            world.loop.call_at(world.loop.now_ms + 1000, restore_bandwidth)
-        else:
-            world.network.links = FAST
+        world.network.links = connect(slow, 10_000).links
 
-    world.loop.call_at(0, restore_bandwidth)
-    result = world.run(1_000_000)
-    assert result.violations == ()
-    assert result.is_finished
-    sizes = list_sizes(world)
-    assert set(sizes[:16]) == {1}
-    assert sizes[40] > 1
-    assert sizes[-1] == 1
+    world.loop.call_at(600_000, restore_bandwidth)
+    sizes = finish(world).sizes
+    assert sizes[10] == (2, 4 * 1024, 32)
+    assert sizes[-1][2] == 8
 
 
-def test_false_bandwidth_reports_do_not_stretch_rounds() -> None:
-    byzantine = tuple((index, (Attack.FALSE_PARAMETERS, Attack.STRAGGLER)) for index in (5, 6))
-    world = World(Schedule(seed=0, peers=7, rounds=40, links=FAST, byzantine=byzantine))
-    result = world.run(1_000_000)
-    assert result.violations == ()
-    assert set(list_sizes(world)) == {1}
+@pytest.mark.parametrize(("optimizer", "step_s"), [("adamw", 10.6), ("muloco", 200.0)])
+def test_stragglers_and_false_reports_do_not_change_the_size(optimizer: str, step_s: float) -> None:
+    """The straggler also exposes an exchange that overlap would hide."""
+    byzantine = ((3, (Attack.FALSE_PARAMETERS, Attack.STRAGGLER)),)
+    run = replace(make_run(4, 42_000_000, 16, step_s, 20), optimizer=optimizer)
+    calm, attacked = (play(s, 1000) for s in (run, replace(run, byzantine=byzantine)))
+    assert attacked.speedup < 0.75 * calm.speedup
+    assert {bits for bits, _, _ in attacked.sizes} == {4}

@@ -229,8 +229,8 @@ class World:
     pool: Statements = field(default_factory=Statements)
     most_held_ms: dict[RoundIndex, int] = field(default_factory=dict)
     """By round, the time at which all but f of its updates were first seen."""
-    transfer_percents: dict[PeerId, int] = field(default_factory=dict)
-    """Each witness's reported `transfer_percent`; the default is a fast link."""
+    turnarounds_ms: dict[PeerId, int] = field(default_factory=dict)
+    """Each witness's reported `turnaround_ms`; the default is a fast link."""
     speeds: dict[PeerId, int] = field(default_factory=dict)
     """Each trainer's reported tokens per second; the default is 1000."""
     overdue: dict[PeerId, PeerId] = field(default_factory=dict)
@@ -410,6 +410,6 @@ class World:
             param_round=RoundIndex(self.state.closed_count),
             param_roots=self.roots_of(witness),
             pace_ms=self._measure_pace(opened, len(held)),
-            transfer_percent=self.transfer_percents.get(witness, 1),
+            turnaround_ms=self.turnarounds_ms.get(witness, 1),
             overdue_slot=slots.get(self.overdue.get(witness, PeerId(""))),
         )

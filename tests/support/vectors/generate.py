@@ -100,7 +100,7 @@ def _messages() -> list[Any]:
             param_round=RoundIndex(299),
             param_roots=(ParamRoot(b"\x55" * 32), ParamRoot(b"\x66" * 32)),
             pace_ms=41_000,
-            transfer_percent=130,
+            turnaround_ms=130,
         ),
         wire.Vote(Height(9), View(0), wire.VoteStep.PRECOMMIT, block_hash),
         wire.Vote(Height(9), View(1), wire.VoteStep.PREVOTE, None),

@@ -18,7 +18,6 @@ from psyche_p2p.coordinator.state.rules import (
     MAX_ADDRESSES,
     MAX_CONTRIBUTIONS,
     MAX_DEVICE_CHARACTERS,
-    MAX_TRANSFER_PERCENT,
 )
 from psyche_p2p.ids import MAX_TIER, BlobHash, EpochIndex, ParamRoot, RoundIndex, Signature
 from psyche_p2p.wire import Block, Capabilities, Phase, Withdraw, max_encoded_bytes
@@ -52,9 +51,7 @@ def test_the_largest_close_fits_into_a_block_beside_everything_else(refused: int
     )
     held = encode_held(range(count), count)
     witnessings = tuple(
-        Witnessing(
-            index, held, RoundIndex(HUGE), roots, (1 << 32) - 1, MAX_TRANSFER_PERCENT, signature
-        )
+        Witnessing(index, held, RoundIndex(HUGE), roots, (1 << 32) - 1, (1 << 32) - 1, signature)
         for index in range(MAX_COMMITTEE)
     )
     quorum = range(MAX_COMMITTEE - compute_quorum(MAX_COMMITTEE), MAX_COMMITTEE)

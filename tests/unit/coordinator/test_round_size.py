@@ -1,159 +1,192 @@
-"""Adaptive local steps: round size follows transfer time, and f members cannot bias it."""
+"""The planner: a round's bits and growth follow its turnaround, and f members cannot bias them."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from itertools import groupby
 from typing import Any
 
 import pytest
 
-from psyche_p2p.coordinator.state.rules import MAX_TRANSFER_PERCENT
+from psyche_p2p.coordinator.planner import PROBE_INTERVAL_ROUNDS
+from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.errors import Rejected
 from psyche_p2p.wire import Phase
-from psyche_p2p.wire.records import OpenRound
-from tests.support.coordinator.closing import close
+from tests.support.coordinator.closing import close, head
 from tests.support.coordinator.world import World, make_config
 
-WINDOW = 4
+TRAIN_MS = 768
+"""The training time of a round of the configured size."""
+FOREVER_MS = (1 << 32) - 1
 
 
-def playing(
-    percent: int, peers: int = 4, reset_interval_rounds: int = WINDOW, **sections: Any
-) -> World:
-    """Start a run in which all witnesses report this `transfer_percent`."""
-    optimizer = {"reset_interval_rounds": reset_interval_rounds}
-    config = make_config(run={"total_rounds": 1000}, optimizer=optimizer, **sections)
-    world = World.start(config, peers)
+@dataclass
+class Run:
+    """Equal trainers, whose exchange takes a fixed time and a time for each bit."""
+
+    world: World
+    bit_ms: int
+    fixed_ms: int
+    false_ms: int | None = None
+    """The turnaround that the first member reports, if it is Byzantine."""
+
+    def play(self, rounds: int) -> list[tuple[int, int]]:
+        """Close rounds, and return the bits and the growth of each round that opens."""
+        world, sizes = self.world, []
+        for _ in range(rounds):
+            opened, members = head(world), [member.peer for member in world.state.members]
+            exchange_ms = self.fixed_ms + opened.bits * self.bit_ms
+            depth = world.state.rules.pipeline_depth
+            turnaround_ms = opened.planned_ms + exchange_ms
+            turnaround_ms = max(turnaround_ms, (depth + 1) * opened.planned_ms)
+            world.turnarounds_ms = dict.fromkeys(members, turnaround_ms)
+            if self.false_ms is not None:
+                world.turnarounds_ms[members[0]] = self.false_ms
+            world.wait(turnaround_ms / (depth + 1) / 1000)
+            assert world.step()
+            newest = world.state.open_rounds[-1]
+            sizes.append((newest.bits, newest.samples // (6 * len(members))))
+        return sizes
+
+    def list_changes(self, rounds: int) -> list[tuple[int, int]]:
+        return [size for size, _ in groupby(self.play(rounds))]
+
+
+def start(
+    name: str = "adamw", bit_ms: int = 0, fixed_ms: int = 0, peers: int = 2, **sections: Any
+) -> Run:
+    sizes = {"global_batch_size_start": 6 * peers, "global_batch_size_end": 6 * peers}
+    sections["rounds"] = {"equal_batches": False, **sizes, **sections.get("rounds", {})}
+    sections["optimizer"] = {"name": name, **sections.get("optimizer", {})}
+    defaults = {"run": {"total_rounds": 2000}, "committee": {"audit_fraction": 0.0}}
+    world = World.start(make_config(**defaults | sections), peers)
     world.run_until(Phase.TRAIN)
-    report_transfer(world, percent)
-    return world
+    return Run(world, bit_ms, fixed_ms)
 
 
-def report_transfer(world: World, percent: int, count: int | None = None) -> None:
-    """Make the first `count` members (default: all) report this `transfer_percent` from now on."""
-    members = [member.peer for member in world.state.members]
-    world.transfer_percents |= dict.fromkeys(members[:count], percent)
-
-
-def play(world: World, rounds: int) -> list[int]:
-    """Close `rounds` rounds, and return the stretch of each round that opens."""
-    sizes = []
-    for _ in range(rounds):
-        world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 1)
-        sizes.append(newest(world).stretch)
-    return sizes
-
-
-def newest(world: World) -> OpenRound:
-    return world.state.open_rounds[-1]
-
-
-def count_samples(opened: OpenRound) -> int:
-    return sum(slot.batch.size for slot in opened.slots)
-
-
-def test_rounds_grow_on_slow_links_and_shrink_on_fast_ones() -> None:
-    """The size grows at once and halves once per window; closing round r opens round r + 2."""
-    world = playing(percent=320)
-    assert play(world, 12) == [1, 1, 4, 4, 4, 4, 4, 4, 4, 4, 4, 4]
-    assert count_samples(newest(world)) == 4 * 24
-    assert world.state.closed_rounds[-1].stretch == 4
-    report_transfer(world, 200)
-    assert play(world, 4) == [4, 4, 4, 4]
-    report_transfer(world, 199)
-    assert play(world, 4) == [4, 4, 2, 2]
-    report_transfer(world, 1)
-    assert play(world, 6) == [2, 2, 1, 1, 1, 1]
-    assert count_samples(newest(world)) == 24
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("percent", [1, 150])
-def test_rounds_stay_as_they_are_where_updates_come_in_time(percent: int) -> None:
-    world = playing(percent)
-    assert set(play(world, 12)) == {1}
-    assert count_samples(newest(world)) == 24
-
-
-def test_rounds_grow_without_waiting_for_the_first_window_to_end() -> None:
-    assert play(playing(900, reset_interval_rounds=16), 4) == [1, 1, 8, 8]
-
-
-def test_no_round_has_more_than_sixteen_times_the_usual_samples() -> None:
-    world = playing(MAX_TRANSFER_PERCENT, reset_interval_rounds=1)
-    assert play(world, 3) == [16, 16, 16]
-
-
-@pytest.mark.parametrize(("limit", "expected"), [(1, 1), (3, 2), (4, 4)])
-def test_max_stretch_limits_the_round_size(limit: int, expected: int) -> None:
-    world = playing(MAX_TRANSFER_PERCENT, reset_interval_rounds=1, rounds={"max_stretch": limit})
-    assert play(world, 3) == [expected] * 3
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(("peers", "faulty"), [(4, 1), (7, 2)])
-@pytest.mark.parametrize(("honest", "expected"), [(1, 1), (120, 1), (280, 2)])
-@pytest.mark.parametrize("false_percent", [0, 1, MAX_TRANSFER_PERCENT])
-def test_f_byzantine_witnesses_cannot_change_the_round_size(
-    peers: int, faulty: int, honest: int, expected: int, false_percent: int
+@pytest.mark.parametrize(
+    ("bit_ms", "growth", "expected"),
+    [
+        (150, 8, [(4, 1)]),
+        (300, 8, [(4, 1), (2, 1)]),
+        (700, 8, [(4, 1), (1, 1)]),
+        (3000, 8, [(4, 1), (1, 1), (1, 3)]),
+        (3000, 2, [(4, 1), (1, 1), (1, 2)]),
+        (3000, 1, [(4, 1), (1, 1)]),
+    ],
+)
+def test_adamw_lowers_its_bits_and_then_grows_as_far_as_it_may(
+    bit_ms: int, growth: int, expected: list[tuple[int, int]]
 ) -> None:
-    world = playing(honest, peers)
-    report_transfer(world, false_percent, faulty)
-    assert play(world, 12)[-1] == expected
+    assert start(bit_ms=bit_ms, rounds={"max_batch_growth": growth}).list_changes(16) == expected
 
 
-def test_transfer_percent_is_covered_by_the_witness_signature() -> None:
-    world = playing(percent=1)
+def test_muloco_keeps_two_bits_and_trains_three_times_as_long_as_it_waits() -> None:
+    run = start("muloco", bit_ms=TRAIN_MS * 3 // 4)
+    assert run.play(8) == [(4, 1)] * 2 + [(2, 1)] * 3 + [(2, 5)] * 3
+    assert head(run.world).local_steps == 5 * 8
+
+
+@pytest.mark.parametrize(
+    ("sections", "expected"),
+    [
+        ({}, (2, 16)),
+        ({"optimizer": {"max_local_steps": 30}}, (2, 3)),
+        ({"optimizer": {"bits": 8}}, (8, 16)),
+        ({"run": {"total_rounds": 5 * 64}}, (2, 5)),
+        ({"rounds": {"max_round_train_s": 15.0}}, (2, 5)),
+        ({"distillation": {"enabled": True, "targets_wait_s": 10.0}}, (2, 1)),
+        ({"rounds": {"equal_batches": True}}, (4, 1)),
+    ],
+)
+def test_size_stays_within_the_configuration_the_budget_and_the_deadline(
+    sections: dict[str, Any], expected: tuple[int, int]
+) -> None:
+    assert start("muloco", bit_ms=3000, **sections).play(10)[-1] == expected
+
+
+def test_bits_return_if_the_link_is_not_the_cause_of_the_waits() -> None:
+    run = start(fixed_ms=3000, rounds={"max_batch_growth": 8})
+    assert run.list_changes(24) == [(4, 1), (1, 1), (4, 1), (4, 3)]
+
+
+def test_bits_that_did_not_help_are_tried_again_once_the_link_slows_down() -> None:
+    run = start(fixed_ms=1200)
+    assert run.list_changes(16) == [(4, 1), (2, 1), (4, 1)]
+    run.bit_ms = 1000
+    assert run.play(12)[-1] == (1, 1)
+
+
+def test_growth_is_undone_at_once_if_the_waits_show_room() -> None:
+    run = start("muloco", bit_ms=1000)
+    assert run.play(8)[-1] == (2, 8)
+    run.bit_ms = 0
+    assert run.list_changes(12) == [(2, 8), (2, 4), (2, 2), (2, 1)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("later_bit_ms", "probed", "last"), [(700, 4, 1), (0, 12, 2)])
+def test_with_overlap_more_bits_are_tried_rarely(later_bit_ms: int, probed: int, last: int) -> None:
+    run = start(bit_ms=700)
+    run.play(3)
+    run.bit_ms = later_bit_ms
+    bits = [bits for bits, _ in run.play(PROBE_INTERVAL_ROUNDS + 11)]
+    assert (bits.count(2), bits[-1]) == (probed, last)
+
+
+def test_one_slow_round_changes_nothing_though_it_delays_the_next() -> None:
+    run = start()
+    for _ in range(3):
+        run.fixed_ms = 10_000
+        assert run.list_changes(2) == [(4, 1)]
+        run.fixed_ms = 0
+        assert run.list_changes(1) == [(4, 1)]
+
+
+def test_lone_trainer_keeps_the_configured_size() -> None:
+    assert start("muloco", bit_ms=1000, peers=1).list_changes(8) == [(4, 1)]
+
+
+@pytest.mark.parametrize(("bit_ms", "expected"), [(0, (4, 1)), (300, (2, 1))])
+@pytest.mark.parametrize("false_ms", [0, 1, FOREVER_MS])
+def test_f_byzantine_witnesses_cannot_change_the_round_size(
+    bit_ms: int, expected: tuple[int, int], false_ms: int
+) -> None:
+    run = start(bit_ms=bit_ms, peers=4)
+    run.false_ms = false_ms
+    assert run.play(8)[-1] == expected
+
+
+def test_turnaround_is_covered_by_the_witness_signature() -> None:
+    world = start().world
     command = close(world)
     first, *others = command.witnessings
-    false = replace(command, witnessings=(replace(first, transfer_percent=900), *others))
+    false = replace(command, witnessings=(replace(first, turnaround_ms=900), *others))
     with pytest.raises(Rejected, match="did not sign this Attestation"):
         world.decide(false)
 
 
-def test_excessive_transfer_percent_is_rejected_and_never_proposed() -> None:
-    world = playing(percent=1)
-    witness = world.state.members[0].peer
-    world.transfer_percents[witness] = MAX_TRANSFER_PERCENT + 1
-    command = close(world)
-    assert len(command.witnessings) == 3
-    first, *others = command.witnessings
-    false = replace(first, transfer_percent=MAX_TRANSFER_PERCENT + 1)
-    with pytest.raises(Rejected, match=r"reports 16384% transfer time, at most 16383% are allowed"):
-        world.decide(replace(command, witnessings=(false, *others)))
+def test_round_without_any_update_in_time_shrinks_the_next_at_once() -> None:
+    run = start(fixed_ms=3000, rounds={"max_batch_growth": 8})
+    assert run.play(16)[-1] == (4, 3)
+    run.world.busy = {member.peer for member in run.world.state.members}
+    run.world.wait(60)
+    assert run.world.step()
+    sizing = run.world.state.sizing
+    assert (sizing.bits, sizing.growth) == (1, 2)
 
 
-@pytest.mark.parametrize(("longest_s", "expected"), [(29.0, 1), (31.0, 2)])
-def test_round_does_not_grow_if_stragglers_would_miss_the_deadline(
-    longest_s: float, expected: int
-) -> None:
-    """Rounds take 10 s: larger ones would take 15, and stragglers have twice as long."""
-    world = playing(280, rounds={"max_round_train_s": longest_s})
-    for _ in range(6):
-        world.wait(10)
-        assert world.step()
-    assert newest(world).stretch == expected
-
-
-def test_rounds_shrink_at_once_after_a_deadline() -> None:
-    """Otherwise trainers slower than those for which rounds grew would never finish one."""
-    world = playing(320)
-    assert play(world, 7)[-1] == 4
-    world.wait(60)
-    assert play(world, 2) == [2, 2]
-
-
-def test_rounds_do_not_grow_with_distillation() -> None:
-    world = playing(320, distillation={"enabled": True, "targets_wait_s": 10.0})
-    assert set(play(world, 8)) == {1}
+def test_grace_period_grows_before_the_first_larger_round() -> None:
+    """Training becomes about as long as the exchange, so twice either would leave no slack."""
+    run = start("muloco", fixed_ms=4 * TRAIN_MS, optimizer={"bits": 2, "max_local_steps": 40})
+    assert run.play(3)[-1] == (2, 5)
+    assert grace_ms(run.world.state) > 1.5 * (4 + 5) * TRAIN_MS
 
 
 def test_new_epoch_keeps_the_round_size() -> None:
-    world = playing(280, rounds={"epoch_s": 100.0})
-    assert play(world, 6)[-1] == 2
-    for _ in range(2):
-        world.wait(50)
-        assert world.step()
-    world.run_until(Phase.COOLDOWN)
-    world.run_until(Phase.TRAIN)
-    assert {opened.stretch for opened in world.state.open_rounds} == {2}
+    run = start(bit_ms=700, rounds={"epoch_s": 100.0})
+    run.play(6)
+    run.world.wait(100)
+    run.world.run_until(Phase.COOLDOWN)
+    run.world.run_until(Phase.TRAIN)
+    assert {opened.bits for opened in run.world.state.open_rounds} == {1}

@@ -39,13 +39,12 @@ def by_speed(samples: int, **more: Any) -> dict[str, Any]:
     return {"equal_batches": False, **sizes, **more}
 
 
-def start(speeds: list[int], samples: int, step_ms: int = 0, rounds: int = 200) -> World:
+def start(speeds: list[int], samples: int, optimizer: str = "adamw", **rounds: Any) -> World:
     """Begin a run whose founders have these speeds, in tokens per second."""
-    config = make_config(run={"total_rounds": rounds}, rounds=by_speed(samples))
-    joins = {
-        index: make_join(tokens_per_s=speed, step_ms=step_ms)
-        for index, speed in enumerate(speeds, 1)
-    }
+    config = make_config(
+        run={"total_rounds": 200}, rounds=by_speed(samples, **rounds), optimizer={"name": optimizer}
+    )
+    joins = {index: make_join(tokens_per_s=speed) for index, speed in enumerate(speeds, 1)}
     world = World.start(config, joins)
     world.speeds = {identity(index).peer_id: speed for index, speed in enumerate(speeds, 1)}
     world.run_until(Phase.TRAIN)
@@ -126,14 +125,32 @@ def test_optimizer_step_counts_against_a_share() -> None:
 
 
 @pytest.mark.parametrize(
-    ("step_ms", "rounds", "expected"),
-    [(250, 4000, 8), (1000, 4000, 32), (1000, 600, 16), (1000, 300, 8), (10_000, 4000, 64)],
+    ("samples", "growth", "expected"), [(16, 1, 16), (16, 2, 18), (17, 2, 17), (100, 2, 100)]
 )
-def test_batches_grow_until_the_optimizer_step_is_amortized(
-    step_ms: int, rounds: int, expected: int
+def test_batch_that_may_grow_is_rounded_up_if_trainers_would_idle(
+    samples: int, growth: int, expected: int
 ) -> None:
-    """A sample takes 128 ms. A short run keeps its steps, and growth ends at a factor of 8."""
-    assert sum(shares(start([1000, 1000], 8, step_ms, rounds))) == expected
+    world = start([1010, 1000, 990], samples, max_batch_growth=growth)
+    assert sum(shares(world)) == expected
+
+
+@pytest.mark.parametrize(
+    ("speeds", "expected"), [([32], [10]), ([32, 16, 1], [10, 5, 0]), ([2, 1], [1, 0])]
+)
+def test_round_shrinks_to_fit_its_deadline_but_keeps_a_sample(
+    speeds: list[int], expected: list[int]
+) -> None:
+    """Two thirds of the deadline are 40 s, and a sample has 128 tokens."""
+    assert shares(start(speeds, 24)) == expected
+
+
+def test_local_steps_shrink_with_the_samples_when_only_a_laptop_is_left() -> None:
+    world = start([30_000, 32], 40, optimizer="muloco")
+    assert world.state.open_rounds[-1].local_steps == 8
+    withdraw(world, identity(1))
+    close_rounds(world, 2)
+    assert shares(world) == [0, 10]
+    assert world.state.open_rounds[-1].local_steps == 2
 
 
 def test_one_absurd_report_moves_a_share_little_and_a_lasting_change_moves_it_fully() -> None:

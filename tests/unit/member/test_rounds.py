@@ -339,52 +339,14 @@ def test_equivocators_updates_are_retracted_in_every_open_round() -> None:
     assert published(Attestation, late) == [], "nor is it held again"
 
 
-def attest(bench: Bench, fetch_s: Sequence[float], **changes: Any) -> int:
-    """Play a round with these fetch times, and return the attested `transfer_percent`.
-
-    `changes` apply to the first other trainer's commitment.
-    """
-    opened = head(bench.world)
-    effects: list[Effect] = []
-    others: list[Signed] = []
-    for slot in opened.slots:
-        made = make_commitment(bench.world.state, opened, slot)
-        if slot.trainer == bench.me:
-            effects += bench.member.handle(UpdateTrained(made))
-        else:
-            made = replace(made, **({} if others else changes))
-            others.append(bench.world.sign(slot.trainer, made))
-    for signed, taken_s in zip(others, fetch_s, strict=True):
-        effects += bench.member.handle(BlobHeld(signed, taken_s))
-    (attestation,) = published(Attestation, effects)
-    bench.member.follow()
-    bench.member.catch_up()
-    return attestation.transfer_percent
-
-
-def test_witness_attests_transfer_time_relative_to_training_time() -> None:
-    """A batch is 768 tokens, and trainers make a thousand a second."""
+def test_turnaround_runs_from_the_opening_until_all_but_f_updates_are_held() -> None:
     bench = Bench()
     bench.member.start()
-    assert attest(bench, (0.5, 2.536, 3.0)) == 0, "nothing is known before a round is over"
-    assert attest(bench, (0.5, 2.536, 3.0)) == 200
-    assert attest(bench, (0.1, 0.2, 0.3)) == 200
-
-
-def test_transfer_percent_is_robust_to_one_trainer_and_one_round() -> None:
-    bench = Bench()
-    bench.member.start()
-    for absurd in (0, 1, 1 << 60):
-        assert attest(bench, (9999, 2.152, 2.152), tokens_per_s=absurd) in (0, 150)
-    attest(bench, (50, 50, 50))
-    assert attest(bench, (2.152, 2.152, 2.152)) == 150
-
-
-def test_transfer_under_a_second_counts_as_latency() -> None:
-    bench = Bench()
-    bench.member.start()
-    attest(bench, (0.9, 0.9, 0.9))
-    assert attest(bench, (0.9, 0.9, 0.9)) == 1
+    bench.member.handle(UpdateTrained(bench.ours))
+    effects = []
+    for signed in bench.theirs:
+        effects += [*bench.member.wait(300), *hold(bench, [signed])]
+    assert [attestation.turnaround_ms for attestation in published(Attestation, effects)] == [600]
 
 
 def test_nothing_is_attested_before_the_parameters_are_known() -> None:

@@ -21,7 +21,6 @@ from psyche_p2p.coordinator import (
     next_seed,
 )
 from psyche_p2p.coordinator.rounds import encode_held, grace_ms
-from psyche_p2p.coordinator.state.rules import MAX_TRANSFER_PERCENT
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, Signature, View
@@ -374,7 +373,7 @@ class FalseKeys:
     def seal(self, message: Any) -> Envelope:
         if isinstance(message, Attestation):
             false = duties.false_roots(message.param_roots)
-            message = replace(message, param_roots=false, transfer_percent=MAX_TRANSFER_PERCENT)
+            message = replace(message, param_roots=false, turnaround_ms=(1 << 32) - 1)
         if isinstance(message, Recount):
             message = replace(message, param_roots=duties.false_roots(message.param_roots))
         return self.true.seal(message)

@@ -162,7 +162,7 @@ class SimPeer:
         self._corrupt_from: RoundIndex | None = None
         """First round with corrupted weights; None if they are intact."""
         self._timer_ms: int | None = None
-        self._busy_until_ms = 0
+        self._busy_until_ms = self._applied_ms = 0
         self._pull_offset = 0
         self._data = DataPlane(self, keys.peer, world.shards)
 
@@ -186,7 +186,7 @@ class SimPeer:
         self.is_online, self.incarnation = True, self.incarnation + 1
         self._received_ms = {}
         self.effects_until_crash = self._timer_ms = self._corrupt_from = None
-        self._busy_until_ms = self.now_ms
+        self._busy_until_ms = self._applied_ms = self.now_ms
         self._data.restart()
         world.monitor.on_restart(self.keys.peer)
         history = RoundHistory()
@@ -336,7 +336,9 @@ class SimPeer:
         signed, is_targets = effect.signed, isinstance(effect, FetchTargets)
         world, commitment, began_ms = self.world, signed.message, self.now_ms
         blob = commitment.blob_hash
-        size_bytes = duties.BLOB_BYTES if is_targets else world.schedule.update_bytes
+        size_bytes = duties.BLOB_BYTES
+        if isinstance(effect, FetchUpdate):
+            size_bytes = world.schedule.count_update_bytes(effect.opened.bits)
 
         def check(has_arrived: bool) -> None:
             if not has_arrived:
@@ -377,7 +379,8 @@ class SimPeer:
         is_student = self.world.schedule.is_distilling and train.slot.tier > 0
         if is_student and (train.targets is None or train.targets in self.world.bad_targets):
             return
-        self._busy_until_ms = max(self.now_ms, self._busy_until_ms) + self.training_ms(train)
+        self._applied_ms = max(self.now_ms, self._applied_ms) + self.world.schedule.apply_ms
+        self._busy_until_ms = max(self._applied_ms, self._busy_until_ms) + self.training_ms(train)
         self.later(self._busy_until_ms - self.now_ms, self._on_trained, train)
 
     def training_ms(self, train: Train) -> int:
@@ -400,7 +403,7 @@ class SimPeer:
     def make_commitment(self, train: Train) -> Commitment:
         """Return the commitment to this peer's update."""
         made = duties.make_commitment(train.epoch, train.opened.round, train.slot)
-        size_bytes = self.world.schedule.update_bytes
+        size_bytes = self.world.schedule.count_update_bytes(train.opened.bits)
         return replace(made, size_bytes=size_bytes, tokens_per_s=self._claimed_speed)
 
     def _teach(self, command: MakeTargets) -> None:

@@ -36,6 +36,8 @@ SHARD_ATTACKS = (
     Attack.FALSE_DISPUTE,
     Attack.IDLE_REDUCER,
 )
+_EXTRA_BITS = 0.15
+"""A parameter's part of the scales, and what zstd needs beyond the entropy."""
 
 
 class FaultKind(Enum):
@@ -120,14 +122,17 @@ class Schedule:
     """True to apply every block twice, which takes a fifth of the time."""
     uplinks: tuple[int, ...] = ()
     """Each peer's uplink in bytes a millisecond; without them only downlinks limit."""
-    update_bytes: int = BLOB_BYTES
+    parameters: int = 0
+    """The trained parameters. With any, the sizes of updates and sums follow the round's bits."""
+    bits: int = 0
+    max_batch_growth: int = 1
+    apply_ms: int = 0
+    """The time to apply a round, for which the training of the round that opens then waits."""
     batch_ms: int = 0
     """Every peer's training time for a batch; by default each draws a short one."""
     max_round_s: float = 8.0
     group_size: int = 256
     """The reducers of a shard; by default too many for aggregation to be sharded."""
-    sum_bytes: int = 3 * BLOB_BYTES
-    """The size of all shards' sums together."""
     reduce_ms: int = 20
     stripe_count: int = 128
 
@@ -145,6 +150,13 @@ class Schedule:
     def claimed_speed_of(self, peer: int) -> int:
         claims = self.claimed_speeds or self.speeds
         return claims[peer] if claims else TOKENS_PER_S
+
+    def count_update_bytes(self, bits: int) -> int:
+        return round(self.parameters * (bits + _EXTRA_BITS) / 8) or BLOB_BYTES
+
+    def count_sum_bytes(self, bits: int) -> int:
+        """Return the size of all shards' sums together."""
+        return self.count_update_bytes(max(2, bits)) if self.parameters else 3 * BLOB_BYTES
 
     def uplink_of(self, peer: int) -> int:
         return self.uplinks[peer] if self.uplinks else 1 << 40

@@ -48,7 +48,8 @@ class ShardTruth:
         """Return the true sum of a shard or, with a salt, another."""
         updates = b"".join(blob.blob_hash for blob in closed.accepted)
         blob_hash = BlobHash(hash_parts("sum", updates, bytes([shard]), salt))
-        return ShardSum(shard, blob_hash, self.schedule.sum_bytes // closed.shard_count)
+        size_bytes = self.schedule.count_sum_bytes(closed.bits) // closed.shard_count
+        return ShardSum(shard, blob_hash, size_bytes)
 
     def list_stripes(self, closed: ClosedRound, shard: int) -> range:
         return range(shard, self.schedule.stripe_count, closed.shard_count)
@@ -179,7 +180,8 @@ class DataPlane:
 
     def _fetch_piece(self, fetch: FetchPiece) -> None:
         truth, blob, count = self._truth, fetch.blob, fetch.opened.shard_count
-        is_wrong = fetch.commitment and fetch.commitment.size_bytes != truth.schedule.update_bytes
+        update_bytes = truth.schedule.count_update_bytes(fetch.opened.bits)
+        is_wrong = fetch.commitment and fetch.commitment.size_bytes != update_bytes
         truth.counts["pieces fetched by witnesses"] += (
             self._me not in fetch.opened.groups[fetch.shard].seats
         )
@@ -191,7 +193,7 @@ class DataPlane:
                 truth.monitor.on_holding(self._me, blob.blob_hash)
             self._host.handle(PieceFetched(fetch.opened.round, blob, fetch.shard, is_held, fault))
 
-        size = truth.schedule.update_bytes // count + _INDEX_BYTES_PER_SHARD * count
+        size = update_bytes // count + _INDEX_BYTES_PER_SHARD * count
         origins = self._list_origins(blob, fetch.shard)
         self._get((blob.blob_hash, fetch.shard), size, origins, answer)
 
@@ -236,7 +238,7 @@ class DataPlane:
             self._host.later(0, answer, False)
             return
         done = _after_all(len(closed.accepted), answer)
-        size = max(1, truth.schedule.update_bytes // truth.schedule.stripe_count)
+        size = max(1, truth.schedule.count_update_bytes(closed.bits) // truth.schedule.stripe_count)
         for blob in closed.accepted:
             origins = self._list_holders((blob.blob_hash, shard)) + self._list_origins(blob, shard)
             self._host.download((blob.blob_hash, shard, stripe), size, origins, done)

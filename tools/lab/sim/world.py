@@ -349,6 +349,7 @@ def make_config(schedule: Schedule) -> RunConfig:
             "global_batch_size_start": batch,
             "global_batch_size_end": batch,
             "equal_batches": not schedule.speeds,
+            "max_batch_growth": schedule.max_batch_growth,
         },
         "model": {
             "vocab_size": 256,
@@ -361,7 +362,7 @@ def make_config(schedule: Schedule) -> RunConfig:
             "max_tier": duties.MAX_TIER,
         },
         "data": {"sequence_length": SEQUENCE_LENGTH},
-        "optimizer": {"name": schedule.optimizer},
+        "optimizer": {"name": schedule.optimizer, "bits": schedule.bits},
         "committee": {
             "audit_fraction": schedule.audit_fraction,
             "audit_interval_rounds": schedule.audit_interval_rounds,

@@ -122,7 +122,7 @@ class LongRun:
             state.closed_count,
             roots,
             ROUND_MS,
-            transfer_percent=1,
+            turnaround_ms=1,
         )
         return Statements(
             commitments=tuple(sign(trainer, mine) for trainer, mine in made.items()),

@@ -1,0 +1,131 @@
+"""The size of a round: one rule chooses its bits and its growth from the time that rounds take.
+
+    busy = planned training time * open rounds / turnaround
+
+If trainers wait in three rounds in a row, updates get fewer bits, provided that it helps. If they
+are still not busy enough, rounds grow: in samples, and with MuLoCo in local steps too. Where there
+is room, these steps are undone in reverse order (docs/concepts/round.md, "The size of a round").
+
+The turnaround is the witnesses' median and ignores the f slowest trainers, so neither a straggler
+nor a proposer can change the size.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from statistics import median_low
+
+from psyche_p2p.coordinator.state.replicated import State
+from psyche_p2p.coordinator.state.rules import Rules
+from psyche_p2p.wire.messages import Role
+from psyche_p2p.wire.records import WHOLE_PERMILLE, SealedRound, Sizing
+
+MIN_ROUNDS = 64
+"""Growth leaves a run this many rounds: with fewer, it would lose more than the time saved."""
+PROBE_INTERVAL_ROUNDS = 64
+"""A step down that may fail is tried only so long after a step up or a change of bits."""
+_MEASURED_ROUNDS = 3
+"""With overlap, one slow round prolongs the turnaround of two."""
+_MIN_GAIN_PERCENT = 4
+"""Fewer bits cost quality, so they are kept only if trainers get this much busier."""
+
+
+def resize(state: State, sealed: SealedRound) -> State:
+    """Measure the head round as it closes, and choose the size of the rounds that open next."""
+    opened, old = state.open_rounds[0], state.sizing
+    if opened.round < old.since_round or not opened.planned_ms:
+        return state
+    took_ms = state.time_ms - state.head_since_ms
+    round_ms = sealed.turnaround_ms // (state.rules.pipeline_depth + 1) or took_ms
+    is_alone = sum(Role.TRAINER in member.join.roles for member in state.active_members) == 1
+    busy = WHOLE_PERMILLE * opened.planned_ms // max(round_ms, opened.planned_ms)
+    recent = (*old.busy_permilles, WHOLE_PERMILLE if is_alone else max(1, busy))
+    new = replace(old, busy_permilles=recent[-_MEASURED_ROUNDS:])
+    if not sealed.closed.accepted and not is_alone:  # a second such round would drop the trainers
+        least = replace(new, bits=state.rules.min_bits, growth=_halve(old.growth))
+        new = _defer_probe(state, replace(least, before_permille=0))
+    elif len(recent) >= _MEASURED_ROUNDS:
+        new = _choose(state, new)
+    if (new.bits, new.growth) == (old.bits, old.growth):
+        return replace(state, sizing=new)
+    return replace(
+        state,
+        sizing=replace(new, since_round=state.next_round, busy_permilles=()),
+        usual_round_ms=_foresee_round_ms(state, new),
+    )
+
+
+def find_max_growth(rules: Rules) -> int:
+    """Return the largest growth that the configuration and the token budget allow."""
+    rounds = rules.total_samples // max(rules.batch_size_start, rules.batch_size_end)
+    return max(1, min(rules.max_growth, rounds // MIN_ROUNDS))
+
+
+def _choose(state: State, sizing: Sizing) -> Sizing:
+    """Take at most one step, given the measurements of enough rounds of one size."""
+    rules, busy = state.rules, median_low(sizing.busy_permilles)
+    best, most = max(sizing.busy_permilles), _find_fitting_growth(state, busy)
+    before, sizing = sizing.before_permille, replace(sizing, before_permille=0)
+    if not _is_gain(before, busy):
+        return replace(sizing, bits=sizing.before_bits, futile_permille=before)
+    if sizing.growth > most:
+        return replace(sizing, growth=most)
+    is_futile = 0 < 9 * sizing.futile_permille < 10 * best  # until the waits get longer
+    if sizing.bits > rules.min_bits and _is_gain(best, WHOLE_PERMILLE) and not is_futile:
+        bits = rules.min_bits if 3 * busy < 2 * WHOLE_PERMILLE else sizing.bits // 2
+        tried = replace(sizing, bits=bits, before_bits=sizing.bits, before_permille=busy)
+        return _defer_probe(state, tried)
+    if best < rules.min_busy_permille and sizing.growth < most:
+        return _defer_probe(
+            state, replace(sizing, growth=min(most, _find_needed_growth(state, busy)))
+        )
+    return _step_down(state, sizing, busy)
+
+
+def _is_gain(before: int, after: int) -> bool:
+    return 100 * after >= (100 + _MIN_GAIN_PERCENT) * before
+
+
+def _defer_probe(state: State, sizing: Sizing) -> Sizing:
+    return replace(sizing, probe_round=state.next_round + PROBE_INTERVAL_ROUNDS)
+
+
+def _step_down(state: State, sizing: Sizing, busy: int) -> Sizing:
+    """Undo a step if there may be room. Without overlap, the waits show if there is."""
+    aim = state.rules.min_busy_permille
+    may_probe = busy >= aim and state.next_round >= sizing.probe_round
+    if sizing.growth > 1:  # half of it doubles the waits' part; leave a margin
+        has_room = 5 * (WHOLE_PERMILLE - busy) * aim <= 2 * (WHOLE_PERMILLE - aim) * busy
+        is_due = may_probe if state.rules.pipeline_depth else has_room
+        return replace(sizing, growth=_halve(sizing.growth)) if is_due else sizing
+    if may_probe and sizing.bits < state.rules.max_bits:
+        return _defer_probe(state, replace(sizing, bits=2 * sizing.bits, futile_permille=0))
+    return sizing
+
+
+def _find_needed_growth(state: State, busy: int) -> int:
+    """Return the growth at which trainers are busy enough, if the exchange stays as long."""
+    aim, growth = state.rules.min_busy_permille, state.sizing.growth
+    if state.rules.pipeline_depth:
+        return -(-growth * aim // busy)
+    return -(-growth * (WHOLE_PERMILLE - busy) * aim // (busy * (WHOLE_PERMILLE - aim)))
+
+
+def _find_fitting_growth(state: State, busy: int) -> int:
+    """Return the largest allowed growth at which training and waiting fit the deadline."""
+    rules, planned_ms = state.rules, state.open_rounds[0].planned_ms
+    training_ms = rules.max_planned_ms - planned_ms * (WHOLE_PERMILLE - busy) // busy
+    return max(1, min(find_max_growth(rules), state.sizing.growth * training_ms // planned_ms))
+
+
+def _foresee_round_ms(state: State, new: Sizing) -> int:
+    """Raise the usual duration before longer rounds, or slow trainers would miss the first ones."""
+    old, usual_ms = state.sizing, state.usual_round_ms
+    if new.bits > old.bits:
+        return 3 * usual_ms // 2
+    added_ms = state.open_rounds[0].planned_ms * (new.growth - old.growth) // old.growth
+    return usual_ms + max(0, added_ms)
+
+
+def _halve(growth: int) -> int:
+    return (growth + 1) // 2
