@@ -145,6 +145,18 @@ class RoundClosed(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class RoundResized(Event):
+    """A round opened with other bits, growth or local steps than the round before."""
+
+    NAME: ClassVar[str] = "round_resized"
+    round: int
+    bits: int
+    """The approximate size of an update, in bits per parameter."""
+    samples: int
+    local_steps: int
+
+
+@dataclass(frozen=True, slots=True)
 class Trained(Event):
     """This peer's trainer finished its batch of a round."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator, Sequence
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Literal
 
@@ -183,6 +184,7 @@ def report_losses(history: RunHistory) -> tuple[LossReport, ...]:
 def _changes(before: State, after: State) -> Iterator[events.Event]:
     if after.closed_count > before.closed_count:
         yield _round_closed(before, after)
+        yield from _resized(before, after)
     if after.param_round > before.param_round or after.param_roots != before.param_roots:
         roots = tuple(root.hex() for root in after.param_roots)
         yield events.RootAgreed(after.param_round, roots)
@@ -199,6 +201,13 @@ def _changes(before: State, after: State) -> Iterator[events.Event]:
     yield from report_former(before, after)
     if is_new_phase:
         yield phase_event(after)
+
+
+def _resized(before: State, after: State) -> Iterator[events.RoundResized]:
+    old = before.open_rounds[-1]
+    for new in (opened for opened in after.open_rounds if opened.round == old.round + 1):
+        if new.round == after.sizing.since_round or new.local_steps != old.local_steps:
+            yield events.RoundResized(new.round, new.bits, new.samples, new.local_steps)
 
 
 def _round_closed(before: State, after: State) -> events.RoundClosed:
@@ -272,6 +281,8 @@ def log_event(event: events.Event, history: RunHistory) -> None:
             _log.info("the owner amended the run", budget=budget, learning_rate=event.learning_rate)
         case events.MemberChanged():
             _log.info(f"member {event.what}", peer=history.name_of(event.peer), reason=event.reason)
+        case events.RoundResized():
+            _log.info("rounds change their size", **asdict(event))
         case events.Idle():
             remedy = {"remedy": event.remedy} if event.remedy else {}
             _log.info(f"this peer does not train: {event.reason}", cause=event.detail, **remedy)

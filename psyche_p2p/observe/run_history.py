@@ -38,6 +38,7 @@ from psyche_p2p.events import (
     Restarted,
     Resynced,
     RoundClosed,
+    RoundResized,
     RunFound,
     Sampled,
     Started,
@@ -410,6 +411,10 @@ def _as_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
                 f"{event.detail}; it would with {event.remedy}" if event.remedy else event.detail
             )
             return Notice(time_ms, f"does not train: {event.reason}", peer, detail, True)
+        case RoundResized():
+            steps = f" in {event.local_steps} local steps" * (event.local_steps > 1)
+            size = f"{event.samples} samples{steps}, {event.bits}-bit updates"
+            return Notice(time_ms, "resizes its rounds", peer, size, True)
         case JoinRefused():
             return Notice(time_ms, "was refused admission", event.peer, event.reason, False)
         case Restarted():

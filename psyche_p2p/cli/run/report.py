@@ -57,7 +57,8 @@ def _report_state(state: State) -> dict[str, Any]:
         "total_tokens": state.rules.total_tokens,
         "learning_rate": state.rules.schedule.learning_rate,
         "amendments": [asdict(amendment) for amendment in state.amendments],
-        "stretch": state.local_steps // state.rules.local_steps,
+        "bits": state.sizing.bits,
+        "growth": state.sizing.growth,
         "param_round": state.param_round,
         "param_root": state.param_root.hex(),
         "paid_until_epoch": get_paid_epoch(state),
@@ -129,6 +130,7 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
             ("epoch", str(report["epoch"])),
             ("rounds settled", str(report["round"])),
             ("tokens trained", f"{report['tokens']:,} of {report['total_tokens']:,}"),
+            ("update size", f"about {report['bits']} bits a parameter"),
             ("height", f"{report['height']}, every certificate checked"),
             ("param root", f"{report['param_root']} after {report['param_round']} rounds"),
         ]
@@ -137,10 +139,8 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
         facts.append(("paid", f"up to epoch {report['paid_until_epoch']}, says the owner"))
     if report.get("audits"):
         facts.append(("audits", f"{len(report['audits'])} trainers are being audited"))
-    if report.get("stretch", 1) > 1:
-        facts.append(
-            ("round size", f"{report['stretch']} times the configured size, due to slow links")
-        )
+    if report.get("growth", 1) > 1:
+        facts.append(("round size", f"{report['growth']} times the configured size, to wait less"))
     for figure in describe_figures(seen):  # consensus does not verify these
         facts.append((figure.label, f"{figure.value} {figure.note}, as reported"))
     answered = ", ".join(f"{short_id(PeerId(p))} ({h})" for p, h in report["answered"].items())

@@ -156,8 +156,8 @@ def test_report_lists_member_status_voting_rights_tier_and_points() -> None:
     _, members = run_sheets(report)
     audit_results = [row[-1] for row in members.rows]
     assert audit_results == ["fail", "2 false accusations", ""]
-    slow, _ = run_sheets(report | {"stretch": 4})
-    added = ("round size", "4 times the configured size, due to slow links")
+    slow, _ = run_sheets(report | {"growth": 4})
+    added = ("round size", "4 times the configured size, to wait less")
     assert set(slow.rows) - set(facts.rows) == {added}
     losses = [{"tier": None, "rounds": 3, "loss": 2.5}, {"tier": 0, "rounds": 2, "loss": 2.75}]
     with_losses, _ = run_sheets(report | {"losses": losses})

@@ -7,7 +7,6 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 import pytest
-from psyche_p2p.coordinator.rollbacks import find_audited_round
 
 from psyche_p2p.coordinator import Mempool, apply, due_commands, max_faulty
 from psyche_p2p.coordinator.auditors import AUDIT_INTERVALS

@@ -127,7 +127,7 @@ def record_updates(scenario: Scenario, folder: Path) -> None:
 
 
 class _RoundLimit(Supervisor):
-    """A supervisor that stops after some rounds; stretched ones would spend a budget too soon."""
+    """A supervisor that stops after some rounds; grown ones would spend a budget too soon."""
 
     def __init__(self, network: LocalNetwork, sampler: Sampler, rounds: int) -> None:
         super().__init__(network, sampler)

@@ -26,7 +26,7 @@ from psyche_p2p.observe.event_log import follow_events
 
 MAX_SLOWDOWN = 1.15
 _WINDOW = OptimizerConfig().reset_interval_rounds
-_SETTINGS = ("committee.audit_fraction=1.0", "rounds.max_stretch=1")
+_SETTINGS = ("committee.audit_fraction=1.0", "optimizer.max_local_steps=1")
 """Every window is audited, and every round has the one local step that the ideal assumes."""
 _MARGIN = 1.05
 """A round is this much longer than the slowest machine's one sample and step."""

@@ -153,7 +153,10 @@ class ByzantinePeer(SimPeer):
             return honest_ms
         if Attack.STRAGGLER in self._attacks:
             waited_ms = self.now_ms + self.world.clock_offset_ms(self.index) - state.head_since_ms
-            return max(honest_ms, grace_ms(state) - waited_ms - _HASTE_MS)
+            schedule = self.world.schedule
+            sent_bytes = schedule.peers * schedule.count_update_bytes(train.opened.bits)
+            haste_ms = _HASTE_MS + schedule.apply_ms + sent_bytes // schedule.uplink_of(self.index)
+            return max(honest_ms, grace_ms(state) - waited_ms - haste_ms)
         return LAST_MS if Attack.LATE_FREE_RIDER in self._attacks else honest_ms
 
     def _find_later_payload(self, train: Train, honest: Commitment) -> BlobHash:
