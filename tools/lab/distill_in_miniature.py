@@ -169,7 +169,7 @@ def load_student(
 def export_student(student: TrainingState) -> Any:
     """Return a transformers model with the student's weights after its last stage."""
     copy = RolloutModel(student.config.model)
-    copy.sync_weights(student.optimizer.masters, student.device)
+    copy.sync_weights(student.masters, student.device)
     return copy.model
 
 

@@ -17,16 +17,29 @@ def make_train(index: int, start: int, end: int, rate_bits: int, **fields: Any) 
 
 
 def make_apply(
-    index: int, blobs: Iterable[BlobHash], rate_bits: int, stretch: int = 1, **fields: Any
+    index: int,
+    blobs: Iterable[BlobHash],
+    rate_bits: int,
+    local_steps: int = 1,
+    bits: int = 4,
+    **fields: Any,
 ) -> Apply:
     """Build the command to apply these updates; `fields` are those of `ClosedRound`."""
     accepted = tuple(_attest(blob, BatchInterval(0, 1)) for blob in blobs)
-    return Apply(ClosedRound(RoundIndex(index), rate_bits, stretch, accepted, **fields))
+    return Apply(ClosedRound(RoundIndex(index), rate_bits, local_steps, bits, accepted, **fields))
 
 
-def make_work(settled: Apply, start: int, end: int, blob: BlobHash) -> Work:
+def make_work(
+    settled: Apply,
+    start: int,
+    end: int,
+    blob: BlobHash,
+    snapshot: BlobHash,
+    earlier: Iterable[ClosedRound] = (),
+) -> Work:
     """Describe an update of epoch 0 to its auditor."""
-    return Work(EpochIndex(0), settled, _attest(blob, BatchInterval(start, end)))
+    update = _attest(blob, BatchInterval(start, end))
+    return Work(EpochIndex(0), settled.closed, update, snapshot, tuple(earlier))
 
 
 def _attest(blob: BlobHash, batch: BatchInterval) -> AttestedBlob:
