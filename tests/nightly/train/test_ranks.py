@@ -22,9 +22,9 @@ from psyche_p2p.node.training.trainer_client import TRAINER, TrainerClient, Trai
 from psyche_p2p.train.ipc.messages import Trained
 from tests.support.paths import ROOT
 from tests.support.train.teams import (
-    SAME_SIGNS,
-    compare_signs,
+    SAME_UPDATE,
     make_setup,
+    measure_difference,
     trainer_on,
 )
 from tests.unit.train.test_distillation import BITS
@@ -37,7 +37,7 @@ async def test_torchrun_ranks_on_another_machine_rejoin_after_a_kill(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two ranks on each of two machines. When the peer stops, torchrun ends with 0."""
-    command = make_train(0, 0, 7, BITS)
+    command = make_train(0, 0, 7, BITS, bits=8)
     monkeypatch.delenv("GLOO_SOCKET_IFNAME", raising=False)  # of an earlier test's group
     with Wan([PathProfile()] * 2, mtu=60000) as wan:
         place = f"{wan.addresses[0]}:29400"
@@ -56,4 +56,4 @@ async def test_torchrun_ranks_on_another_machine_rejoin_after_a_kill(
         assert await asyncio.to_thread(agent.wait, 120) == 0
     assert isinstance(trained, Trained)
     with trainer_on("cpu", tmp_path, NANO, tier=0) as single:
-        assert compare_signs(single, trained, single.train(command)) >= SAME_SIGNS
+        assert measure_difference(single, trained, single.train(command)) < SAME_UPDATE

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
 import numpy as np
 
@@ -10,6 +12,7 @@ from psyche_p2p.blobs import (
     Expectation,
     Origin,
     SealedBlob,
+    list_tensors,
     read_layout,
     read_teacher_targets,
     seal_compact_targets,
@@ -17,17 +20,25 @@ from psyche_p2p.blobs import (
     seal_teacher_targets,
     seal_update,
 )
-from psyche_p2p.codec import SignUpdate, VectorLayout
+from psyche_p2p.blobs.layout import draft_header
+from psyche_p2p.blobs.shards import Shard
+from psyche_p2p.codec import BLOCK, Quantized, VectorLayout, cut_stripes, quantize
+from psyche_p2p.config import ModelConfig
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex, RunId, SchemaHash, Tier
+from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
+from psyche_p2p.optim.aggregation import list_stripes
+from psyche_p2p.train.ipc.rounds import list_shards
 from psyche_p2p.wire import BlobKind
-from tests.support.codec.builders import make_layout, make_signs
+from tests.support.model.configs import tiny_config
 
 TRAINER = Identity.from_seed(hash_bytes(b"trainer")).peer_id
 STRANGER = Identity.from_seed(hash_bytes(b"stranger")).peer_id
 MAX_BYTES = 1 << 24
 VOCAB_SIZE = 300
+MODEL = tiny_config(num_layers=1)
+BITS = 4
 
 ORIGIN = Origin(
     run_id=RunId(hash_bytes(b"run")),
@@ -41,18 +52,55 @@ ORIGIN = Origin(
 SHARED = replace(ORIGIN, batch=None, producer=None)
 
 
-def make_update(seed: int = 0, *, origin: Origin = ORIGIN) -> SealedBlob:
-    """An update of the codec tests' small model."""
-    layout = make_layout(origin.tier)
-    signs = make_signs(layout.size, np.random.default_rng(seed))
-    return seal_update(origin, layout, signs, tokens=1024, loss=2.5)
+def make_stripes(
+    model: ModelConfig = MODEL,
+    seed: int = 0,
+    *,
+    tier: int = 0,
+    shards: int = 1,
+    bits: int = BITS,
+    norm: float = 0.5,
+) -> list[Quantized]:
+    """Quantize a random update of about this norm."""
+    generator, parts = np.random.default_rng(seed), []
+    rms = norm / count_parameters(model, Tier(tier)) ** 0.5
+    for stripe in list_stripes(model, shards):
+        values_n = generator.normal(0, rms, stripe.layouts[tier].size).astype(np.float32)
+        blocks_bk = np.zeros((stripe.count_blocks(tier), BLOCK), np.float32)
+        stripe.pack(stripe.layouts[tier].split(values_n), tier, blocks_bk)
+        parts.append(quantize(blocks_bk, stripe.count_values(tier), bits))
+    return parts
+
+
+def seal_stripes(
+    stripes: Sequence[Quantized],
+    origin: Origin = ORIGIN,
+    model: ModelConfig = MODEL,
+    shards: int = 1,
+    **fields: Any,
+) -> tuple[SealedBlob, list[SealedBlob]]:
+    """Seal an update and its pieces; `fields` are those of `draft_header`."""
+    tensors = list_tensors(parameter_shapes(model, origin.tier))
+    given: dict[str, Any] = {"tokens": 4, "loss": 2.5, "max_tier": model.max_tier, **fields}
+    draft = draft_header(BlobKind.UPDATE, origin, tensors, **given)
+    return seal_update(draft, list_shards(model, shards), stripes)
+
+
+def make_update(
+    seed: int = 0, *, origin: Origin = ORIGIN, model: ModelConfig = MODEL
+) -> SealedBlob:
+    """A whole update of random values."""
+    return seal_stripes(make_stripes(model, seed, tier=origin.tier), origin, model)[0]
 
 
 def make_tiny_update() -> SealedBlob:
-    """Return an update to check by hand: a goes up at 0 and down at 5, b down at 11."""
+    """Return an update to check by hand: a has 3 at 0 and -4 at 5, b has -2 at 11."""
     layout = VectorLayout.of({"a": (2, 4), "b": (4, 4)})
-    signs = SignUpdate(np.array([0, 5, 19]), np.array([False, True, True]))
-    return seal_update(ORIGIN, layout, signs, tokens=1, loss=0.0)
+    integers_bk = np.zeros((2, BLOCK), np.int8)
+    integers_bk[[0, 0, 1], [0, 5, 11]] = 3, -4, -1
+    part = Quantized(BITS, np.array([176, 180], np.uint8), integers_bk)  # steps of 1 and 2
+    draft = draft_header(BlobKind.UPDATE, ORIGIN, list_tensors(layout.shapes), tokens=1)
+    return seal_update(draft, [Shard(0, 1, list(cut_stripes({0: layout})))], [part])[0]
 
 
 def make_targets(seed: int = 0, samples: int = 4, tokens: int = 16, k: int = 5) -> SealedBlob:

@@ -21,7 +21,14 @@ from psyche_p2p.blobs import (
 )
 from psyche_p2p.blobs.manifest import compute_blob_hash
 from psyche_p2p.wire import BlobKind, encode
-from tests.support.blobs.builders import ORIGIN, SHARED, make_tiny_update
+from tests.support.blobs.builders import (
+    MODEL,
+    ORIGIN,
+    SHARED,
+    make_stripes,
+    make_tiny_update,
+    seal_stripes,
+)
 
 FILE = Path(__file__).parent / "vectors.json"
 
@@ -50,8 +57,12 @@ def _blobs() -> list[tuple[str, SealedBlob]]:
         loss=1.5,
     )
     parameters = {"w": np.arange(6, dtype=np.float32).reshape(2, 3), "b": np.ones(2, np.float32)}
+    small = MODEL.model_copy(update={"vocab_size": 2, "hidden_size": 8, "max_tier": 0})
+    index, (piece, _) = seal_stripes(make_stripes(small, shards=2, norm=0), ORIGIN, small, 2)
     return [
         ("update", make_tiny_update()),
+        ("update, an index of zeros", index),
+        ("piece", piece),
         ("teacher_targets", targets),
         ("teacher_targets, compact", compact),
         ("parameters", seal_dense(BlobKind.PARAMETERS, SHARED, parameters)),

@@ -219,12 +219,12 @@ def count_waits(model: Transformer, micro_batches: int) -> int:
 
 
 def measure_peak(tier: int, helper: Helper | None = None) -> int:
-    """Return the peak GPU memory of loading nano and training it in two optimizer windows."""
+    """Return the peak GPU memory of loading nano and training it for two rounds."""
     config = load_run_config(ROOT / "configs" / "nano.toml")
     with MeteredGpu() as gpu, tempfile.TemporaryDirectory() as folder:
         setup = make_setup(Path(folder), config, tier, device="gpu", helper=helper, micro_batch=1)
         trainer = Trainer(state.open_training_state(setup), lambda _: None)
-        for index in (0, config.optimizer.reset_interval_rounds):
+        for index in (0, 1):
             trainer.train(make_train(index, 0, 1, learning_rate_to_bits(1e-2)))
     return int(gpu.peak_bytes)
 

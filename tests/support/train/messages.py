@@ -5,10 +5,19 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, RoundIndex, SchemaHash, Signature
+from psyche_p2p.ids import (
+    BatchInterval,
+    BlobHash,
+    EpochIndex,
+    PeerId,
+    RoundIndex,
+    SchemaHash,
+    Signature,
+)
 from psyche_p2p.member.effects import MakeTargets
-from psyche_p2p.train.ipc.messages import Ready
-from psyche_p2p.wire import Commitment, SignedCommitment
+from psyche_p2p.train.ipc.messages import Apply, Ready, Train, Trained
+from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
+from psyche_p2p.wire.records import ClosedRound
 
 
 def make_ready(**fields: Any) -> Ready:
@@ -26,3 +35,13 @@ def commit_targets(blob: BlobHash) -> SignedCommitment:
     """Build a teacher's commitment to a blob; only the node checks its other fields."""
     commitment = Commitment(EpochIndex(0), RoundIndex(0), BatchInterval(0, 1), blob, 1, blob, 0)
     return SignedCommitment(commitment, Signature(bytes(64)))
+
+
+def close_round(command: Train, *updates: Trained, trainer: str = "") -> Apply:
+    """Build the command to apply these updates of the round that `command` trained in."""
+    accepted = tuple(
+        AttestedBlob(named.batch, PeerId(trainer), named.blob_hash, named.payload_hash)
+        for named in (trained.commitment for trained in updates)
+    )
+    sizes = command.learning_rate_bits, command.local_steps, command.bits
+    return Apply(ClosedRound(command.round, *sizes, accepted))

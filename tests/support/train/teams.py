@@ -10,14 +10,16 @@ from typing import Any
 
 import numpy as np
 import pytest
-from lab.trainer.commands import make_apply
 
 from psyche_p2p.blobs import read_layout
+from psyche_p2p.codec import VectorLayout
 from psyche_p2p.config import RunConfig, canonical_bytes
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.samples import Samples, SampleSource, without_prediction
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval
+from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.optim.optimizer import Vector
 from psyche_p2p.train.audit import AuditExecutor
 from psyche_p2p.train.ipc.messages import (
     Reexecute,
@@ -32,11 +34,11 @@ from psyche_p2p.train.ipc.rounds import read_update
 from psyche_p2p.train.ranks.leader import launch_ranks
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
-from psyche_p2p.wire import AttestedBlob
-from psyche_p2p.wire.records import ClosedRound
+from tests.support.train.messages import close_round
 
 PEER = Identity.from_seed(b"s" * 32).peer_id
-SAME_SIGNS = 0.999
+SAME_UPDATE = 0.01
+"""The `measure_difference` of updates of 8 bits that differ in a few roundings."""
 
 
 def make_setup(folder: Path, config: RunConfig, tier: int, **given: Any) -> Setup:
@@ -104,45 +106,39 @@ def trainer_on(
 def compare_rounds(
     team: Trainer, single: Trainer, commands: Sequence[Train]
 ) -> list[tuple[Trained, Trained]]:
-    """Assert that ranks train like one process, one round stale, and that it passes their audit."""
-    state: Any = team._state
-    owned = state.model.team.rank.optimizer
-    held = sum(len(each._momentum) + len(each._residual) for each in (state.optimizer, owned))
-    print(f"rank 0 holds {held / 2 / state.optimizer.layout.size:.3f} of the optimizer state")  # noqa: T201
-    assert held <= 1.2 / len(state.devices) * 2 * state.optimizer.layout.size
+    """Assert that ranks train like one process, and that their first round passes its audit."""
     results: list[tuple[Trained, Trained]] = []
     for command in commands:
         ours, theirs = team.train(command), single.train(command)
         assert ours.loss == pytest.approx(theirs.loss, rel=1e-4)
-        assert compare_signs(single, ours, theirs) >= SAME_SIGNS, command.round
-        if results:
-            settled = make_apply(
-                command.round - 1,
-                (results[-1][0].commitment.blob_hash,),
-                command.learning_rate_bits,
-            )
-            assert team.apply(settled).roots == single.apply(settled).roots
-        else:
-            assert audit_round(single, command, ours).is_same
+        assert measure_difference(single, ours, theirs) < SAME_UPDATE, command.round
+        assert results or audit_round(single, command, ours).is_same
+        closed = close_round(command, ours)
+        assert team.apply(closed).roots == single.apply(closed).roots
         results.append((ours, theirs))
     return results
 
 
 def audit_round(auditor: Trainer, command: Train, trained: Trained) -> Reexecuted:
-    """Re-execute a run's first round, which the auditor has not applied."""
-    snapshot = auditor.snapshot(Snapshot(0, auditor._state.tier)).offer.blob_hash
-    blob, rate_bits = trained.commitment.blob_hash, command.learning_rate_bits
-    update = AttestedBlob(command.batch, PEER, blob, blob)
-    closed = ClosedRound(command.round, rate_bits, command.local_steps, command.bits, (update,))
-    work = Work(command.epoch, closed, update, snapshot)
+    """Re-execute the round that the auditor would apply next."""
+    snapshot = auditor.snapshot(Snapshot(command.round, auditor._state.tier)).offer.blob_hash
+    closed = close_round(command, trained).closed
+    work = Work(command.epoch, closed, closed.accepted[0], snapshot)
     return AuditExecutor(auditor._state).reexecute(Reexecute(work))
 
 
-def compare_signs(reader: Trainer, *updates: Trained) -> float:
-    """Return the signs that all updates have, as a fraction of those that any has."""
-    blobs = (reader._state.store.read(each.commitment.blob_hash) for each in updates)
-    signs = (read_update(read_layout(blob)).signs for blob in blobs)
-    sets = [set((2 * each.positions + each.down).tolist()) for each in signs]
-    same, union = len(set.intersection(*sets)), len(set.union(*sets))
-    print(f"{same} of {union} signs are equal")  # noqa: T201
-    return same / union
+def read_values(reader: Trainer, trained: Trained) -> dict[str, Vector]:
+    """Decode an update in the reader's store."""
+    config, store, blob = reader._state.config, reader._state.store, trained.commitment.blob_hash
+    tier = read_layout(store.read(blob)).header.tier
+    parts = [s.unpack(part.expand(), tier) for s, part in read_update(config, store, blob)]
+    return VectorLayout.of(parameter_shapes(config.model, tier)).split(np.concatenate(parts))
+
+
+def measure_difference(reader: Trainer, first: Trained, second: Trained) -> float:
+    """Return the distance between two updates, relative to the length of the second."""
+    first_n, second_n = (
+        np.concatenate([*read_values(reader, trained).values()], axis=None)
+        for trained in (first, second)
+    )
+    return float(np.linalg.norm(first_n - second_n) / np.linalg.norm(second_n))

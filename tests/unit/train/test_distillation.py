@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from lab.trainer.commands import make_apply, make_train
+from lab.trainer.commands import make_train
 
 from psyche_p2p.blobs import (
     Origin,
@@ -41,11 +41,13 @@ from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.targets_io import InvalidTargets, MissingTargets
 from psyche_p2p.train.trainer import Trainer
 from tests.support.paths import ROOT
-from tests.support.train.messages import ask_targets, commit_targets
-from tests.support.train.teams import make_setup
+from tests.support.train.messages import ask_targets, close_round, commit_targets
+from tests.support.train.teams import SAME_UPDATE, make_setup, measure_difference
 
 BITS = learning_rate_to_bits(2e-3)
 TEACHER, STUDENT = (Identity.from_seed(seed * 32).peer_id for seed in (b"t", b"s"))
+OPTIMIZERS = {"adamw": 1, "muloco": 2}
+"""The local steps that the tests take with each optimizer."""
 ROUND, START, END = 5, 8, 12
 BATCH = BatchInterval(START, END)
 SMALL: dict[str, dict[str, Any]] = {
@@ -136,15 +138,18 @@ def test_student_trains_on_teacher_targets(tmp_path: Path, form: str) -> None:
     assert made.commitment.size_bytes > 0
 
 
-def test_distillation_changes_the_update(
-    tmp_path: Path, teacher: Trainer, student: Trainer
-) -> None:
-    distilled = student.train(train(made_by(teacher).commitment.blob_hash))
-    alone = trainer_in(tmp_path, 2, config_with(distillation={"enabled": False}))
-    plain = alone.train(train())
-    assert "teacher_divergence" not in plain.metrics
-    assert distilled.loss == pytest.approx(plain.loss, rel=1e-5)
-    assert distilled.commitment.payload_hash != plain.commitment.payload_hash
+@pytest.mark.parametrize("optimizer", OPTIMIZERS)
+def test_distillation_changes_the_update(tmp_path: Path, optimizer: str) -> None:
+    config = config_with(optimizer={"name": optimizer})
+    teacher, student = (trainer_in(tmp_path, tier, config) for tier in (0, 2))
+    command = train(made_by(teacher).commitment.blob_hash)
+    command = replace(command, local_steps=OPTIMIZERS[optimizer], bits=8)
+    distilled = student.train(command)
+    untaught = config_with(optimizer={"name": optimizer}, distillation={"enabled": False})
+    plain = trainer_in(tmp_path, 2, untaught).train(replace(command, targets_commitment=None))
+    assert "teacher_divergence" in distilled.metrics.keys() - plain.metrics.keys()
+    assert distilled.loss == pytest.approx(plain.loss, rel=1e-5 if optimizer == "adamw" else 1e-2)
+    assert 3 * SAME_UPDATE < measure_difference(student, distilled, plain) < 1
 
 
 def test_statistics_do_not_depend_on_micro_batch_size(
@@ -153,7 +158,7 @@ def test_statistics_do_not_depend_on_micro_batch_size(
     found: list[DistillationStats] = []
     for micro_batch in (1, 4):
         student = trainer_in(tmp_path, 2, config)
-        student._gradients.micro_batch = micro_batch
+        student.gradients.micro_batch = micro_batch
         found.append(stats_of(student.train(train(made_by(teacher).commitment.blob_hash))))
     for field in fields(DistillationStats):
         left, right = (getattr(stats, field.name) for stats in found)
@@ -276,7 +281,6 @@ def test_compact_targets_of_too_much_mass_are_invalid(teacher: Trainer, student:
 def test_student_trains_again_after_a_failed_round(
     tmp_path: Path, config: RunConfig, teacher: Trainer, student: Trainer
 ) -> None:
-    """The failed round leaves no trace in the optimizer state."""
     with pytest.raises(MissingTargets):
         student.train(train())
     command = train(made_by(teacher, ROUND + 1).commitment.blob_hash, round_index=ROUND + 1)
@@ -298,24 +302,25 @@ def test_no_distillation_before_start_round_or_at_tier_0(
 def test_targets_come_from_the_master_weights(
     tmp_path: Path, config: RunConfig, teacher: Trainer
 ) -> None:
-    """Lookahead moves the working copy, but equal master weights give equal targets."""
+    """Local steps move the working copy, but equal master weights give equal targets."""
     teacher.train(train())
     blob = made_by(teacher).commitment.payload_hash
     assert blob == made_by(trainer_in(tmp_path, 0, config)).commitment.payload_hash
 
 
-def gated_config() -> RunConfig:
+def gated_config(optimizer: str = "muloco") -> RunConfig:
     gate = {"enabled": True}
     synergy = {"phase_a_rounds": 2, "ramp_rounds": 4}
-    return config_with(distillation={"enabled": False, "suffix_gate": gate, "synergy": synergy})
+    distillation = {"enabled": False, "suffix_gate": gate, "synergy": synergy}
+    return config_with(distillation=distillation, optimizer={"name": optimizer})
 
 
 @pytest.mark.slow
 def test_the_gate_follows_the_round_in_training_evaluation_and_checkpoints(tmp_path: Path) -> None:
     trainer = trainer_in(tmp_path, 0, gated_config())
     for round_index in range(7):
-        trained = trainer.train(make_train(round_index, 4 * round_index, 4 * round_index + 4, BITS))
-        trainer.apply(make_apply(round_index, (trained.commitment.blob_hash,), BITS))
+        command = make_train(round_index, 4 * round_index, 4 * round_index + 4, BITS)
+        trainer.apply(close_round(command, trainer.train(command)))
         full, half, *_ = trainer.evaluate(Evaluate(8)).losses
         assert (full == half) == (round_index + 1 <= 2), round_index
         trainer.save(Save(str(tmp_path / "checkpoint")))
@@ -326,15 +331,17 @@ def test_the_gate_follows_the_round_in_training_evaluation_and_checkpoints(tmp_p
         assert stored.loss == pytest.approx(full, rel=1e-6), round_index
 
 
-def test_closed_gate_leaves_the_suffix_unchanged(tmp_path: Path) -> None:
-    trainer = trainer_in(tmp_path, 0, gated_config())
-    trained: Trained = trainer.train(make_train(0, 0, 4, BITS))
-    before = {name: value.clone() for name, value in trainer._state.optimizer.masters.items()}
-    trainer.apply(make_apply(0, (trained.commitment.blob_hash,), BITS))
-    after = trainer._state.optimizer.masters
+@pytest.mark.parametrize("optimizer", OPTIMIZERS)
+def test_closed_gate_leaves_the_suffix_unchanged(tmp_path: Path, optimizer: str) -> None:
+    trainer = trainer_in(tmp_path, 0, gated_config(optimizer))
+    command = make_train(0, 0, 4, BITS)
+    before = {name: value.clone() for name, value in trainer._state.masters.items()}
+    trainer.apply(close_round(command, trainer.train(command)))
+    after = trainer._state.masters
     name = "model.layers.0.mlp.gate_proj.weight"
     assert not torch.equal(after[name][:128], before[name][:128])
-    assert torch.equal(after[name][128:], before[name][128:])
+    # the guard against subnormal numbers may round a small weight once
+    torch.testing.assert_close(after[name][128:], before[name][128:], rtol=0, atol=2.0**-35)
 
 
 def test_student_loss_is_used_only_in_distillation_rounds(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from dataclasses import dataclass, is_dataclass
+from dataclasses import is_dataclass
 from functools import cache
 from pathlib import Path
 from typing import Any, get_args, get_type_hints
@@ -12,10 +12,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.ids import MAX_TIER, BatchInterval, Helper, RoundIndex
+from psyche_p2p.ids import MAX_TIER, BatchInterval, Helper
 from psyche_p2p.train.ipc import messages
 from psyche_p2p.train.ipc.pipe import MessagePipe, PipeError, decode_message, encode_message
-from psyche_p2p.wire.records import ClosedRound
 
 TYPES = get_args(messages.Command) + get_args(messages.Event)
 FLOATS = st.floats(allow_nan=False, allow_infinity=False)
@@ -50,17 +49,6 @@ def any_value_of(hint: Any) -> st.SearchStrategy[Any]:
 def test_messages_round_trip(kind: Any, data: st.DataObject) -> None:
     message = data.draw(any_value_of(kind))
     assert decode_message(encode_message(message)) == message
-
-
-def test_subclass_of_a_record_travels_as_that_record() -> None:
-    """The history's rounds refer to those that they roll back, and these to yet earlier ones."""
-
-    @dataclass(frozen=True, slots=True)
-    class Linked(ClosedRound):
-        earlier: object = print
-
-    line = encode_message(messages.Apply(Linked(RoundIndex(3), 1, 1, ())))
-    assert decode_message(line) == messages.Apply(ClosedRound(RoundIndex(3), 1, 1, ()))
 
 
 @given(st.binary(max_size=200))
