@@ -17,6 +17,7 @@ from psyche_p2p.errors import ConfigError, ModelError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.memory import (
+    count_state_bytes,
     estimate_adapter_bytes,
     estimate_bytes,
     estimate_merge_bytes,
@@ -51,7 +52,7 @@ class Footprint:
     """The directory of the base model on the hub; empty if the hub is not contacted."""
     base_from_peers: bool = False
     weights_bytes: int = 0
-    """The trained weights, which a joining peer downloads from other peers."""
+    """The weights and optimizer moments, which a joining peer downloads from other peers."""
     checkpoint_bytes: int = 0
     memory_bytes: int = 0
     """The peak of all of the peer's processes, if it trains on a CPU."""
@@ -102,7 +103,7 @@ def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
         base_bytes=_sum_sizes(model.lora.files + model.pretrained.files) if needs_base else 0,
         base_url=base_url,
         base_from_peers=needs_base and data.serve_to_peers,
-        weights_bytes=weights_bytes,
+        weights_bytes=count_state_bytes(config, options.tier),
         checkpoint_bytes=config.checkpoint.keep * weights_bytes,
         memory_bytes=_estimate_memory(config, options, options.tier),
         serves_data=data.serve_to_peers and (data_from_peers or options.share_data),

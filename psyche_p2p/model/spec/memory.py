@@ -18,19 +18,15 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL, tier_width
 
 FLOAT32_PARAMETERS = 4_000_000
 """Models with fewer parameters are computed in float32 on every device."""
-MAX_CACHED_SUMS = 1 << 28
-"""Most bytes of a round's sums of signs that are cached; beyond it updates are read twice."""
 POSITIONS_AT_ONCE = 128  # faster than 256 to 1024 at 32,000 tokens: the logits stay in cache
 GPU_POSITIONS_AT_ONCE = 1024  # each chunk reads and writes the LM head's whole gradient
 CPU_ACTIVATION_BYTES = 256 << 20
 """The activations of a micro-batch on a CPU, unless one sample has more: larger is no faster."""
 FLOAT_BYTES, BF16_BYTES = 4, 2
-COPIES = 4
-"""Working copy, gradient, momentum and residual; the master weights are in host memory."""
-_SHARDED_COPIES = COPIES + 2  # whole tensors at their owners, and FSDP's weights and gradients
-_AUDIT_COPIES = 12
-"""Master weights, momentum and residual, before and after a round, in both precisions."""
-_SIGN_BYTES = 2  # per parameter: the positions of this trainer's updates that are not applied yet
+_DEVICE_COPIES = {"adamw": 2, "muloco": 4}
+"""Working weights and gradients; for local steps also Muon's momentum and the summed descent."""
+_FSDP_COPIES = 2  # FSDP's weights and gradients, beside the whole tensors at their owners
+_UPDATE_BYTES = 2  # per parameter: the integers of this trainer's updates that are not applied yet
 _TORCH_BYTES, _TRANSFORMERS_BYTES = 380 << 20, 130 << 20
 _VOCABULARY_BYTES = 1 << 10  # per token of a tokenizer
 _PLAIN_PARAMETERS = 20_000_000  # a smaller model that is not pretrained needs no transformers
@@ -63,6 +59,18 @@ def count_state_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
     return count_parameters(config.model, tier) * (1 + moments) * FLOAT_BYTES
 
 
+def count_working_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
+    """Count the tensors with which a trainer computes an update on its device."""
+    copies = _DEVICE_COPIES[config.optimizer.name]
+    return count_parameters(config.model, tier) * copies * FLOAT_BYTES
+
+
+def estimate_host_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
+    """Estimate the host memory of a replica: its state, updates, and look-ahead weights."""
+    each = _UPDATE_BYTES + FLOAT_BYTES * config.optimizer.pipeline_depth
+    return count_state_bytes(config, tier) + count_parameters(config.model, tier) * each
+
+
 def estimate_process_bytes(model: ModelConfig) -> int:
     """Estimate the memory of a trainer's libraries and tokenizer."""
     if not model.pretrained.config and count_parameters(model) < _PLAIN_PARAMETERS:
@@ -84,11 +92,12 @@ def estimate_bytes(
     `recomputes` means activation checkpointing.
     """
     count = count_parameters(config.model, tier)
-    held = count * COPIES if ranks == 1 else _count_rank_floats(config.model, tier, ranks)
-    fixed = estimate_process_bytes(config.model) + held * FLOAT_BYTES
-    if device.type != "cuda":  # the master weights and the aggregation share the device's memory
-        sums = min(2 * count, MAX_CACHED_SUMS) if count <= MAX_CACHED_SUMS else 0
-        fixed += count * (FLOAT_BYTES + _SIGN_BYTES) + sums
+    held = (
+        count_working_bytes(config, tier) if ranks == 1 else _count_rank_bytes(config, tier, ranks)
+    )
+    fixed = estimate_process_bytes(config.model) + held
+    if device.type != "cuda":  # the replica shares the device's memory
+        fixed += estimate_host_bytes(config, tier)
     sample = estimate_sample_bytes(config, tier, device, recomputes=recomputes)
     return (
         fixed + _transient_bytes(config.model, count * (ranks == 1), device) + micro_batch * sample
@@ -100,7 +109,8 @@ def estimate_adapter_bytes(
 ) -> int:
     """Estimate a LoRA trainer's memory, including the frozen base model."""
     model = config.model
-    fixed = estimate_process_bytes(model) + count_parameters(model) * (COPIES + 1) * FLOAT_BYTES
+    fixed = estimate_process_bytes(model) + count_working_bytes(config)
+    fixed += estimate_host_bytes(config) * (device.type != "cuda")
     base = estimate_base_bytes(parameter_shapes(without_adapter(model)), form.precision)
     if device.type == "cpu" and form.precision is not BasePrecision.FLOAT32:
         base += model.vocab_size * model.hidden_size * FLOAT_BYTES  # the output layer
@@ -108,24 +118,23 @@ def estimate_adapter_bytes(
     return fixed + estimate_logits_bytes(model, device) + base + micro_batch * sample
 
 
-def _count_rank_floats(model: ModelConfig, tier: Tier, ranks: int) -> int:
+def _count_rank_bytes(config: RunConfig, tier: Tier, ranks: int) -> int:
     """Count a rank's state, and the gathered weights and gradients of the head and two layers."""
-    sizes = {name: math.prod(shape) for name, shape in parameter_shapes(model, tier).items()}
+    sizes = {name: math.prod(shape) for name, shape in parameter_shapes(config.model, tier).items()}
     layer = sum(size for name, size in sizes.items() if name.startswith(_FIRST_LAYER))
     rest = sum(size for name, size in sizes.items() if not name.startswith("model.layers."))
     owned = max(sum(sizes.values()) // ranks, *sizes.values())
-    return owned * _SHARDED_COPIES + 2 * (rest + 2 * layer)
+    copies = _DEVICE_COPIES[config.optimizer.name] + _FSDP_COPIES
+    return (owned * copies + 2 * (rest + 2 * layer)) * FLOAT_BYTES
 
 
 def estimate_audit_bytes(
     config: RunConfig, tier: Tier, precision: BasePrecision, device: Device = CPU
 ) -> int:
-    """Estimate the memory of an audit's model; `precision` is that of a LoRA base model."""
-    return count_parameters(config.model, tier) * _AUDIT_COPIES * FLOAT_BYTES + (
-        estimate_adapter_bytes(config, 1, BaseForm(precision, recomputes=True), device)
-        if config.model.lora.rank
-        else estimate_bytes(config, tier, 1, device)
-    )
+    """Estimate an audit's second model and replica; `precision` is that of a LoRA base model."""
+    if config.model.lora.rank:
+        return estimate_adapter_bytes(config, 1, BaseForm(precision, recomputes=True), device)
+    return estimate_bytes(config, tier, 1, device)
 
 
 def estimate_merge_bytes(model: ModelConfig) -> int:

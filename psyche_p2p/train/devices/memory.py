@@ -24,12 +24,14 @@ from psyche_p2p.model.nn.gradients import is_large
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, without_adapter
 from psyche_p2p.model.spec.memory import (
     BF16_BYTES,
-    COPIES,
     FLOAT_BYTES,
     GPU,
+    count_state_bytes,
+    count_working_bytes,
     estimate_adapter_bytes,
     estimate_audit_bytes,
     estimate_bytes,
+    estimate_host_bytes,
     estimate_logits_bytes,
     estimate_process_bytes,
     estimate_sample_bytes,
@@ -38,9 +40,7 @@ from psyche_p2p.model.spec.memory import (
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 
 _CPU = torch.device("cpu")
-# with offload, per parameter: the largest tensor's gradient in bf16 and fp32 on the GPU;
-# master weights, momentum, residual and gradient sums on the host
-_OFFLOAD_LARGEST_BYTES, _OFFLOAD_HOST_BYTES = 6, 16
+_OFFLOAD_LARGEST_BYTES = 6  # per parameter of the largest tensor: its gradient in bf16 and fp32
 _STEP_BYTES = 512 << 20  # matrices that are orthogonalized together
 _TENSOR_BYTES = 24 << 10  # measured: Python objects and autograd nodes of any one tensor
 _TOKEN_BYTES, _SAMPLE_BYTES = 24, 512  # of a batch while it is read: three int64 copies, and lists
@@ -109,7 +109,7 @@ def require_host_memory(config: RunConfig, tier: Tier, *, only_applies: bool) ->
 
     The checks of a training device do not cover host memory, and a recount has no such device.
     """
-    weights = count_parameters(config.model, tier) * (COPIES + 1) * FLOAT_BYTES
+    weights = estimate_host_bytes(config, tier) + count_working_bytes(config, tier)
     need = estimate_process_bytes(config.model) + _overhead_bytes(config) + weights * only_applies
     if need > (have := available_bytes(_CPU)):
         raise ResourceError(
@@ -220,7 +220,8 @@ def choose_offload(config: RunConfig, tier: Tier, device: torch.device, wanted: 
         )
 
     def find_needs(tier: Tier) -> tuple[int, ...]:
-        host_need = _OFFLOAD_HOST_BYTES * count_parameters(config.model, tier)
+        host_need = count_state_bytes(config, tier) + count_working_bytes(config, tier)
+        host_need -= FLOAT_BYTES * count_parameters(config.model, tier)  # the working weights
         return estimate_offloaded_bytes(config, tier, 1), host_need
 
     need, host_need = find_needs(tier)
@@ -273,11 +274,13 @@ def require_audit_memory(
 
     `precision` is that of the base model in a LoRA run.
     """
-    need, have = estimate_audit_bytes(config, tier, precision, device), available_bytes(device)
-    if need > have:
-        what = f"an audit at tier {tier} needs about {_gigabytes(need)}"
-        cause = f"{what}, this device has {_show_free(have)}"
-        raise ResourceError(cause, "audit on a machine with more memory")
+    needs = {_CPU: estimate_host_bytes(config, tier)}  # on a CPU, part of the device's need
+    needs[device] = estimate_audit_bytes(config, tier, precision, device)
+    for place, need in needs.items():
+        if need > (have := available_bytes(place)):
+            what = f"an audit at tier {tier} needs about {_gigabytes(need)}"
+            cause = f"{what}, {place} has {_show_free(have)}"
+            raise ResourceError(cause, "audit on a machine with more memory")
 
 
 def largest_micro_batch(

@@ -9,6 +9,7 @@ import torch
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.model.spec.init import initial_values
 from psyche_p2p.model.spec.tiers import slice_state
 from tests.support.model.configs import tiny_config
 
@@ -27,6 +28,17 @@ def test_weights_are_approximately_normal_with_the_configured_std() -> None:
     down = state["model.layers.1.mlp.down_proj.weight"]
     assert down.std().item() == pytest.approx(0.03 / 2, rel=0.05)
     assert torch.equal(state["model.norm.weight"], torch.ones(32))
+
+
+def test_lora_starts_as_in_peft() -> None:
+    layer, config = "model.layers.0.mlp.down_proj", tiny_config()
+    a = initial_values(config, 1, f"{layer}.lora_A.weight", (200, 400))
+    bound = 1 / 20
+    assert 0.999 * bound < np.abs(a).max() <= bound
+    counts, _ = np.histogram(a, bins=8, range=(-bound, bound))
+    assert counts == pytest.approx([a.size / 8] * 8, rel=0.04)
+    assert hash_bytes(a.tobytes()).hex()[:16] == "6c817c5c29956d04"
+    assert not initial_values(config, 1, f"{layer}.lora_B.weight", (400, 200)).any()
 
 
 def test_long_tensor_is_one_stream() -> None:

@@ -65,12 +65,26 @@ def test_a_larger_tier_or_batch_needs_more(config: RunConfig) -> None:
     assert estimate_bytes(config, Tier(0), 2) > needs[0]
 
 
-def test_gpu_estimate_has_bf16_copies_instead_of_master_weights(config: RunConfig) -> None:
+def test_gpu_estimate_has_bf16_copies_instead_of_the_replica(config: RunConfig) -> None:
     large = config.model_copy(update={"model": config.model.model_copy(update=LLAMA_3B)})
     gpu, cpu = (estimate_bytes(large, Tier(0), 0, torch.device(kind)) for kind in KINDS)
     positions = estimates.GPU_POSITIONS_AT_ONCE - estimates.POSITIONS_AT_ONCE
-    logits, signs = positions * large.model.vocab_size * 12, 2
-    assert cpu - gpu == (2 + signs) * count_parameters(large.model) - logits
+    logits, replica, rounded = positions * large.model.vocab_size * 12, 8 + 2, 2
+    assert cpu - gpu == (replica - rounded) * count_parameters(large.model) - logits
+
+
+@pytest.mark.parametrize(("kind", "more"), [("cuda", 8), ("cpu", 8 - 4)])
+def test_local_steps_need_two_more_tensors_and_one_moment_less(
+    config: RunConfig, kind: str, more: int
+) -> None:
+    muloco, adamw = (
+        estimate_bytes(run, Tier(0), 1, torch.device(kind))
+        for run in (
+            config,
+            with_changes(config, {"optimizer.name": "adamw", "optimizer.overlap": False}),
+        )
+    )
+    assert muloco - adamw == more * count_parameters(config.model)
 
 
 def test_mps_memory_estimate_includes_attention_matrix(config: RunConfig) -> None:
@@ -135,7 +149,7 @@ def test_24_gb_gpu_trains_3b_parameters_with_offload(
 ) -> None:
     large = config.model_copy(update={"model": config.model.model_copy(update=LLAMA_3B)})
     gpu = torch.device("cuda")
-    have(monkeypatch, 24, 56)
+    have(monkeypatch, 24, 66)
     assert choose_offload(large, Tier(0), gpu, "auto")
     assert largest_micro_batch(large, Tier(0), gpu, 32, is_offloaded=True) >= 4
     assert not choose_offload(config, Tier(0), gpu, "auto"), "a small model stays on the GPU"
@@ -143,7 +157,7 @@ def test_24_gb_gpu_trains_3b_parameters_with_offload(
         with pytest.raises(ResourceError, match=r"tier 0 needs about .* GB"):
             choose_offload(large, Tier(0), device, wanted)
     have(monkeypatch, 24, 32)
-    with pytest.raises(ResourceError, match=r"51\.4 GB of host memory, where 32\.0 GB are free"):
+    with pytest.raises(ResourceError, match=r"64\.3 GB of host memory, where 32\.0 GB are free"):
         choose_offload(large, Tier(0), gpu, "auto")
     have(monkeypatch, 80, 256)
     assert not choose_offload(large, Tier(0), gpu, "auto"), "all of it fits"
@@ -153,8 +167,8 @@ def test_offload_that_does_not_fit_names_the_tier_that_does(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     large = config.model_copy(update={"model": config.model.model_copy(update=LLAMA_3B)})
-    have(monkeypatch, 24, 40)
-    with pytest.raises(ResourceError, match=r"use --tier 1, which needs \d+\.\d GB and 3\d\.\d GB"):
+    have(monkeypatch, 24, 50)
+    with pytest.raises(ResourceError, match=r"use --tier 1, which needs \d+\.\d GB and 4\d\.\d GB"):
         choose_offload(large, Tier(0), torch.device("cuda"), "auto")
 
 
@@ -265,7 +279,7 @@ def test_activation_estimate_covers_what_autograd_saves(
 
 
 @pytest.mark.slow
-def test_memory_limit_checkpoints_activations_and_changes_no_sign(
+def test_memory_limit_checkpoints_activations_and_changes_no_update(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = with_changes(load_run_config(CONFIGS / "nano.toml"), {"model.num_layers": 6})
