@@ -233,6 +233,7 @@ class RunHistory:
         self._opened: tuple[int, int, int] | None = None
         """The next round to close, the time at which it became that, and the tokens before it."""
         self._rates: deque[float] = deque(maxlen=_ROUNDS_SHOWN)
+        self._speedups: deque[float] = deque(maxlen=_ROUNDS_SHOWN)
         self._accused: set[PeerId] = set()
         """Peers at fault since the last round closed."""
 
@@ -252,6 +253,21 @@ class RunHistory:
     def tokens_per_s(self) -> float:
         """The run's median throughput in recent rounds; until then, what its members measured."""
         return median(self._rates) if self._rates else self._sum_speeds()
+
+    @property
+    def speedup(self) -> float | None:
+        """The recent throughput over that of the fastest trainer's passes; None if it is alone."""
+        return median(self._speedups) if self._speedups else None
+
+    def _on_rate(self, tokens_per_s: float) -> None:
+        self._rates.append(tokens_per_s)
+        trainers = [member for member in self.members.values() if member.tokens_per_s]
+        if len(trainers) < 2:
+            self._speedups.clear()
+            return
+        # a smaller tier alone would not train the same model
+        fastest = min(trainers, key=lambda member: (member.tier, -member.tokens_per_s))
+        self._speedups.append(tokens_per_s / fastest.tokens_per_s)
 
     def _sum_speeds(self) -> int:
         return sum(member.tokens_per_s for member in self.members.values())
@@ -366,7 +382,7 @@ class RunHistory:
         if seconds:
             rate = (closed.tokens - earlier_tokens) / seconds
             if rate <= _CATCH_UP_RATIO * (self._sum_speeds() or rate):
-                self._rates.append(rate)
+                self._on_rate(rate)
         self._opened = (closed.round + 1, time_ms, closed.tokens)
         self.last_closed = closed
         self.rounds.append(

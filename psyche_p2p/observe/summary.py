@@ -166,6 +166,9 @@ def describe_figures(seen: RunHistory) -> Iterator[Fact]:
         yield Fact(TRAINING_LOSS, f"{last.loss:.3f}", f"in round {last.round:,}")
     if seen.tokens_per_s:
         yield Fact("speed", show_count(seen.tokens_per_s), "tokens/s together")
+    if seen.speedup is not None:
+        note, tone = "the fastest machine alone", "good" if seen.speedup > 1 else "bad"
+        yield Fact("throughput", f"{seen.speedup:.1f} times", note, tone)
     for peer in dict.fromkeys(n.peer for n in seen.notices if n.what == FAILED_AUDIT):
         yield Fact(FAILED_AUDIT, seen.name_of(peer), advise_ban(peer), "bad")
 

@@ -83,7 +83,17 @@ def test_summary_has_curve_members_and_time_left() -> None:
 def test_stopped_peer_claims_no_phase_and_no_time_left() -> None:
     summary = summarize_at(history_of(Stopped("in order", 0), history=after(40)))
     assert summary.phase == ""
-    assert [figure.label for figure in summary.figures] == ["training loss", "speed"]
+    assert [figure.label for figure in summary.figures] == ["training loss", "speed", "throughput"]
+
+
+def test_throughput_is_compared_with_the_fastest_trainer_of_the_whole_model() -> None:
+    history = after(40)
+    figure = Fact("throughput", "1.7 times", "the fastest machine alone", "good")
+    assert figure in summarize([history], 0, is_report=True).figures
+    history_of(ALONE, history=history)
+    assert history.run_history.speedup == ROUND_TOKENS / 900, "peers leave at the run's end"
+    history_of(*round_events(40), time_ms=42 * ROUND_MS, history=history)
+    assert history.run_history.speedup is None
 
 
 def test_late_joiner_has_the_token_counts_of_the_block_log() -> None:
