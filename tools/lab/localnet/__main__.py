@@ -5,11 +5,13 @@ from __future__ import annotations
 import shlex
 import tempfile
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import click
 
+from lab.localnet.demo import DEMO_RUN, write_demo_tokens
 from lab.localnet.display import make_display
 from lab.localnet.network import LocalNetwork, Supervisor
 from lab.localnet.options import (
@@ -24,19 +26,17 @@ from lab.localnet.options import (
 )
 from lab.localnet.outcome import describe_learning, summary_lines
 from lab.localnet.peer import Peer
-from lab.localnet.plan import DEFAULT_ROUNDS, Plan, make_run_config, require_tiers
+from lab.localnet.plan import DEFAULT_STEPS, Plan, make_run_config, require_tiers
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.data.load import load_samples, pin_data
 from psyche_p2p.files import storage_error
 from psyche_p2p.observe.dashboard import Dashboard
 
 _MODEL = "localnet-model"
 """The name of the kept model, in the system's temporary directory."""
 _TRIAL_PROMPT = "def __init__(self, "
-_DEMO_EVERY_ROUNDS = 110
-"""The default run's evaluation interval. A shorter one gets fewer than 64 held-out samples, and
-its loss could not be compared with the benchmarks'."""
 
 
 @click.command(epilog="Example: tools/localnet --tiers 0,1,1 --config small --exit-after-steps 50")
@@ -47,7 +47,7 @@ its loss could not be compared with the benchmarks'."""
     callback=parse_tiers,
     help="The trainers to start, as a comma-separated list of their tiers.",
 )
-@config_option("nano")
+@config_option(None)
 @click.option(
     "--witnesses",
     type=click.IntRange(0, 64),
@@ -90,7 +90,7 @@ its loss could not be compared with the benchmarks'."""
     "--exit-after-steps",
     type=click.IntRange(1),
     help="The token budget, in rounds of the configured batch size; missing updates add rounds.  "
-    f"[default: {DEFAULT_ROUNDS} without --exit-after-s]",
+    f"[default: {DEFAULT_STEPS} local steps, without --exit-after-s]",
 )
 @click.option(
     "--exit-after-s", type=SECONDS, help="Stop after this many seconds, including start-up."
@@ -110,7 +110,7 @@ its loss could not be compared with the benchmarks'."""
 )
 @network_options
 def localnet(
-    path: Path,
+    path: Path | None,
     changes: tuple[str, ...],
     synergy_phase_a_rounds: int | None,
     synergy_ramp_rounds: int | None,
@@ -122,6 +122,9 @@ def localnet(
     **options: Any,
 ) -> int:
     """Start a complete network of peers on this machine, train, and check the outcome.
+
+    Without --config, a model of 1.1M parameters learns English from the State of the Union
+    addresses.
 
     Each peer is a separate process with its own home directory. The first gets the run file; the
     others find the run by the first peer's address and the run's name. All peers stop when this
@@ -139,16 +142,17 @@ def localnet(
       130  interrupted
     """
     stop_on_signals()
-    base = load_run_config(path)
+    base = load_run_config(path or DEMO_RUN)
     plan = Plan(**options)
     changes += _synergy(phase_a_rounds=synergy_phase_a_rounds, ramp_rounds=synergy_ramp_rounds)
     require_tiers(plan.tiers, base)
     if exit_after_steps is None and plan.exit_after_s is None:
-        exit_after_steps = DEFAULT_ROUNDS
-        every = base.checkpoint.every_rounds or _DEMO_EVERY_ROUNDS
-        changes = (f"checkpoint.every_rounds={every}", *changes)
+        exit_after_steps = -(-DEFAULT_STEPS // base.optimizer.steps_per_round)
     config = make_run_config(base, plan, exit_after_steps, changes)
     with emulated_links(wan, plan.peers, plan.seed) as links, work_folder(keep) as work:
+        if path is None and plan.data_dir is None:
+            plan = replace(plan, data_dir=write_demo_tokens(work.path / "tokens"))
+            config = pin_data(config, load_samples(config, plan.data_dir))
         click.echo(f"run {config.run.name}, seed {plan.seed}\n{config.run.description}")
         tiers = ", ".join(map(str, plan.tiers))
         click.echo(f"{plan.peers} peers, at tiers {tiers}; in {work.path}")

@@ -19,7 +19,7 @@ from psyche_p2p.errors import ConfigError
 from psyche_p2p.files import write_atomically
 from psyche_p2p.identity import Identity
 
-DEFAULT_ROUNDS = 300
+DEFAULT_STEPS = 300
 PSYCHE_PEER = module_command("psyche_p2p.cli")
 _SOURCE = "this network's configuration"
 _MAX_NAME = 64

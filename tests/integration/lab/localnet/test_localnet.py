@@ -105,7 +105,7 @@ def test_the_largest_model_is_kept_where_the_last_one_was(tmp_path: Path) -> Non
 def test_peer_command_lines(tmp_path: Path) -> None:
     work = tmp_path / "work"
     arguments = ["--tiers", "0,2", "--witnesses", "1", "--authority", "--seed", "7"]
-    arguments += ["--exit-after-steps", "3", "--set", "rounds.pipeline_depth=0"]
+    arguments += ["--exit-after-steps", "3", "--set", "optimizer.bits=2"]
     until_all_started = {"0": {"hold_at": 0, "until_launches": 3}}
     result, outcome = localnet(
         tmp_path, *arguments, "--keep", str(work), misfortunes=until_all_started
@@ -117,7 +117,7 @@ def test_peer_command_lines(tmp_path: Path) -> None:
     assert config.members.init_min_members == 3
     assert set(config.members.allowlist) == {peer["id"] for peer in outcome["peers"]}
     assert config.run.total_tokens == 3 * config.round_tokens
-    assert config.rounds.pipeline_depth == 0
+    assert config.optimizer.bits == 2
     words = [launches(work / f"peer{number}")[0]["argv"] for number in range(3)]
     assert [each[0] for each in words] == ["start", "start", "witness"]
     given = [options(each) for each in words]
