@@ -103,7 +103,7 @@ class CreatedRun:
     data_manifest: bytes
     """The hash of the data manifest."""
     summary: Summary
-    """The time and memory that the run will take."""
+    """The time and memory that the run will take, and its speedup."""
 
 
 def create_run(
@@ -338,8 +338,7 @@ def _plan(
     planner = Planner(config, samples, measured, choices)
     planned = plan(planner)
     before = measure_loss(planned, samples, base, measured, progress)
-    duration_s = planner.estimate_duration_s(planned)
-    return planned, summarize(planned, samples, measured, before, duration_s)
+    return planned, summarize(planned, planner, before)
 
 
 def _add_weights(

@@ -5,9 +5,10 @@ from __future__ import annotations
 import math
 import time
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TypeVar
@@ -42,6 +43,7 @@ from psyche_p2p.train.devices.memory import (
 )
 from psyche_p2p.train.devices.select import choose_device, set_threads
 from psyche_p2p.train.ipc.messages import Apply, Evaluate, Save, Train
+from psyche_p2p.train.ipc.rounds import open_means
 from psyche_p2p.train.options import TrainingOptions
 from psyche_p2p.train.state import TrainingState, make_replica
 from psyche_p2p.train.trainer import Trainer
@@ -53,6 +55,7 @@ _MAX_PARAMETERS = 200_000_000
 _LONGEST_EVALUATION_S = 30.0
 _MAX_ROUNDS, _ENOUGH_S = 3, 3.0
 """The first round also allocates memory, so a short one is repeated."""
+_DECODINGS = 2  # of a received update: to validate it, and to add it
 _Result = TypeVar("_Result")
 
 
@@ -65,13 +68,32 @@ class Measurement:
     sample_s: float
     """The forward and backward pass of one sample."""
     step_s: float
-    """One local step, with its share of encoding the update."""
+    """One local step of `muloco`; 0 with `adamw`."""
+    encode_s: float
+    """Loading a round's weights, and quantizing and storing its update."""
     apply_s: float
+    """A round of one update: decoding it, the optimizer's step, and the roots."""
+    receive_s: float
+    """Each further update: validating it, and adding it to the mean."""
     evaluate_s: float
     """One held-out sample, at every tier."""
     save_s: float
     is_whole: bool = True
     """False if only the first layers were measured."""
+
+    def scale(self, computed: float, trained: float) -> Measurement:
+        """Extrapolate to so many times the multiplied weights, and the trained parameters."""
+        return replace(
+            self,
+            load_s=self.load_s * computed,
+            sample_s=self.sample_s * computed,
+            evaluate_s=self.evaluate_s * computed,
+            step_s=self.step_s * trained,
+            encode_s=self.encode_s * trained,
+            apply_s=self.apply_s * trained,
+            receive_s=self.receive_s * trained,
+            save_s=self.save_s * trained,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,27 +160,34 @@ def _measure(state: TrainingState, whole: ModelConfig, load_s: float, scratch: P
     rounds: list[tuple[float, ...]] = []
     while len(rounds) < _MAX_ROUNDS and sum(map(sum, rounds)) < _ENOUGH_S:
         rounds.append(_time_round(trainer, state, len(rounds)))
-    evaluate_s, sample_s, step_s, apply_s = map(min, zip(*rounds, strict=True))
+    evaluate_s, sample_s, rest_s, apply_s, decode_s = map(min, zip(*rounds, strict=True))
+    step_s = trainer.measure().step_s if state.config.optimizer.name == "muloco" else 0.0
     _, save_s = _time(lambda: trainer.save(Save(str(scratch / "checkpoint"))))
-    computed = _count_multiplied(whole) / _count_multiplied(part)
-    trained = count_parameters(whole) / count_parameters(part)
     threads = torch.get_num_threads()
-    return Measurement(
+    measured = Measurement(
         device=f"{threads} CPU thread{'s' * (threads > 1)}"
         if state.device.type == "cpu"
         else str(state.device),
-        load_s=load_s * computed,
-        sample_s=sample_s * computed,
-        step_s=step_s * trained,
-        apply_s=apply_s * trained,
-        evaluate_s=evaluate_s * computed,
-        save_s=save_s * trained,
+        load_s=load_s,
+        sample_s=sample_s,
+        step_s=step_s,
+        encode_s=max(0.0, rest_s - step_s),
+        apply_s=apply_s,
+        receive_s=_DECODINGS * decode_s,
+        evaluate_s=evaluate_s,
+        save_s=save_s,
         is_whole=part == whole,
     )
+    computed = _count_multiplied(whole) / _count_multiplied(part)
+    return measured.scale(computed, count_parameters(whole) / count_parameters(part))
 
 
 def _time_round(trainer: Trainer, state: TrainingState, index: int) -> tuple[float, ...]:
-    """Work on one micro-batch; time a held-out sample, a trained one, a step and the update."""
+    """Time a round of one micro-batch and one step.
+
+    Returns the seconds of a held-out sample, a trained one, the rest of training, applying, and
+    decoding the update.
+    """
     rate, size = learning_rate_to_bits(state.config.schedule.learning_rate), state.micro_batch
     count = min(size, state.samples.heldout_count)
     evaluate_s = _time(lambda: trainer.evaluate(Evaluate(count)))[1] / count if count else 0.0
@@ -166,11 +195,11 @@ def _time_round(trainer: Trainer, state: TrainingState, index: int) -> tuple[flo
     made, train_s = _time(lambda: trainer.train(command))
     own = made.commitment
     update = AttestedBlob(own.batch, state.peer, own.blob_hash, own.payload_hash)
-    _, apply_s = _time(
-        lambda: trainer.apply(Apply(ClosedRound(own.round, rate, 1, command.bits, (update,))))
-    )
+    closed = ClosedRound(own.round, rate, command.local_steps, command.bits, (update,))
+    _, apply_s = _time(lambda: trainer.apply(Apply(closed)))
+    _, decode_s = _time(lambda: deque(open_means(state.config, state.store, closed, UNIVERSAL), 0))
     sample_s = state.config.data.sequence_length / made.speed.tokens_per_s
-    return evaluate_s, sample_s, train_s - size * sample_s, apply_s
+    return evaluate_s, sample_s, train_s - size * sample_s, apply_s, decode_s
 
 
 def _time(action: Callable[[], _Result]) -> tuple[_Result, float]:

@@ -14,6 +14,7 @@ from psyche_p2p.data.samples import SampleSource, SlotSamples
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.node.training.checkpoints import count_eval_samples
 from psyche_p2p.runs.measure import Measurement
+from psyche_p2p.runs.speedup import CONSENSUS_S, Prediction, estimate_work_s, predict_speedup
 from psyche_p2p.text import show_duration
 
 _TOKENS_KEY, LENGTH_KEY = "run.total_tokens", "data.sequence_length"
@@ -21,16 +22,14 @@ BATCH_KEYS = ("rounds.global_batch_size_start", "rounds.global_batch_size_end")
 BASE_BATCH, CHECKPOINTS = 16, 10
 _MIN_BATCH, _MAX_BATCH = 4, 256
 _MIN_ROUNDS, _TARGET_ROUNDS, _MAX_ROUNDS = 30, 1000, 1 << 32
-_GROWTHS, _MIN_STEPS = (1, 2, 4, 8, 16), 100
-"""A planned batch may grow on slow links, as long as the run keeps so many optimizer steps."""
+_MAX_GROWTH = 16
+"""Allowed for a planned batch size. The run's own planner keeps enough steps when it grows one."""
 _PASSES = 3
 _LONGEST_DEFAULT_S = 7 * 86400.0
 """The default budget ends within a week, so that its learning rate schedule completes."""
 _EPOCH_S, _ROUND_S = 600.0, 300.0
 _LAUNCH_S = 15.0
-"""Starting a peer's processes and its network, its last text sample, and writing its result."""
-_CONSENSUS_S = 0.05
-"""Validating a lone trainer's update and deciding the round's block."""
+"""Starting a peer's processes and its network, and writing its result."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +44,12 @@ class Choices:
     """A budget in tokens, rounded down to whole rounds."""
     changes: Mapping[str, Any] = field(default_factory=dict)
     """Values by dotted key, such as `schedule.learning_rate`."""
+    speeds: tuple[float, ...] = ()
+    """The relative speeds of the machines to predict the speedup for, this machine's first. By
+    default they are equal, and as many as the run begins with, but at least two.
+    """
+    link_mbit: float = 100.0
+    """The bandwidth of each of these machines, in Mbit/s."""
 
     def __post_init__(self) -> None:
         if self.budget_count > 1:
@@ -59,6 +64,12 @@ class Choices:
 
 
 NO_CHOICES = Choices()
+
+
+def count_rounds(config: RunConfig) -> int:
+    """Count a run's rounds at its final batch size."""
+    batch = config.rounds.global_batch_size_end
+    return math.ceil(config.run.total_tokens / (batch * config.data.sequence_length))
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,26 +88,26 @@ class Planner:
             ConfigError: The budget is too small for one round.
         """
 
-        def count_rounds(batch: int) -> int:
+        def fit_rounds(batch: int) -> int:
             return self._count_rounds(batch, is_tuned=True)
 
         batch = BASE_BATCH
         if chosen := [value for key, value in self.choices.changes.items() if key in BATCH_KEYS]:
             batch = max(chosen)
         else:
-            while batch < _MAX_BATCH and count_rounds(self._even_out(batch)) > _TARGET_ROUNDS:
+            while batch < _MAX_BATCH and fit_rounds(self._even_out(batch)) > _TARGET_ROUNDS:
                 batch *= 2
-            while batch > _MIN_BATCH and count_rounds(self._even_out(batch)) < _MIN_ROUNDS:
+            while batch > _MIN_BATCH and fit_rounds(self._even_out(batch)) < _MIN_ROUNDS:
                 batch //= 2
             batch = self._even_out(batch)
-        rounds = count_rounds(batch)
+        rounds = fit_rounds(batch)
         if not self.choices.budget_count:
             rounds = max(_MIN_ROUNDS, rounds)
         config = self._finish(batch, rounds, is_tuned=True)
         if chosen or config.optimizer.name != "adamw":
             return config
-        growth = max(factor for factor in _GROWTHS if factor == 1 or rounds >= factor * _MIN_STEPS)
-        return with_changes(config, {"rounds.max_batch_growth": growth, **self.choices.changes})
+        growth = {"rounds.max_batch_growth": _MAX_GROWTH, **self.choices.changes}
+        return with_changes(config, growth)
 
     def plan_budget(self) -> RunConfig:
         """Apply the budget, if there is one, to a run file whose other settings stay."""
@@ -110,30 +121,41 @@ class Planner:
 
         They are taken to be as fast as this machine, with links that keep up.
         """
-        measured, members, every = self.measured, config.members, config.checkpoint.every_rounds
+        training_s = self._estimate_training_s(config)
+        return training_s + self._estimate_overhead_s(config, training_s)
+
+    def predict(self, config: RunConfig) -> Prediction:
+        """Predict the speedup of the chosen machines."""
+        speeds = self.choices.speeds or (1.0,) * max(2, config.members.init_min_members)
+        overhead_s = self._estimate_overhead_s(config, self._estimate_training_s(config))
+        return predict_speedup(config, self.measured, speeds, self.choices.link_mbit, overhead_s)
+
+    def _estimate_training_s(self, config: RunConfig) -> float:
         batch = config.rounds.global_batch_size_end
-        rounds = math.ceil(config.run.total_tokens / (batch * config.data.sequence_length))
-        training_s = rounds * self._estimate_round_s(config, batch)
+        return count_rounds(config) * self._estimate_round_s(config, batch)
+
+    def _estimate_overhead_s(self, config: RunConfig, training_s: float) -> float:
+        """Estimate the time outside of rounds: start-up, pauses, evaluations and checkpoints."""
+        measured, members, every = self.measured, config.members, config.checkpoint.every_rounds
         benchmark_s = 2 * measured.sample_s + measured.step_s
         start_s = _LAUNCH_S + measured.load_s + benchmark_s + members.waiting_for_members_extra_s
         epochs = math.ceil(training_s / config.rounds.epoch_s)
         pauses_s = epochs * (config.rounds.cooldown_s + members.waiting_for_members_extra_s)
-        checkpoints = epochs + (rounds // every if every else 0)
-        evaluate_s = measured.evaluate_s * min(
-            count_eval_samples(config), self.samples.heldout_count
-        )
+        checkpoints = epochs + (count_rounds(config) // every if every else 0)
+        samples = min(count_eval_samples(config), self.samples.heldout_count)
+        evaluate_s = measured.evaluate_s * samples / members.init_min_members
         saving_s = (checkpoints + 1) * (evaluate_s + measured.save_s)  # and before training
-        return start_s + training_s + pauses_s + saving_s
+        return start_s + pauses_s + saving_s
 
     def _even_out(self, batch: int) -> int:
         """Return the nearest batch size that gives every step of every trainer as many samples."""
-        unit = self.config.members.init_min_members * self.config.optimizer.steps_per_round
+        trainers = len(self.choices.speeds) or self.config.members.init_min_members
+        unit = trainers * self.config.optimizer.steps_per_round
         return unit * max(1, round(batch / unit))
 
     def _estimate_round_s(self, config: RunConfig, batch: int) -> float:
-        measured, own = self.measured, math.ceil(batch / config.members.init_min_members)
-        steps_s = min(own, config.optimizer.steps_per_round) * measured.step_s
-        return own * measured.sample_s + steps_s + measured.apply_s + _CONSENSUS_S
+        speeds = (1.0,) * config.members.init_min_members
+        return estimate_work_s(config, self.measured, speeds, batch) + CONSENSUS_S
 
     def _count_rounds(self, batch: int, *, is_tuned: bool) -> int:
         """Return the rounds of this batch size that the budget has room for."""

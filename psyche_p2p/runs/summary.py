@@ -1,14 +1,14 @@
-"""Describe a new run's time, memory, disk and traffic, and the options that lower them."""
+"""Describe a new run's time, speedup, memory and disk, and the options that improve them."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
-from psyche_p2p.config import LoRAConfig, RunConfig
+from psyche_p2p.config import LoRAConfig, ModelConfig, RunConfig
 from psyche_p2p.coordinator import rules_of
+from psyche_p2p.coordinator.planner import MIN_ROUNDS
 from psyche_p2p.data.samples import SampleSource, SlotSamples
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.hf_decoder import read_hf_config
@@ -18,12 +18,18 @@ from psyche_p2p.model.spec.memory import estimate_audit_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.footprint import estimate_peer_bytes
-from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_round_bytes
+from psyche_p2p.node.storage.capacity import choose_store_bytes
+from psyche_p2p.runs.defaults import LORA_OPTIMIZER
 from psyche_p2p.runs.lora_defaults import DEFAULT_RANK
 from psyche_p2p.runs.measure import InitialLoss, Measurement
+from psyche_p2p.runs.plan import Planner, count_rounds
+from psyche_p2p.runs.speedup import Prediction
 from psyche_p2p.text import round_off, show_duration
 
-_LINK_MBIT, _USUAL_MEMBERS = 10, 4
+_HELPFUL = 1.15
+"""A speedup below this is within the error of the prediction."""
+_FASTER_LINK, _LARGER = 10, 4
+_LORA_SAMPLE_COST = 2 / 3  # the frozen weights get no gradient
 _SHORTER_MINUTES = (60, 10)
 _STEP_BYTES, _WORTHWHILE = 50_000_000, 0.9
 
@@ -36,30 +42,28 @@ class Summary:
     duration_s: float
     memory_bytes: int
     """The peak of all of a peer's processes, with the default options on a CPU."""
+    prediction: Prediction
+    """The speedup of the chosen machines."""
     lines: tuple[str, ...]
     """All of it for a reader."""
 
 
-def summarize(
-    config: RunConfig,
-    samples: SampleSource,
-    measured: Measurement,
-    before: InitialLoss | None,
-    duration_s: float,
-) -> Summary:
-    """Describe a planned run."""
+def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -> Summary:
+    """Describe a run that `planner` has planned."""
+    duration_s, predicted = planner.estimate_duration_s(config), planner.predict(config)
     rows = [
-        *_describe_plan(config, samples, before),
-        ("time", _describe_time(config, measured, duration_s)),
+        *_describe_plan(config, planner.samples, before),
+        ("time", _describe_time(config, planner.measured, duration_s)),
+        *_describe_speedup(config, planner, predicted),
         *_describe_memory(config),
         ("disk", _describe_disk(config)),
-        ("traffic", _describe_traffic(config)),
     ]
     lines = tuple(f"{label + ':' * bool(label):<9}{text}" for label, text in rows)
     return Summary(
         None if before is None else before.loss,
         duration_s,
         _round_up(estimate_peer_bytes(config, UNIVERSAL)),
+        predicted,
         lines,
     )
 
@@ -75,17 +79,62 @@ def _describe_plan(
         yield "data", f"{samples.train_count:,} samples of {length:,} tokens, {held_out}"
     if before is not None:
         yield "before", f"loss {before.loss:.3f} on {before.samples * length:,} held-out tokens"
-    rounds, rate = math.ceil(total / length / batch), config.schedule.learning_rate
+    rounds, rate = count_rounds(config), config.schedule.learning_rate
     what = f"LoRA of rank {rank}" if rank else "all weights"
-    yield "plan", f"{what}, {rounds:,} rounds of {batch} samples{passes}, learning rate {rate:g}"
+    steps = f"{rounds:,} rounds of {batch} samples{passes}"
+    yield "plan", f"{what}, {steps}, {config.optimizer.name} at a learning rate of {rate:g}"
 
 
 def _describe_time(config: RunConfig, measured: Measurement, duration_s: float) -> str:
     trainers = config.members.init_min_members
     where = "this machine" if trainers == 1 else f"{trainers} machines like this"
     shorter = next((minutes for minutes in _SHORTER_MINUTES if duration_s > 120 * minutes), None)
-    options = f"--minutes {shorter}, or more machines" if shorter else "more machines"
-    return f"about {show_duration(duration_s)} on {where} ({measured.device}); less with {options}"
+    less = f"; less with --minutes {shorter}" if shorter else ""
+    return f"about {show_duration(duration_s)} on {where} ({measured.device}){less}"
+
+
+def _describe_speedup(
+    config: RunConfig, planner: Planner, predicted: Prediction
+) -> Iterator[tuple[str, str]]:
+    speeds, is_muloco = predicted.speeds, config.optimizer.name == "muloco"
+    ratios = f" of speeds {':'.join(f'{speed:g}' for speed in speeds)}" * (len(set(speeds)) > 1)
+    setting = f"{len(speeds)} machines{ratios} at {predicted.link_mbit:g} Mbit/s"
+    gain = f"about {predicted.speedup:.1f} times the fastest machine alone"
+    yield "speedup", f"{gain}, with {setting} (--machines, --link-mbit)"
+    size = f"{round_off(predicted.round_bytes / 1e6)} MB a round ({predicted.bits}-bit updates)"
+    growth = f"; rounds grow {predicted.growth} times" * (predicted.growth > 1)
+    yield "", f"each sends and receives {size}{growth}"
+    if predicted.speedup < _HELPFUL:
+        yield "", f"{'a second machine' if len(speeds) == 2 else 'more machines'} will not help"
+    for how, other in _list_remedies(config, planner):
+        if other.speedup >= _HELPFUL * max(1, predicted.speedup):
+            yield "", f"{other.speedup:.1f} times with {how}"
+    if is_muloco and count_rounds(config) < MIN_ROUNDS:
+        cause = f"muloco needs {MIN_ROUNDS} rounds to gain from more machines"
+        yield "warning", f"{cause}, and this run has {count_rounds(config)}: raise its budget"
+
+
+def _list_remedies(config: RunConfig, planner: Planner) -> Iterator[tuple[str, Prediction]]:
+    """Yield the prediction with each change that may raise the speedup."""
+    link_mbit = _FASTER_LINK * planner.choices.link_mbit
+    faster = replace(planner, choices=replace(planner.choices, link_mbit=link_mbit))
+    yield f"a link of {link_mbit:g} Mbit/s", faster.predict(config)
+    batch = _LARGER * config.rounds.global_batch_size_end
+    rounds = config.rounds.model_copy(update={"global_batch_size_end": batch})
+    run = config.run.model_copy(update={"total_tokens": _LARGER * config.run.total_tokens})
+    larger = config.model_copy(update={"rounds": rounds})
+    if count_rounds(larger) >= MIN_ROUNDS:
+        yield f"--batch-size {batch}", planner.predict(larger)
+    else:  # too few steps would be left
+        larger = larger.model_copy(update={"run": run})
+        yield f"--batch-size {batch} and --tokens {run.total_tokens}", planner.predict(larger)
+    rank = DEFAULT_RANK if _could_use_lora(config.model) else config.model.lora.rank // _LARGER
+    if rank:
+        adapted = _with_rank(config, rank)
+        share = count_parameters(adapted.model) / count_parameters(config.model)
+        passes = 1 if config.model.lora.rank else _LORA_SAMPLE_COST
+        lighter = replace(planner, measured=planner.measured.scale(passes, share))
+        yield f"--lora-rank {rank}", lighter.predict(adapted)
 
 
 def _describe_memory(config: RunConfig) -> Iterator[tuple[str, str]]:
@@ -97,10 +146,20 @@ def _describe_memory(config: RunConfig) -> Iterator[tuple[str, str]]:
     for need, how in _list_savings(config):
         if need < _WORTHWHILE * usual:
             yield "", f"{_show_gb(need)} GB with {how}"
-    if model.pretrained.config and not (model.lora.rank or has_other_names(read_hf_config(model))):
-        lora = model.model_copy(update={"lora": LoRAConfig(rank=DEFAULT_RANK)})
-        need = estimate_peer_bytes(config.model_copy(update={"model": lora}), UNIVERSAL)
+    if _could_use_lora(model):
+        need = estimate_peer_bytes(_with_rank(config, DEFAULT_RANK), UNIVERSAL)
         yield "", f"{_show_gb(need)} GB with run create --lora-rank {DEFAULT_RANK}"
+
+
+def _could_use_lora(model: ModelConfig) -> bool:
+    is_full = bool(model.pretrained.config) and not model.lora.rank
+    return is_full and not has_other_names(read_hf_config(model))
+
+
+def _with_rank(config: RunConfig, rank: int) -> RunConfig:
+    model = config.model.model_copy(update={"lora": LoRAConfig(rank=rank)})
+    optimizer = config.optimizer.model_copy(update={"name": LORA_OPTIMIZER})
+    return config.model_copy(update={"model": model, "optimizer": optimizer})
 
 
 def _list_savings(config: RunConfig) -> Iterator[tuple[int, str]]:
@@ -132,13 +191,4 @@ def _describe_disk(config: RunConfig) -> str:
     return (
         f"up to {round_off(choose_store_bytes(config) / 1e9)} GB of updates and weights "
         f"(--store-gb), and {round_off(checkpoints_gb)} GB of checkpoints"
-    )
-
-
-def _describe_traffic(config: RunConfig) -> str:
-    members = max(_USUAL_MEMBERS, config.members.init_min_members)
-    traffic_mb = estimate_round_bytes(config, members) / 1e6
-    return (
-        f"with {members} members, each sends and receives {round_off(traffic_mb)} MB a round: "
-        f"{round_off(8 * traffic_mb / _LINK_MBIT)} s at {_LINK_MBIT} Mbit/s"
     )

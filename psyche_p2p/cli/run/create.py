@@ -7,7 +7,7 @@ import shlex
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -35,6 +35,8 @@ class _Request:
     data: str | None
     out: Path
     trainers: int | None
+    machines: str | None
+    link_mbit: float
     is_open: bool
     private_data: bool
     data_dir: Path | None
@@ -107,6 +109,19 @@ class _Request:
     help="The number of invited trainers to wait for. Until the first epoch ends, only they have "
     "voting rights.  [default: 1, or the value in FILE]",
 )
+@click.option(
+    "--machines",
+    metavar="N|SPEEDS",
+    help="The machines to predict the speedup for: their number, or their relative speeds with "
+    "this machine's first, such as 4:1:1.  [default: --trainers, and at least 2]",
+)
+@click.option(
+    "--link-mbit",
+    type=click.FloatRange(1e-3, 1e9),
+    default=100.0,
+    show_default=True,
+    help="The bandwidth of each of these machines in Mbit/s; if it is asymmetric, the uplink.",
+)
 @open_option
 @click.option(
     "--private-data",
@@ -135,7 +150,8 @@ def create(as_json: bool, **options: Any) -> None:
     FILE can also be the name of a built-in configuration, such as nano or small.
 
     It measures the model on this machine, fits the rounds to the budget, and prints the time and
-    memory that the run will take. Chat data is trained with a completion-only loss.
+    memory that the run will take, and the speedup of more machines. Chat data is trained with a
+    completion-only loss.
 
     \b
     OUT contains:
@@ -199,6 +215,7 @@ def _create_run(request: _Request, progress: Progress) -> CreatedRun:
     # imported late: torch takes seconds to load
     from psyche_p2p.runs.create import create_run, create_run_from_data
     from psyche_p2p.runs.plan import BATCH_KEYS, LENGTH_KEY, Choices
+    from psyche_p2p.runs.speedup import parse_machines
 
     named = dict.fromkeys(BATCH_KEYS, request.batch_size) | {
         "schedule.learning_rate": request.learning_rate,
@@ -206,7 +223,9 @@ def _create_run(request: _Request, progress: Progress) -> CreatedRun:
         LENGTH_KEY: request.sequence_length,
     }
     changes = {key: value for key, value in named.items() if value} | parse_changes(request.changes)
-    choices = Choices(request.minutes, request.passes, request.tokens, changes)
+    speeds = () if request.machines is None else parse_machines(request.machines)
+    budget = request.minutes, request.passes, request.tokens
+    choices = Choices(*budget, changes, speeds, request.link_mbit)
     if request.pretrained is not None and request.data is not None:
         return create_run_from_data(
             request.pretrained,
@@ -235,7 +254,7 @@ def _create_run(request: _Request, progress: Progress) -> CreatedRun:
     )
 
 
-def _describe_run(run: CreatedRun) -> dict[str, str | float | None]:
+def _describe_run(run: CreatedRun) -> dict[str, object]:
     """Return the object that `--json` prints."""
     config = run.config
     return {
@@ -246,6 +265,7 @@ def _describe_run(run: CreatedRun) -> dict[str, str | float | None]:
         "update_bytes": estimate_update_bytes(config),
         "total_tokens": config.run.total_tokens,
         "duration_s": round(run.summary.duration_s, 1),
+        "prediction": asdict(run.summary.prediction),
         "memory_bytes": run.summary.memory_bytes,
         "initial_loss": run.summary.initial_loss,
     }

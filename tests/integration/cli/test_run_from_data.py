@@ -57,6 +57,8 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     assert result.exit_code == 0, result.output + repr(result.exception)
     config = load_run_config(out / "run.toml")
     assert (config.run.name, config.members.init_min_members) == ("my-run", 3)
+    assert (config.optimizer.name, config.schedule.learning_rate) == ("adamw", 1e-4)
+    assert config.rounds.global_batch_size_end % 3 == 0
     assert config.data.serve_to_peers
     assert "every machine that may join can read the data" in result.stdout
     assert load_key(out / "owner.key").peer_id == config.run.owner
@@ -74,23 +76,31 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     assert isinstance(again.exception, StorageError), "the run is not overwritten"
 
 
-def test_lora_has_its_own_default_learning_rate(tmp_path: Path, model: Path) -> None:
+def test_lora_has_the_defaults_of_peft_with_adamw(tmp_path: Path, model: Path) -> None:
     chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
     result = create(model, chats, tmp_path / "run", "--lora-rank", "4")
     assert result.exit_code == 0, result.output + repr(result.exception)
-    assert load_run_config(tmp_path / "run" / "run.toml").schedule.learning_rate == 3e-3
+    config = load_run_config(tmp_path / "run" / "run.toml")
+    assert (config.optimizer.name, config.schedule.learning_rate) == ("adamw", 5e-4)
+    assert config.model.lora.alpha == 8
 
 
 def test_options_decide_the_plan_and_one_trainer_begins(tmp_path: Path, model: Path) -> None:
     chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
     options = "--lora-rank 4 --passes 2 --learning-rate 0.02 --sequence-length 96 --batch-size 2"
-    changes = ("--set", "optimizer.momentum=0.5", "--set", "checkpoint.every_rounds=3")
+    changes: tuple[str, ...] = (
+        "--set",
+        "optimizer.adam_beta1=0.5",
+        "--set",
+        "checkpoint.every_rounds=3",
+    )
+    changes += ("--lora-alpha", "5")
     result = create(model, chats, tmp_path / "run", *options.split(), *changes)
     assert result.exit_code == 0, result.output + repr(result.exception)
     config = load_run_config(tmp_path / "run" / "run.toml")
     assert (config.schedule.learning_rate, config.round_tokens) == (0.02, 2 * 96)
-    assert (config.optimizer.momentum, config.checkpoint.every_rounds) == (0.5, 3)
-    assert config.members.init_min_members == 1
+    assert (config.optimizer.adam_beta1, config.checkpoint.every_rounds) == (0.5, 3)
+    assert (config.members.init_min_members, config.model.lora.alpha) == (1, 5)
     assert "rounds of 2 samples (2 passes)" in result.stdout
     assert "before:  loss " in result.stdout
     assert f"psyche-peer start {tmp_path / 'run'}\n" in result.stdout

@@ -35,7 +35,8 @@ def test_run_file_pins_the_data_and_checkpoint_holds_the_initial_weights(tmp_pat
     checkpoint = open_checkpoint(tmp_path / "run" / "checkpoint")
     assert checkpoint.manifest is not None
     assert checkpoint.manifest.param_root.hex() == values["param_root"]
-    assert values["update_bytes"] == 48_793
+    assert values["update_bytes"] == pytest.approx(1_115_000 * 4.15 / 8, rel=0.001)
+    assert (values["prediction"]["speeds"], values["prediction"]["link_mbit"]) == ([1, 1], 100)
 
 
 @pytest.mark.slow
@@ -55,9 +56,12 @@ def test_no_checkpoint_gives_the_same_param_root(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_create_reports_the_traffic_and_the_disk_requirement(tmp_path: Path) -> None:
-    """1.1 million parameters at 0.35 bits."""
-    output = create("--out", str(tmp_path / "run"), "--no-checkpoint").stdout
-    assert "with 4 members, each sends and receives 0.15 MB a round: 0.12 s" in output
+    """1.1 million parameters at 2.15 bits, to two other machines."""
+    named = ("--machines", "4:1:1", "--link-mbit", "0.01")
+    output = create("--out", str(tmp_path / "run"), "--no-checkpoint", *named).stdout
+    assert "with 3 machines of speeds 4:1:1 at 0.01 Mbit/s" in output
+    assert "each sends and receives 0.6 MB a round (2-bit updates)" in output
+    assert "more machines will not help" in output
     assert "up to 17 GB of updates and weights" in output
     assert "0.013 GB of checkpoints" in output
 
@@ -114,12 +118,19 @@ def test_budget_and_overrides_apply_to_a_run_file(tmp_path: Path) -> None:
     assert 0 < config.schedule.warmup_tokens < config.round_tokens
 
 
+@pytest.mark.slow
+def test_another_optimizer_brings_its_own_learning_rate(tmp_path: Path) -> None:
+    options = ("--no-checkpoint", "--set", "optimizer.name=adamw")
+    assert create("--out", str(tmp_path / "run"), *SMALL, *options).exit_code == 0
+    assert load_run_config(tmp_path / "run" / "run.toml").schedule.learning_rate == 3e-3
+
+
 def test_run_file_explains_its_keys_and_omits_defaults(tmp_path: Path) -> None:
     assert create("--out", str(tmp_path / "run"), "--no-checkpoint", *SMALL).exit_code == 0
     text = (tmp_path / "run" / "run.toml").read_text()
     assert "# The number of tokens per training sample.\nsequence_length = 8\n" in text
     assert "\nprotocol_version = " in text
-    assert "momentum" not in text
+    assert "adam_beta1" not in text
     assert "[network]" not in text
 
 

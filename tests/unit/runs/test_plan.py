@@ -26,11 +26,20 @@ SMOLLM2_135M = {
     "model.num_key_value_heads": 3,
     "model.tie_word_embeddings": True,
     "model.max_tier": 1,
+    "optimizer.name": "adamw",
     "model.max_seq_len": 1024,
     "data.sequence_length": 1024,
 }
 MEASURED = Measurement(
-    "1 CPU thread", load_s=2, sample_s=10, step_s=12, apply_s=2, evaluate_s=5, save_s=2
+    "1 CPU thread",
+    load_s=2,
+    sample_s=10,
+    step_s=0,
+    encode_s=1,
+    apply_s=2,
+    receive_s=1,
+    evaluate_s=5,
+    save_s=2,
 )
 
 
@@ -55,12 +64,27 @@ def count_rounds(config: RunConfig) -> tuple[int, int]:
         (400, {"tokens": 10**8}, 762, 128),
         (400, {"passes": 1, "changes": {"rounds.global_batch_size_start": 3}}, 132, 3),
         (20, {}, 30, 4),
+        (400, {"changes": {"members.init_min_members": 3}}, 79, 15),
+        (400, {"speeds": (1,) * 6}, 66, 18),
+        (400, {"changes": {"members.init_min_members": 3, "optimizer.name": "muloco"}}, 49, 24),
     ],
 )
 def test_batch_size_suits_the_budget(
     slots: int, choices: dict[str, Any], rounds: int, batch: int
 ) -> None:
     assert count_rounds(make_planner(slots, **choices).plan_fine_tuning()) == (rounds, batch)
+
+
+@pytest.mark.parametrize(
+    ("choices", "growth"),
+    [
+        ({}, 16),
+        ({"changes": {"rounds.global_batch_size_start": 16}}, 1),
+        ({"changes": {"rounds.max_batch_growth": 2}}, 2),
+    ],
+)
+def test_only_a_planned_batch_may_grow(choices: dict[str, Any], growth: int) -> None:
+    assert make_planner(**choices).plan_fine_tuning().rounds.max_batch_growth == growth
 
 
 @pytest.mark.parametrize("minutes", [10, 60, 6000])
@@ -70,7 +94,7 @@ def test_minutes_pay_for_start_up_steps_and_evaluations_too(minutes: int) -> Non
     assert 0.85 < planner.estimate_duration_s(config) / (60 * minutes) <= 1
     rounds, batch = count_rounds(config)
     evaluations = rounds // config.checkpoint.every_rounds + 1
-    assert rounds * (10 * batch + 12 + 2) + evaluations * 4 * 5 + 32 < 60 * minutes
+    assert rounds * (10 * batch + 1 + 2) + evaluations * 4 * 5 + 32 < 60 * minutes
 
 
 def test_default_budget_ends_within_a_week() -> None:
@@ -81,13 +105,12 @@ def test_default_budget_ends_within_a_week() -> None:
 def describe(**model: Any) -> str:
     planner = make_planner()
     config = planner.plan_fine_tuning()
-    duration_s = planner.estimate_duration_s(config)
     config = config.model_copy(update={"model": config.model.model_copy(update=model)})
-    return "\n".join(summarize(config, planner.samples, MEASURED, None, duration_s).lines)
+    return "\n".join(summarize(config, planner, None).lines)
 
 
 def test_summary_states_the_time_and_how_to_lower_it() -> None:
-    assert "about 4 h on this machine (1 CPU thread); less with --minutes 60" in describe()
+    assert "about 3 h on this machine (1 CPU thread); less with --minutes 60" in describe()
 
 
 def test_summary_suggests_lora_only_where_it_is_supported() -> None:

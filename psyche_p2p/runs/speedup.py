@@ -1,0 +1,130 @@
+"""Predict how much sooner several machines finish a run than the fastest of them alone (pure).
+
+Shares follow the speeds, and a round has the size at which `coordinator/planner.py` settles: fewer
+bits and then more samples, until trainers are busy. Stragglers and lost rounds are left out.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from psyche_p2p.config import RunConfig
+from psyche_p2p.coordinator import rules_of
+from psyche_p2p.coordinator.planner import find_max_growth
+from psyche_p2p.errors import ConfigError
+from psyche_p2p.node.storage.capacity import estimate_round_bytes, estimate_update_bytes
+from psyche_p2p.runs.measure import Measurement
+
+CONSENSUS_S = 0.05
+"""Validating an update and deciding the round's block."""
+_MAX_MACHINES, _MAX_SPEED_RATIO = 256, 1e6
+_MULOCO_MACHINES, _MULOCO_SPEEDUPS = (1, 2, 4, 8, 32), (1.0, 1.5, 2.7, 4.1, 6.0)
+"""Measured at equal loss on small models: a mean of local steps is worth less than their sum."""
+_BISECTIONS = 40
+
+
+@dataclass(frozen=True, slots=True)
+class Prediction:
+    """A run on several machines."""
+
+    speeds: tuple[float, ...]
+    link_mbit: float
+    speedup: float
+    """The fastest machine's time alone, divided by theirs; for `muloco`, to an equal loss."""
+    bits: int
+    growth: int
+    """The factor on a round's samples, and with `muloco` on its local steps."""
+    round_bytes: int
+    """Sent by each machine in a round, and received."""
+
+
+def parse_machines(text: str) -> tuple[float, ...]:
+    """Parse a number of equal machines, or their relative speeds such as 4:1:1.
+
+    Raises:
+        ConfigError: The text names fewer than two machines, or too many.
+    """
+    try:
+        is_list = ":" in text
+        count = 0 if is_list else min(int(text), _MAX_MACHINES + 1)
+        speeds = tuple(map(float, text.split(":"))) if is_list else (1.0,) * count
+    except ValueError:
+        speeds = ()
+    are_usable = all(1 / _MAX_SPEED_RATIO <= speed <= _MAX_SPEED_RATIO for speed in speeds)
+    if not (are_usable and 2 <= len(speeds) <= _MAX_MACHINES):
+        raise ConfigError(
+            f"--machines {text}: this names no 2 to {_MAX_MACHINES} machines",
+            "give their number, or their relative speeds, such as 4:1:1",
+        )
+    return speeds
+
+
+def estimate_work_s(
+    config: RunConfig, measured: Measurement, speeds: Sequence[float], batch: int, growth: int = 1
+) -> float:
+    """Estimate the time in which machines train, audit and apply a round of `batch * growth`.
+
+    The first of the relative `speeds` is that of the measured machine.
+    """
+    samples, count = batch * growth, len(speeds)
+    steps = config.optimizer.steps_per_round * (growth if config.optimizer.name == "muloco" else 1)
+    fixed_s = min(steps, math.ceil(samples / count)) * measured.step_s + measured.encode_s
+    relative_m = np.array(speeds) / speeds[0]
+    low_s, high_s = 0.0, (samples * measured.sample_s + fixed_s) / max(speeds) * speeds[0]
+    for _ in range(_BISECTIONS * (count > 1)):  # the least time in which all samples are trained
+        middle_s = (low_s + high_s) / 2
+        trained = ((middle_s * relative_m - fixed_s) // measured.sample_s).clip(min=0).sum()
+        low_s, high_s = (low_s, middle_s) if trained >= samples else (middle_s, high_s)
+    if count == 1:
+        return high_s + measured.apply_s
+    received = estimate_round_bytes(config, count) / estimate_update_bytes(config)
+    audit_s = config.committee.audit_fraction * high_s
+    return high_s + audit_s + measured.apply_s + received * measured.receive_s
+
+
+def predict_speedup(
+    config: RunConfig,
+    measured: Measurement,
+    speeds: tuple[float, ...],
+    link_mbit: float,
+    overhead_s: float,
+) -> Prediction:
+    """Predict a run on machines of these relative speeds, the measured one first.
+
+    Args:
+        link_mbit: Each machine's bandwidth, in either direction.
+        overhead_s: The time outside of rounds, which more machines do not shorten.
+    """
+    rules, batch = rules_of(config), config.rounds.global_batch_size_end
+
+    def estimate_s(bits: int, growth: int) -> tuple[float, float]:
+        """Return the work of a round, and its duration."""
+        work_s = estimate_work_s(config, measured, speeds, batch, growth)
+        size_bytes = estimate_round_bytes(config, len(speeds), bits)
+        exchange_s = 8 * size_bytes / (1e6 * link_mbit) + CONSENSUS_S
+        return work_s, max(work_s, exchange_s) if rules.pipeline_depth else work_s + exchange_s
+
+    def is_busy(bits: int, growth: int) -> bool:
+        work_s, round_s = estimate_s(bits, growth)
+        return 1000 * work_s >= rules.min_busy_permille * round_s
+
+    bits, growth, max_growth = rules.max_bits, 1, find_max_growth(rules)
+    while bits > rules.min_bits and not is_busy(bits, growth):
+        bits //= 2
+    while growth < max_growth and not is_busy(bits, growth):
+        if 1000 * estimate_s(bits, growth + 1)[1] > rules.max_planned_ms:
+            break
+        growth += 1
+    rounds = config.run.total_tokens / (batch * config.data.sequence_length)
+    together_s = rounds / growth * estimate_s(bits, growth)[1]
+    if rules.has_local_steps:
+        machines = sum(speeds) / max(speeds)
+        together_s *= machines / float(np.interp(machines, _MULOCO_MACHINES, _MULOCO_SPEEDUPS))
+    alone_s = estimate_work_s(config, measured, (1,), batch) * speeds[0] / max(speeds)
+    speedup = (overhead_s + rounds * alone_s) / (overhead_s + together_s)
+    round_bytes = estimate_round_bytes(config, len(speeds), bits)
+    return Prediction(speeds, link_mbit, speedup, bits, growth, round_bytes)

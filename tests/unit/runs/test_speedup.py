@@ -1,0 +1,109 @@
+"""The predicted speedup, for machines of known speed, and what the summary advises."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.errors import ConfigError
+from psyche_p2p.runs.measure import Measurement
+from psyche_p2p.runs.speedup import Prediction, parse_machines, predict_speedup
+from psyche_p2p.runs.summary import summarize
+from tests.unit.config.test_families import make_run
+from tests.unit.runs.test_plan import make_planner
+
+IDEAL = Measurement(
+    "cuda",
+    load_s=0,
+    sample_s=1,
+    step_s=0,
+    encode_s=0,
+    apply_s=0,
+    receive_s=0,
+    evaluate_s=0,
+    save_s=0,
+)
+"""Only samples take time: a round of 48 takes two machines 24 s. An update of 4 bits is 70 MB."""
+RUN = {
+    "run.total_tokens": 10**9,
+    "committee.audit_fraction": 0.0,
+    "rounds.max_round_train_s": 900.0,
+}
+MULOCO = {"optimizer.name": "muloco"}
+
+
+def predict(
+    machines: str, link_mbit: float = 1e6, measured: Measurement = IDEAL, **changes: Any
+) -> Prediction:
+    config = with_changes(make_planner().config, RUN | changes)
+    return predict_speedup(config, measured, parse_machines(machines), link_mbit, 0)
+
+
+@pytest.mark.parametrize(
+    ("machines", "speedup"), [("2", 2), ("4:1:1", 1.5), ("1:3", 4 / 3), ("5", 4.8), ("1000:1", 1)]
+)
+def test_gradients_scale_with_the_speeds_as_far_as_the_batch_divides(
+    machines: str, speedup: float
+) -> None:
+    assert predict(machines).speedup == pytest.approx(speedup, rel=0.05 * (":" in machines) + 1e-6)
+
+
+def test_audits_and_every_received_update_cost_time() -> None:
+    audited = predict("2", 1e6, IDEAL, **{"committee.audit_fraction": 0.05})
+    assert audited.speedup == pytest.approx(2 / 1.05)
+    assert predict("3", measured=replace(IDEAL, receive_s=4)).speedup == pytest.approx(48 / 24)
+
+
+@pytest.mark.parametrize(
+    ("link_mbit", "changes", "bits", "growth", "speedup"),
+    [
+        (25, {}, 4, 1, 2),
+        (15, {}, 2, 1, 2),
+        (7, {}, 1, 1, 2),
+        (1.6, {}, 1, 1, 0.5),
+        (1.6, {"rounds.max_batch_growth": 16}, 1, 4, 2),
+        (1.6, {"rounds.max_batch_growth": 16, "run.total_tokens": 128 * 48 * 1024}, 1, 2, 1),
+        (25, {"optimizer.bits": 8, "optimizer.overlap": False}, 8, 1, 48 / (24 + 44)),
+        (1000, MULOCO, 4, 1, 1.47),
+        (13, MULOCO, 2, 3, 1.5 * 72 / (72 + 22)),
+    ],
+)
+def test_slow_link_gets_fewer_bits_and_then_larger_rounds(
+    link_mbit: float, changes: dict[str, Any], bits: int, growth: int, speedup: float
+) -> None:
+    predicted = predict("2", link_mbit, **changes)
+    assert (predicted.bits, predicted.growth) == (bits, growth)
+    assert predicted.speedup == pytest.approx(speedup, rel=0.02)
+
+
+@pytest.mark.parametrize("text", ["1", "0", "-2", "257", "9" * 30, "two", "4:", "4:0", "1:nan"])
+def test_unusable_machines_are_refused(text: str) -> None:
+    with pytest.raises(ConfigError, match="such as 4:1:1"):
+        parse_machines(text)
+
+
+def advise(**choices: Any) -> str:
+    planner = replace(make_planner(**choices), measured=IDEAL)
+    config = planner.plan_fine_tuning()
+    model = config.model.model_copy(
+        update={"pretrained": make_run("SmolLM2-135M").model.pretrained}
+    )
+    return "\n".join(summarize(config.model_copy(update={"model": model}), planner, None).lines)
+
+
+def test_summary_says_when_a_second_machine_will_not_help_and_what_would() -> None:
+    slow = advise(link_mbit=5)
+    assert "a second machine will not help" in slow
+    for remedy in ("a link of 50 Mbit/s", "--batch-size 64 and --tokens", "--lora-rank 8"):
+        assert f" times with {remedy}" in slow
+    fast = advise(link_mbit=1000)
+    assert "will not help" not in fast
+    assert " times with " not in fast
+
+
+def test_summary_warns_of_too_few_rounds_for_local_steps() -> None:
+    assert "muloco needs 64 rounds" in advise(passes=2, changes=MULOCO)
+    assert "warning" not in advise(passes=3, changes=MULOCO) + advise(passes=2)
