@@ -15,12 +15,14 @@ _PROGRAMS = ROOT / ".venv" / "conda-forge"
 
 def install_program(name: str, package: str) -> Path:
     """Return the path of a program, installing `package` once; skip the test without micromamba."""
-    prefix = _PROGRAMS / name
-    found = shutil.which(name) or shutil.which(name, path=prefix / "bin")
-    if found is not None:
-        return Path(found)
+    found = shutil.which(name) or shutil.which(name, path=_PROGRAMS / name / "bin")
+    return install_environment(name, package) / "bin" / name if found is None else Path(found)
+
+
+def install_environment(name: str, *arguments: str) -> Path:
+    """Return the prefix of an environment that micromamba creates with these arguments."""
     if shutil.which("micromamba") is None:
         pytest.skip(f"neither {name} nor micromamba is installed")
-    create = ["micromamba", "create", "--yes", "--quiet", "--prefix", str(prefix)]
-    subprocess.run([*create, "--override-channels", "-c", "conda-forge", package], check=True)
-    return prefix / "bin" / name
+    create = ["micromamba", "create", "--yes", "--quiet", "--prefix", str(_PROGRAMS / name)]
+    subprocess.run([*create, "--override-channels", "-c", "conda-forge", *arguments], check=True)
+    return _PROGRAMS / name

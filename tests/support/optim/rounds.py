@@ -1,128 +1,121 @@
-"""Twenty rounds of applying random signs, in one of many ways; run as a program too.
+"""Rounds of portable random updates on a replica. It needs no torch, and runs as a program too.
 
-    python -m tests.support.optim.rounds '{"threads": 2}'      # prints the hash of the parameters
-
-The hash is that of the smallest tier's part, so that peers of all tiers can be compared.
+python -m tests.support.optim.rounds '{"name": "adamw", "steps": 1000}'    # prints the roots
 """
 
 from __future__ import annotations
 
 import json
-import random
 import sys
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from typing import Any, Literal
 
 import numpy as np
-import torch
-from torch import Tensor
+from numpy.typing import NDArray
 
-from psyche_p2p.codec import SignUpdate, VectorLayout, map_positions
-from psyche_p2p.hashing import hash_parts
+from psyche_p2p.codec import BLOCK, Quantized, VectorLayout, quantize, take_corner
+from psyche_p2p.config import ModelConfig, OptimizerConfig
+from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import Tier
+from psyche_p2p.model.spec.init import initial_values
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.optim.aggregation import Contribution, SignAggregator
-from tests.support.codec.builders import make_signs
+from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.optim.aggregation import Contribution, WeightedMean, list_stripes
+from psyche_p2p.optim.optimizer import Step
+from psyche_p2p.optim.replica import Replica
 from tests.support.model.configs import tiny_config
 
-MODEL = tiny_config()
-ROUNDS = 20
-PEER_TIERS = (0, 1, 2, 0, 0)
-WEIGHTS = ((8, 8, 8, 8, 8), (16, 1, 3, 4, 1), (900, 31, 2, 64, 7), (70_001, 5, 999, 20_000, 1))
-"""By turns: equal, with sums of one byte, of two bytes, and too large for that."""
+MODEL = tiny_config(hidden_size=16, intermediate_size=40, num_layers=1, max_tier=2)
+Arrays = Mapping[str, NDArray[np.float32]]
+_TRAINERS = ((0, 900, ()), (1, 31, ()), (0, 70, (range(12), range(25, 33))))
+"""The tier, the tokens and, for a helper, the neurons of each."""
+_IDLE_FROM = 5
+"""From this step on the LM head has no gradient, so its moments decay towards subnormals."""
 
 
 @dataclass(frozen=True)
 class Way:
-    """A way to apply the rounds; without `floats`, equal `shards` must give the same bits."""
+    """A way to take some steps. Only `name`, `steps` and `shards` may change the result."""
 
-    floats: bool = False
-    threads: int = 1
-    shuffled: bool = False
-    held_tier: int = 0
-    hashed_tier: int = 2
+    name: Literal["adamw", "muloco"] = "adamw"
+    steps: int = 20
     shards: int = 1
+    tier: int = 0
+    restart_at: int = 0
+    """Before this step, go on from a snapshot in a new replica."""
+    flushes_to_zero: bool = False
+
+    def to_argument(self) -> str:
+        return json.dumps(asdict(self))
 
 
-def add_floats(vector: Tensor, contributions: Sequence[Contribution], unit: float) -> None:
-    """Sum the updates as floats in peer order: the order-dependent counterexample."""
-    for contribution in contributions:
-        positions, held = map_positions(
-            contribution.signs.positions, make_layout(contribution.tier), make_layout(0)
-        )
-        steps = contribution.signs.values[held] * np.float32(unit / len(contributions))
-        vector.index_add_(0, torch.from_numpy(positions), torch.from_numpy(steps))
+def draw_values(seed: int, tier: int = 0, model: ModelConfig = MODEL) -> dict[str, Any]:
+    """Return about normal values with an RMS of 0.02, which agree across tiers and machines."""
+    shapes = parameter_shapes(model, Tier(tier))
+    return {
+        name: take_corner(initial_values(model, seed, f"{name}.drawn", whole), shapes[name]).copy()
+        for name, whole in parameter_shapes(model).items()
+    }
 
 
-def make_layout(tier: int) -> VectorLayout:
-    return VectorLayout.of(parameter_shapes(MODEL, Tier(tier)))
-
-
-def make_parameters(tier: int) -> Tensor:
-    """Return weights that agree across tiers.
-
-    They come from integers, since torch.randn gives different bits with different SIMD kernels.
-    """
-    whole = make_layout(0)
-    integers = np.random.default_rng(0).integers(-(1 << 20), 1 << 20, whole.size)
-    _, held = map_positions(np.arange(whole.size), whole, make_layout(tier))
-    return torch.from_numpy(integers[held].astype(np.float32)) / (1 << 20)
-
-
-def make_contributions(tiers: Sequence[int], seed: int, share: float = 0.2) -> list[Contribution]:
-    """Return sign updates that mostly agree, as honest ones do."""
-    generator = np.random.default_rng(seed)
-    wanted = make_signs(make_layout(0).size, generator, share)
-    return [_make_contribution(Tier(tier), wanted, generator) for tier in tiers]
-
-
-def _make_contribution(
-    tier: Tier, wanted: SignUpdate, generator: np.random.Generator
+def make_update(
+    values: Arrays, tier: int = 0, bits: int = 8, shards: int = 1, **fields: Any
 ) -> Contribution:
-    positions, held = map_positions(wanted.positions, make_layout(0), make_layout(tier))
-    kept = generator.random(len(positions)) < 0.7
-    down = wanted.down[held] ^ (generator.random(len(positions)) < 0.3)
-    return Contribution(tier, SignUpdate(positions[kept], down[kept]))
+    """Quantize and encode an update of `MODEL`."""
+    stripes = {}
+    for stripe in list_stripes(MODEL, shards):
+        blocks_bk = np.zeros((stripe.count_blocks(tier), BLOCK), np.float32)
+        stripe.pack(stripe.take_strips(values), tier, blocks_bk)
+        stripes[stripe.index] = quantize(blocks_bk, stripe.count_values(tier), bits).encode()
+    return Contribution(Tier(tier), stripes, **fields)
 
 
-def hash_parameters(parameters: Tensor, held: int, hashed: int = 2) -> str:
-    """The hash of a tier's part of the parameters."""
-    layout = make_layout(held)
-    _, chosen = map_positions(np.arange(layout.size), layout, make_layout(hashed))
-    return hash_parts("test parameters", parameters.numpy()[chosen].tobytes()).hex()
+def compute_mean(*updates: Contribution, tier: int = 0) -> dict[str, NDArray[np.float32]]:
+    """Return the mean of some updates with one shard, by tensor."""
+    mean = WeightedMean(MODEL, updates)
+    parts = [mean.compute(stripe, Tier(tier)) for stripe in list_stripes(MODEL)]
+    return VectorLayout.of(parameter_shapes(MODEL, Tier(tier))).split(np.concatenate(parts))
 
 
-def hash_after_rounds(way: Way) -> str:
-    """Twenty rounds at a falling unit, from fixed seeds."""
-    torch.set_num_threads(way.threads)
-    aggregator = SignAggregator(MODEL, Tier(way.held_tier))
-    parameters = make_parameters(way.held_tier)
-    for index in range(ROUNDS):
-        share = 0.2 if index % 2 else 0.02  # with few signs, many tokens have one peer's alone
-        updates = make_contributions(PEER_TIERS, seed=index, share=share)
-        weights = WEIGHTS[index // 2 % len(WEIGHTS)]
-        contributions = [
-            replace(update, weight=weight) for update, weight in zip(updates, weights, strict=True)
-        ]
-        if way.shuffled:
-            random.Random(index).shuffle(contributions)
-        unit = float(np.float32(0.01) / np.float32(index + 1))
-        if way.floats:
-            add_floats(parameters, contributions, unit)
-        elif way.shards > 1:
-            for stripes in aggregator.list_shards(way.shards):
-                sums = aggregator.reduce(contributions, stripes, missing_samples=index % 3 * 7)
-                aggregator.apply_sums(parameters, sums, unit)
-        else:
-            aggregate = aggregator.aggregate(contributions, missing_samples=index % 3 * 7)
-            aggregator.apply(parameters, aggregate, unit)
-    return hash_parameters(parameters, way.held_tier, way.hashed_tier)
+def make_replica(config: OptimizerConfig, tier: int = 0) -> Replica:
+    replica = Replica(config, MODEL, Tier(tier))
+    for name, values in draw_values(0, tier).items():
+        replica.weights[name][...] = values
+    return replica
 
 
-def to_argument(way: Way) -> str:
-    """The way as the argument of this program."""
-    return json.dumps(asdict(way))
+def take_steps(way: Way) -> dict[str, Any]:
+    """Return the log's roots after the steps, and the hash of all bytes that peers sent."""
+    config, sent = OptimizerConfig(name=way.name, weight_decay=0.1), b""
+    replica = make_replica(config, way.tier)
+    for index in range(way.steps):
+        if index == way.restart_at > 0:
+            arrays, replica = replica.to_arrays(Tier(way.tier)), make_replica(config, way.tier)
+            replica.load(arrays, Tier(way.tier), index)
+        bits, updates, means = (1, 2, 4, 8)[index % 4], [], []
+        for place, (tier, tokens, neurons) in enumerate(_TRAINERS):
+            values = draw_values(3 * index + place + 1, tier)
+            values["lm_head.weight"] *= index < _IDLE_FROM
+            updates.append(
+                make_update(values, tier, bits, way.shards, weight=tokens, neurons=neurons)
+            )
+        mean = WeightedMean(MODEL, updates)
+        for stripe in list_stripes(MODEL, way.shards):
+            data = mean.reduce(stripe, bits).encode()
+            summed = Quantized.decode(data, stripe.count_blocks(UNIVERSAL)).expand()
+            own_n = mean.compute(stripe, Tier(way.tier))
+            means.append((stripe, stripe.unpack(summed, way.tier) if way.shards > 1 else own_n))
+            sent = hash_bytes(b"".join((sent, data, *(u.stripes[stripe.index] for u in updates))))
+        replica.step(means, Step(0.01 / (index + 1), 2, (9, 2, 4)))
+    return {"roots": [root.hex() for root in replica.compute_roots()[0]], "sent": sent.hex()}
 
 
 if __name__ == "__main__":
-    sys.stdout.write(hash_after_rounds(Way(**json.loads(sys.argv[1]))))
+    chosen = Way(**json.loads(sys.argv[1]))
+    if chosen.flushes_to_zero:
+        import torch
+
+        torch.set_flush_denormal(True)
+        assert np.float32(1e-30) * np.float32(1e-10) == 0, "numpy shares the thread's mode"
+    json.dump(take_steps(chosen), sys.stdout)

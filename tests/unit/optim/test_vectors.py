@@ -1,4 +1,4 @@
-"""Local steps, sign updates, aggregation and parameter roots match their golden vectors."""
+"""Updates, their encoding and the replicated steps match their golden vectors."""
 
 from __future__ import annotations
 

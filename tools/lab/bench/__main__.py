@@ -10,7 +10,7 @@ from psyche_p2p.cli.exit_codes import run_command
 BENCHMARKS = {
     "adapters": "LoRA fine-tuning by three peers against peft and AdamW on one machine.",
     "bulk": "Blob transfer throughput between two processes, against raw gRPC.",
-    "codec": "Time to compute, encode, decode and apply a sign update.",
+    "codec": "Size of an update, and the time to quantize, validate and apply it.",
     "curve": "The loss of nano with AdamW, against a stored curve.",
     "demo": "Held-out loss and text of the README's tools/localnet.",
     "fairness": "Simulated round time under each attack, in long runs.",
