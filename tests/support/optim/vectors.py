@@ -89,7 +89,9 @@ class _Samples(NoSamples):
     """Skewed random tokens: the builtin text differs between versions of Python."""
 
     def train_samples(self, batch: BatchInterval) -> Samples:
-        drawn = np.frombuffer(draw_bytes("vectors", b"samples", 17 * batch.end), np.uint8).astype(np.int64)
+        drawn = np.frombuffer(draw_bytes("vectors", b"samples", 17 * batch.end), np.uint8).astype(
+            np.int64
+        )
         return (drawn * drawn >> 8).reshape(-1, 17)[batch.start :]
 
 

@@ -85,7 +85,8 @@ def test_void_shard_keeps_its_weights_and_moments() -> None:
     after, moment = replica.to_arrays(UNIVERSAL), f"{STATE_PREFIX}exp_avg"
     np.testing.assert_equal(void.take_strips(after), void.take_strips(before))
     is_kept_n = after[moment] == before[moment]
-    assert is_kept_n[void.parts[0]].all() and not is_kept_n.all()
+    assert is_kept_n[void.parts[0]].all()
+    assert not is_kept_n.all()
 
 
 @BOTH
