@@ -309,7 +309,7 @@ def _run(options: PeerOptions, dashboard_port: int | None, tracker: str | None) 
         if trained is not None:
             from psyche_p2p.cli.run.result import conclude  # imports the network, as `Peer` does
 
-            conclude(trained, options.event_log, options.result_dir)
+            conclude(trained, options.event_log, options.result_dir, merges=options.merges)
     return ExitCode.OK
 
 

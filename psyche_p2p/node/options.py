@@ -182,6 +182,8 @@ class PeerOptions(TrainingOptions):
     """The MatFormer sub-model to train: 0 is the full model, 1 has half the FFN width, 2 a quarter,
     and so on.
     """
+    merges: Annotated[bool, Flag("--merge", only=("start",))] = True
+    """At the end of a LoRA run, also merge the adapter into the base model, as RUN/model."""
     trainer_command: Annotated[
         tuple[str, ...],
         Flag(parse=_split_command, envvar="PSYCHE_TRAINER_COMMAND", is_hidden=True, only=_TRAINERS),

@@ -1,11 +1,11 @@
 """Export what a peer has trained as a model that other tools open.
 
-    model/      the newest weights; of a LoRA run, merged into the base model
+    model/      the newest weights; of a LoRA run, merged into the base model, if that is wanted
     adapter/    the newest LoRA adapter
     best/       like model/, the checkpoint with the lowest held-out loss, if that is an older one
     Modelfile   for `ollama create`
 
-Only the merge of an adapter imports torch.
+Only the merge of an adapter imports torch. Without it, `best/` is an adapter too.
 """
 
 from __future__ import annotations
@@ -29,8 +29,10 @@ BEST_FOLDER, MODELFILE = "best", "Modelfile"
 _MARK = "\N{OBJECT REPLACEMENT CHARACTER}"
 
 
-def export_result(trained: TrainedModel, out: Path) -> Iterator[Path]:
+def export_result(trained: TrainedModel, out: Path, *, merges: bool = True) -> Iterator[Path]:
     """Write a peer's result into a directory, replacing an earlier one; yield each part's path.
+
+    An adapter is yielded before its merge begins.
 
     Raises:
         ResourceError: The base model of an adapter does not fit in memory.
@@ -42,16 +44,20 @@ def export_result(trained: TrainedModel, out: Path) -> Iterator[Path]:
     shutil.rmtree(out / BEST_FOLDER, ignore_errors=True)
     if trained.base is not None:
         _link(trained.newest, out / ADAPTER_FOLDER)
+        shutil.rmtree(out / MODEL_FOLDER, ignore_errors=True)  # it is older than the adapter
+        (out / MODELFILE).unlink(missing_ok=True)
         yield out / ADAPTER_FOLDER
-    for name, checkpoint in ((MODEL_FOLDER, trained.newest), (BEST_FOLDER, trained.best)):
+    has_model = merges or trained.base is None
+    newest = trained.newest if has_model else None
+    for name, checkpoint in ((MODEL_FOLDER, newest), (BEST_FOLDER, trained.best)):
         if checkpoint is None:
             continue
-        if trained.base is None:
-            _link(checkpoint, out / name)
-        else:
+        if trained.base is not None and merges:
             _merge(checkpoint, trained.base, out / name, trained.max_memory_bytes)
+        else:
+            _link(checkpoint, out / name)
         yield out / name
-    if trained.config.model.pretrained.config:
+    if has_model and trained.config.model.pretrained.config:
         write_atomically(out / MODELFILE, make_modelfile(out / MODEL_FOLDER).encode())
         yield out / MODELFILE
 
@@ -107,7 +113,6 @@ def _merge(adapter: Path, base_folder: Path, target: Path, limit_bytes: int) -> 
     need, free = estimate_merge_bytes(base.config), available_bytes(torch.device("cpu"))
     free = min(free, limit_bytes or free)
     if need > free:
-        shutil.rmtree(target, ignore_errors=True)  # it would be older than the adapter
         raise ResourceError(
             f"merging takes {round_off(need / 1e9)} GB of memory, {round_off(free / 1e9)} are free",
             "use the adapter, or run `psyche-peer checkpoint merge` on a larger machine",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import click
@@ -18,56 +18,84 @@ from psyche_p2p.node.storage.home import DEFAULT_HOME
 from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.dashboard import write_report
 from psyche_p2p.observe.overfitting import find_warnings
-from psyche_p2p.observe.run_history import Curve
+from psyche_p2p.observe.run_history import Curve, RunHistory
 from psyche_p2p.runs.result import BEST_FOLDER, MODELFILE, export_result
 
 _REPORT = "report.html"
+_LABELS = {
+    ADAPTER_FOLDER: "LoRA adapter",
+    MODEL_FOLDER: "Model",
+    BEST_FOLDER: "Best model",
+    _REPORT: "Report",
+}
 _log = get_logger(__name__)
 
 
-def conclude(trained: TrainedModel, events: Path, run_folder: Path | None) -> None:
+def conclude(
+    trained: TrainedModel, events: Path, run_folder: Path | None, *, merges: bool = True
+) -> None:
     """Write the result into the run's directory, or else into the peer's home, and print it.
 
-    A failed export is a warning: the checkpoint is still there.
+    Only a peer that has the run's directory merges an adapter, if `merges`. Each path is printed as
+    soon as it exists. A failed export is a warning: the checkpoint is still there.
     """
-    out, written = run_folder or trained.home, dict[str, Path]()
+    out, written, is_founder = run_folder or trained.home, dict[str, Path](), run_folder is not None
+    if not is_json():
+        state = "Done" if trained.is_finished else "Stopped"
+        click.echo(f"{state} after {trained.rounds:,} rounds and {trained.tokens:,} tokens.")
+    _print(_describe_losses(trained.history))
     try:
-        with show_activity("writing the model"):
-            write_report([events], out / _REPORT)
-            written[_REPORT] = out / _REPORT
-            for path in export_result(trained, out):
-                written[path.name] = path
+        for path in _write(trained, events, out, merges=merges and is_founder):
+            written[path.name] = path
+            if is_json():
+                _log.info("result written", path=str(path))
+            _print([(_LABELS[path.name], str(path))] if path.name in _LABELS else [])
     except PsycheError as error:
         _log.warning("the result is incomplete", cause=str(error))
+    _print(_advise(trained, written, out, is_founder=is_founder))
     if is_json():
         paths = {name: str(path) for name, path in written.items()}
         click.echo(json.dumps({"rounds": trained.rounds, "tokens": trained.tokens, **paths}))
-        return
-    state = "Done" if trained.is_finished else "Stopped"
-    click.echo(f"{state} after {trained.rounds:,} rounds and {trained.tokens:,} tokens.")
-    for label, text in _describe(trained, written, out, is_founder=run_folder is not None):
-        click.echo(f"  {label:15}{text}")
 
 
-def _describe(
-    trained: TrainedModel, written: dict[str, Path], out: Path, *, is_founder: bool
-) -> Iterator[tuple[str, str]]:
-    history, name = trained.history, trained.config.run.name
+def _write(trained: TrainedModel, events: Path, out: Path, *, merges: bool) -> Iterator[Path]:
+    """Write the parts of the result. The activity's line is gone whenever one is yielded."""
+    write_report([events], out / _REPORT)
+    yield out / _REPORT
+    parts = export_result(trained, out, merges=merges)
+    while True:
+        with show_activity("writing the model"):
+            path = next(parts, None)
+        if path is None:
+            return
+        yield path
+
+
+def _print(lines: Iterable[tuple[str, str]]) -> None:
+    if not is_json():
+        for label, text in lines:
+            click.echo(f"  {label:15}{text}")
+
+
+def _describe_losses(history: RunHistory) -> Iterator[tuple[str, str]]:
     if history.heldout:
         yield "Held-out loss", _describe_change(history.heldout[min(history.heldout)])
     if history.general.last is not None:
         yield "General text", _describe_change(history.general)
     yield from (("Warning", warning) for warning in find_warnings(history))
-    model = written.get(MODEL_FOLDER)
-    yield "Model" if model else "Checkpoint", str(model or trained.newest)
-    for label, key in (
-        ("LoRA adapter", ADAPTER_FOLDER),
-        ("Best model", BEST_FOLDER),
-        ("Report", _REPORT),
-    ):
-        if key in written:
-            yield label, str(written[key])
-    if model and trained.config.model.architecture != "custom":
+
+
+def _advise(
+    trained: TrainedModel, written: dict[str, Path], out: Path, *, is_founder: bool
+) -> Iterator[tuple[str, str]]:
+    history, name = trained.history, trained.config.run.name
+    model, adapter = written.get(MODEL_FOLDER), written.get(ADAPTER_FOLDER)
+    if model is None and adapter is not None and trained.base is not None:
+        places = f"{_quote(adapter)} {_quote(trained.base)} {name}-merged"
+        yield "Merge it", f"psyche-peer checkpoint merge {places}"
+    elif model is None:
+        yield "Checkpoint", str(trained.newest)
+    elif trained.config.model.architecture != "custom":
         yield "Try it", format_generate_command(model, out)
     if MODELFILE in written:
         yield "Ollama", f"ollama create {name} -f {_quote(written[MODELFILE])} && ollama run {name}"
@@ -79,7 +107,7 @@ def _describe(
     if (home := trained.home.parents[1]) != DEFAULT_HOME.expanduser():
         more += f" --home {_quote(home)}"
     if trained.is_finished:
-        source = _quote(written.get(ADAPTER_FOLDER) or model or trained.newest)
+        source = _quote(adapter or model or trained.newest)
         again = _quote(Path(f"{out}-longer"))
         yield "Train longer", f"psyche-peer run continue {source} {more} --out {again}"
     else:

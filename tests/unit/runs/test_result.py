@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from dataclasses import replace
 from pathlib import Path
 
@@ -10,7 +11,7 @@ import torch
 
 from psyche_p2p.cli.run.result import conclude
 from psyche_p2p.config import LoRAConfig
-from psyche_p2p.errors import StorageError
+from psyche_p2p.errors import ExitCode, StorageError
 from psyche_p2p.events import Evaluated
 from psyche_p2p.ids import RoundIndex
 from psyche_p2p.model.checkpoint.base_model import load_merged
@@ -22,6 +23,7 @@ from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.runs.infer import find_checkpoint, load_checkpoint
 from psyche_p2p.runs.result import export_result, make_modelfile
+from tests.support.cli.shell import run
 from tests.support.coordinator.world import make_config
 from tests.support.model.pretrained_models import store_pretrained_model
 from tests.support.observe.run_events import ME, run_events, to_lines
@@ -63,7 +65,7 @@ def test_stopped_run_leaves_its_last_and_best_model(
     printed = " ".join(capsys.readouterr().out.split())
     assert printed.startswith("Stopped after 8 rounds and 9,000 tokens.")
     assert "5.000 (round 0) -> 4.000 (round 8) Warning the held-out loss has risen" in printed
-    assert f"Model {out}/model Best model {out}/best Report {out}/report.html" in printed
+    assert f"Report {out}/report.html Model {out}/model Best model {out}/best" in printed
     assert f"psyche-peer run amend {out} --tokens" in printed
     for name, source in (("model", "round-8"), ("best", "round-4")):
         assert open_checkpoint(out / name).manifest == open_checkpoint(tmp_path / source).manifest
@@ -84,6 +86,36 @@ def test_adapter_is_merged_for_ollama(
     merged = load_checkpoint(find_checkpoint(str(out)).folder).model
     torch.testing.assert_close(merged(TOKENS), load_merged(adapted.newest)(TOKENS))
     assert find_checkpoint(str(out), prefers_adapter=True).folder == out / "adapter"
+
+
+@pytest.mark.slow
+def test_adapter_is_written_before_its_merge_begins(adapted: TrainedModel, tmp_path: Path) -> None:
+    out = tmp_path / "out"
+    parts = export_result(adapted, out)
+    assert next(parts) == out / "adapter"
+    assert [path.name for path in out.iterdir()] == ["adapter"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_founder", [False, True], ids=["joiner", "founder with --no-merge"])
+def test_unmerged_adapter_comes_with_the_command_that_merges(
+    adapted: TrainedModel,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    is_founder: bool,
+) -> None:
+    out = tmp_path / "out"
+    trained = replace(adapted, home=out / "runs" / "id", best=adapted.newest)
+    trained.home.mkdir(parents=True)
+    conclude(trained, tmp_path / "events", out if is_founder else None, merges=not is_founder)
+    written = {path.name for path in (out if is_founder else trained.home).iterdir()}
+    assert written - {"runs"} == {"adapter", "best", "report.html"}
+    command = capsys.readouterr().out.partition("Merge it")[2].splitlines()[0]
+    monkeypatch.chdir(tmp_path)
+    assert run(*shlex.split(command)[1:]) == ExitCode.OK
+    merged = load_checkpoint(tmp_path / f"{CONFIG.run.name}-merged").model
+    torch.testing.assert_close(merged(TOKENS), load_merged(adapted.newest)(TOKENS))
 
 
 @pytest.mark.slow
