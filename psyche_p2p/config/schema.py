@@ -172,8 +172,10 @@ class MembersConfig(Section):
     """
     max_members: Annotated[int, Field(ge=1, le=256)] = 256
     """The maximum number of members in a membership epoch. Further peers wait for the next."""
-    waiting_for_members_extra_s: Seconds = 3.0
-    """Seconds to keep waiting for more members after the minimum has been reached."""
+    waiting_for_members_extra_s: Seconds = 0.1
+    """Seconds to keep waiting for more members after the minimum has been reached. A trainer that
+    comes later works at once, and votes from the next membership epoch.
+    """
     max_missed_rounds: Annotated[int, Field(ge=1, le=1000)] = 2
     """The number of consecutive missed rounds after which a member is dropped."""
     vesting_epochs: Annotated[int, Field(ge=0, le=64)] = 3
@@ -199,8 +201,10 @@ class RoundsConfig(Section):
     """The length of a membership epoch in seconds. Waiting peers are admitted when it ends."""
     warmup_s: Seconds = 60.0
     """Seconds that members have to load the model before a membership epoch starts training."""
-    cooldown_s: Seconds = 10.0
-    """Seconds reserved for writing checkpoints at the end of a membership epoch."""
+    cooldown_s: Seconds = 0.1
+    """The least seconds between a membership epoch's last round and its end, which also waits for
+    the members to agree on the weights.
+    """
     max_round_train_s: Seconds = 300.0
     """The round timeout in seconds. The round then closes with the witnessed contributions."""
     global_batch_size_start: Positive = 32

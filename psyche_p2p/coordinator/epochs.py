@@ -105,7 +105,8 @@ def apply_enter(state: State, command: Enter, verify: Verify) -> State:
     """TRAIN: give trainers that joined mid-epoch work from the next round on.
 
     Keys are free, so until they deliver an update no round waits for them, and they get one
-    sample. A returning trainer is waited for, once per stay in which it delivered.
+    sample. A returning trainer is waited for, once per stay in which it delivered, and so is a
+    granted one on its first entry.
     """
     require_phase(state, Phase.TRAIN)
     require_epoch(state, command.epoch)
@@ -142,7 +143,7 @@ def _list_retained(state: State) -> Iterator[Member]:
     for member in state.members:
         is_here = member.status is MemberStatus.ACTIVE or member.has_voting_rights
         has_worked = member.largest_batch > 0 or state.has_worked(member.peer)
-        if is_here or member.peer in awaited or has_worked:
+        if is_here or member.peer in awaited or has_worked or state.is_granted(member.peer):
             yield member
 
 
@@ -197,10 +198,10 @@ def ready_statement(state: State) -> WarmupDone:
 def _make_late(state: State, applicant: Applicant) -> Member:
     """Make a mid-epoch entrant a member; it has voting rights only if it had them before."""
     before = state.find_member(applicant.peer)
-    has_delivered = before is not None and before.tokens_per_s > 0
+    is_awaited = state.is_granted(applicant.peer) if before is None else before.tokens_per_s > 0
     return replace(
         new_member(applicant.peer, applicant.join),
-        silent_rounds=0 if has_delivered else 1,
+        silent_rounds=0 if is_awaited else 1,
         tokens_per_s=0,
         max_permille=None if before is None else before.max_permille,
         largest_batch=0 if before is None else before.largest_batch,

@@ -236,8 +236,12 @@ class Plan:
         return (account.proven_permille if account else 0) * self.samples // WHOLE_PERMILLE
 
     def _find_ceiling(self, member: Member) -> int:
-        """Return the most samples that a trainer gets: one until its first update arrives."""
-        if self._usual_speed and not member.tokens_per_s:
+        """Return the most samples that a trainer gets: one until its first update arrives.
+
+        A granted trainer's benchmark is believed before that, while rounds wait for it.
+        """
+        is_believed = self._state.is_granted(member.peer) and not member.silent_rounds
+        if self._usual_speed and not (_get_speed(member) if is_believed else member.tokens_per_s):
             return 1
         if member.max_permille is None:
             return 2 * self.samples  # more than all proven and unproven samples
