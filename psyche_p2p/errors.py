@@ -7,6 +7,7 @@
     |   |-- IdentityError      a key file that cannot be used
     |   |-- StorageError       the disk is full, read-only, or holds damaged data
     |   |-- ModelError         a checkpoint, schema or tensor that does not fit
+    |   |   `-- LossDiverged   a loss that is not finite, or far too high
     |   |-- DataError          training data that is missing or not what the manifest says
     |   |-- DivergenceError    this machine keeps computing other parameters than the run
     |   `-- ResourceError      too little memory, no such device, a taken port
@@ -103,6 +104,12 @@ class DivergenceError(LocalError):
     exit_code = ExitCode.DIVERGED
 
 
+class LossDiverged(ModelError):
+    """The loss is not finite, or stays far above its minimum."""
+
+    exit_code = ExitCode.DIVERGED
+
+
 class ResourceError(LocalError):
     """Too little memory, no such device, a taken port."""
 
@@ -111,7 +118,15 @@ class ResourceError(LocalError):
 
 _KINDS: dict[ExitCode, type[LocalError]] = {
     kind.exit_code: kind
-    for kind in (ConfigError, IdentityError, StorageError, ModelError, DataError, ResourceError)
+    for kind in (
+        ConfigError,
+        IdentityError,
+        StorageError,
+        ModelError,
+        LossDiverged,
+        DataError,
+        ResourceError,
+    )
 }
 
 

@@ -262,7 +262,7 @@ class RootAgreed(Event):
 
 @dataclass(frozen=True, slots=True)
 class Evaluated(Event):
-    """The held-out loss of the model at one tier."""
+    """The held-out loss of the model at one tier, from the shares of all trainers."""
 
     NAME: ClassVar[str] = "evaluated"
     param_round: int
@@ -271,12 +271,14 @@ class Evaluated(Event):
     tokens: int = 0
     """The tokens that these weights were trained on, according to the block log."""
     general_loss: float = 0.0
-    """A pretrained model's loss on a built-in general text, at this peer's own tier; else 0."""
+    """A pretrained model's loss on a built-in general text, at this peer's own tier, before the
+    first round and after the last; else 0.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Sampled(Event):
-    """This peer's model continued a prompt. The prompt is the same throughout a run."""
+    """This peer's model continued a prompt, on request. The prompt is the same throughout a run."""
 
     NAME: ClassVar[str] = "sampled"
     param_round: int

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import threading
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import fields, replace
@@ -59,6 +60,7 @@ class _DashboardPort(click.IntRange):
         return None if value == "off" else super().convert(value, param, ctx)
 
 
+_SAMPLE_POLL_S = 0.5
 _log = get_logger(__name__)
 _display_options = with_options(
     click.option(
@@ -118,7 +120,7 @@ def start(directory: Path | None, **args: Any) -> int:
       8    model mismatch
       9    training data mismatch
       10   memory, device, port or clock problem; home or identity in use
-      12   weights diverged from the run's three times in a row
+      12   the loss diverged, or the weights differed from the run's three times in a row
       130  second Ctrl-C
     """
     if directory is not None:
@@ -275,13 +277,14 @@ def _require_login(repo: str) -> None:
 
 def _run(options: PeerOptions, dashboard_port: int | None, tracker: str | None) -> int:
     """Run a peer to completion, and record the reason it stopped as its last event."""
-    home = Home(options.home)
+    home, wants_sample = Home(options.home), threading.Event()
     # lock first, so as not to write to the event log of a peer that is running there
     with home.locked(), EventLog.open(options.event_log) as log, ExitStack() as stack:
         view = stack.enter_context(PeerView(options.event_log))
         if dashboard_port is not None:
+            on_sample = None if options.is_witness else wants_sample.set
             dashboard = stack.enter_context(
-                Dashboard([options.event_log], dashboard_port, home.page_port)
+                Dashboard([options.event_log], dashboard_port, home.page_port, on_sample)
             )
             _log.info("dashboard ready", url=dashboard.address)
             view.dashboard_url = dashboard.address
@@ -296,7 +299,7 @@ def _run(options: PeerOptions, dashboard_port: int | None, tracker: str | None) 
             log.write(Restarted("node", "started again in its home"))
         try:
             trained = asyncio.run(
-                run_with_graceful_stop(lambda stop: _live(options, stop, emit, view))
+                run_with_graceful_stop(lambda stop: _live(options, stop, emit, view, wants_sample))
             )
         except PsycheError as error:
             log.write(Stopped(str(error), error.exit_code))
@@ -304,12 +307,17 @@ def _run(options: PeerOptions, dashboard_port: int | None, tracker: str | None) 
         except (KeyboardInterrupt, asyncio.CancelledError):
             log.write(Stopped("interrupted", ExitCode.INTERRUPTED))
             raise click.Abort from None
-        log.write(Stopped("in order", ExitCode.OK))
+        failure = None if trained is None else trained.divergence
+        log.write(
+            Stopped(str(failure or "in order"), failure.exit_code if failure else ExitCode.OK)
+        )
         stack.close()
         if trained is not None:
             from psyche_p2p.cli.run.result import conclude  # imports the network, as `Peer` does
 
             conclude(trained, options.event_log, options.result_dir, merges=options.merges)
+    if failure is not None:
+        raise failure
     return ExitCode.OK
 
 
@@ -322,7 +330,11 @@ def _fan_out(*listeners: Callable[[Event], None]) -> Callable[[Event], None]:
 
 
 async def _live(
-    options: PeerOptions, stop: asyncio.Event, emit: Callable[[Event], None], view: PeerView
+    options: PeerOptions,
+    stop: asyncio.Event,
+    emit: Callable[[Event], None],
+    view: PeerView,
+    wants_sample: threading.Event,
 ) -> TrainedModel | None:
     # gRPC's C core logs every failed handshake, which includes each rejected non-member; our own
     # failures are raised. It reads this variable once, on import.
@@ -330,6 +342,17 @@ async def _live(
     with activity("starting"):
         from psyche_p2p.node.peer import Peer  # imported late: it takes a second to load
 
-    return await Peer(options, SystemHost(), emit, view.confirm if has_terminal() else None).run(
-        stop
-    )
+    peer = Peer(options, SystemHost(), emit, view.confirm if has_terminal() else None)
+
+    async def forward_requests() -> None:
+        while True:
+            await asyncio.sleep(_SAMPLE_POLL_S)
+            if wants_sample.is_set():
+                wants_sample.clear()
+                peer.request_sample()
+
+    forwarding = asyncio.create_task(forward_requests())
+    try:
+        return await peer.run(stop)
+    finally:
+        forwarding.cancel()

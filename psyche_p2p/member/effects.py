@@ -17,7 +17,7 @@ from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
 from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, SignedCommitment
-from psyche_p2p.wire.messages import AttestedBlob, ShardSum
+from psyche_p2p.wire.messages import AttestedBlob, HeldoutLoss, ShardSum
 from psyche_p2p.wire.records import Audit, ClosedRound, OpenRound, Slot
 
 
@@ -198,9 +198,17 @@ class StoreParameters:
 
 @dataclass(frozen=True, slots=True)
 class Evaluate:
-    """An epoch is over: measure the held-out loss and write a checkpoint."""
+    """An epoch is over: write a checkpoint, and measure the held-out loss if that is due."""
 
     is_last: bool
+
+
+@dataclass(frozen=True, slots=True)
+class CountHeldout:
+    """Count another member's share of an evaluation, which is only a claim."""
+
+    peer: PeerId
+    claim: HeldoutLoss
 
 
 @dataclass(frozen=True, slots=True)
@@ -252,6 +260,7 @@ Effect: TypeAlias = (
     | RecountParameters
     | StoreParameters
     | Evaluate
+    | CountHeldout
     | AskForBlocks
     | SetTimer
     | Report

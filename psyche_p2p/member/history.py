@@ -14,11 +14,11 @@ from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.wire import Commitment
-from psyche_p2p.wire.records import ClosedRound
+from psyche_p2p.wire.records import ClosedRound, Slot
 
 KEPT_ROUNDS = 96
 """The fewest past rounds whose updates a peer keeps, for recounts and for returning peers."""
-_KEPT_ROOTS = 512
+_KEPT_ROOTS, _KEPT_SLOT_ROUNDS = 512, 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +48,7 @@ class RoundHistory:
         self._progress: dict[RoundIndex, tuple[int, int]] = {}
         """`first_sample` and `tokens` of `AgreedRoots`, by closed rounds."""
         self._epochs: dict[RoundIndex, EpochIndex] = {}
+        self._slots: dict[RoundIndex, tuple[Slot, ...]] = {}
         self.known_round = RoundIndex(0)
         """The first round that this history has seen: it may begin at an anchor."""
         self._previous: State | None = None
@@ -134,6 +135,10 @@ class RoundHistory:
             for closed in map(self.round, map(RoundIndex, settled))
         )
 
+    def slots_of(self, index: RoundIndex) -> tuple[Slot, ...]:
+        """Return the slots of an open or recent round; empty for any other."""
+        return self._slots.get(index, ())
+
     def epoch_of(self, index: RoundIndex) -> EpochIndex | None:
         """Return the epoch in which a round opened, or None if it was pruned."""
         return self._epochs.get(index)
@@ -152,6 +157,8 @@ class RoundHistory:
         ends = [blob.batch.end for closed in state.closed_rounds[-1:] for blob in closed.accepted]
         self._progress[state.closed_count] = max([earlier, *ends]), state.trained_tokens
         self._epochs |= {opened.round: state.epoch for opened in state.open_rounds}
+        self._slots |= {opened.round: opened.slots for opened in state.open_rounds}
+        _keep_last(self._slots, _KEPT_SLOT_ROUNDS)
         _keep_last(self._progress)
         _keep_last(self._epochs)
 
@@ -170,8 +177,8 @@ def _count_certified(before: State) -> int:
     )
 
 
-def _keep_last(table: dict[RoundIndex, Any]) -> None:
-    while len(table) > _KEPT_ROOTS:
+def _keep_last(table: dict[RoundIndex, Any], most: int = _KEPT_ROOTS) -> None:
+    while len(table) > most:
         del table[next(iter(table))]
 
 

@@ -9,7 +9,7 @@ from typing import TypeAlias
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.ids import EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, Verdict
-from psyche_p2p.wire.messages import AttestedBlob, ShardSum
+from psyche_p2p.wire.messages import AttestedBlob, HeldoutLoss, ShardSum
 
 Roots: TypeAlias = tuple[ParamRoot, ...]
 """One param root per tier, smallest model first."""
@@ -145,6 +145,13 @@ class ParametersRecounted:
 
 
 @dataclass(frozen=True, slots=True)
+class HeldoutMeasured:
+    """Our trainer has computed its share of an evaluation."""
+
+    share: HeldoutLoss
+
+
+@dataclass(frozen=True, slots=True)
 class Speed:
     """Our trainer's current speed, in the units of `Capabilities`."""
 
@@ -189,6 +196,7 @@ Input: TypeAlias = (
     | WorkRepeated
     | ParametersChanged
     | ParametersRecounted
+    | HeldoutMeasured
     | Speed
     | TimerFired
     | LeaveRequested

@@ -36,6 +36,7 @@ from psyche_p2p.member.distillation import Distillation
 from psyche_p2p.member.effects import (
     AppendBlock,
     ApplyRounds,
+    CountHeldout,
     Effect,
     Evaluate,
     ReplaceParameters,
@@ -51,6 +52,7 @@ from psyche_p2p.member.inputs import (
     BlobRefused,
     BlocksReceived,
     HeightReported,
+    HeldoutMeasured,
     Input,
     LeaveRequested,
     MessageReceived,
@@ -72,7 +74,7 @@ from psyche_p2p.member.rounds import Rounds, compute_retry_ms
 from psyche_p2p.member.shards import Shards
 from psyche_p2p.member.voting import FollowedRun, Voting
 from psyche_p2p.wire import Commitment, Envelope, Join, Phase, Proposal, Role, Verdict, Vote
-from psyche_p2p.wire.messages import Receipt
+from psyche_p2p.wire.messages import HeldoutLoss, Receipt
 from psyche_p2p.wire.records import Applicant
 
 REPEAT_MS = 2000
@@ -238,7 +240,7 @@ class Member:
                 self._shards.on_commitments(commitment.round)
             case WorkRepeated(verdict):
                 self._audits.on_verdict(verdict)
-            case ParametersChanged() | ParametersRecounted() | Speed():
+            case ParametersChanged() | ParametersRecounted() | Speed() | HeldoutMeasured():
                 self._on_trainer(event)
             case LeaveRequested(reason):
                 self._membership.leave(self.state, reason)
@@ -256,6 +258,9 @@ class Member:
             if envelope.sender == self._me or not self._voting.take(envelope):
                 return False
             self._follow(self._voting.pass_on())
+            return True
+        if isinstance(envelope.message, HeldoutLoss):
+            self._actions.do(CountHeldout(envelope.sender, envelope.message))
             return True
         if not self.mempool.take(envelope):
             return isinstance(envelope.message, Join)  # its refusal may have to be reported
@@ -277,7 +282,12 @@ class Member:
             case BlobMissing():
                 self._rounds.on_missing(event)
 
-    def _on_trainer(self, event: ParametersChanged | ParametersRecounted | Speed) -> None:
+    def _on_trainer(
+        self, event: ParametersChanged | ParametersRecounted | Speed | HeldoutMeasured
+    ) -> None:
+        if isinstance(event, HeldoutMeasured):
+            self._actions.publish(event.share)
+            return
         if isinstance(event, Speed):
             self._membership.on_speed(event, self.state)
             return

@@ -9,6 +9,7 @@ from psyche_p2p import events
 from psyche_p2p.config import run_id
 from psyche_p2p.consensus import IdentitySigner, Persist, SignatureChecker
 from psyche_p2p.coordinator import State
+from psyche_p2p.errors import LossDiverged
 from psyche_p2p.ids import View
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import (
@@ -58,6 +59,7 @@ from psyche_p2p.wire import Phase
 
 LINGER_S = 3.0
 """Time that a peer stays after the run's end, so that others can fetch the last block."""
+_FLUSH_S = 0.2  # for the gossip of this peer's share of the last evaluation
 _LEAVE_TIMEOUT_S = 2.0
 _WAL_PRUNE_INTERVAL = 32  # heights
 _log = get_logger(__name__)
@@ -270,8 +272,19 @@ class Driver:
         _log.info("the run is finished", rounds=rounds)
         await self._model.finish_upload(stop)
         with suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(stop.wait(), max(0.0, until_s - clock()))
+            await asyncio.wait_for(stop.wait(), max(_FLUSH_S, until_s - clock()))
         return await self._model.save_result()
+
+    async def give_up(self, divergence: LossDiverged) -> TrainedModel:
+        """Leave a run that has diverged, and return its best checkpoint or raise `divergence`."""
+        await self.leave("the loss diverged")
+        if (result := self._model.find_result_before(divergence)) is None:
+            raise divergence
+        return result
+
+    def request_sample(self) -> None:
+        """Have the model continue a prompt, which yields a `Sampled` event."""
+        self._model.request_sample()
 
     async def _finish_work(self, stop: asyncio.Event) -> None:
         """Wait until the final weights are evaluated and saved, or until `stop` is set.

@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack
 
 from psyche_p2p import events
 from psyche_p2p.config import run_id
-from psyche_p2p.errors import DivergenceError
+from psyche_p2p.errors import DivergenceError, LossDiverged
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.net.gossip.pubsub import Gossip
 from psyche_p2p.node.connect import LocalPeer, connect
@@ -74,7 +74,8 @@ class Peer:
         """Take part until the run is finished or `stop` is set. Unrecoverable errors propagate.
 
         Returns:
-            The newest weights, or None if this peer has none that were trained.
+            The newest weights, or None if this peer has none that were trained. If training has
+            diverged, the best ones.
         """
         await asyncio.to_thread(self._load_event_history)
         while True:
@@ -86,6 +87,11 @@ class Peer:
                     _log.warning("starting again from a later anchor", cause=error.cause)
             self._driver, self._started_ms = None, self._host.clock.time_ms()
             self._dispatcher.inputs = asyncio.Queue()
+
+    def request_sample(self) -> None:
+        """Have the model continue a prompt; ignored until this peer has synced the log."""
+        if self._driver is not None:
+            self._driver.request_sample()
 
     def _load_event_history(self) -> None:
         for recorded in skim_events(self._options.event_log, _LASTING_EVENTS):
@@ -114,6 +120,9 @@ class Peer:
             assert self._driver is not None, "only a member can diverge"
             await self._driver.leave("diverged")  # so that no round waits for this peer
             raise
+        except LossDiverged as divergence:
+            assert self._driver is not None, "only a member trains"
+            return await self._driver.give_up(divergence)
         return None if self._driver is None else await self._driver.shut_down(stop)
 
     async def _take_part(self, services: RunServices, tree: TaskTree, ended: asyncio.Event) -> None:

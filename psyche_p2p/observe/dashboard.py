@@ -1,4 +1,4 @@
-"""A read-only web dashboard for one peer or several on one machine, and its page as one file.
+"""A web dashboard for one peer or several on one machine, and its page as one file.
 
 It reads the peers' event logs on demand, so it survives restarts and costs almost nothing when
 idle. It listens on loopback only. Since a local browser also runs other sites' pages:
@@ -6,6 +6,7 @@ idle. It listens on loopback only. Since a local browser also runs other sites' 
 - Only loopback names are accepted as Host, against DNS rebinding.
 - Cross-site requests are refused, even those whose response would be opaque.
 - Peer-supplied strings are rendered as text only, and the CSP allows no other script.
+- The one request with an effect, for a text sample, needs a header that no other site may send.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import json
+import math
 import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -44,6 +46,7 @@ _HOST = "127.0.0.1"
 _OUR_NAMES = (_HOST, "localhost", "::1")
 _TIMEOUT_S = 10.0
 _READ_S = 1.0
+_SAMPLE_HEADER, _SAMPLE_EVERY_S = "X-Psyche-Request", 10.0
 _POLL_S = 0.2
 """Maximum time that shutdown waits for the server thread."""
 _FOLDER = Path(__file__).with_name("web")
@@ -112,16 +115,41 @@ class Watcher:
                 tail.close()
 
 
+class _SampleRequests:
+    """A rate limiter of requests for text samples, each of which pauses training."""
+
+    def __init__(self, on_sample: Callable[[], None]) -> None:
+        self._on_sample = on_sample
+        self._next_s = -math.inf
+        self._lock = threading.Lock()
+
+    def submit(self) -> bool:
+        """Pass a request on, or return False if the last was too recent."""
+        with self._lock:
+            if (now_s := SystemClock().monotonic_s()) < self._next_s:
+                return False
+            self._next_s = now_s + _SAMPLE_EVERY_S
+        self._on_sample()
+        return True
+
+
 class Dashboard:
     """A context manager that serves the dashboard from a background thread."""
 
-    def __init__(self, paths: Sequence[Path], port: int = 0, port_file: Path | None = None) -> None:
+    def __init__(
+        self,
+        paths: Sequence[Path],
+        port: int = 0,
+        port_file: Path | None = None,
+        on_sample: Callable[[], None] | None = None,
+    ) -> None:
         """Watch the event logs in `paths`, which need not exist yet.
 
         Port 0 reuses the port saved in `port_file`, so that the URL survives a restart, or takes
-        any free one.
+        any free one. `on_sample` is called, on a server thread, when the user asks for a sample.
         """
         self._watcher = Watcher(paths, SystemClock())
+        self._samples = None if on_sample is None else _SampleRequests(on_sample)
         self._port = port
         self._port_file = port_file
         self._server: _Server | None = None
@@ -150,9 +178,9 @@ class Dashboard:
         )
         if saved_port:
             with suppress(OSError):  # another process has the port now
-                return _Server(saved_port, self._watcher)
+                return _Server(saved_port, self._watcher, self._samples)
         try:
-            server = _Server(self._port, self._watcher)
+            server = _Server(self._port, self._watcher, self._samples)
         except OSError as error:
             raise ResourceError(
                 f"cannot serve the dashboard on port {self._port}: {error.strerror}",
@@ -209,7 +237,8 @@ class _Server(ThreadingTCPServer):
     allow_reuse_address = True
     daemon_threads = True
 
-    def __init__(self, port: int, watcher: Watcher) -> None:
+    def __init__(self, port: int, watcher: Watcher, samples: _SampleRequests | None) -> None:
+        self.samples = samples
         self.watcher = watcher
         super().__init__((_HOST, port), _Handler)
 
@@ -234,7 +263,9 @@ class _Handler(BaseHTTPRequestHandler):
             return
         path = urlsplit(self.path).path
         if path == "/status.json":
-            body = json.dumps(asdict(self.server.watcher.summarize_now()), allow_nan=False)
+            status = asdict(self.server.watcher.summarize_now())
+            status["can_sample"] = self.server.samples is not None
+            body = json.dumps(status, allow_nan=False)
             self._respond(HTTPStatus.OK, "application/json", body.encode())
         elif path == "/metrics":
             body = self.server.watcher.read(render_metrics)
@@ -244,6 +275,17 @@ class _Handler(BaseHTTPRequestHandler):
             self._respond(HTTPStatus.OK, kind, (_FOLDER / name).read_bytes())
         else:
             self._respond(HTTPStatus.NOT_FOUND, "text/plain", b"not found\n")
+
+    def do_POST(self) -> None:
+        """Request a sample. For another site the header takes a CORS preflight, which fails."""
+        samples = self.server.samples
+        if find_refusal(self.headers) or _SAMPLE_HEADER not in self.headers:
+            status = HTTPStatus.FORBIDDEN
+        elif samples is None or self.path != "/sample":
+            status = HTTPStatus.NOT_FOUND
+        else:
+            status = HTTPStatus.ACCEPTED if samples.submit() else HTTPStatus.TOO_MANY_REQUESTS
+        self._respond(status, "text/plain", f"{status.phrase}\n".encode())
 
     def _respond(self, status: HTTPStatus, kind: str, body: bytes) -> None:
         self.send_response(status)

@@ -315,10 +315,9 @@ class RunHistory:
                 curve = self.heldout.setdefault(event.tier, Curve())
                 if curve.last is None or curve.last.round != event.param_round:
                     curve.add(Point(time_ms, event.tokens, event.param_round, event.loss))
-                    if event.general_loss > 0:
-                        self.general.add(
-                            Point(time_ms, event.tokens, event.param_round, event.general_loss)
-                        )
+                if event.general_loss > 0:
+                    point = Point(time_ms, event.tokens, event.param_round, event.general_loss)
+                    self.general.add(point)
             case Sampled():
                 earlier = [made for made in self.samples if made.param_round < event.param_round]
                 self.samples = [*earlier[:1], *earlier[1:][2 - _MOST_SAMPLES :], event]

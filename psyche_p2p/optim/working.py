@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 import torch
 from torch import Tensor
 
-from psyche_p2p.errors import ModelError
+from psyche_p2p.errors import LossDiverged
 from psyche_p2p.model.spec.tiers import Neurons, matformer_prefix_dim
 from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.optim.optimizer import Tensors
@@ -152,5 +152,5 @@ def compute_clip_scale(tensors: Tensors, max_norm: float) -> float:
     norms = torch.stack([torch.linalg.vector_norm(tensor) for tensor in tensors.values()])
     norm = float(torch.linalg.vector_norm(norms))
     if not math.isfinite(norm):
-        raise ModelError(f"the gradient's norm is {norm}", "lower the learning rate")
+        raise LossDiverged(f"the gradient's norm is {norm}", "lower the learning rate")
     return min(1.0, max_norm / norm) if max_norm > 0 and norm > 0 else 1.0

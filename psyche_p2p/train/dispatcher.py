@@ -23,6 +23,7 @@ from psyche_p2p.train.ipc.messages import (
     Apply,
     Evaluate,
     Failed,
+    Generate,
     Load,
     Measure,
     Reexecute,
@@ -87,6 +88,8 @@ def execute_command(trainer: Trainer, audits: AuditExecutor, command: object) ->
             return trainer.measure()
         case Evaluate():
             return trainer.evaluate(command)
+        case Generate():
+            return trainer.generate(command)
         case Save():
             return trainer.save(command)
         case Snapshot():

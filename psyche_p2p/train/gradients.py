@@ -12,7 +12,7 @@ from torch import Tensor
 from psyche_p2p.config import RunConfig
 from psyche_p2p.distill.loss import StudentLoss, compute_gate
 from psyche_p2p.distill.token_losses import DistillBatch, cross_entropy, find_spans, span_shares
-from psyche_p2p.errors import ModelError, ResourceError
+from psyche_p2p.errors import LossDiverged, ResourceError
 from psyche_p2p.model.nn.custom import CustomModel
 from psyche_p2p.model.nn.gradients import BatchLoss, Precision, accumulate_gradients, best_precision
 from psyche_p2p.model.nn.loss import count_predicted
@@ -89,7 +89,7 @@ class GradientAccumulator:
             return_freed_memory(self._model.output_weight.device)
         if not math.isfinite(value):
             cause = f"the loss in round {round_index} is {value}"
-            raise ModelError(cause, "lower the learning rate")
+            raise LossDiverged(cause, "lower the learning rate")
         self.loss_sum += value * count_predicted(tokens_bt)
         self.seconds += time.perf_counter() - began
         return value

@@ -11,8 +11,7 @@ import torch
 
 from psyche_p2p.data.prepare.encoders import parse_tokenizer
 from psyche_p2p.data.samples import Samples, without_prediction
-from psyche_p2p.errors import PsycheError
-from psyche_p2p.log import get_logger
+from psyche_p2p.errors import ModelError
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
 from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.model.nn.transformer import Transformer
@@ -22,39 +21,38 @@ from psyche_p2p.model.spec.tokenizer_files import (
     TOKENIZER_FILE,
     read_eos_tokens,
 )
-from psyche_p2p.train.ipc.messages import Sample
+from psyche_p2p.train.ipc.messages import Generated
 from psyche_p2p.train.state import TrainingState
 
 BUILTIN_PROMPT = 'def parse(text):\n    """Return the'
 _PROMPT_TOKENS, _MAX_PROMPT_TOKENS, _MIN_QUESTION_TOKENS = 16, 256, 4
 _NEW_TOKENS, _NEW_BYTES, _MAX_CHARACTERS = 64, 96, 2000
+_CURE = "try a checkpoint: psyche-peer generate"
 _SAMPLING = Sampling(temperature=0.7)
 _UNCACHED_PARAMETERS = 20_000_000
 """Below this size, importing transformers (5 s) takes longer than its KV cache saves."""
-_log = get_logger(__name__)
 
 
 class _OutOfTime(Exception):
     """Stops a generation between two tokens."""
 
 
-def generate_sample(state: TrainingState, limit_s: float) -> Sample | None:
+def generate_sample(state: TrainingState, limit_s: float) -> Generated:
     """Continue a prompt from the run's data with the working weights, for about `limit_s` at most.
 
-    Returns None for a model that has no text, that is compiled or offloaded, or that
-    cannot generate here: a sample is never worth a failed command.
+    Raises:
+        ModelError: The model has no text, is compiled or offloaded, or lacks the memory.
     """
     is_custom = state.config.model.architecture == "custom"
     if is_custom or state.options.compile or state.sums is not None:
-        return None
+        raise ModelError("a custom, compiled or offloaded model gives no text sample", _CURE)
     try:
         return _generate_sample(state, limit_s)
-    except (PsycheError, RuntimeError) as error:  # an invalid tokenizer, or too little memory
-        _log.warning("no text sample for the dashboard", cause=str(error))
-        return None
+    except RuntimeError as error:  # too little memory
+        raise ModelError(f"no text sample: {error}", _CURE) from error
 
 
-def _generate_sample(state: TrainingState, limit_s: float) -> Sample | None:
+def _generate_sample(state: TrainingState, limit_s: float) -> Generated:
     files = state.read_tokenizer_files()
     decode: Callable[[list[int]], str]
     if state.config.data.provider == "builtin":
@@ -63,7 +61,7 @@ def _generate_sample(state: TrainingState, limit_s: float) -> Sample | None:
         prompt, count = choose_prompt(state.samples.heldout_samples(0, 1)[0]), _NEW_TOKENS
         decode = parse_tokenizer(files[TOKENIZER_FILE], TOKENIZER_FILE).decode
     else:
-        return None
+        raise ModelError("no text sample: the model has no tokenizer", _CURE)
     tokens: list[int] = []
     times_s: list[float] = []
 
@@ -74,7 +72,7 @@ def _generate_sample(state: TrainingState, limit_s: float) -> Sample | None:
             raise _OutOfTime
 
     is_small = count_parameters(without_adapter(state.config.model)) < _UNCACHED_PARAMETERS
-    generate = _generate_uncached if is_small or len(state.devices) > 1 else generate_tokens
+    generate = generate_uncached if is_small or len(state.devices) > 1 else generate_tokens
     # A CPU compiles and caches bf16 kernels for each context length: 200 MB for one sample.
     is_float32 = is_small and state.device.type == "cpu" and len(state.devices) == 1
     precision = Precision.FLOAT32 if is_float32 else state.precision
@@ -82,7 +80,7 @@ def _generate_sample(state: TrainingState, limit_s: float) -> Sample | None:
         generate(state.model, prompt, _SAMPLING, count, read_eos_tokens(files), on_token)
     start = decode(prompt)  # decoded together, because a token's text depends on the one before
     text = decode(prompt + tokens)[len(start) :]
-    return Sample(start[-_MAX_CHARACTERS:], text[:_MAX_CHARACTERS])
+    return Generated(start[-_MAX_CHARACTERS:], text[:_MAX_CHARACTERS])
 
 
 def choose_prompt(sample_t: Samples) -> list[int]:
@@ -94,7 +92,7 @@ def choose_prompt(sample_t: Samples) -> list[int]:
     return [int(token) for token in tokens_t[:end][-_MAX_PROMPT_TOKENS:]]
 
 
-def _generate_uncached(
+def generate_uncached(
     model: Transformer,
     prompt: list[int],
     sampling: Sampling,
@@ -102,6 +100,7 @@ def _generate_uncached(
     eos_ids: frozenset[int],
     on_token: Callable[[int], None],
 ) -> None:
+    """Sample tokens without a KV cache, and so without importing transformers."""
     generator, device = torch.Generator().manual_seed(sampling.seed), model.output_weight.device
     tokens = list(prompt)
     for _ in range(count):

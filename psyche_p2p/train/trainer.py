@@ -6,6 +6,7 @@ or leaves the weights unchanged.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -21,6 +22,7 @@ from psyche_p2p.codec import Quantized
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.distill.loss import compute_gate
 from psyche_p2p.distill.targets import make_targets
+from psyche_p2p.errors import LossDiverged, ModelError
 from psyche_p2p.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.member.effects import CompareTargets, MakeTargets
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
@@ -42,6 +44,8 @@ from psyche_p2p.train.ipc.messages import (
     Compared,
     Evaluate,
     Evaluated,
+    Generate,
+    Generated,
     Load,
     Loaded,
     Measured,
@@ -120,6 +124,7 @@ class Trainer:
             recomputes=state.recomputes,
             seconds=seconds,
             data_files=encode_manifest(state.samples.manifest).decode(),
+            heldout_count=state.samples.heldout_count,
             first_roots=state.first_roots,
             base="" if state.base is None else str(state.base.checkpoint.folder),
         )
@@ -240,21 +245,29 @@ class Trainer:
 
     def evaluate(self, command: Evaluate) -> Evaluated:
         """Compute the held-out loss of the master weights, not of the working copy."""
-        count = min(command.samples, self._state.samples.heldout_count)
-        size = self.gradients.micro_batch
-        batches = (
-            self._tensor(self._state.samples.heldout_samples(start, min(size, count - start)))
-            for start in range(0, count, size)
+        state, tiers = self._state, tuple(map(Tier, command.tiers))
+        rows_bt = self._tensor(state.samples.heldout_samples(command.first, command.samples))
+        if not len(rows_bt):
+            raise ModelError("there is nothing to evaluate on", "hold out more of the data")
+        self._load_masters()
+        rows = [evaluate(state.model, [row], self._precision, tiers) for row in rows_bt.split(1)]
+        tokens = sum(row[0].token_count for row in rows)
+        losses = tuple(
+            sum(result.loss * result.token_count for result in column) / tokens
+            for column in zip(*rows, strict=True)
         )
-        self._state.model.load_weights(self._state.masters)
-        self._state.model.suffix_gate = self._gate_of(self._state.replica.rounds)
-        results = evaluate(self._state.model, batches, self._precision)
+        general_loss = measure_general_loss(state) if command.has_general_text else 0.0
+        if not math.isfinite(total := sum(losses) + general_loss):
+            raise LossDiverged(f"the held-out loss is {total}", "lower the learning rate")
+        sample_losses = tuple(row[0].loss for row in rows)
         return Evaluated(
-            tuple(result.tier for result in results),
-            tuple(result.loss for result in results),
-            general_loss=measure_general_loss(self._state),
-            sample=generate_sample(self._state, command.generate_s) if command.generate_s else None,
+            tuple(result.tier for result in rows[0]), losses, tokens, sample_losses, general_loss
         )
+
+    def generate(self, command: Generate) -> Generated:
+        """Continue a prompt with the master weights."""
+        self._load_masters()
+        return generate_sample(self._state, command.limit_s)
 
     def save(self, command: Save) -> Saved:
         model, masters = self._state.config.model, self._state.masters
@@ -316,6 +329,10 @@ class Trainer:
             recomputes=state.recomputes,
             ranks=ranks,
         )
+
+    def _load_masters(self) -> None:
+        self._state.model.load_weights(self._state.masters)
+        self._state.model.suffix_gate = self._gate_of(self._state.replica.rounds)
 
     def _gate_of(self, round_index: int) -> SuffixGate | None:
         config = self._state.config

@@ -77,6 +77,7 @@ SPECS: dict[type[Any], Spec] = {
         (round_pb2.DESCRIPTOR, messages.Dispute, KIB),
         (round_pb2.DESCRIPTOR, messages.SumAttestation, 16 * KIB),
         (round_pb2.DESCRIPTOR, messages.Verdict, KIB),
+        (round_pb2.DESCRIPTOR, messages.HeldoutLoss, KIB),
         (membership_pb2.DESCRIPTOR, messages.Join, 16 * KIB),
         (membership_pb2.DESCRIPTOR, messages.Withdraw, 2 * KIB),
         (membership_pb2.DESCRIPTOR, messages.WarmupDone, KIB),

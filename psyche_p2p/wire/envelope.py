@@ -48,6 +48,7 @@ class Kind(IntEnum):
     RECOUNT = 13
     VERDICT = 14
     REVOCATION = 15
+    HELDOUT_LOSS = 16
     RECEIPT = 30
     REDUCTION = 31
     DISPUTE = 32
@@ -67,6 +68,7 @@ _MESSAGE_TYPES: dict[Kind, type[Any]] = {
     Kind.RECOUNT: messages.Recount,
     Kind.VERDICT: messages.Verdict,
     Kind.REVOCATION: messages.Revocation,
+    Kind.HELDOUT_LOSS: messages.HeldoutLoss,
     Kind.RECEIPT: messages.Receipt,
     Kind.REDUCTION: messages.Reduction,
     Kind.DISPUTE: messages.Dispute,

@@ -221,6 +221,17 @@ class Refusal:
     blob_hash: BlobHash
 
 
+@dataclass(frozen=True, slots=True)
+class HeldoutLoss:
+    """A trainer's share of an evaluation: the mean loss over some held-out samples' tokens."""
+
+    param_round: RoundIndex
+    tier: Tier
+    samples: BatchInterval
+    loss: float
+    tokens: int
+
+
 class AuditOutcome(IntEnum):
     """How a re-execution ended."""
 

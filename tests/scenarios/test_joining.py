@@ -39,6 +39,29 @@ def test_late_joiner_downloads_the_weights_and_trains(world: World) -> None:
     assert joiner.seen(events.Applied)[0].param_round == resynced.param_round + 1
 
 
+@pytest.mark.parametrize("optimizer", ["adamw", "muloco"])
+@pytest.mark.parametrize(
+    ("tier", "age"), [(0, 2), pytest.param(1, MAX_REPLAYED_ROUNDS + 1, marks=pytest.mark.slow)]
+)
+def test_joiner_trains_its_full_share_within_two_rounds_of_being_ready(
+    world: World, optimizer: str, tier: int, age: int
+) -> None:
+    """It is ready once it has the weights: it replays a young run, and else gets a snapshot."""
+    (founder,) = start_run(world, [0], f'optimizer.name="{optimizer}"', "optimizer.local_steps=2")
+    world.until_round(age)
+    joiner = world.join(world.add(tier))
+    world.until(lambda: joiner.seen(events.PhaseEntered))
+    loaded_round = world.last_round
+    world.until(lambda: joiner.seen(events.Applied) or joiner.seen(events.Resynced))
+    ready_round = world.last_round
+    (first,) = world.until(lambda: joiner.seen(events.Trained))
+    assert ready_round - loaded_round <= (3 if tier else 0), "a snapshot is taken, and agreed on"
+    assert world.last_round - ready_round <= 2
+    assert first.batch_end - first.batch_start >= 5
+    world.until_round(first.round)
+    assert set(world.rounds[first.round].trainers) == {founder.id, joiner.id}
+
+
 @pytest.mark.slow
 def test_stranger_in_an_open_run_counts_only_after_its_probation(world: World) -> None:
     (founder,) = start_run(world, [0], "members.open=true", "committee.audit_interval_rounds=4")

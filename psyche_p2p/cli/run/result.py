@@ -42,6 +42,7 @@ def conclude(
     out, written, is_founder = run_folder or trained.home, dict[str, Path](), run_folder is not None
     if not is_json():
         state = "Done" if trained.is_finished else "Stopped"
+        state = "Diverged. The result is the best checkpoint," if trained.divergence else state
         click.echo(f"{state} after {trained.rounds:,} rounds and {trained.tokens:,} tokens.")
     _print(_describe_losses(trained.history))
     try:
@@ -99,6 +100,8 @@ def _advise(
         yield "Try it", format_generate_command(model, out)
     if MODELFILE in written:
         yield "Ollama", f"ollama create {name} -f {_quote(written[MODELFILE])} && ollama run {name}"
+    if trained.divergence is not None:
+        return
     if not trained.is_finished:
         yield "Resume", "repeat the same command"
     if not is_founder:

@@ -5,22 +5,22 @@
     checkpoints/.stopped/                   the weights at Ctrl-C, for the peer's result only
 
 A published checkpoint always has the root that the log agreed on. One whose root the log
-contradicts or skips is deleted. The one with the lowest held-out loss is pruned last.
+contradicts or skips is deleted. One is pruned late if it has the lowest held-out loss, and last
+if none is better on the samples that this peer measured itself.
 """
 
 from __future__ import annotations
 
 import json
-import math
 import re
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from psyche_p2p.config import ResumeConfig, RunConfig
-from psyche_p2p.errors import PsycheError, StorageError
+from psyche_p2p.errors import LossDiverged, PsycheError, StorageError
 from psyche_p2p.files import storage_error, sync_folder, write_atomically
 from psyche_p2p.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.log import get_logger
@@ -38,8 +38,11 @@ from psyche_p2p.observe.run_history import RunHistory
 _PUBLISHED = re.compile(r"round-(\d{8,})")
 _UNPROVEN, _STOPPED = ".unproven-", ".stopped"
 _EVAL_FILE, _EVAL_KEY, _MAX_EVAL_BYTES = "eval_results.json", "eval_loss", 4096
-"""The held-out loss that this peer measured, under the names that transformers uses."""
+"""The held-out loss of a checkpoint, under the names that transformers uses."""
+_OWN_KEY = "own_sample_losses"
 _MIN_EVAL_SAMPLES, _MAX_EVAL_SAMPLES = 4, 64
+_TRAINED_PER_EVAL_SAMPLE = 24
+"""Evaluating takes at most 2% of the time, if a forward pass costs up to half of a gradient."""
 MAX_LAG_ROUNDS = 2  # rounds; a peer that lags more catches up first
 _log = get_logger(__name__)
 
@@ -54,17 +57,26 @@ class Decision:
     optimizer_roots: tuple[BlobHash, ...] = ()
 
 
-def count_eval_samples(config: RunConfig) -> int:
-    """Return the number of held-out samples that a peer evaluates at each checkpoint.
+@dataclass(frozen=True, slots=True)
+class _Losses:
+    """A checkpoint's held-out losses."""
 
-    Sized to about 5% of the training time of one of two trainers, counting a gradient as three
-    forward passes. Tiers are evaluated one by one, which adds to that.
-    """
-    every, trainers = config.checkpoint.every_rounds, max(2, config.members.init_min_members)
-    if not every:
-        return _MAX_EVAL_SAMPLES  # evaluated between epochs, when no peer trains
-    trained = every * config.rounds.global_batch_size_end // trainers
-    return min(max(_MIN_EVAL_SAMPLES, 3 * trained // 20), _MAX_EVAL_SAMPLES)
+    own: Mapping[int, float]
+    """The losses that this peer measured itself, by sample."""
+    shared: float | None
+    """The loss over all trainers' shares; None if one is missing."""
+
+    def is_beaten_by(self, other: _Losses) -> bool:
+        """Return True if the other is lower on the samples that this peer measured of both."""
+        return sum(other.own[k] - self.own[k] for k in self.own.keys() & other.own.keys()) < 0
+
+
+def count_eval_samples(config: RunConfig) -> int:
+    """Return the number of held-out samples in an evaluation, which the trainers share."""
+    if not (every := config.checkpoint.every_rounds):
+        return _MAX_EVAL_SAMPLES  # once per epoch
+    trained = every * config.rounds.global_batch_size_end
+    return min(max(_MIN_EVAL_SAMPLES, trained // _TRAINED_PER_EVAL_SAMPLE), _MAX_EVAL_SAMPLES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +97,8 @@ class TrainedModel:
     is_finished: bool
     max_memory_bytes: int = 0
     """The memory that an export may take; 0 for all that is free."""
+    divergence: LossDiverged | None = None
+    """The reason to stop, if training diverged; `newest` is then the best checkpoint."""
 
 
 class Checkpoints:
@@ -105,6 +119,7 @@ class Checkpoints:
         self._data_manifest = data_manifest
         self._unproven: dict[RoundIndex, tuple[BlobHash, ...]] = {}
         """The optimizer's roots at each checkpoint that is written, but not published."""
+        self._unwritten: dict[RoundIndex, _Losses] = {}
         self.on_published: Callable[[Path, RoundIndex], None] = lambda _folder, _round: None
         """Called for each newly published checkpoint."""
 
@@ -125,9 +140,9 @@ class Checkpoints:
         return is_turn and self._history.closed_count - applied <= MAX_LAG_ROUNDS
 
     @property
-    def measured_samples(self) -> int:
-        """The number of held-out samples to evaluate at each checkpoint."""
-        return count_eval_samples(self._config)
+    def is_periodic(self) -> bool:
+        """True if checkpoints are written, and evaluated, every few rounds."""
+        return self._config.checkpoint.every_rounds > 0
 
     def is_missing(self, applied: RoundIndex) -> bool:
         """Return whether this round has no checkpoint, verified or not."""
@@ -155,29 +170,53 @@ class Checkpoints:
         """Return the newest verified checkpoint and its number of rounds."""
         return next(((_round_of(path), path) for path in reversed(self.published())), None)
 
-    def record_loss(self, applied: RoundIndex, loss: float) -> None:
-        """Store the held-out loss in this round's checkpoint. A failure is only logged."""
-        if (place := self.find(applied)) is not None and math.isfinite(loss):
+    def record_losses(
+        self, applied: RoundIndex, own: Mapping[int, float], shared: float | None = None
+    ) -> None:
+        """Note held-out losses for `write_losses`; the checkpoint may be being renamed just now."""
+        self._unwritten[applied] = _Losses(own, shared)
+
+    def write_losses(self) -> None:
+        """Store the recorded losses in their checkpoints. A failure is only logged."""
+        while self._unwritten:
+            applied, losses = self._unwritten.popitem()
+            text = json.dumps({_EVAL_KEY: losses.shared, _OWN_KEY: losses.own})
             try:
-                write_atomically(place / _EVAL_FILE, json.dumps({_EVAL_KEY: loss}).encode())
+                if (place := self.find(applied)) is not None:
+                    write_atomically(place / _EVAL_FILE, text.encode())
             except StorageError as error:
                 _log.warning("a checkpoint has no held-out loss", cause=str(error))
 
     def find_best(self) -> Path | None:
         """Return the verified checkpoint with the lowest held-out loss, unless it is the last."""
-        losses = {}
-        for path in reversed(self.published()):
-            with suppress(PsycheError, KeyError, TypeError, ValueError):  # it was not evaluated
-                losses[path] = float(
-                    read_json_object(path / _EVAL_FILE, _MAX_EVAL_BYTES)[_EVAL_KEY]
-                )
+        known = reversed(self._read_losses().items())
+        losses = {path: found.shared for path, found in known if found.shared is not None}
         best = min(losses, key=losses.__getitem__, default=None)
         return None if best == next(iter(losses), None) else best
 
+    def find_safest(self) -> tuple[RoundIndex, Path] | None:
+        """Return the best verified checkpoint that this peer's own measurements confirm."""
+        losses = self._read_losses()
+        ranks = _rank(losses)
+        safest = max(reversed(losses), key=ranks.__getitem__, default=None)
+        return None if safest is None else (_round_of(safest), safest)
+
+    def _read_losses(self) -> dict[Path, _Losses]:
+        """Read the losses of the verified checkpoints that were evaluated, oldest first."""
+        losses = {}
+        for path in self.published():
+            with suppress(PsycheError, AttributeError, KeyError, TypeError, ValueError):
+                values = read_json_object(path / _EVAL_FILE, _MAX_EVAL_BYTES)
+                own = {int(sample): float(loss) for sample, loss in values[_OWN_KEY].items()}
+                shared = values[_EVAL_KEY]
+                losses[path] = _Losses(own, None if shared is None else float(shared))
+        return losses
+
     @property
-    def is_any_decided(self) -> bool:
-        """True if the log has reached the round of an unpublished checkpoint."""
-        return any(param_round <= self._history.agreed_through for param_round in self._unproven)
+    def has_work(self) -> bool:
+        """True if losses are unwritten, or the log has reached an unpublished checkpoint."""
+        through = self._history.agreed_through
+        return bool(self._unwritten) or any(index <= through for index in self._unproven)
 
     def take_decided(self) -> list[Decision]:
         """Pop the pending checkpoints whose round the log has reached."""
@@ -251,13 +290,26 @@ class Checkpoints:
 
     def _list_surplus(self) -> list[Path]:
         """List the checkpoints to prune: never the newest, and periodic ones and the best last."""
-        every, best = self._config.checkpoint.every_rounds or 1, self.find_best()
+        every, ranks = self._config.checkpoint.every_rounds or 1, _rank(self._read_losses())
         *older, _ = self.published()
-        older.sort(key=lambda path: (path == best, _round_of(path) % every == 0))
+        older.sort(key=lambda path: (ranks.get(path, (False, False)), _round_of(path) % every == 0))
         return older[: max(0, len(older) + 1 - self._config.checkpoint.keep)]
 
     def _place(self, applied: RoundIndex) -> Path:
         return _place(self._folder, applied)
+
+
+def _rank(losses: Mapping[Path, _Losses]) -> dict[Path, tuple[bool, bool]]:
+    """Rank checkpoints: unbeaten on this peer's own samples, then lowest by all peers' claims."""
+    claimed = (found.shared for found in losses.values() if found.shared is not None)
+    lowest = min(claimed, default=None)
+    return {
+        path: (
+            not any(map(found.is_beaten_by, losses.values())),
+            lowest is not None and found.shared == lowest,
+        )
+        for path, found in losses.items()
+    }
 
 
 def has_resume_checkpoint(folder: Path, resume: ResumeConfig) -> bool:

@@ -19,7 +19,7 @@ from psyche_p2p.config import ModelConfig, RunConfig, canonical_bytes, run_id
 from psyche_p2p.coordinator.audits import count_past_rounds
 from psyche_p2p.data.manifest import decode_manifest
 from psyche_p2p.data.serving import BaseModelServer, DataServer
-from psyche_p2p.errors import ConfigError, ModelError
+from psyche_p2p.errors import ConfigError, LossDiverged, ModelError
 from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.effects import ApplyRounds, RecountParameters
@@ -40,6 +40,7 @@ from psyche_p2p.node.storage.home import RunFolder
 from psyche_p2p.node.tasks import TaskTree
 from psyche_p2p.node.training.checkpoints import Checkpoints, TrainedModel
 from psyche_p2p.node.training.contributions import Contributions
+from psyche_p2p.node.training.evaluation import Evaluator
 from psyche_p2p.node.training.parameter_source import ParameterSource
 from psyche_p2p.node.training.recount import Recounter
 from psyche_p2p.node.training.scheduler import (
@@ -248,6 +249,16 @@ class ModelWorker:
         if model.trainer is None or tier is None or self._checkpoints is None:
             return WitnessedRounds(member.history, self._contributions)
         past_rounds = count_past_rounds(member.state.rules)
+        assert model.trainer.ready is not None, "the model is loaded"
+        evaluator = Evaluator(
+            model.config,
+            PeerId(model.setup.peer),
+            tier if model.options.helper is None else model.options.helper.tier,
+            model.trainer.ready.heldout_count,
+            member.history,
+            self._checkpoints,
+            self._dispatch,
+        )
         return TrainerScheduler(
             model.trainer,
             member,
@@ -255,6 +266,7 @@ class ModelWorker:
             Snapshots(model.folder.snapshots, served.store, tier, served.offers, past_rounds),
             self._open_source(tier, self._dispatch),
             self._checkpoints,
+            evaluator,
             model.speed,
             self._dispatch,
         )
@@ -274,8 +286,6 @@ class ModelWorker:
         """Start the tasks that bring the weights to the head of the log and keep them there."""
         if self._checkpoints is not None:
             self._checkpoints.open()
-        if isinstance(self._scheduler, TrainerScheduler):
-            self._scheduler.evaluate_initial_weights()
         tree.start("parameters", self._scheduler.run())
         tree.start("recount", self._recounter.run())
         if self._uploader is not None:
@@ -292,6 +302,11 @@ class ModelWorker:
         """Benchmark the trainer again, if this peer has one."""
         if isinstance(self._scheduler, TrainerScheduler):
             self._scheduler.measure()
+
+    def request_sample(self) -> None:
+        """Have the trainer generate a text sample, if this peer has one."""
+        if isinstance(self._scheduler, TrainerScheduler):
+            self._scheduler.request_sample()
 
     def _on_checkpoint(self, folder: Path, param_round: RoundIndex) -> None:
         history, seen = self._member.history, self._served.history
@@ -317,19 +332,28 @@ class ModelWorker:
         if saved is not None:
             write_model_card(saved[1], model.config, history, saved[0], self._served.history)
         found = saved or checkpoints.find_newest()
-        if found is None:
-            return None
+        return None if found is None else self._describe(*found, checkpoints.find_best())
+
+    def find_result_before(self, divergence: LossDiverged) -> TrainedModel | None:
+        """Describe the best checkpoint of a run that has diverged; None if there is none."""
+        assert self._checkpoints is not None, "only a trainer measures losses"
+        self._checkpoints.write_losses()
+        found = self._checkpoints.find_safest()
+        return None if found is None else replace(self._describe(*found), divergence=divergence)
+
+    def _describe(self, rounds: RoundIndex, folder: Path, best: Path | None = None) -> TrainedModel:
+        model, history = self._model, self._member.history
         ready = None if model.trainer is None else model.trainer.ready
         return TrainedModel(
             model.config,
             self._served.history,
             model.folder.root,
-            newest=found[1],
-            rounds=found[0],
-            tokens=history.tokens_after(found[0]),
-            best=checkpoints.find_best(),
+            newest=folder,
+            rounds=rounds,
+            tokens=history.tokens_after(rounds),
+            best=best,
             base=Path(ready.base) if ready is not None and ready.base else None,
-            is_finished=self._member.is_finished and found[0] == history.closed_count,
+            is_finished=self._member.is_finished and rounds == history.closed_count,
             max_memory_bytes=model.setup.max_memory_bytes,
         )
 

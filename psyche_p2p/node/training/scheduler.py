@@ -22,7 +22,8 @@ from typing import Protocol, TypeAlias, TypeVar
 from psyche_p2p import events
 from psyche_p2p.blobs import BlobError
 from psyche_p2p.coordinator.audits import find_audit
-from psyche_p2p.errors import StorageError, Unavailable
+from psyche_p2p.coordinator.state.budget import is_spent
+from psyche_p2p.errors import ExitCode, StorageError, Unavailable
 from psyche_p2p.ids import (
     PeerId,
     RoundIndex,
@@ -33,6 +34,7 @@ from psyche_p2p.member.divergence import DivergenceStreak
 from psyche_p2p.member.effects import (
     ApplyRounds,
     CompareTargets,
+    CountHeldout,
     Evaluate,
     MakeTargets,
     RepeatWork,
@@ -54,6 +56,7 @@ from psyche_p2p.node.training.audit_runner import AuditRunner
 from psyche_p2p.node.training.audit_turns import AuditTurns
 from psyche_p2p.node.training.checkpoints import MAX_LAG_ROUNDS, Checkpoints
 from psyche_p2p.node.training.contributions import Contributions
+from psyche_p2p.node.training.evaluation import Evaluator
 from psyche_p2p.node.training.snapshots import Snapshots
 from psyche_p2p.node.training.speed import SpeedRecord
 from psyche_p2p.node.training.trainer_client import (
@@ -70,8 +73,7 @@ MAX_REPLAYED_ROUNDS = 2 * SNAPSHOT_ROUNDS  # from genesis, by a peer without a s
 DEMAND_ROUNDS = 4
 _SNAPSHOT_SHARE = 50  # at most 1/N of the time goes into periodic snapshots
 _DEMAND_SHARE = 20  # at most 1/N into requested ones, however many peers ask
-_GENERATE_S, _GENERATE_EVERY_S = 3.0, 150.0  # text samples take at most 2% of the time
-_LAST_GENERATE_S = 15.0  # no round waits for the last one
+_GENERATE_S = 3.0
 _KEPT_ROOTS = 64
 _RETRY_S = 1.0
 _ROLLOUT_CHECKS = 3
@@ -96,6 +98,7 @@ ParameterWork: TypeAlias = (
     | ReplaceParameters
     | StoreParameters
     | Evaluate
+    | CountHeldout
 )
 _log = get_logger(__name__)
 
@@ -121,6 +124,7 @@ class TrainerScheduler:
         snapshots: Snapshots,
         source: Source,
         checkpoints: Checkpoints,
+        evaluator: Evaluator,
         speed: SpeedRecord,
         dispatch: Dispatch,
     ) -> None:
@@ -134,12 +138,14 @@ class TrainerScheduler:
         self._snapshots = snapshots
         self._source = source
         self._checkpoints = checkpoints
+        self._evaluator = evaluator
         self._speed = speed
         self._dispatch = dispatch
         self._tier = snapshots.tier
         self._jobs: asyncio.Queue[Job] = asyncio.Queue()
         self._roots: dict[RoundIndex, Roots] = {}
-        self._next_snapshot_at = self._next_demand_at = self._next_sample_at = 0.0
+        self._next_snapshot_at = self._next_demand_at = 0.0
+        self._is_sample_queued = False
         self._is_fresh = True  # the trainer has the run's initial parameters
         self._diverged = False  # the local snapshots are suspect too
         self._applied = self._history.start_round
@@ -164,7 +170,7 @@ class TrainerScheduler:
 
     def perform(self, effect: ParameterWork) -> None:
         """Queue the jobs for an effect."""
-        if self._checkpoints.is_any_decided:
+        if self._checkpoints.has_work:
             self._jobs.put_nowait(self._settle_checkpoints)
         match effect:
             case ApplyRounds():
@@ -183,7 +189,9 @@ class TrainerScheduler:
             case StoreParameters(tiers):
                 self._jobs.put_nowait(partial(self._store_for, tiers))
             case Evaluate(is_last):
-                self._evaluate_and_save(is_last=is_last)
+                self._queue_epoch_end(is_last=is_last)
+            case CountHeldout(peer, claim):
+                self._evaluator.on_claim(peer, claim)
 
     async def _train(self, train: Train) -> None:
         """Train a batch and commit to its update, if the round is still open."""
@@ -203,6 +211,7 @@ class TrainerScheduler:
             shard_count=opened.shard_count,
         )
         made = await self._ask(command, messages.Trained)
+        self._evaluator.on_trained()
         self._report(opened.round, made)
         self._dispatch(
             events.Trained(
@@ -306,43 +315,43 @@ class TrainerScheduler:
         for tier in {self._tier, *(wanted for wanted in tiers if wanted > self._tier)}:
             await self._take_snapshot(tier)
 
-    def _evaluate_and_save(self, *, is_last: bool) -> None:
-        """Queue a held-out evaluation and a checkpoint.
+    def _queue_epoch_end(self, *, is_last: bool) -> None:
+        """Queue a checkpoint, and an evaluation unless periodic ones take its place.
 
         A peer that is catching up skips this, or it would miss the next epoch, unless the run is
         ending.
         """
         is_behind = self._history.closed_count - self._applied > MAX_LAG_ROUNDS
         if is_last or (self._in_sync and not is_behind):
-            self._jobs.put_nowait(partial(self._evaluate, is_last=is_last))
-
-    def evaluate_initial_weights(self) -> None:
-        """Queue the evaluation that later ones are compared with, unless training has begun."""
-        self._jobs.put_nowait(self._evaluate_initial)
+            self._jobs.put_nowait(self._save_checkpoint)
+            if is_last or not self._checkpoints.is_periodic:
+                self._jobs.put_nowait(partial(self._evaluate, is_last=is_last))
+            self._jobs.put_nowait(self._settle_checkpoints)
 
     async def _evaluate_initial(self) -> None:
-        if self._history.closed_count == self._history.start_round:
-            await self._measure_heldout()
+        if self._applied == self._history.start_round:
+            await self._evaluate()
 
     async def _evaluate(self, *, is_last: bool = False) -> None:
-        await self._save_checkpoint()  # first: an evaluation waits for the round in training
-        self._checkpoints.record_loss(self._applied, await self._measure_heldout(is_last=is_last))
-        await self._settle_checkpoints()
+        measure = partial(self._ask, expected=messages.Evaluated)
+        try:
+            await self._evaluator.evaluate(measure, self._applied, is_last=is_last)
+        except TrainerFailed as failed:  # it must not hold up the parameters
+            self._on_trainer_failed(failed)
 
-    async def _measure_heldout(self, *, is_last: bool = False) -> float:
-        generate_s, now = _LAST_GENERATE_S if is_last else 0.0, asyncio.get_running_loop().time()
-        if not is_last and now >= self._next_sample_at:
-            generate_s, self._next_sample_at = _GENERATE_S, now + _GENERATE_EVERY_S
+    def request_sample(self) -> None:
+        """Queue a text sample of the current weights, unless one is queued already."""
+        if not self._is_sample_queued:
+            self._is_sample_queued = True
+            self._jobs.put_nowait(self._generate)
+
+    async def _generate(self) -> None:
+        try:
+            made = await self._ask(messages.Generate(_GENERATE_S), messages.Generated)
+        finally:
+            self._is_sample_queued = False
         tokens = self._history.tokens_after(self._applied)
-        command = messages.Evaluate(self._checkpoints.measured_samples, generate_s)
-        evaluated = await self._ask(command, messages.Evaluated)
-        self._report(self._applied, evaluated)
-        for tier, loss in zip(evaluated.tiers, evaluated.losses, strict=True):
-            general_loss = evaluated.general_loss if tier == self._tier else 0.0
-            self._dispatch(events.Evaluated(self._applied, tier, loss, tokens, general_loss))
-        if (sample := evaluated.sample) is not None:
-            self._dispatch(events.Sampled(self._applied, tokens, sample.prompt, sample.text))
-        return evaluated.losses[0]
+        self._dispatch(events.Sampled(self._applied, tokens, made.prompt, made.text))
 
     async def save_now(self) -> tuple[RoundIndex, Path] | None:
         """Return a checkpoint of the current weights, written ahead of all queued jobs if need be.
@@ -393,12 +402,18 @@ class TrainerScheduler:
                     await self._restore()
                 if not await self._try_job(job):
                     await self._try_again(job)
+                if not self._member.is_finished:
+                    self._evaluator.require_converging(
+                        self._member.state.rules.schedule.learning_rate
+                    )
         finally:
             if self._training is not None:
                 self._training[1].cancel()
 
     def _queue_round(self, job: Job, round_index: RoundIndex) -> None:
         """Queue work for a round, which has priority over audits and may give them a turn."""
+        if round_index == self._history.start_round:
+            self._jobs.put_nowait(self._evaluate_initial)
         self._turns.on_queued(job, round_index)
         self._queue_training(partial(self._work_on_round, job))
 
@@ -448,11 +463,16 @@ class TrainerScheduler:
         try:
             await job()
         except TrainerFailed as failed:
-            _log.error("trainer command failed", command=failed.command, cause=str(failed))
+            self._on_trainer_failed(failed)
         except _RECOVERABLE as error:
             self._on_failure(error)
             return False
         return True
+
+    def _on_trainer_failed(self, failed: TrainerFailed) -> None:
+        _log.error("trainer command failed", command=failed.command, cause=str(failed))
+        if failed.exit_code is ExitCode.DIVERGED:
+            self._evaluator.on_non_finite(failed.cause)
 
     def _on_failure(self, error: Exception) -> None:
         self._in_sync = False
@@ -537,7 +557,9 @@ class TrainerScheduler:
         while (closed := self._history.round(self._applied)) is not None:
             await self._apply(closed)
             await self._snapshot_if_due()
-            if self._checkpoints.is_scheduled(self._applied):
+            is_last = is_spent(self._member.state) and self._applied == self._history.closed_count
+            if self._checkpoints.is_scheduled(self._applied) and not is_last:
+                await self._save_checkpoint()  # first: evaluating waits for the round in training
                 await self._evaluate()
 
     async def _apply(self, closed: ClosedRound) -> None:
@@ -556,14 +578,20 @@ class TrainerScheduler:
 
     async def _snapshot_if_due(self) -> None:
         now = asyncio.get_running_loop().time()
-        if self._applied % DEMAND_ROUNDS == 0 and now >= self._next_demand_at:
-            seconds = 0.0
+        if now >= self._next_demand_at:
+            # at the same rounds all peers offer one blob, but a tier's first offer cannot wait
+            is_turn, seconds = self._applied % DEMAND_ROUNDS == 0, 0.0
             for tier in self._snapshots.wanted_tiers():
-                if tier >= self._tier:
+                if tier >= self._tier and (is_turn or not self._is_offered(tier)):
                     seconds += await self._take_snapshot(tier)
             self._next_demand_at = now + _DEMAND_SHARE * seconds
         if self._applied % SNAPSHOT_ROUNDS == 0 and now >= self._next_snapshot_at:
             await self._take_snapshot(self._tier)
+
+    def _is_offered(self, tier: Tier) -> bool:
+        """Return whether a joining peer can catch up from this tier's last snapshot."""
+        last = self._snapshots.find_last(tier)
+        return last is not None and self._applied - last.param_round <= MAX_REPLAYED_ROUNDS
 
     async def _save_checkpoint(self) -> None:
         """Write a checkpoint, to be published once the log agrees on its root."""
@@ -579,6 +607,7 @@ class TrainerScheduler:
         self._checkpoints.take(param_round, saved.optimizer_roots)
 
     async def _settle_checkpoints(self) -> None:
+        self._checkpoints.write_losses()
         for decision in self._checkpoints.take_decided():
             folder = await asyncio.to_thread(self._checkpoints.carry_out, decision)
             if folder is not None:

@@ -48,6 +48,7 @@ _ACTIVITIES = {
     "Apply": "applying the round's updates",
     "Measure": "measuring this machine's speed",
     "Evaluate": "measuring the held-out loss",
+    "Generate": "generating a text sample",
     "Save": "saving a checkpoint",
     "Snapshot": "storing the weights",
     "Load": "loading the weights",

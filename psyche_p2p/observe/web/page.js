@@ -60,10 +60,11 @@ function showRun({ name, phase, progress, done, seen_ms, facts, figures, invitat
 }
 
 // Unchanged samples are not redrawn, so that their text can be selected.
-function showSamples(samples) {
+function showSamples({ samples, can_sample }) {
   const holder = byId("samples");
   const rounds = samples.map(([moment]) => moment).join();
-  holder.parentElement.hidden = !samples.length;
+  holder.parentElement.hidden = !samples.length && !can_sample;
+  byId("sample").hidden = !can_sample;
   if (holder.dataset.rounds === rounds) return;
   holder.dataset.rounds = rounds;
   holder.replaceChildren(...samples.map(([moment, prompt, text]) => element("figure", {},
@@ -156,7 +157,7 @@ function showNotices(notices) {
 function show() {
   if (summary.name) showRun(summary);
   showLoss();
-  showSamples(summary.samples);
+  showSamples(summary);
   showPeers(summary);
   showRounds(summary.rounds);
   showNotices(summary.notices);
@@ -186,6 +187,12 @@ byId("axis").addEventListener("click", ({ target }) => {
 byId("invitation").querySelector("button").addEventListener("click", async ({ target }) => {
   await navigator.clipboard.writeText(byId("invitation").querySelector("code").textContent);
   target.textContent = "copied";
+});
+byId("sample").querySelector("button").addEventListener("click", async () => {
+  const response = await fetch("/sample", { method: "POST", headers: { "X-Psyche-Request": "1" } });
+  byId("sample").querySelector("span").textContent = response.ok
+    ? "The sample comes after the batch that is in training."
+    : "Try again in a few seconds.";
 });
 byId("log").addEventListener("click", ({ target }) => {
   isLog = !isLog;

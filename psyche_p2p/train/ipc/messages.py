@@ -138,11 +138,21 @@ class Measure:
 
 @dataclass(frozen=True, slots=True)
 class Evaluate:
-    """Compute the held-out loss at every tier that this trainer holds."""
+    """Compute the loss on held-out samples, from the one with index `first` on."""
 
     samples: int
-    generate_s: float = 0.0
-    """The time limit for also generating a text sample; 0 for none."""
+    first: int = 0
+    tiers: tuple[int, ...] = ()
+    """Empty for every tier that this trainer can run."""
+    has_general_text: bool = False
+    """Also compute the loss on general text."""
+
+
+@dataclass(frozen=True, slots=True)
+class Generate:
+    """Continue a prompt from the run's data, for about `limit_s` at most."""
+
+    limit_s: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,6 +201,7 @@ class Ready:
     micro_batch: int = 0
     recomputes: bool = False
     """True with activation checkpointing."""
+    heldout_count: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -291,7 +302,7 @@ class Reexecuted:
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class Generated:
     """A prompt, and the model's continuation of it."""
 
     prompt: str
@@ -299,12 +310,15 @@ class Sample:
 
 
 @dataclass(frozen=True, slots=True)
-class Evaluated(WithMetrics):
+class Evaluated:
     """The response to `Evaluate`: the held-out loss in nats per token, by tier."""
 
     tiers: tuple[int, ...]
     losses: tuple[float, ...]
-    sample: Sample | None = None
+    tokens: int = 0
+    """The predicted tokens that these are the means of."""
+    sample_losses: tuple[float, ...] = ()
+    """The mean loss of each sample, at the first tier."""
     general_loss: float = 0.0
     """The loss on general text at this trainer's tier; 0 unless the model is pretrained."""
 
@@ -392,6 +406,7 @@ Command: TypeAlias = (
     | Reexecute
     | Measure
     | Evaluate
+    | Generate
     | Save
     | Snapshot
     | Load
@@ -407,6 +422,7 @@ Event: TypeAlias = (
     | Reexecuted
     | Measured
     | Evaluated
+    | Generated
     | Saved
     | Snapshotted
     | Loaded
@@ -422,6 +438,7 @@ COMMAND_OF_RESPONSE: Mapping[type[Event], str] = {
     Reexecuted: "Reexecute",
     Measured: "Measure",
     Evaluated: "Evaluate",
+    Generated: "Generate",
     Saved: "Save",
     Snapshotted: "Snapshot",
     Loaded: "Load",

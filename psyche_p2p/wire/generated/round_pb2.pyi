@@ -166,3 +166,17 @@ class Verdict(_message.Message):
     first_round: int
     outcome: AuditOutcome
     def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., outcome: _Optional[_Union[AuditOutcome, str]] = ...) -> None: ...
+
+class HeldoutLoss(_message.Message):
+    __slots__ = ("param_round", "tier", "samples", "loss", "tokens")
+    PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]
+    TIER_FIELD_NUMBER: _ClassVar[int]
+    SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    LOSS_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    param_round: int
+    tier: int
+    samples: _common_pb2.BatchInterval
+    loss: float
+    tokens: int
+    def __init__(self, param_round: _Optional[int] = ..., tier: _Optional[int] = ..., samples: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., loss: _Optional[float] = ..., tokens: _Optional[int] = ...) -> None: ...

@@ -18,7 +18,7 @@ from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.init import initial_roots
-from psyche_p2p.node.training.checkpoints import Checkpoints
+from psyche_p2p.node.training.checkpoints import Checkpoints, count_eval_samples
 from psyche_p2p.wire import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound
 from tests.support.coordinator.world import World, make_config
@@ -28,17 +28,13 @@ DATA = BlobHash(b"d" * 32)
 OTHER = ParamRoot(b"x" * 32)
 
 
-@pytest.mark.parametrize(
-    ("every", "trainers", "samples"), [(0, 2, 64), (5, 2, 4), (50, 2, 30), (50, 8, 7), (500, 2, 64)]
-)
-def test_evaluation_size_scales_with_training_time(every: int, trainers: int, samples: int) -> None:
+@pytest.mark.parametrize(("every", "samples"), [(0, 64), (5, 4), (48, 16), (500, 64)])
+def test_evaluation_size_scales_with_training_time(every: int, samples: int) -> None:
     config = make_config(
         checkpoint={"every_rounds": every},
         rounds={"global_batch_size_start": 8, "global_batch_size_end": 8},
-        members={"init_min_members": trainers},
     )
-    checkpoints = Checkpoints(Path(), config, Tier(0), RoundHistory(), DATA)
-    assert checkpoints.measured_samples == samples
+    assert count_eval_samples(config) == samples
 
 
 @pytest.fixture
@@ -63,7 +59,7 @@ def state_after(param_round: int, agreed: tuple[ParamRoot, ...]) -> State:
     begun = World.start(CONFIG, 3).state
     last = BatchInterval(24 * param_round, 24 * param_round + 1)
     update = AttestedBlob(last, begun.members[0].peer, DATA, DATA)
-    closed = ClosedRound(RoundIndex(max(0, param_round - 1)), 0, 1, (update,))
+    closed = ClosedRound(RoundIndex(max(0, param_round - 1)), 0, 1, 4, (update,))
     return replace(
         begun,
         height=Height(param_round + 3),
@@ -86,6 +82,7 @@ def write(checkpoints: Checkpoints, param_round: int, seed: int) -> RoundIndex:
 
 
 def settle(checkpoints: Checkpoints) -> list[Path]:
+    checkpoints.write_losses()
     done = [checkpoints.carry_out(decision) for decision in checkpoints.take_decided()]
     return [path for path in done if path is not None]
 
@@ -98,7 +95,7 @@ def test_checkpoint_is_published_with_its_block_once_agreed(
     assert settle(checkpoints) == checkpoints.published() == []
     agreed = state_after(4, roots(1))
     history.on_state(agreed)
-    assert checkpoints.is_any_decided
+    assert checkpoints.has_work
     assert settle(checkpoints) == checkpoints.published()
     (folder,) = checkpoints.published()
     assert folder.name == "round-00000004"
@@ -151,13 +148,30 @@ def test_checkpoint_with_the_lowest_heldout_loss_is_kept_beside_the_last(
 ) -> None:
     bests = []
     for seed, (param_round, loss) in enumerate({4: 3.0, 7: 1.0, 8: 2.0, 12: 2.5}.items()):
-        checkpoints.record_loss(write(checkpoints, param_round, seed), loss)
+        checkpoints.record_losses(write(checkpoints, param_round, seed), {0: loss}, loss)
         history.on_state(state_after(param_round, roots(seed)))
         settle(checkpoints)
         bests.append(checkpoints.find_best())
     best, last = checkpoints.published()
     assert (best.name, last.name) == ("round-00000007", "round-00000012")
     assert bests == [None, None, best, best]
+
+
+@pytest.mark.parametrize(
+    "claimed",
+    [(1.0, 0.1, 0.1, 3.0), (9.0, 2.0, 2.5, 3.0), (None, 2.0, 2.5, 3.0)],
+    ids=["too low for others", "too high for the best", "withheld"],
+)
+def test_false_reports_do_not_cost_the_best_checkpoint(
+    checkpoints: Checkpoints, history: RoundHistory, claimed: tuple[float | None, ...]
+) -> None:
+    own = ({0: 1.0, 1: 1.0}, {0: 2.0}, {1: 2.5, 2: 0.1}, {0: 3.0, 1: 3.0})
+    for seed, param_round in enumerate((4, 8, 12, 16)):
+        checkpoints.record_losses(write(checkpoints, param_round, seed), own[seed], claimed[seed])
+        history.on_state(state_after(param_round, roots(seed)))
+        settle(checkpoints)
+    best, _ = checkpoints.published()
+    assert checkpoints.find_safest() == (4, best)
 
 
 def test_unverified_checkpoint_of_a_killed_process_is_deleted(

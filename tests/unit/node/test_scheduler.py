@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,7 @@ from psyche_p2p.member.effects import (
     MakeTargets,
     RepeatWork,
     ReplaceParameters,
+    StoreParameters,
     Train,
 )
 from psyche_p2p.member.history import RoundHistory
@@ -33,6 +35,7 @@ from psyche_p2p.member.inputs import (
     UpdateTrained,
 )
 from psyche_p2p.node.training.checkpoints import Checkpoints
+from psyche_p2p.node.training.evaluation import Evaluator
 from psyche_p2p.node.training.scheduler import ParameterWork, TrainerScheduler
 from psyche_p2p.node.training.speed import SpeedRecord
 from psyche_p2p.node.training.trainer_client import TrainerFailed, TrainerLost
@@ -48,7 +51,8 @@ CONFIG = make_config(run={"total_rounds": 100})
 BLOB, PAYLOAD = BlobHash(b"b" * 32), BlobHash(b"p" * 32)
 
 FIXED_RESPONSES: dict[type, messages.Event] = {
-    messages.Evaluate: messages.Evaluated((0,), (4.0,)),
+    messages.Evaluate: messages.Evaluated((0,), (4.0,), 10, (4.0,)),
+    messages.Generate: messages.Generated("a", "b"),
     messages.Measure: messages.Measured(0.2, 3.0),
 }
 
@@ -60,7 +64,9 @@ def commit(command: messages.Train | MakeTargets) -> Commitment:
 class Harness:
     """A scheduler, and recording fakes of all its collaborators."""
 
-    def __init__(self, folder: Path, closed: int = 0, fetched: int = 0) -> None:
+    def __init__(
+        self, folder: Path, closed: int = 0, fetched: int = 0, *, heldout: int = 0
+    ) -> None:
         self.world = in_training(run={"total_rounds": 100})
         self.history = RoundHistory()
         self.history.on_state(self.world.state)
@@ -87,6 +93,10 @@ class Harness:
         self._fetched = fetched
         self._applied = 0
         checkpoints = Checkpoints(folder, CONFIG, Tier(0), self.history, BlobHash(bytes(32)))
+        me = max(member.peer for member in self.world.state.members)  # it gets the last sample
+        evaluator = Evaluator(
+            CONFIG, me, Tier(0), heldout, self.history, checkpoints, self.dispatched.append
+        )
         fake: Any = self
         self.scheduler = TrainerScheduler(
             fake,
@@ -95,6 +105,7 @@ class Harness:
             fake,
             fake,
             checkpoints,
+            evaluator,
             SpeedRecord(folder / "speed"),
             self.dispatched.append,
         )
@@ -165,7 +176,7 @@ class Harness:
                 return messages.Suspended()
             case CompareTargets():
                 return messages.Compared(self.distances.pop(0))
-            case messages.Evaluate() | messages.Measure():
+            case messages.Evaluate() | messages.Generate() | messages.Measure():
                 return FIXED_RESPONSES[type(command)]
             case messages.Save(folder):
                 return messages.Saved(folder, param_roots(self._applied)[-1])
@@ -181,6 +192,7 @@ class Harness:
     def state(self) -> State:
         return self.world.state
 
+    is_finished = False
     audit_allowance_s: float | None = 60.0
 
     def is_open(self, index: RoundIndex) -> bool:
@@ -269,19 +281,6 @@ def test_apply_overlaps_training_and_training_jobs_are_serial(
         if isinstance(message, events.Applied | UpdateTrained)
     ]
     assert kinds == [events.Applied, UpdateTrained, UpdateTrained]
-
-
-def test_round_is_applied_with_the_logs_stretch(tmp_path: Path) -> None:
-    harness = Harness(tmp_path)
-    harness.world.transfer_percents = {member.peer: 200 for member in harness.world.state.members}
-    harness.close_rounds(6)
-    harness.work(ApplyRounds())
-    applied = [
-        command.closed.stretch
-        for command in harness.commands
-        if isinstance(command, messages.Apply)
-    ]
-    assert applied == [1, 1, 1, 1, 2, 2]
 
 
 def test_diverged_weights_are_replaced_from_peers(tmp_path: Path) -> None:
@@ -388,7 +387,7 @@ def train(harness: Harness) -> Train:
 
 
 @pytest.mark.parametrize("is_accepted", [True, False])
-def test_update_declares_its_predecessor_and_resets_if_that_was_not_accepted(
+def test_trainer_looks_ahead_with_its_last_update_unless_the_log_omits_that(
     tmp_path: Path, is_accepted: bool
 ) -> None:
     harness = Harness(tmp_path)
@@ -404,16 +403,8 @@ def test_update_declares_its_predecessor_and_resets_if_that_was_not_accepted(
         harness.scheduler.perform(replace(train(harness), slot=slot))
 
     harness.play(act)
-    asked = [
-        command.is_fresh for command in harness.commands if isinstance(command, messages.Train)
-    ]
-    declared = [
-        message.commitment.needs_previous
-        for message in harness.dispatched
-        if isinstance(message, UpdateTrained)
-    ]
-    assert asked == [False, False, not is_accepted]
-    assert declared == [False, True, False]
+    asked = [command for command in harness.commands if isinstance(command, messages.Train)]
+    assert [command.previous is not None for command in asked] == [False, True, is_accepted]
 
 
 def test_trained_batch_is_committed_with_its_throughput(tmp_path: Path) -> None:
@@ -424,7 +415,7 @@ def test_trained_batch_is_committed_with_its_throughput(tmp_path: Path) -> None:
     asked = replace(
         train(harness),
         targets_commitment=targets_commitment,
-        opened=replace(head(harness.world), stretch=4),
+        opened=replace(head(harness.world), local_steps=4, bits=3),
     )
     harness.work(asked)
     (command,) = harness.commands
@@ -435,7 +426,8 @@ def test_trained_batch_is_committed_with_its_throughput(tmp_path: Path) -> None:
         learning_rate_bits=asked.opened.learning_rate_bits,
         teacher=asked.slot.teacher,
         targets_commitment=targets_commitment,
-        stretch=4,
+        local_steps=4,
+        bits=3,
     )
     commitment = Commitment(asked.epoch, RoundIndex(0), batch, BLOB, 1000, PAYLOAD, 400)
     assert harness.dispatched[-3:] == [
@@ -529,30 +521,23 @@ def test_nothing_is_computed_for_a_closed_round(tmp_path: Path) -> None:
 
 # Work that is skipped to keep up with the run
 
-CLOSED = 40
 
+@pytest.mark.parametrize(
+    ("lag", "is_last", "is_done"), [(0, False, True), (3, False, False), (3, True, True)]
+)
+def test_lagging_peer_saves_and_evaluates_only_at_the_runs_end(
+    tmp_path: Path, lag: int, is_last: bool, is_done: bool
+) -> None:
+    harness = Harness(tmp_path, closed=2, heldout=1)
 
-def commands_at_epoch_end(folder: Path, applied: int, *, is_last: bool) -> list[type]:
-    """List the trainer's commands when the log has closed 40 rounds and it has applied fewer."""
-    harness = Harness(folder, closed=CLOSED, fetched=applied)
-    harness.history.forget_before(RoundIndex(CLOSED))
-    harness.work(Evaluate(is_last))
-    assert harness.command_types()[0] is messages.Load
-    return harness.command_types()[1:]
+    async def act() -> None:
+        harness.close_rounds(lag)
+        harness.commands.clear()
+        harness.scheduler.perform(Evaluate(is_last))
 
-
-def test_peer_in_sync_evaluates(tmp_path: Path) -> None:
-    asked = commands_at_epoch_end(tmp_path, CLOSED, is_last=False)
-    assert asked == [messages.Save, messages.Evaluate]
-
-
-def test_lagging_peer_skips_evaluation(tmp_path: Path) -> None:
-    assert commands_at_epoch_end(tmp_path, CLOSED - 3, is_last=False) == []
-
-
-def test_final_weights_are_always_evaluated(tmp_path: Path) -> None:
-    asked = commands_at_epoch_end(tmp_path, CLOSED - 3, is_last=True)
-    assert asked == [messages.Save, messages.Evaluate]
+    harness.play(act)
+    kinds = [kind for kind, _ in groupby(harness.command_types())]
+    assert kinds == ([messages.Save, messages.Evaluate] if is_done else [])
 
 
 def test_stopping_peer_saves_its_weights_while_a_round_is_in_training(tmp_path: Path) -> None:
@@ -578,21 +563,27 @@ def test_untrained_weights_are_no_result(tmp_path: Path) -> None:
     harness.play(act)
 
 
-def test_initial_weights_are_evaluated_only_before_the_first_round(tmp_path: Path) -> None:
-    for closed, expected in ((0, [messages.Evaluate]), (1, [messages.Apply])):
-        harness = Harness(tmp_path, closed=closed)
-        harness.scheduler.evaluate_initial_weights()
-        harness.work()
-        assert harness.command_types() == expected
+def test_initial_weights_are_evaluated_once_the_first_round_opens(tmp_path: Path) -> None:
+    """Until then, nothing delays the snapshot that a joining peer waits for."""
+    harness = Harness(tmp_path, heldout=1)
+    harness.work(StoreParameters(frozenset()), train(harness), train(harness))
+    kinds = [kind for kind, _ in groupby(harness.command_types())]
+    assert kinds == [messages.Snapshot, messages.Evaluate, messages.Train]
 
 
-def test_evaluations_have_the_logs_tokens_and_rarely_a_sample(tmp_path: Path) -> None:
-    harness = Harness(tmp_path, closed=3)
-    harness.work(Evaluate(is_last=False), Evaluate(is_last=False), Evaluate(is_last=True))
-    asked = [command for command in harness.commands if isinstance(command, messages.Evaluate)]
-    assert [command.generate_s for command in asked] == [3, 0, 15]
-    tokens = {event.tokens for event in harness.dispatched if isinstance(event, events.Evaluated)}
-    assert tokens == {harness.world.state.trained_tokens} != {0}
+def test_text_is_generated_only_on_request(tmp_path: Path) -> None:
+    harness = Harness(tmp_path, closed=3, heldout=1)
+
+    async def act() -> None:
+        harness.scheduler.perform(Evaluate(is_last=False))
+        await harness.scheduler.drain()
+        assert messages.Generate not in harness.command_types()
+        harness.scheduler.request_sample()
+        harness.scheduler.request_sample()
+
+    harness.play(act)
+    samples = [event for event in harness.dispatched if isinstance(event, events.Sampled)]
+    assert samples == [events.Sampled(3, harness.world.state.trained_tokens, "a", "b")]
 
 
 def test_requested_snapshots_are_limited_to_a_share_of_the_time(
@@ -606,7 +597,7 @@ def test_requested_snapshots_are_limited_to_a_share_of_the_time(
         for command in harness.commands
         if isinstance(command, messages.Snapshot)
     ]
-    assert sorted(made) == [(4, 0), (4, 1)], "of both tiers, and then no more"
+    assert sorted(made) == [(1, 0), (1, 1)], "of both tiers at once, and then no more"
 
 
 def test_snapshot_is_kept_until_the_log_agrees_on_the_next(tmp_path: Path) -> None:
@@ -624,4 +615,4 @@ def test_snapshot_is_kept_until_the_log_agrees_on_the_next(tmp_path: Path) -> No
             kept.append([offer.param_round for offer in harness.snapshots])
 
     harness.play(act)
-    assert kept == [[4], [4, 8], [4, 16]], "round 8 can never be verified"
+    assert kept == [[1, 4], [1, 4, 8], [1, 4, 16]], "round 8 can never be verified"

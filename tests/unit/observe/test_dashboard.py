@@ -89,6 +89,23 @@ def test_status_includes_old_and_new_events(page: Dashboard, events: Path) -> No
     assert json.loads(request(page, "/status.json")[2])["progress"].startswith("21 rounds")
 
 
+def test_only_the_page_itself_requests_a_sample_and_only_rarely(events: Path) -> None:
+    requests: list[None] = []
+    with Dashboard([events], on_sample=lambda: requests.append(None)) as page:
+
+        def post(**headers: str) -> int:
+            return request(page, "/sample", "POST", **headers)[0]
+
+        assert json.loads(request(page, "/status.json")[2])["can_sample"]
+        assert request(page, "/sample")[0] == 404
+        assert post(Sec_Fetch_Site="cross-site", Sec_Fetch_Mode="navigate") == 403, "a form"
+        assert request(page, "/sample", "OPTIONS")[0] == 501, "a preflight"
+        assert post(X_Psyche_Request="1", Host="rebound.example") == 403
+        assert not requests
+        assert [post(X_Psyche_Request="1") for _ in range(2)] == [202, 429]
+        assert len(requests) == 1
+
+
 def test_status_spans_a_log_rotation(tmp_path: Path) -> None:
     path = tmp_path / "events.jsonl"
     path.with_name("events.jsonl.1").write_bytes(to_lines(run_events(20)))
@@ -162,7 +179,7 @@ def test_no_other_file_is_served(page: Dashboard, path: str) -> None:
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "OPTIONS"])
 def test_nothing_can_be_written(page: Dashboard, method: str) -> None:
-    assert request(page, "/", method)[0] == 501
+    assert request(page, "/", method)[0] == (403 if method == "POST" else 501)
 
 
 def test_server_binds_to_loopback_only(page: Dashboard) -> None:

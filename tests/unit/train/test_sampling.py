@@ -12,9 +12,10 @@ from lab.trainer.commands import make_train
 
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
+from psyche_p2p.errors import DataError, ModelError
 from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.train import sampling
-from psyche_p2p.train.ipc.messages import Evaluate, Progress
+from psyche_p2p.train.ipc.messages import Generate, Progress
 from psyche_p2p.train.sampling import BUILTIN_PROMPT, choose_prompt, generate_sample
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
@@ -41,10 +42,10 @@ def test_prompt_is_a_chats_question_or_the_start_of_a_text() -> None:
 def test_generation_stops_at_its_time_limit(tmp_path: Path, nano: RunConfig) -> None:
     state = open_training_state(make_setup(tmp_path, nano, 1))
     sample = generate_sample(state, 0.0)
-    assert sample is not None
     assert (sample.prompt, len(sample.text)) == (BUILTIN_PROMPT, 1)
     compiled = replace(state, options=replace(state.options, compile=True))
-    assert generate_sample(compiled, UNLIMITED_S) is None
+    with pytest.raises(ModelError, match="psyche-peer generate"):
+        generate_sample(compiled, UNLIMITED_S)
 
 
 def test_uncached_generation_on_a_cpu_uses_no_bf16_kernels(
@@ -57,7 +58,7 @@ def test_uncached_generation_on_a_cpu_uses_no_bf16_kernels(
     for module in state.model.modules():
         if isinstance(module, torch.nn.Linear):
             module.register_forward_hook(lambda _module, _inputs, output: dtypes.add(output.dtype))
-    assert generate_sample(state, 0.0) is not None
+    generate_sample(state, 0.0)
     assert dtypes == {torch.float32}
 
 
@@ -81,11 +82,11 @@ def test_cached_generation_leaves_the_next_update_unchanged(
     setup = make_setup(tmp_path, config, 0, data_dir=tmp_path / "tokens", **places)
     states = [open_training_state(setup) for _ in range(2)]
     writer, auditor = (Trainer(state, lambda _: None) for state in states)
-    assert writer.evaluate(Evaluate(1, UNLIMITED_S)).sample is None, "the tokenizer is invalid"
+    with pytest.raises(DataError):  # the tokenizer is invalid
+        writer.generate(Generate(UNLIMITED_S))
     tokenizer = write_tokenizer(tmp_path / "known" / "tokenizer.json")
     states[0].tokenizer_files[tokenizer.name] = tokenizer.read_bytes()
-    sample = writer.evaluate(Evaluate(1, UNLIMITED_S)).sample
-    assert sample is not None
+    sample = writer.generate(Generate(UNLIMITED_S))
     assert sample.prompt
     assert sample.text
     assert writer.train(TRAIN).commitment.blob_hash == auditor.train(TRAIN).commitment.blob_hash

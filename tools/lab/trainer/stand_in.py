@@ -69,9 +69,9 @@ class StandIn:
                 return self._apply(command)
             case messages.Measure():
                 return self._speed
-            case messages.Evaluate():
-                tiers = tuple(range(self._setup.tier, self._config.model.max_tier + 1))
-                return messages.Evaluated(tiers, (self._loss,) * len(tiers))
+            case messages.Evaluate(samples=samples, tiers=tiers):
+                losses = (self._loss,) * len(tiers)
+                return messages.Evaluated(tiers, losses, samples, (self._loss,) * samples)
             case messages.Save(folder=folder):
                 return messages.Saved(folder, self._roots[-1])
             case messages.Snapshot():

@@ -39,6 +39,8 @@ class Device:
     """The time to import torch and to load the model."""
     bit_flips: float = 0
     """The number of coming rounds after each of which a bit of the weights flips."""
+    evaluated_samples: int = 0
+    """The held-out samples that it has computed, counted once for each tier."""
 
 
 class _Engine:
@@ -62,7 +64,7 @@ class _Engine:
             case messages.Reexecute():
                 return self._audits.reexecute(command)
             case messages.Evaluate():
-                return self.trainer.evaluate(replace(command, generate_s=0.0))
+                self._device.evaluated_samples += command.samples
         response = execute_command(self.trainer, self._audits, command)
         if isinstance(command, messages.Apply) and self._device.bit_flips:
             self._device.bit_flips -= 1

@@ -1,0 +1,72 @@
+"""Peers share the held-out loss, and stop a run whose loss diverges."""
+
+from __future__ import annotations
+
+import pytest
+from lab.virtual.machine import Machine
+from lab.virtual.scenes import SHORT_EPOCHS, lasting, start_run
+from lab.virtual.world import World
+
+from psyche_p2p import events
+from psyche_p2p.errors import LossDiverged
+from psyche_p2p.wire.messages import Amendment, OwnerAction
+from tests.scenarios.test_owner import order
+
+_ADAMW = ('optimizer.name="adamw"', "schedule.learning_rate=0.003")
+_EVERY = "checkpoint.every_rounds=3"
+
+
+def curve(machine: Machine, tier: int = 0) -> dict[int, float]:
+    return {event.param_round: event.loss for event in machine.seen(events.Evaluated, tier=tier)}
+
+
+def test_every_peer_has_the_curve_and_each_sample_is_computed_once(world: World) -> None:
+    *full, small = start_run(world, (0, 0, 1), lasting(9), _EVERY, "model.max_tier=1", *_ADAMW)
+    for machine in world.machines:
+        world.until_exit(machine)
+    assert list(curve(full[0])) == list(curve(small, 1)) == [0, 3, 6, 9]
+    assert curve(full[0]) == curve(full[1])
+    assert curve(full[0], 1) == curve(small, 1)
+    computed = [machine.device.evaluated_samples for machine in world.machines]
+    assert sum(computed) == 4 * 2 * 4, "evaluations, tiers and samples"
+    assert not any(machine.seen(events.Sampled) for machine in world.machines)
+
+
+def test_last_loss_is_complete_when_a_trainer_dies_with_its_share(world: World) -> None:
+    founder, other = start_run(world, (0, 0), lasting(4), _EVERY, *_ADAMW)
+    world.until(lambda: founder.seen(events.PhaseEntered, phase="FINISHED"))
+    other.kill()
+    assert world.until_exit(founder).is_finished
+    assert list(curve(founder)) == [0, 3, 4]
+
+
+def test_end_of_an_epoch_costs_less_than_a_second_and_no_evaluation(world: World) -> None:
+    waits = ("rounds.cooldown_s=0.1", "members.waiting_for_members_extra_s=0.1")
+    founder, _ = start_run(world, (0, 0), *SHORT_EPOCHS, *waits, _EVERY, *_ADAMW)
+    world.until(lambda: founder.seen(events.PhaseEntered, phase="COOLDOWN"))
+    ended_s = world.now_s
+    world.until(lambda: founder.seen(events.PhaseEntered, phase="TRAIN", epoch=1))
+    assert world.now_s - ended_s < 1
+    world.pass_rounds(2)
+    assert all(applied % 3 == 0 for applied in curve(founder))
+
+
+@pytest.mark.parametrize(
+    ("rate", "cause"),
+    [(3.0, "held-out loss has risen"), (1e17, "is (nan|inf)")],
+    ids=["high", "not finite"],
+)
+def test_diverging_run_stops_with_advice_and_its_best_checkpoint(
+    world: World, rate: float, cause: str
+) -> None:
+    machines = start_run(world, (0, 0), _EVERY, 'schedule.kind="constant"', *_ADAMW)
+    world.until_round(4)
+    order(world, OwnerAction.AMEND, amendment=Amendment(learning_rate=rate))
+    for machine in machines:
+        result = world.until_exit(machine)
+        with pytest.raises(LossDiverged, match=f"({cause}).*run create --learning-rate"):
+            raise result.divergence
+        written = {event.param_round for event in machine.seen(events.CheckpointWritten)}
+        losses = {rounds: loss for rounds, loss in curve(machine).items() if rounds in written}
+        assert losses[result.rounds] == min(losses.values()) < curve(machine)[0]
+        assert (result.newest / "model.safetensors").exists()
