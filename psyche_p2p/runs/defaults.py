@@ -18,7 +18,7 @@ from psyche_p2p.runs.plan import BASE_BATCH, CHECKPOINTS
 
 OPTIMIZER_KEY, _RATE_KEY = "optimizer.name", "schedule.learning_rate"
 LORA_OPTIMIZER = "adamw"
-_FULL_OPTIMIZER = "adamw"
+FULL_OPTIMIZER = "adamw"
 _LORA_RATE = {"adamw": 5e-4, "muloco": 1e-3}
 _FULL_RATE_TIMES_WIDTH = {"adamw": 0.04, "muloco": 0.1}
 """Learning rate times hidden size in full fine-tuning: AdamW's usual 2e-5 at a width of 2,048."""
@@ -94,7 +94,7 @@ def make_default_config(
         "checkpoint": {"keep": CHECKPOINTS if _fit_checkpoints(model) else 3},
     }
     config = check_run_config(apply_changes(values, changes), "the new run")
-    return with_optimizer(config, _FULL_OPTIMIZER, changes)
+    return with_optimizer(config, FULL_OPTIMIZER, changes)
 
 
 def with_optimizer(

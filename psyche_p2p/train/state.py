@@ -163,14 +163,9 @@ class TrainingState:
     @cached_property
     def token_counts_v(self) -> Tensor:
         """The frequency of each token, which is the same on every trainer."""
-        vocab_size = self.config.model.vocab_size
         if not any(map(is_token_table, self.masters)):
             return torch.ones(1)
-        tokens = min(_COUNTED_TOKENS, _COUNTED_A_ROW * vocab_size)
-        first = BatchInterval(0, -(-tokens // self.config.data.sequence_length))
-        ids_bt = self.samples.train_samples(first)
-        ids_n = np.where(ids_bt < 0, ~ids_bt, ids_bt).ravel()
-        return torch.from_numpy(np.bincount(ids_n, minlength=vocab_size)).float()
+        return count_frequencies(self.samples, self.config.model.vocab_size)
 
     @cached_property
     def run_id(self) -> RunId:
@@ -198,6 +193,15 @@ class _Engine(NamedTuple):
     micro_batch: int
     recomputes: bool
     sums: GradientSums | None = None
+
+
+def count_frequencies(samples: SampleSource, vocab_size: int) -> Tensor:
+    """Count each token id in a run's first samples."""
+    length = samples.train_samples(BatchInterval(0, 1)).shape[1] - 1
+    tokens = min(_COUNTED_TOKENS, _COUNTED_A_ROW * vocab_size)
+    ids_bt = samples.train_samples(BatchInterval(0, -(-tokens // length)))
+    ids_n = np.where(ids_bt < 0, ~ids_bt, ids_bt).ravel()
+    return torch.from_numpy(np.bincount(ids_n, minlength=vocab_size)).float()
 
 
 def open_training_state(

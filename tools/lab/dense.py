@@ -2,58 +2,55 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable, Iterable
 
 import torch
 from torch import Tensor
 
-from psyche_p2p.optim.muon import muon_step_
+from psyche_p2p.data.samples import SampleSource
+from psyche_p2p.model.nn.gradients import accumulate_gradients
+from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.optim.working import WorkingCopy
+from psyche_p2p.train.state import count_frequencies
 
-MOMENTUM = 0.85
-"""Muon's usual 0.95 is clearly worse in runs as short as these, and would flatter this project."""
 _CLIP = 1.0
 
 
 class Muon(torch.optim.Optimizer):  # type: ignore[misc]
-    """Dense Muon: the local step of `SignMuon`, applied at once and uncompressed."""
+    """Dense Muon: the local step of `muloco`, with a momentum that is never reset."""
 
-    def __init__(self, parameters: list[Tensor], names: list[str], decay: float) -> None:
-        super().__init__(parameters, {"lr": 0.0})
-        self._names = names
-        self._decay = decay
+    def __init__(self, named: Iterable[tuple[str, Tensor]], token_counts_v: Tensor) -> None:
+        self._parameters = dict(named)
+        super().__init__(self._parameters.values(), {"lr": 0.0})
+        self._working = WorkingCopy(self._parameters, max_grad_norm=0.0)
+        self._token_counts_v = token_counts_v
 
-    @torch.no_grad()
     def step(self, closure: Callable[[], float] | None = None) -> None:
         assert closure is None, "closures are not supported"
-        steps = {}
-        (group,) = self.param_groups
-        for name, parameter in zip(self._names, group["params"], strict=True):
-            if parameter.grad is None:
-                continue
-            state: dict[str, Any] = self.state[parameter]
-            momentum = state.setdefault("momentum", torch.zeros_like(parameter))
-            momentum.lerp_(parameter.grad, 1 - self._decay)
-            steps[name] = (parameter, parameter.grad.lerp(momentum, self._decay))
-        muon_step_({name: step for name, (_, step) in steps.items()})
-        for parameter, step in steps.values():
-            parameter.sub_(step, alpha=group["lr"])
+        named = self._parameters.items()
+        gradients = {name: value.grad for name, value in named if value.grad is not None}
+        rate = self.param_groups[0]["lr"]
+        self._working.descend_scaled(gradients, 1.0, self._token_counts_v, rate, 1.0)
 
 
-def make_optimizer(
-    kind: str, parameters: Mapping[str, Tensor], momentum: float = MOMENTUM
-) -> torch.optim.Optimizer:
+def make_optimizer(kind: str, model: Transformer, samples: SampleSource) -> torch.optim.Optimizer:
     """Build a single-machine optimizer: `muon` or `adamw`."""
     if kind == "muon":
-        return Muon(list(parameters.values()), list(parameters), momentum)
-    return torch.optim.AdamW(parameters.values(), lr=0.0, betas=(0.9, 0.95), weight_decay=0.0)
+        return Muon(model.named_parameters(), count_frequencies(samples, model.config.vocab_size))
+    return torch.optim.AdamW(model.parameters(), lr=0.0, betas=(0.9, 0.95), weight_decay=0.0)
 
 
-def clip_and_step(model: torch.nn.Module, optimizer: torch.optim.Optimizer) -> None:
+def compute_gradients(model: Transformer, tokens_bt: Tensor) -> None:
+    """Replace the model's gradients by the clipped mean gradient of these samples."""
+    model.zero_grad()
+    accumulate_gradients(model, tokens_bt)
     torch.nn.utils.clip_grad_norm_(model.parameters(), _CLIP)
+
+
+def take_step(
+    model: Transformer, optimizer: torch.optim.Optimizer, tokens_bt: Tensor, learning_rate: float
+) -> None:
+    """Take one optimizer step on these samples."""
+    compute_gradients(model, tokens_bt)
+    optimizer.param_groups[0]["lr"] = learning_rate
     optimizer.step()
-
-
-def set_learning_rate(optimizer: torch.optim.Optimizer, learning_rate: float) -> None:
-    for group in optimizer.param_groups:
-        group["lr"] = learning_rate

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from lab.bench.scaling import gate, scale
+from lab.bench.scaling import scale
 
 
 def test_all_to_all_rounds_take_as_long_as_the_uplink_needs() -> None:
@@ -32,25 +32,3 @@ def test_long_batches_hide_the_transfer_and_cause_little_gossip() -> None:
     assert not list(scale.find_misses({7: figures}, {7: figures}))
     slower = replace(figures, round_s=2 * figures.round_s, busy=0.5, received_bits=3.4)
     assert len(list(scale.find_misses({7: figures, 8: slower}, {7: slower}))) == 5
-
-
-@pytest.mark.parametrize(
-    ("loss_of_32", "sharded_loss", "bits", "miss"),
-    [
-        (1.4, 1.505, 1.2, ""),
-        (1.6, 1.505, 1.2, "32 peers end 0.1 nats above 8"),
-        (1.4, 1.52, 1.2, "costs 8 peers 0.02 nats"),
-        (1.4, 1.505, 1.4, "1.4 bits"),
-    ],
-)
-def test_gate_names_the_missed_bar(
-    loss_of_32: float, sharded_loss: float, bits: float, miss: str
-) -> None:
-    arm = gate.Arm("exact", 8, 1, 0, 400, 2, 0.012)
-    results = {
-        replace(arm, peers=3): {"loss": 1.7},
-        arm: {"loss": 1.5},
-        replace(arm, peers=32): {"loss": loss_of_32},
-        replace(arm, method="sharded"): {"loss": sharded_loss, "sum_bits": bits},
-    }
-    assert [miss in line for line in gate.judge(results)] == [True] * bool(miss)

@@ -1,125 +1,63 @@
-"""`tools/simulate-training`: peers of all tiers train together and keep identical weights."""
+"""`tools/simulate-training`: the package's optimizers train peers of all tiers in one process."""
 
 from __future__ import annotations
 
 import json
 from dataclasses import replace
-from typing import Any
 
 import pytest
+import torch
 from click.testing import CliRunner
-from lab.simulate_training import Setting, _make_peer, simulate_training
-from lab.simulate_training import simulate as simulate_run
+from lab.bench.speedup.contest import make_config
+from lab.bench.training.synergy import make_setting
+from lab.simulate_training import Setting, Simulation, simulate_training
+from lab.text import make_samples
 
-from psyche_p2p.config import DataConfig, ModelConfig, OptimizerConfig, ScheduleConfig
-from psyche_p2p.ids import Tier
 from tests.support.model.configs import tiny_config
 
 
 @pytest.mark.parametrize(
     "arguments",
     [
-        ["--tiers", "0,1,2", "--steps", "4", "--delay", "1"],
-        ["--tiers", "1,2", "--steps", "4", "--local-steps", "2"],
-        ["--tiers", "0,1", "--steps", "4", "--delay", "1", "--restarts", "2"],
-        ["--steps", "4", "--dense", "muon"],
-        ["--steps", "4", "--attack", "against"],
+        "--tiers 0,1,2 --set optimizer.local_steps=2",
+        "--tiers 0,1 --batch-size 4 --batch-size 1 --groups 2 --set optimizer.local_steps=2",
+        "--set optimizer.name=adamw --set schedule.learning_rate=0.003",
+        "--dense muon --set optimizer.local_steps=2",
     ],
-    ids=" ".join,
 )
-def test_a_few_steps_lower_the_loss(arguments: list[str]) -> None:
-    """The tool itself fails if the peers' masters differ by a bit at the end."""
-    result = CliRunner().invoke(
-        simulate_training, [*arguments, "--micro", "--json"], catch_exceptions=False
-    )
+def test_a_few_rounds_lower_the_loss(arguments: str) -> None:
+    words = f"--rounds 3 --set model.num_layers=1 --set data.sequence_length=8 {arguments}".split()
+    result = CliRunner().invoke(simulate_training, words, catch_exceptions=False)
     assert result.exit_code == 0, result.output
-    outcome = json.loads(result.stdout)
-    assert all(loss < 5.5 for loss in outcome["heldout"].values())  # ln 256 is 5.545
+    assert all(loss < 5.4 for loss in json.loads(result.stdout)["heldout"])  # ln 256 is 5.545
 
 
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        ["--tiers", "0,x"],
-        ["--tiers", "3"],
-        ["--speeds", "4,1"],
-        ["--speeds", "16,1,1", "--batch-size", "8"],
-        ["--untrusted"],
-        ["--tiers", "0,0,1", "--attack", "against"],
-        ["--local-steps", "8", "--steps", "7"],
-    ],
-    ids=" ".join,
-)
-def test_invalid_options_are_refused(arguments: list[str]) -> None:
-    result = CliRunner().invoke(simulate_training, arguments)
+@pytest.mark.parametrize("arguments", ["--tiers 0,x", "--batch-size 4 --batch-size 1"])
+def test_invalid_options_are_refused(arguments: str) -> None:
+    result = CliRunner().invoke(simulate_training, arguments.split())
     assert result.exit_code == 2
-    assert "Invalid value for --" in result.output
+    assert "Invalid value for" in result.output
 
 
-def test_seed_fixes_the_secret_samples() -> None:
-    def draw_places(seed: int) -> list[float]:
-        settings = Setting(
-            model=tiny_config(),
-            data=DataConfig(sequence_length=16),
-            optimizer=OptimizerConfig(),
-            schedule=ScheduleConfig(),
-            tiers=(0, 0),
-            steps=1,
-            delay=0,
-            seed=seed,
-            samples_per_step=1,
-            heldout_samples=1,
-        )
-        peers = [_make_peer(settings, number, Tier(0)) for number in range(2)]
-        return [peer.optimizer._rng.random() for peer in peers]
-
-    assert draw_places(3) == draw_places(3)
-    assert len({*draw_places(3), *draw_places(4)}) == 4
+def test_only_a_helper_trains_neurons_beyond_its_tier() -> None:
+    setting = replace(make_setting("1+helper", "scratch", 0, 2), batches=(8,))
+    name = "model.layers.0.mlp.up_proj.weight"
+    first = setting.make_model().get_parameter(name)[-64:]
+    for percent in (0, 50):
+        model = Simulation(replace(setting, helper_percent=percent)).run()
+        assert torch.allclose(model.get_parameter(name)[-64:], first) is (not percent)
 
 
-def train_small(seed: int, **changes: Any) -> dict[str, Any]:
-    """Train three peers for 50 rounds and return the summary."""
-    setting = Setting(
-        model=ModelConfig(
-            vocab_size=256,
-            hidden_size=64,
-            intermediate_size=128,
-            num_layers=2,
-            num_attention_heads=2,
-            num_key_value_heads=2,
-            max_seq_len=64,
-        ),
-        data=DataConfig(sequence_length=64),
-        optimizer=OptimizerConfig(),
-        schedule=ScheduleConfig(warmup_tokens=3),
-        tiers=(0, 0, 0),
-        steps=50,
-        delay=1,
-        seed=seed,
-        samples_per_step=4,
-        heldout_samples=1,
-    )
-    return simulate_run(replace(setting, **changes))[0]
+def test_distillation_changes_what_students_learn() -> None:
+    settings = (make_setting(arm, "scratch", 0, 4) for arm in ("0,1", "0,1+kd"))
+    assert len({setting.measure(Simulation(setting).run(), 16)[1] for setting in settings}) > 1
 
 
-def test_denser_update_of_a_fast_peer_is_not_excluded() -> None:
-    outcome = train_small(0, steps=30, samples_per_step=16, speeds=(16, 1, 1))
-    assert outcome["excluded_rounds"][0] == 0
+def test_with_overlap_a_lone_trainer_looks_ahead_to_the_exact_weights() -> None:
+    def train(*, overlap: bool) -> torch.Tensor:
+        changes = {"optimizer.name": "adamw", "optimizer.overlap": overlap}
+        config = make_config(tiny_config(vocab_size=64), 8, 16, 0, changes)
+        samples = make_samples(torch.arange(1000) % 17, config.data)
+        return Simulation(Setting(config, samples, (4,))).run().output_weight
 
-
-def test_fast_peer_is_not_excluded_by_peers_with_fewer_samples_than_local_steps() -> None:
-    optimizer = OptimizerConfig(local_steps=8)
-    outcome = train_small(0, optimizer=optimizer, steps=96, samples_per_step=2, speeds=(16, 1, 1))
-    assert outcome["excluded_rounds"] == [0, 0, 0]
-
-
-def test_disguised_sign_flip_is_excluded_and_honest_updates_are_not() -> None:
-    *honest, attacker = train_small(0, attack="disguised-against")["excluded_rounds"]
-    assert honest == [0, 0]
-    assert attacker >= 30, "of 50 rounds; the gradient test needs ten or more"
-
-
-def test_drift_below_the_spectral_norm_limit_is_excluded() -> None:
-    *honest, attacker = train_small(0, attack="covered-squares")["excluded_rounds"]
-    assert honest == [0, 0]
-    assert attacker >= 35
+    assert torch.equal(train(overlap=True), train(overlap=False))

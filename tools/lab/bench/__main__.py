@@ -8,7 +8,6 @@ from psyche_p2p.cli import LazyCommand, LazyGroup
 from psyche_p2p.cli.exit_codes import run_command
 
 BENCHMARKS = {
-    "adapters": "LoRA fine-tuning by three peers against peft and AdamW on one machine.",
     "bulk": "Blob transfer throughput between two processes, against raw gRPC.",
     "codec": "Size of an update, and the time to quantize, validate and apply it.",
     "curve": "The loss of nano with AdamW, against a stored curve.",
@@ -17,20 +16,17 @@ BENCHMARKS = {
     "snapshot": "Time to store the snapshot of an 8B model.",
     "endurance": "Resource leaks of a peer over thousands of rounds.",
     "fleet": "32 real peers, or three with 100M parameters: roots, loss and traffic.",
-    "gains": "Held-out loss that slow peers and the outer step gain.",
-    "gate": "Held-out loss of 3, 8 and 32 peers, with exact and requantized sums.",
     "generate": "Speed of generation against transformers, and the longest silence of a command.",
     "filters": "Loss increase from each poisoning attack, and the need for each filter.",
     "harm": "Held-out loss increase from model poisoning, on a real network.",
     "join": "Download speed of 400 MB of weights for a joining peer.",
     "byzantine": "Rounds until audits eject a Byzantine trainer, and the audits' cost.",
-    "mixed": "Loss over wall time on unequal machines, against DiLoCo and other baselines.",
     "unequal": "Round time against the ideal, with a slow machine beside fast ones.",
     "sybils": "Held-out loss increase from 100 Sybil identities in an open run.",
     "nat": "Connections, training and recovery across real NAT routers.",
-    "outer-step": "Held-out loss with other constants of the outer step.",
     "plan": "The time and memory that run create prints, against a real peer's.",
     "speed": "Tokens per CPU second of a trainer, against transformers or peft with AdamW.",
+    "speedup": "Time to equal held-out loss against one machine, DDP, DiLoCo and hivemind.",
     "synergy": "Held-out loss of tier mixes with the suffix gate, distillation and helper mode.",
     "scale": "Simulated traffic and round time against the number of peers.",
     "reduce": "CPU time to reduce, validate and apply one stripe of a sharded round.",
@@ -43,9 +39,7 @@ _MODULES = {
     "demo": "training.demo",
     "fairness": "attacks.fairness",
     "snapshot": "transfer.snapshot",
-    "gains": "training.gains",
     "virtual": "scaling.virtual",
-    "gate": "scaling.gate",
     "reduce": "scaling.reduce",
     "fleet": "scaling.fleet",
     "scale": "scaling.scale",
@@ -54,10 +48,10 @@ _MODULES = {
     "filters": "attacks.filters",
     "plan": "training.plan",
     "speed": "training.speed",
+    "speedup": "speedup.speedup",
     "synergy": "training.synergy",
     "join": "transfer.join",
     "restart": "transfer.restart",
-    "outer-step": "training.outer_step",
 }
 
 
@@ -70,7 +64,7 @@ _MODULES = {
     epilog="Example: tools/bench round --peers 8 --wan none --rounds 10",
 )
 def bench() -> None:
-    """Run a benchmark. Each result is a line of JSON; ratios are measured within one run."""
+    """Run a benchmark. Most print lines of JSON; ratios are measured within one run."""
 
 
 if __name__ == "__main__":

@@ -15,21 +15,48 @@ from lab.bench.report import report
 from lab.localnet.network import LocalNetwork, train_to_end
 from lab.localnet.options import stop_on_signals
 from lab.localnet.peer import Peer
-from lab.localnet.plan import make_run_config
-from lab.mixed.setting import Machine, Setting, parse_speeds, write_corpus
+from lab.localnet.plan import Plan, make_run_config
 from lab.soak.waits import list_waits
+from lab.trainer.options import TrainerOptions
 from psyche_p2p import events
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.config.schema import CommitteeConfig, OptimizerConfig
+from psyche_p2p.config import load_run_config
+from psyche_p2p.config.schema import CommitteeConfig
 from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.observe.event_log import follow_events
 
 MAX_SLOWDOWN = 1.15
-_WINDOW = OptimizerConfig().reset_interval_rounds
-_SETTINGS = ("committee.audit_fraction=1.0", "optimizer.max_local_steps=1")
-"""Every window is audited, and every round has the one local step that the ideal assumes."""
+_WINDOW = CommitteeConfig().audit_interval_rounds
+_SETTINGS = (
+    "committee.audit_fraction=1.0",
+    "optimizer.name=adamw",
+    "schedule.learning_rate=0.002",
+    "rounds.cooldown_s=1",
+    "model.num_layers=1",
+)
+"""Every round is audited, and has the one step that the ideal assumes. The model keeps the pace."""
 _MARGIN = 1.05
 """A round is this much longer than the slowest machine's one sample and step."""
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """An emulated machine. An optimizer step takes it as long as one sample."""
+
+    samples_per_s: float
+
+    def time_s(self, samples: int, steps: int = 1) -> float:
+        """Return the time for these samples and optimizer steps."""
+        return (samples + steps) / self.samples_per_s
+
+    def count_samples(self, seconds: float, steps: int = 1) -> int:
+        """Return how many samples fit into this time; fewer than `steps` take a step each."""
+        units = math.floor(seconds * self.samples_per_s + 1e-9)
+        return max(units - steps, units // 2)
+
+    @property
+    def pacing(self) -> TrainerOptions:
+        return TrainerOptions(sample_s=self.time_s(1, 0), step_s=self.time_s(0, 1))
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +90,14 @@ class PacedRun:
             yield "no audit finished"
 
 
+def parse_speeds(mix: str) -> tuple[float, ...]:
+    """Parse `16:4:1` into speeds, fastest first; raise ValueError unless they are positive."""
+    speeds = tuple(sorted(map(float, mix.split(":")), reverse=True))
+    if len(speeds) < 2 or not all(0 < speed < math.inf for speed in speeds):
+        raise ValueError(f"{mix!r} is not two or more positive speeds, like 16:4:1")
+    return speeds
+
+
 def compute_ideal_s(machines: Sequence[Machine], samples: int) -> float:
     """Return the shortest time in which these machines can train a batch in one step each."""
     finishes_s = (machine.time_s(count + 1) for machine in machines for count in range(samples))
@@ -70,13 +105,14 @@ def compute_ideal_s(machines: Sequence[Machine], samples: int) -> float:
 
 
 def run_paced(
-    setting: Setting, machines: Sequence[Machine], rounds: int, batch: int, folder: Path
+    machines: Sequence[Machine], rounds: int, batch: int, seed: int, folder: Path
 ) -> list[Peer]:
     """Train on loopback with paced peers; raise LocalError on a failure or on differing roots."""
     changes = (f"rounds.global_batch_size_{end}={batch}" for end in ("start", "end"))
-    config = make_run_config(setting.make_config(), setting.plan, rounds, (*changes, *_SETTINGS))
+    plan = Plan(tiers=(0,) * len(machines), seed=seed)
+    config = make_run_config(load_run_config(Path("nano")), plan, rounds, (*changes, *_SETTINGS))
     arguments = dict(enumerate(machine.pacing.peer_arguments() for machine in machines))
-    return train_to_end(LocalNetwork(setting.plan, config, folder, None, arguments=arguments))
+    return train_to_end(LocalNetwork(plan, config, folder, None, arguments=arguments))
 
 
 def summarize(peers: Sequence[Peer], machines: Sequence[Machine]) -> PacedRun:
@@ -139,14 +175,12 @@ def bench(
     stop_on_signals()
     misses = []
     with bench_folder(keep) as folder:
-        data_dir = write_corpus(folder / "data")
         for mix in mixes:
-            setting = Setting(parse_speeds(mix), "", 0.0, seed, data_dir)
-            machines = [Machine(speed / sample_s) for speed in setting.speeds]
+            machines = [Machine(speed / sample_s) for speed in parse_speeds(mix)]
             round_s = _MARGIN * machines[-1].time_s(1)
             batch = sum(machine.count_samples(round_s) for machine in machines)
             (work := folder / mix.replace(":", "-")).mkdir()
-            run = summarize(run_paced(setting, machines, rounds, batch, work), machines)
+            run = summarize(run_paced(machines, rounds, batch, seed, work), machines)
             details = {"mix": mix, "samples": run.samples, "audits": run.audits}
             report("unequal.round", round(run.round_s, 3), "s", **details)
             parts = {"unaudited": run.unaudited_slowdown, "audited": run.audited_slowdown}

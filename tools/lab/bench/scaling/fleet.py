@@ -32,7 +32,7 @@ from lab.localnet.options import stop_on_signals
 from lab.localnet.outcome import Outcome, evaluate_run
 from lab.localnet.peer import Peer
 from lab.localnet.plan import Plan, make_run_config
-from lab.mixed.setting import read_speeches
+from lab.text import read_speeches
 from lab.trainer.options import TrainerOptions
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.config import load_run_config

@@ -1,0 +1,275 @@
+"""Fine-tune with LoRA on two real peers, then with peft on one core, and compare time and loss.
+
+Each peer is pinned to a core, and nothing is paced, so the machine must be idle. The peers are
+timed from `psyche-peer run create` to the adapter on disk, with the default audits. peft is timed
+from its process's start to its adapter; it gets the same samples, tokenized already, in the same
+order and with the same hyperparameters. Both adapters are then evaluated by peft.
+
+The text is the State of the Union addresses, and forgetting is the rise of the loss on Python's
+help. The full size takes about 45 minutes. With --keep, --only runs one side at a time.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass
+from pathlib import Path
+from pydoc_data.topics import topics
+
+import click
+import torch
+from peft import PeftModel
+from tokenizers import Tokenizer
+from torch import Tensor
+
+from lab.bench.network import bench_folder
+from lab.bench.speedup.figures import (
+    Figure,
+    Result,
+    print_figures,
+    remember,
+    seed_option,
+    shared_options,
+)
+from lab.bench.speedup.peft_alone import Job, load_base, split_loss
+from lab.localnet.options import stop_on_signals
+from lab.localnet.peer import Peer, Tally, end_all
+from lab.localnet.plan import PSYCHE_PEER
+from lab.simulate_training import Setting
+from lab.text import read_speeches
+from psyche_p2p.child import module_command
+from psyche_p2p.config import load_run_config
+from psyche_p2p.data.load import load_samples
+from psyche_p2p.errors import ExitCode, LocalError
+from psyche_p2p.events import Audited
+from psyche_p2p.ids import PeerId
+from psyche_p2p.model.checkpoint.pretrained import find_model
+from psyche_p2p.model.nn.loss import split_tokens
+from psyche_p2p.node.options import ADAPTER_FOLDER, RUN_FILE, TOKENS_FOLDER
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+RANK = 8
+MIN_SPEEDUP, MIN_SHARE, MAX_MORE_FORGETTING = 1.7, 0.97, 0.03
+_BATCH, _LENGTH = 16, 128
+_ROUNDS, _QUICK_ROUNDS = 96, 6
+_MICRO_BATCH = 4
+_YEARS = range(1988, 2021)
+"""A little more text than one pass of the full size needs."""
+_HELDOUT_SAMPLES, _OTHER_SAMPLES = 32, 16
+_INVITATION = re.compile(r"join (psyche:\S+)\s")
+_LOCAL = ("--yes", "--listen", "127.0.0.1", "--no-lan", "--no-upnp", "--threads", "1")
+_POLL_S, _STALL_S = 0.25, 600.0
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """One comparison, and the directory of its files."""
+
+    folder: Path
+    model: str
+    rounds: int
+    seed: int
+
+    @property
+    def run(self) -> Path:
+        return self.folder / "peers" / "run"
+
+    def load_setting(self) -> Setting:
+        config = load_run_config(self.run / RUN_FILE)
+        return Setting(config, load_samples(config, self.run / TOKENS_FOLDER), (_BATCH,))
+
+
+def time_peers(trial: Trial) -> Result:
+    """Create the run, and train it as two users would."""
+    shutil.rmtree(work := trial.run.parent, ignore_errors=True)
+    work.mkdir(parents=True)
+    (work / "speeches.txt").write_bytes(read_speeches(_YEARS))
+    options = (
+        f"--lora-rank {RANK} --trainers 2 --batch-size {_BATCH} --sequence-length {_LENGTH} "
+        f"--tokens {trial.rounds * _BATCH * _LENGTH} "
+        f"--set run.seed={trial.seed} --set data.shuffle_seed={trial.seed}"
+    ).split()
+    options += [
+        "--from",
+        trial.model,
+        "--data",
+        str(work / "speeches.txt"),
+        "--out",
+        str(trial.run),
+    ]
+    peers = [Peer(n, Tally(PeerId(""), 0, "trainer"), work / f"peer{n}") for n in range(2)]
+    began_s, cpu_s = time.monotonic(), _measure_children_s()
+    _run(_pin(0, (*PSYCHE_PEER, "run", "create", *options)))
+    created_s = time.monotonic()
+    with ExitStack() as stack:
+        for peer in peers:
+            stack.enter_context(closing(peer))
+        stack.callback(end_all, peers)
+        written_s = _train(trial, peers)
+    tallies = [peer.tally for peer in peers]
+    last_roots = {tally.roots[max(tally.roots)] for tally in tallies}
+    accepted = Counter(map(len, tallies[0].accepted.values()))
+    return {
+        "wall_s": round(written_s - began_s, 1),
+        "cpu_s": round(_measure_children_s() - cpu_s, 1),
+        "create_s": round(created_s - began_s, 1),
+        "training_s": round(max(tally.training_s for tally in tallies), 1),
+        "rounds": accepted.total(),
+        "rounds_of_both": accepted[2],
+        "audits": sum(isinstance(event, Audited) for tally in tallies for event in tally.noted),
+        "roots": len(last_roots),
+    }
+
+
+def _train(trial: Trial, peers: Sequence[Peer]) -> float:
+    """Run both peers to their exit, and return the time at which the adapter appeared."""
+    (founder, joiner), invitation, written_s = peers, None, 0.0
+    shown, shown_s = None, time.monotonic()
+    _start(founder, "start", str(trial.run))
+    while any(peer.is_up for peer in peers):
+        time.sleep(_POLL_S)
+        for peer in peers:
+            if peer.update() and peer.exit_code:
+                raise LocalError(
+                    f"{peer.name} failed: {peer.last_log_line()}", f"see {peer.log_path}"
+                )
+        if not invitation and (invitation := _INVITATION.search(founder.log_path.read_text())):
+            _start(joiner, "join", invitation[1])
+        if not written_s and (trial.run / ADAPTER_FOLDER).exists():
+            written_s = time.monotonic()
+        if (closed := len(founder.tally.accepted)) != shown:
+            shown, shown_s = closed, time.monotonic()
+            click.echo(f"peers: round {closed} of {trial.rounds}", err=True)
+        if time.monotonic() - shown_s > _STALL_S:
+            raise LocalError(f"no round closed in {_STALL_S:g} s", f"see {founder.log_path}")
+    if not written_s:
+        raise LocalError("the founder wrote no adapter", f"see {founder.log_path}")
+    return written_s
+
+
+def _start(peer: Peer, *words: str) -> None:
+    peer.start(_pin(peer.number, (*PSYCHE_PEER, *words, "--home", str(peer.home), *_LOCAL)))
+
+
+def time_peft(trial: Trial) -> Result:
+    """Train with peft on the samples of the peers' run."""
+    (path := trial.folder / "peft" / "job.pt").parent.mkdir(exist_ok=True)
+    torch.save(make_job(trial.load_setting(), find_model(trial.model)), path)
+    began_s, cpu_s = time.monotonic(), _measure_children_s()
+    _run(_pin(0, (*module_command("lab.bench.speedup.peft_alone"), str(path))))
+    written_s = max(file.stat().st_mtime for file in path.with_name(ADAPTER_FOLDER).iterdir())
+    wall_s = time.monotonic() - began_s - (time.time() - written_s)
+    return {"wall_s": round(wall_s, 1), "cpu_s": round(_measure_children_s() - cpu_s, 1)}
+
+
+def make_job(setting: Setting, base: Path) -> Job:
+    """Describe a run to peft."""
+    config, optimizer = setting.config, setting.config.optimizer
+    return Job(
+        base=str(base),
+        rank=config.model.lora.rank,
+        alpha=config.model.lora.alpha,
+        seed=config.run.seed,
+        adamw={
+            "betas": (optimizer.adam_beta1, optimizer.adam_beta2),
+            "eps": optimizer.adam_epsilon,
+            "weight_decay": optimizer.weight_decay,
+        },
+        max_grad_norm=optimizer.max_grad_norm,
+        micro_batch=_MICRO_BATCH,
+        rounds=[
+            (setting.compute_rate(index), *split_tokens(torch.cat(setting.load_batches(index))))
+            for index in range(setting.rounds)
+        ],
+    )
+
+
+def score(trial: Trial, adapter: Path | None) -> Result:
+    """Return the loss of an adapter or of the base model, on held-out text and on other text."""
+    base = find_model(trial.model)
+    model = load_base(str(base))
+    adapted = model if adapter is None else PeftModel.from_pretrained(model, str(adapter))
+    text = " ".join(" ".join(topics[name] for name in sorted(topics)).split())
+    ids_n = torch.tensor(Tokenizer.from_file(str(base / "tokenizer.json")).encode(text).ids)
+    other_bt = ids_n.unfold(0, _LENGTH + 1, len(ids_n) // _OTHER_SAMPLES)[:_OTHER_SAMPLES]
+    heldout_bt = torch.from_numpy(trial.load_setting().samples.heldout_samples(0, _HELDOUT_SAMPLES))
+    return {"heldout": measure_loss(adapted, heldout_bt), "other": measure_loss(adapted, other_bt)}
+
+
+@torch.no_grad()
+def measure_loss(model: torch.nn.Module, tokens_bt: Tensor) -> float:
+    """Return the mean loss of a model of transformers or peft."""
+    return round(sum(map(float, split_loss(model, *split_tokens(tokens_bt), _MICRO_BATCH))), 4)
+
+
+def compare(base: Result, peers: Result, peft: Result, *, is_full: bool) -> Iterator[Figure]:
+    """Yield the figures. Start-up outweighs a short run, whose speed therefore has no bound."""
+    yield Figure("base.heldout", base["heldout"], "nats")
+    for name, side in (("peers", peers), ("peft", peft)):
+        yield Figure(f"{name}.wall", side["wall_s"], "s")
+        yield Figure(f"{name}.cpu", side["cpu_s"], "s")
+        yield Figure(f"{name}.heldout", side["heldout"], "nats")
+        yield Figure(f"{name}.forgetting", side["other"] - base["other"], "nats")
+    yield Figure("audits", peers["audits"])
+    yield Figure("distinct_roots", peers["roots"], most=1)
+    yield Figure("speedup", peft["wall_s"] / peers["wall_s"], least=MIN_SPEEDUP * is_full)
+    gains = [base["heldout"] - side["heldout"] for side in (peers, peft)]
+    yield Figure("share_of_gain", gains[0] / gains[1] if gains[1] > 0 else 0, least=MIN_SHARE)
+    yield Figure(
+        "more_forgetting", peers["other"] - peft["other"], "nats", most=MAX_MORE_FORGETTING
+    )
+
+
+def _pin(number: int, command: Sequence[str]) -> tuple[str, ...]:
+    core = sorted(os.sched_getaffinity(0))[number]
+    return ("taskset", "-c", str(core), "env", "OMP_NUM_THREADS=1", *command)
+
+
+def _run(command: Sequence[str]) -> None:
+    if subprocess.run(command, stdin=subprocess.DEVNULL, stdout=sys.stderr, check=False).returncode:
+        raise LocalError(f"this failed: {' '.join(command)}", "see its output above")
+
+
+def _measure_children_s() -> float:
+    """Return the CPU time of all descendants that have exited."""
+    return os.times().children_user + os.times().children_system
+
+
+@click.command(help=__doc__, epilog="Example: tools/bench speedup finetune --keep results --check")
+@click.option("--from", "model", metavar="MODEL", default=MODEL, show_default=True)
+@click.option("--rounds", type=click.IntRange(1), help=f"[default: {_ROUNDS}]")
+@click.option("--only", type=click.Choice(["peers", "peft"]), help="peft needs the peers' run.")
+@seed_option
+@shared_options
+def finetune(
+    model: str, rounds: int | None, only: str | None, seed: int, keep: Path | None, **flags: bool
+) -> ExitCode:
+    if sys.platform != "linux" or len(os.sched_getaffinity(0)) < 2:
+        raise LocalError("pinning two peers takes Linux and two cores", "use another machine")
+    stop_on_signals()
+    rounds = rounds or (_QUICK_ROUNDS if flags["quick"] else _ROUNDS)
+    find_model(model)  # a download is not timed
+    with bench_folder(keep) as kept:
+        folder = kept.absolute() / f"{Path(model).name}-{rounds}-rounds-seed-{seed}"
+        trial = Trial(folder, model, rounds, seed)
+        if only == "peft" and not (folder / "peers.json").exists():
+            raise click.UsageError("run --only peers first, with the same --keep")
+        peers = remember(folder, "peers", lambda: time_peers(trial))
+        peers |= remember(folder, "peers-loss", lambda: score(trial, trial.run / ADAPTER_FOLDER))
+        base = remember(folder, "base-loss", lambda: score(trial, None))
+        if only == "peers" and not (folder / "peft.json").exists():
+            return ExitCode.OK
+        peft = remember(folder, "peft", lambda: time_peft(trial))
+        peft |= remember(
+            folder, "peft-loss", lambda: score(trial, folder / "peft" / ADAPTER_FOLDER)
+        )
+    figures = compare(base, peers, peft, is_full=rounds >= _ROUNDS)
+    return print_figures("finetune", figures, flags["as_json"], flags["check"])

@@ -1,0 +1,120 @@
+"""The methods of the pre-training contest. Each returns its held-out `loss` and its `seconds`."""
+
+from __future__ import annotations
+
+import subprocess
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import fmean
+from tempfile import TemporaryDirectory
+
+import torch
+from pydantic import TypeAdapter
+
+from lab.bench.speedup.contest import DELAY_S, MODEL, Entry, compute_training_s
+from lab.bench.speedup.figures import Result
+from lab.dense import make_optimizer, take_step
+from lab.simulate_training import Simulation, train_dense
+from lab.wan.links import parse_profile
+from lab.wan.network import Wan
+from psyche_p2p.child import module_command
+from psyche_p2p.config.schema import CommitteeConfig
+from psyche_p2p.errors import LocalError
+from psyche_p2p.model.spec.schema import count_parameters
+
+_PARAMETERS = count_parameters(MODEL)
+_BACKWARD_SHARE = 2 / 3
+"""The part of a gradient's time that DDP overlaps with its all-reduce."""
+_ROUND_HOPS = 7
+"""The one-way delays from a trainer's commitment to the decided block."""
+_SCALE_BITS = 0.15
+_QUEUE_MS = 500.0
+"""A shorter queue would hold only a few packets on so slow a link."""
+
+
+def train_psyche(entry: Entry) -> Result:
+    """Train with `muloco`. Each peer uploads its update to every other, and all wait for that."""
+    recipe, others = entry.recipe, len(entry.machines) - 1
+    batches = entry.share(recipe.batch * recipe.local_steps)
+    audits = CommitteeConfig().audit_fraction if entry.link_mbit else 0.0
+
+    def compute_round_s(update_bytes: float) -> float:
+        exchange_s = entry.compute_transfer_s(others * update_bytes, _ROUND_HOPS)
+        return (1 + audits) * compute_training_s(batches[0]) + exchange_s
+
+    rounds = round(entry.seconds / compute_round_s(_PARAMETERS * (recipe.bits + _SCALE_BITS) / 8))
+    simulation = Simulation(setting := entry.make_setting(batches, rounds))
+    return {
+        "loss": setting.measure(simulation.run())[0],
+        "seconds": round(sum(map(compute_round_s, simulation.sent_bytes)), 1),
+        "bits": round(8 * fmean(simulation.sent_bytes) / _PARAMETERS, 2),
+    }
+
+
+def train_ddp(entry: Entry) -> Result:
+    """Train with dense Muon and an all-reduce for each step. On one machine, it trains alone."""
+    batches = entry.share(entry.recipe.batch)
+    training_s = compute_training_s(batches[0])
+    step_s = max(training_s, (1 - _BACKWARD_SHARE) * training_s + compute_all_reduce_s(entry))
+    setting = entry.make_setting(batches, round(entry.seconds / step_s))
+    loss = setting.measure(train_dense(setting))[0]
+    return {"loss": loss, "seconds": round(setting.rounds * step_s, 1)}
+
+
+def train_diloco(entry: Entry) -> Result:
+    """Train with DiLoCo (arXiv 2311.08105) around Muon, whose momentum each machine keeps."""
+    recipe, batches = entry.recipe, entry.share(entry.recipe.batch)
+    round_s = recipe.local_steps * compute_training_s(batches[0]) + compute_all_reduce_s(entry)
+    rounds = round(entry.seconds / round_s)
+    setting = entry.make_setting(batches, rounds * recipe.local_steps)
+    agreed, *models = (setting.make_model() for _ in range(1 + len(batches)))
+    inner = [make_optimizer("muon", model, setting.samples) for model in models]
+    momentum = recipe.outer_momentum
+    outer = torch.optim.SGD(agreed.parameters(), recipe.outer_rate, momentum, nesterov=momentum > 0)
+    shares = torch.tensor(batches) / sum(batches)
+    for index in range(setting.rounds):
+        for work in zip(models, inner, setting.load_batches(index), strict=True):
+            take_step(*work, setting.compute_rate(index))
+        if (index + 1) % recipe.local_steps == 0:
+            for weight, *own in zip(*(m.parameters() for m in (agreed, *models)), strict=True):
+                weight.grad = (weight - torch.stack(own, -1) @ shares).detach()
+            outer.step()
+            for model in models:
+                model.load_state_dict(agreed.state_dict())
+    return {"loss": setting.measure(agreed)[0], "seconds": round(rounds * round_s, 1)}
+
+
+def train_hivemind(entry: Entry) -> Result:
+    """Train with hivemind's optimizer, as paced processes on emulated links, which needs root."""
+    link = parse_profile(f"{1000 * DELAY_S:g}ms,0,{entry.link_mbit}mbit", _QUEUE_MS)
+    setting, processes = entry.make_setting(entry.share(entry.recipe.batch), 1), []
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(TemporaryDirectory()))
+        log = stack.enter_context((log_path := entry.folder / "hivemind.log").open("wb"))
+        wan = stack.enter_context(Wan([link] * len(entry.machines), seed=entry.seed))
+        (folder / "entry.json").write_bytes(TypeAdapter(Entry).dump_json(entry))
+        for number, address in enumerate(wan.addresses):
+            program = module_command("lab.bench.speedup.hivemind_peer")
+            command = wan.command(number, (*program, str(folder), str(number), address))
+            # Linux shares the CPU between sessions first
+            processes.append(
+                subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
+            )
+            stack.callback(processes[-1].wait)
+            stack.callback(processes[-1].kill)
+        while None in (codes := [process.poll() for process in processes]) and not any(codes):
+            time.sleep(0.5)
+        if any(codes):
+            raise LocalError(f"hivemind ended with {codes}", f"use --keep, and read {log_path}")
+        steps, weights = torch.load(folder / "result0.pt")
+    model = setting.make_model()
+    model.load_state_dict(weights)
+    pace = compute_training_s(steps * entry.recipe.batch) / entry.seconds
+    return {"loss": setting.measure(model)[0], "seconds": entry.seconds, "pace": round(pace, 3)}
+
+
+def compute_all_reduce_s(entry: Entry) -> float:
+    """Return the time of a ring all-reduce of the model in fp16."""
+    hops = 2 * (len(entry.machines) - 1)
+    return entry.compute_transfer_s(hops * 2 * _PARAMETERS / len(entry.machines), hops)

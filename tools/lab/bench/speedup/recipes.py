@@ -1,0 +1,194 @@
+"""The parts that check recipes, with the package's optimizers in one process and no clock."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import click
+import numpy as np
+import torch
+from peft import set_peft_model_state_dict
+from tokenizers import Tokenizer
+
+from lab.bench.network import bench_folder
+from lab.bench.speedup import contest, peft_alone
+from lab.bench.speedup.figures import (
+    Figure,
+    Result,
+    print_figures,
+    remember,
+    seed_option,
+    shared_options,
+)
+from lab.bench.speedup.finetune import MODEL, RANK, make_job, measure_loss
+from lab.simulate_training import Setting, Simulation, train_dense
+from lab.text import make_samples, read_speeches, tokenize_speeches
+from psyche_p2p.config import LoRAConfig
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.data.tokens import READ_ONLY
+from psyche_p2p.errors import ExitCode
+from psyche_p2p.model.checkpoint.base_model import describe_base
+from psyche_p2p.model.checkpoint.pretrained import find_model
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.runs.defaults import FULL_OPTIMIZER, LORA_OPTIMIZER, with_optimizer
+
+MAX_DISTANCE, MIN_RATE_SHARE = 0.003, 0.9
+AS_DDP = {"optimizer.bits": 8, "optimizer.overlap": False, "optimizer.max_grad_norm": 0.0}
+_MODELS = (MODEL, "distilbert/distilgpt2")
+_YEARS = range(2009, 2021)
+_LENGTH, _HELDOUT_SAMPLES, _ROUNDS = 64, 32, 96
+_RATE_FACTORS = (0.4, 1.0, 2.5, 6.0)
+_FULL_RATES = {"adamw": (5e-4, 1e-3, 2e-3, 4e-3), "muloco": (1e-3, 2e-3, 4e-3, 8e-3)}
+_EARLY_SHARE = 0.8
+"""The addresses before about 1960, on which the small model is pre-trained."""
+
+
+def make_lora_setting(
+    base: Path, tokens: Any, batches: tuple[int, ...], rounds: int, changes: Mapping[str, Any]
+) -> Setting:
+    """Return a LoRA run of a pretrained model, with the default optimizer and learning rate."""
+    checkpoint = open_checkpoint(base)
+    lora = LoRAConfig(rank=RANK, alpha=2 * RANK, files=describe_base(checkpoint))
+    model = checkpoint.config.model_copy(update={"lora": lora, "max_tier": 0})
+    config = contest.make_config(model, _LENGTH, rounds * sum(batches), 0, {})
+    config = with_optimizer(config, LORA_OPTIMIZER, {"data.heldout_fraction": 0.05, **changes})
+    samples = make_samples(tokens, config.data)
+    return Setting(config, samples, batches, pretrained=checkpoint.read_state())
+
+
+def compare_with_peft(setting: Setting, base: Path) -> Result:
+    """Train the peers and peft from the same adapters, and return the losses that peft measures."""
+    job = make_job(setting, base)
+    rival = peft_alone.add_adapters(job)
+    heldout_bt = torch.from_numpy(setting.samples.heldout_samples(0, _HELDOUT_SAMPLES))
+
+    def measure(model: torch.nn.Module) -> float:
+        adapters = {f"base_model.model.{name}": value for name, value in model.named_parameters()}
+        set_peft_model_state_dict(rival, adapters)
+        return measure_loss(rival, heldout_bt)
+
+    losses = {"peers": measure(Simulation(setting).run()), "before": measure(setting.make_model())}
+    peft_alone.train(rival, job)
+    return losses | {"peft": measure_loss(rival, heldout_bt)}
+
+
+def _encode_chats(base: Path) -> list[int]:
+    """Make chats of the addresses' sentences, in turns; only the assistant's are predicted."""
+    tokenizer, tokens = Tokenizer.from_file(str(base / "tokenizer.json")), list[int]()
+    for turn, sentence in enumerate(re.split(r"(?<=\.)\s+", read_speeches(_YEARS).decode())):
+        role, mask = ("assistant", 0) if turn % 2 else ("user", READ_ONLY)
+        tokens += [token + READ_ONLY for token in tokenizer.encode(f"<|im_start|>{role}\n").ids]
+        tokens += [token + mask for token in tokenizer.encode(f"{sentence}<|im_end|>\n").ids]
+    return tokens
+
+
+def _seeded(seed: int) -> dict[str, Any]:
+    return {"run.seed": seed, "data.shuffle_seed": seed}
+
+
+@click.command(epilog="Example: tools/bench speedup parity --check")
+@seed_option
+@shared_options
+def parity(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
+    """Check that three unequal peers follow peft with `torch.optim.AdamW`.
+
+    They train LoRA adapters of SmolLM2-135M on masked chats, at 8 bits, without overlap or
+    clipping, for 24 rounds; with --quick, for 8.
+    """
+    torch.set_num_threads(1)
+    base, rounds = find_model(MODEL), 8 if quick else 24
+
+    def run() -> Result:
+        changes = AS_DDP | _seeded(seed)
+        return compare_with_peft(
+            make_lora_setting(base, _encode_chats(base), (3, 2, 1), rounds, changes), base
+        )
+
+    with bench_folder(keep) as folder:
+        losses = remember(folder, f"parity-{rounds}-{seed}", run)
+    figures = [Figure(name, loss, "nats") for name, loss in losses.items()]
+    distance = Figure("distance", abs(losses["peers"] - losses["peft"]), "nats", most=MAX_DISTANCE)
+    return print_figures("parity", [*figures, distance], as_json, check)
+
+
+@click.command(epilog="Example: tools/bench speedup lora-rate --check")
+@seed_option
+@shared_options
+def lora_rate(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
+    """Check that the default learning rate of LoRA gains 90% of what the best one does.
+
+    A peer trains SmolLM2-135M and distilgpt2 for 96 rounds of 2 x 64 tokens; with --quick, only
+    distilgpt2. Its adapters are never exported, which is all that `run create` refuses for it.
+    """
+    torch.set_num_threads(1)
+    with bench_folder(keep) as folder:
+        models = _MODELS[1:] if quick else _MODELS
+        figures = (figure for model in models for figure in _sweep_lora(model, seed, folder))
+        return print_figures("lora_rate", figures, as_json, check)
+
+
+def _sweep_lora(model: str, seed: int, folder: Path) -> Iterator[Figure]:
+    base, name = find_model(model), Path(model).name
+    tokenizer = Tokenizer.from_file(str(base / "tokenizer.json"))
+    tokens = tokenizer.encode(read_speeches(_YEARS).decode()).ids
+    setting = make_lora_setting(base, tokens, (2,), _ROUNDS, _seeded(seed))
+    default = setting.config.schedule.learning_rate
+    rates = [factor * default for factor in _RATE_FACTORS]
+    gains = _sweep(setting, rates, _HELDOUT_SAMPLES, folder, f"{name}-{seed}")
+    yield from (Figure(f"{name}.{rate:g}.gain", gain, "nats") for rate, gain in gains.items())
+    yield Figure(f"{name}.share", gains[default] / max(gains.values()), least=MIN_RATE_SHARE)
+
+
+def _sweep(
+    setting: Setting, rates: Sequence[float], heldout: int, folder: Path, name: str
+) -> dict[float, float]:
+    """Return the fall of the held-out loss at each learning rate."""
+
+    def measure(rate: float) -> Result:
+        if not rate:
+            return {"loss": setting.measure(setting.make_model(), heldout)[0]}
+        config = with_changes(setting.config, {"schedule.learning_rate": rate})
+        model = Simulation(replace(setting, config=config)).run()
+        return {"loss": setting.measure(model, heldout)[0]}
+
+    losses = {
+        r: remember(folder, f"{name}-{r:g}", partial(measure, r))["loss"] for r in (0, *rates)
+    }
+    return {rate: losses[0] - losses[rate] for rate in rates}
+
+
+@click.command(epilog="Example: tools/bench speedup optimizers --check")
+@seed_option
+@shared_options
+def optimizers(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
+    """Check that the default optimizer of full fine-tuning gains 90% of what the better one does.
+
+    AdamW pre-trains the model of `pretrain` on the earlier addresses. Two peers then fine-tune it
+    on the later ones, at several learning rates, for 96 rounds of 16 x 64 tokens; with --quick, 32.
+    """
+    torch.set_num_threads(1)
+    rounds, figures, best = 32 if quick else _ROUNDS, list[Figure](), {}
+    with bench_folder(keep) as folder:
+        tokens = tokenize_speeches(contest.MODEL.vocab_size, folder)
+        early, late = np.split(tokens, [int(_EARLY_SHARE * len(tokens))])
+
+        def make_setting(text: Any, samples: int, changes: dict[str, Any]) -> Setting:
+            config = contest.make_config(contest.MODEL, _LENGTH, samples, seed, changes)
+            return Setting(config, make_samples(text, config.data), (8, 8))
+
+        if not (path := folder / f"pretrained-{seed}.pt").exists():
+            pretraining = make_setting(early, 4 * contest.SAMPLES, {"schedule.learning_rate": 6e-3})
+            torch.save(train_dense(pretraining, "adamw").state_dict(), path)
+        for name, rates in _FULL_RATES.items():
+            setting = make_setting(late, 16 * rounds, {"optimizer.name": name})
+            setting = replace(setting, pretrained=torch.load(path))
+            gains = _sweep(setting, rates, 256, folder, f"full-{name}-{rounds}-{seed}")
+            figures += [Figure(f"{name}.{rate:g}.gain", gains[rate], "nats") for rate in rates]
+            best[name] = max(gains.values())
+    share = Figure("share", best[FULL_OPTIMIZER] / max(best.values()), least=MIN_RATE_SHARE)
+    return print_figures("optimizers", [*figures, share], as_json, check)

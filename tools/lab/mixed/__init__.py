@@ -1,1 +1,0 @@
-"""Machines of unequal speed behind slow links: the parts of `tools/bench mixed`."""
