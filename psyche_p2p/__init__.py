@@ -1,3 +1,3 @@
-"""Decentralized training of transformers: BFT consensus, sign updates, bit-identical weights."""
+"""Decentralized training of transformers: BFT consensus, audited updates, bit-identical weights."""
 
 __version__ = "0.1.0"

@@ -84,7 +84,7 @@ _helper_option = click.option(
     default=0.0,
     metavar="0..1",
     help="With --tier 1 or more: also train this fraction of the FFN neurons that the tier "
-    "lacks, other ones in each optimizer window. The full weights stay in host memory.",
+    "lacks, other ones in each round. The full weights stay in host memory.",
 )
 
 

@@ -157,7 +157,7 @@ def _find_overdue(tracked: _Round) -> int | None:
 class Rounds:
     """Trains, fetches and attests for each open round.
 
-    Training is not repeatable across a restart, because the optimizer state dies with the process.
+    Training may give other bits after a restart: its base round and its kernels can differ.
     A trainer that committed to a batch, crashed and trained it again would provably equivocate. So
     commitments are persisted before they are sent, and a restarted peer republishes them. A peer
     that lost them contributes nothing until every round that it may have committed to has closed.

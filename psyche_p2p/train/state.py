@@ -214,7 +214,7 @@ def open_training_state(
     """Load the model, optimizer, data and blob store that a setup describes.
 
     `trainable` supplies the model and data of a run with a custom architecture. With `launch` the
-    model and the optimizer state are sharded across its ranks. `samples` replaces the run's data.
+    model and its local steps are sharded across its ranks. `samples` replaces the run's data.
 
     Raises:
         PsycheError: This machine lacks the memory, the device, the data or the model.

@@ -31,7 +31,7 @@ def prefix() -> Path:
 
 @pytest.mark.parametrize("name", LONG_WAYS)
 def test_one_root_on_aarch64(prefix: Path, name: str) -> None:
-    qemu = install_program("qemu-aarch64", "qemu-execve-aarch64")
+    qemu = install_program("qemu-execve-aarch64", "qemu-execve-aarch64")
     emulator = [qemu, "-L", prefix / "aarch64-conda-linux-gnu" / "sysroot"]
     program = ["-B", "-m", "tests.support.optim.rounds", LONG_WAYS[name].to_argument()]
     environment = {"PYTHONPATH": f"{ROOT}:{prefix / 'wheels'}"}
