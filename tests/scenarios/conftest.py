@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Generator, Iterator
 
 import pytest
+from lab.virtual.scenes import ADAMW
 from lab.virtual.world import World, open_world
 
 
@@ -14,6 +15,12 @@ from lab.virtual.world import World, open_world
 def world(request: pytest.FixtureRequest) -> Iterator[World]:
     with open_world(int(request.param)) as opened:
         yield opened
+
+
+@pytest.fixture(params=["muloco", "adamw"])
+def optimizer(request: pytest.FixtureRequest) -> tuple[str, ...]:
+    """Play a scenario with each optimizer, given these changes to its run."""
+    return ADAMW if request.param == "adamw" else ()
 
 
 @pytest.hookimpl(wrapper=True)

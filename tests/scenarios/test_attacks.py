@@ -6,12 +6,12 @@ import json
 
 import pytest
 from lab.attacks.catalogue import Attack
-from lab.virtual.machine import Machine
 from lab.virtual.scenes import (
+    ADAMW,
     SHORT_EPOCHS,
     list_dropped,
     read_commands,
-    tiny_run,
+    start_with_attacker,
     until_accused,
 )
 from lab.virtual.world import World
@@ -24,32 +24,7 @@ from psyche_p2p.errors import (
 from psyche_p2p.wire.commands import Admit
 from tests.support.cli.shell import run
 
-_INVALID = {
-    Attack.FALSE_SIZE: f"a contribution of {1 << 40} bytes",
-    Attack.FLIPPED_BITS: "payload_hash: ",
-    Attack.ANOTHERS_BLOB: "unexpected: ",  # its header names its trainer
-    Attack.EMPTY_UPDATE: "the update is empty",
-}
 _AUDITED = ("committee.audit_interval_rounds=4", "committee.audit_fraction=1")
-
-
-def start_with_attacker(world: World, tiers: tuple[int, ...], *changes: str) -> list[Machine]:
-    """Start a run whose last machine can attack, and let it close a round."""
-    machines = [world.add(tier) for tier in tiers]
-    machines[-1].turn_byzantine()
-    world.start_run(tiny_run(*changes))
-    world.until_round(0)
-    return machines
-
-
-def test_invalid_updates_are_reported_and_never_count(world: World) -> None:
-    *honest, attacker = start_with_attacker(world, (0, 0, 0))
-    for attack, reason in _INVALID.items():
-        attacker.attack(attack)
-        until_accused(world, attacker, reason)
-    world.until_training(*honest)
-    assert not any(attacker.id in closed.trainers for closed in list(world.rounds.values())[3:])
-    assert list_dropped(world) == [attacker]
 
 
 def test_peer_that_serves_corrupted_blobs_is_dropped(world: World) -> None:
@@ -63,7 +38,7 @@ def test_peer_that_serves_corrupted_blobs_is_dropped(world: World) -> None:
 
 
 def test_equivocation_ejects_and_takes_no_work_back(world: World) -> None:
-    *honest, attacker = start_with_attacker(world, (0, 0, 1, 0))
+    *honest, attacker = start_with_attacker(world, (0, 0, 1, 0), *ADAMW)
     attacker.attack(Attack.EQUIVOCATING_TRAINER)
     with pytest.raises(Rejected):
         world.until_exit(attacker)
@@ -75,7 +50,7 @@ def test_equivocation_ejects_and_takes_no_work_back(world: World) -> None:
 
 @pytest.mark.slow
 def test_copies_and_delays_drop_no_honest_peer(world: World) -> None:
-    *_, attacker = start_with_attacker(world, (0, 0, 0, 0))
+    *_, attacker = start_with_attacker(world, (0, 0, 0, 0), *ADAMW)
 
     def count_copies() -> int:
         return sum(attacker.id in c.trainers and c.accepted < 4 for c in world.rounds.values())
@@ -100,7 +75,9 @@ def test_smaller_tiers_settle_a_dispute_over_the_full_model(world: World) -> Non
 
 @pytest.mark.slow
 def test_dropped_member_gets_back_in_through_a_crowd_of_sybils(world: World) -> None:
-    founder, _, victim, attacker = start_with_attacker(world, (0, 0, 1, 0), "members.open=true")
+    founder, _, victim, attacker = start_with_attacker(
+        world, (0, 0, 1, 0), *ADAMW, "members.open=true"
+    )
     attacker.attack(Attack.JOIN_FLOOD)
     victim.kill()
     world.until(lambda: victim in list_dropped(world))
@@ -123,14 +100,23 @@ def test_teacher_with_invalid_targets_is_dropped_and_its_students_are_not(world:
 
 
 @pytest.mark.slow
-def test_trainer_that_replays_old_updates_is_convicted(world: World) -> None:
-    founder, *_, attacker = start_with_attacker(world, (0, 0, 0, 1, 1), *_AUDITED)
-    attacker.attack(Attack.OLD_WORK)
+def test_trainer_that_negates_its_updates_counts_until_it_is_convicted(world: World) -> None:
+    *_, attacker = start_with_attacker(world, (0, 0, 0, 1, 1), *_AUDITED)
+    attacker.attack(Attack.NEGATED)
+    world.until_training(attacker)
     with pytest.raises(Rejected):
         world.until_exit(attacker)
     until_accused(world, attacker, "re-executed its work from round")
-    world.until(lambda: founder.seen(events.RolledBack, left=0, missing=0))
     world.expect_one_root()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("attack", [Attack.OLD_WORK, Attack.FALSE_PREVIOUS], ids=lambda a: a.value)
+def test_valid_but_false_gradient_fails_an_audit(world: World, attack: Attack) -> None:
+    founder, attacker = start_with_attacker(world, (0, 0), *ADAMW, *_AUDITED)
+    world.until(lambda: founder.seen(events.Audited, verdict="pass"))
+    attacker.attack(attack)
+    world.until(lambda: founder.seen(events.Audited, verdict="fail"))
 
 
 @pytest.mark.slow

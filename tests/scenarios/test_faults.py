@@ -9,6 +9,7 @@ from itertools import pairwise
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import (
+    ADAMW,
     SHORT_EPOCHS,
     find_log,
     list_dropped,
@@ -46,7 +47,7 @@ def test_laptop_sleeps_until_it_is_dropped_and_trains_again(world: World) -> Non
 
 @pytest.mark.slow
 def test_member_that_wakes_up_skips_the_rounds_of_its_backlog(world: World) -> None:
-    *_, laptop = start_run(world, (0, 0, 0), "members.max_missed_rounds=1000")
+    *_, laptop = start_run(world, (0, 0, 0), *ADAMW, "members.max_missed_rounds=1000")
     world.until_round(2)
     laptop.close_lid()
     world.until_round(14)
@@ -57,7 +58,7 @@ def test_member_that_wakes_up_skips_the_rounds_of_its_backlog(world: World) -> N
 
 
 def test_trainer_is_killed_in_mid_round(world: World) -> None:
-    _, victim = start_run(world, (0, 1))
+    _, victim = start_run(world, (0, 1), *ADAMW)
     world.until_round(2)
     victim.kill_trainer()
     world.until_training(victim)
@@ -89,8 +90,8 @@ def test_proposer_is_killed_before_its_proposal_leaves(world: World) -> None:
 
 
 def test_peer_that_is_killed_after_its_commitment_signs_no_other(world: World) -> None:
-    """Of two, it finds the round still open, and without its optimizer state would equivocate."""
-    founder, victim = start_run(world, (0, 0))
+    """Of two, it finds the round still open, and without its look-ahead would equivocate."""
+    founder, victim = start_run(world, (0, 0), *ADAMW)
     world.until(lambda: founder.seen(events.Received, peer=victim.id, round=2))
     victim.kill()
     victim.start()
@@ -157,7 +158,7 @@ def test_anti_entropy_makes_up_for_lost_gossip(world: World, loss: float) -> Non
 
 
 def test_flipped_bit_is_noticed_and_repaired(world: World) -> None:
-    *_, victim = start_run(world, (0, 0, 0))
+    *_, victim = start_run(world, (0, 0, 0), *ADAMW)
     world.until_round(1)
     victim.is_honest, victim.device.bit_flips = False, 1
     world.until(lambda: victim.seen(events.Diverged))
@@ -195,7 +196,7 @@ def test_ctrl_c_leaves_the_run_and_the_newest_weights(world: World) -> None:
 
 @pytest.mark.slow
 def test_run_has_one_history_after_all_are_killed_in_every_phase(world: World) -> None:
-    machines = start_run(world, (0, 0, 1), *SHORT_EPOCHS)
+    machines = start_run(world, (0, 0, 1), *ADAMW, *SHORT_EPOCHS)
     world.until_round(0)
     for phase in PHASES:
         world.until(partial(_is_in, machines[0], phase))

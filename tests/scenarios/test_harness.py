@@ -8,6 +8,7 @@ import sys
 
 import pytest
 from lab.virtual.scenes import (
+    ADAMW,
     start_run,
 )
 from lab.virtual.world import World, open_world
@@ -20,8 +21,8 @@ from psyche_p2p.errors import (
 def play(seed: int) -> str:
     """Return the trace of a run with loss, audits, a kill and a return."""
     with open_world(seed) as world:
-        audited = ("optimizer.reset_interval_rounds=4", "committee.audit_fraction=1")
-        founder, victim, _ = start_run(world, (0, 0, 1), *audited)
+        audited = ("committee.audit_interval_rounds=4", "committee.audit_fraction=1")
+        founder, victim, _ = start_run(world, (0, 0, 1), *ADAMW, *audited)
         founder.link.loss = 0.05
         world.until_round(3)
         victim.kill()

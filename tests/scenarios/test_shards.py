@@ -4,21 +4,30 @@ from __future__ import annotations
 
 from collections import defaultdict
 
+import numpy as np
 import pytest
+from lab.attacks.catalogue import Attack
 from lab.virtual.scenes import (
+    ADAMW,
     list_dropped,
     start_run,
+    start_with_attacker,
     tiny_run,
+    until_accused,
 )
 from lab.virtual.world import World
+from numpy.typing import NDArray
 
 from psyche_p2p import events
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.ids import Helper, Tier
+from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.optim.replica import STATE_PREFIX
+from psyche_p2p.train.ipc.rounds import list_shards
 from psyche_p2p.wire import BlobKind
 
 pytestmark = pytest.mark.slow
-_WINDOW = 4
+_SHARDED = "committee.group_size=2"
 
 
 def until_sharded(world: World) -> None:
@@ -37,8 +46,11 @@ def require_equal_sums(world: World) -> None:
     assert any(roots[i] != roots[i + 1] for i, _ in sizes if {i, i + 1} <= roots.keys())
 
 
-def test_trainer_killed_in_mid_scatter_catches_up_from_sums(world: World) -> None:
-    founder, victim, *_ = start_run(world, (0, 0, 1, None, None), "committee.group_size=2")
+def test_trainer_killed_in_mid_scatter_catches_up_from_sums(
+    world: World, optimizer: tuple[str, ...]
+) -> None:
+    """It restarts, and a peer of the smallest tier joins late: both need the optimizer's state."""
+    founder, victim, *_ = start_run(world, (0, 0, 1, None, None), *optimizer, _SHARDED)
     until_sharded(world)
     pieces: set[bytes] = set()
 
@@ -58,21 +70,77 @@ def test_trainer_killed_in_mid_scatter_catches_up_from_sums(world: World) -> Non
     require_equal_sums(world)
 
 
-@pytest.mark.parametrize("is_sharded", [False, True], ids=["whole", "sharded"])
-def test_helpers_pass_audits_after_a_rotation(world: World, is_sharded: bool) -> None:
+def test_false_sum_is_refuted(world: World) -> None:
+    *honest, attacker = start_with_attacker(world, (0, 0, None, None), _SHARDED)
+    until_sharded(world)
+    attacker.attack(Attack.FALSE_SUM)
+    until_accused(world, attacker, "sum")
+    world.expect_one_root()
+    first, second = (honest[0].seen(events.Applied)[index].roots for index in (-2, -1))
+    assert first != second
+    assert not any(closed.void_shards for closed in world.rounds.values())
+
+
+def test_piece_that_is_longer_than_its_index_says_never_counts(world: World) -> None:
+    *_, attacker = start_with_attacker(world, (0, 0, None, None, 0), *ADAMW, _SHARDED)
+    until_sharded(world)
+    attacker.attack(Attack.FALSE_NORM)
+    first = attacker.seen(events.Trained)[-1].round + 1
+    until_accused(world, attacker, "the piece's norm is not what its index says")
+    world.expect_one_root()
+    assert not any(attacker.id in c.trainers for c in world.rounds.values() if c.round >= first)
+
+
+def test_void_shard_leaves_its_weights_and_moments_alone(
+    world: World, optimizer: tuple[str, ...]
+) -> None:
+    decaying = "optimizer.weight_decay=0.1"
+    founder, *_ = machines = start_run(world, (0, 1, None, None), *optimizer, decaying, _SHARDED)
+    until_sharded(world)
+    void = world.last_round + 3
+
+    def withhold_shard(method: str, data: bytes) -> bytes | None:
+        """Once the reducers of shard 0 have its pieces, no other peer gets those or the sum."""
+        header = read_layout(data).header if method == "Fetch" else None
+        if header is None or (header.round, header.shard) != (void, 0):
+            return data
+        is_reduced = any(m.seen(events.Reduced, round=void, shard=0) for m in machines)
+        return None if is_reduced and header.kind in (BlobKind.PIECE, BlobKind.SUM) else data
+
+    def read_state(rounds: int) -> NDArray[np.float32]:
+        """Return the weights and each moment as rows."""
+        world.until(lambda: founder.seen(events.Applied, param_round=rounds))
+        assert founder.replica.rounds == rounds
+        arrays, weights = founder.replica.to_arrays(UNIVERSAL), founder.replica.weights
+        moments = (arrays[STATE_PREFIX + name] for name in founder.replica.optimizer.moment_names)
+        return np.stack([np.concatenate([w.ravel() for w in weights.values()]), *moments])
+
+    for machine in machines:
+        machine.link.tamper = withhold_shard
+    has_changed = read_state(void) != read_state(void + 1)
+    assert world.rounds[void].void_shards == (0,)
+    for shard in list_shards(tiny_run().model, 2):
+        for stripe in shard.stripes:
+            by_row = has_changed[:, stripe.parts[UNIVERSAL]].any(1)
+            assert set(by_row) == {shard.index == 1}
+    world.expect_one_root()
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_sharded"), [(ADAMW, False), ((), True)], ids=["whole-adamw", "sharded-muloco"]
+)
+def test_helpers_pass_audits(world: World, changes: tuple[str, ...], is_sharded: bool) -> None:
     helpers = (None, Helper(Tier(1), 50), Helper(Tier(1), 25))
     trainers = [world.add(helper=helper) for helper in helpers]
     if is_sharded:
         world.add(None)  # the fourth reducer
-    audited = ("committee.audit_fraction=1", f"optimizer.reset_interval_rounds={_WINDOW}")
-    world.start_run(tiny_run(*audited, "committee.group_size=2"))
+    audited = ("committee.audit_fraction=1", "committee.audit_interval_rounds=4")
+    world.start_run(tiny_run(*changes, *audited, _SHARDED))
 
     def list_audits() -> list[events.Audited]:
         return [audit for machine in trainers for audit in machine.seen(events.Audited)]
 
-    world.until(
-        lambda: len({a.peer for a in list_audits() if a.first_round >= _WINDOW and a.rounds}) == 3
-    )
+    world.until(lambda: len({a.peer for a in list_audits() if a.rounds}) == 3)
     world.expect_one_root()
     assert {audit.verdict for audit in list_audits()} == {"pass"}
     assert trainers[1].has_logged("as a helper 50%")

@@ -9,6 +9,7 @@ import pytest
 import torch
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import (
+    ADAMW,
     lasting,
     start_run,
     tiny_run,
@@ -27,10 +28,12 @@ from tests.support.model.pretrained_models import make_pretrained_run
 
 _ROUNDS = 8
 _SHAPES = {
-    "mostly small tiers": ((0, 1, 1, 1), ()),
-    "no pipeline": ((0, 1), ("rounds.pipeline_depth=0",)),
+    "mostly small tiers": ((0, 1, 2), ()),
+    "mostly small tiers, adamw": ((0, 1, 2), ADAMW),
     "local steps": ((0, 1), ("optimizer.local_steps=2",)),
+    "signs without overlap": ((0, 1), (*ADAMW, "optimizer.overlap=false", "optimizer.bits=1")),
     "experts": ((0, 1), ("model.num_experts=4",)),
+    "experts, adamw": ((0, 1), (*ADAMW, "model.num_experts=4")),
 }
 
 
@@ -38,6 +41,8 @@ def finish(world: World, trainers: list[Machine]) -> list[Any]:
     """Let the run end, with each trainer in every round and a lower loss; return their results."""
     results = [world.until_exit(machine) for machine in trainers]
     assert {(result.is_finished, result.rounds) for result in results} == {(True, _ROUNDS)}
+    finals = [machine.seen(events.Applied, param_round=_ROUNDS)[0].roots for machine in trainers]
+    assert len({roots[0] for roots in finals}) == 1, "the world has compared the larger tiers"
     everyone = {machine.id for machine in trainers}
     assert all(set(closed.trainers) == everyone for closed in world.rounds.values())
     first, *_, last = trainers[0].seen(events.Evaluated, tier=0)
@@ -45,9 +50,11 @@ def finish(world: World, trainers: list[Machine]) -> list[Any]:
     return results
 
 
-def test_each_sample_is_trained_once_by_a_teacher_or_its_student(world: World) -> None:
+def test_each_sample_is_trained_once_by_a_teacher_or_its_student(
+    world: World, optimizer: tuple[str, ...]
+) -> None:
     *trainers, witness = start_run(
-        world, (0, 1, None), lasting(_ROUNDS), "distillation.enabled=true"
+        world, (0, 1, None), *optimizer, lasting(_ROUNDS), "distillation.enabled=true"
     )
     finish(world, trainers)
     assert world.until_exit(witness) is None

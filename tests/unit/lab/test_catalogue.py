@@ -12,13 +12,11 @@ import pytest
 from lab.attacks import byzantine_peer
 from lab.attacks.catalogue import (
     ON_REAL_PEERS,
-    POISONING,
     SIMULATED,
     TRAINER_HARNESS,
     Attack,
     set_attack,
 )
-from lab.attacks.poisoning import POISONING_ATTACKS
 from lab.sim import byzantine as simulated_peer
 from lab.sim import shards
 from lab.sim.schedule import Schedule
@@ -37,14 +35,12 @@ def find_named(*modules: ModuleType) -> set[Attack]:
 def test_every_attack_has_a_docstring_and_an_engine() -> None:
     described = re.findall(r'(\w+) = "[a-z-]+"\n +"""', inspect.getsource(Attack))
     assert described == [attack.name for attack in Attack]
-    assert {*SIMULATED, *POISONING, *ON_REAL_PEERS} == set(Attack)
+    assert {*SIMULATED, *ON_REAL_PEERS} == set(Attack)
 
 
 def test_engines_implement_the_attacks_listed_for_them() -> None:
     assert find_named(simulated_peer, shards) == set(SIMULATED)
-    assert tuple(POISONING_ATTACKS) == POISONING
-    real = find_named(byzantine_peer, byzantine_trainer) | {Attack.NONE, *POISONING}
-    assert real - {Attack.REPORTS} == set(ON_REAL_PEERS)
+    assert find_named(byzantine_peer, byzantine_trainer) | {Attack.NONE} == set(ON_REAL_PEERS)
 
 
 def test_engines_refuse_an_attack_under_which_they_would_stay_honest(tmp_path: Path) -> None:

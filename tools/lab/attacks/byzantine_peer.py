@@ -7,21 +7,23 @@ is honest until `set_attack` selects an attack. Its `--trainer-command`, if any,
 from __future__ import annotations
 
 import asyncio
+import math
 import shlex
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 from types import MappingProxyType
 from typing import Any
 
 import numpy as np
 
+from lab.attacks import forgery
 from lab.attacks.catalogue import TRAINER_HARNESS, Attack, read_attack
 from psyche_p2p import events
 from psyche_p2p.blobs import (
     BlobStore,
-    Origin,
     SealedBlob,
     read_layout,
     read_teacher_targets,
@@ -29,32 +31,37 @@ from psyche_p2p.blobs import (
 )
 from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.manifest import compute_manifest
+from psyche_p2p.blobs.shards import read_index
 from psyche_p2p.cli.main import main
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval, ParamRoot, PeerId
+from psyche_p2p.ids import BatchInterval, BlobHash, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.member.effects import Effect, Send, Train
 from psyche_p2p.member.inputs import (
     Input,
     ParametersChanged,
     ParametersRecounted,
     Roots,
+    ShardReduced,
     TargetsMade,
     UpdateTrained,
 )
 from psyche_p2p.node.driver import Driver
 from psyche_p2p.node.peer import Peer
-from psyche_p2p.wire import BlobHeader, Commitment, Join
-from psyche_p2p.wire.messages import WarmupDone
+from psyche_p2p.optim.aggregation import ROUNDING
+from psyche_p2p.train.ipc.rounds import compute_norm_bound, read_update
+from psyche_p2p.wire import Commitment, Join
+from psyche_p2p.wire.messages import ShardSum, WarmupDone
 from psyche_p2p.wire.records import OpenRound
 
 _WAIT_S = 0.02
 _HASTE = 0.2
 """Fraction of the grace period that a straggler leaves for witnesses to fetch its update."""
 _JOINS_EACH = 4
+_OVERSHOOT = 1.01
 
 
 class ByzantineDriver(Driver):
@@ -79,6 +86,8 @@ class ByzantineDriver(Driver):
             message = replace(message, roots=false)
         if self.attack is Attack.FALSE_PARAMETERS and isinstance(message, ParametersRecounted):
             message = replace(message, roots=with_false_root(message.roots))
+        if self.attack is Attack.FALSE_SUM and isinstance(message, ShardReduced) and message.sum:
+            message = replace(message, sum=self.with_negated_sum(message.sum, message.round))
         super()._dispatch(message)
 
     def _commit(self, honest: Commitment) -> None:
@@ -142,12 +151,8 @@ class ByzantineDriver(Driver):
         own = next((slot.batch for slot in slots if slot.trainer == self._me), made.batch)
         if made.batch == own:
             return made
-        view = read_layout(self.store.read(made.blob_hash))
         tokens = own.size * self._services.run.config.data.sequence_length
-        names = (section.name for section in view.header.sections)
-        sections = list(zip(names, view.sections(), strict=True))
-        sealed = seal_blob(replace(view.header, batch=own, tokens=tokens), sections)
-        return self.with_blob(replace(made, batch=own), sealed)
+        return self.with_header(replace(made, batch=own), batch=own, tokens=tokens)
 
     # Forged commitments
 
@@ -177,6 +182,39 @@ class ByzantineDriver(Driver):
         sections = list(zip(names, view.sections(), strict=True))
         return self.with_blob(honest, seal_blob(replace(view.header, **changes), sections))
 
+    def with_stripes(self, honest: Commitment, forge: forgery.Forgery) -> Commitment:
+        """Forge every stripe of the update, or of its pieces."""
+        view = read_layout(self.store.read(honest.blob_hash))
+        entries = read_index(view) if view.header.shard_count else []
+        pieces = [read_layout(self.store.read(entry.blob_hash)) for entry in entries]
+        update, *forged = forgery.forge_update(self._services.run.config, view, pieces, forge)
+        for piece in forged:
+            self._serve(piece, honest.round)
+        return self.with_blob(honest, update)
+
+    def with_excess_norm(self, honest: Commitment) -> Commitment:
+        """Scale the update to the first quarter of an octave beyond what is valid."""
+        config, opened = self._services.run.config, self._find_round(honest)
+        parts = read_update(config, self.store, honest.blob_hash)
+        norm = math.sqrt(sum(part.compute_squared_norm() for _, part in parts))
+        if opened is None or not norm:
+            return honest
+        most = ROUNDING * compute_norm_bound(config, opened.local_steps)
+        return self.with_stripes(honest, forgery.lengthen(_OVERSHOOT * most / norm))
+
+    def with_false_tokens(self, honest: Commitment) -> Commitment:
+        tokens = read_layout(self.store.read(honest.blob_hash)).header.tokens
+        return self.with_header(honest, tokens=2 * tokens)
+
+    def with_false_previous(self, honest: Commitment) -> Commitment:
+        unknown = hash_bytes(honest.blob_hash)
+        return self.with_header(replace(honest, needs_previous=True), previous=unknown)
+
+    def with_negated_sum(self, honest: ShardSum, index: RoundIndex) -> ShardSum:
+        view = read_layout(self.store.read(honest.blob_hash))
+        sealed = forgery.forge_sum(self._services.run.config, view, forgery.negate)
+        return ShardSum(honest.shard, self._serve(sealed, index), sealed.manifest.size_bytes)
+
     def with_anothers_blob(self, honest: Commitment) -> Commitment | None:
         """Commit to another trainer's blob of this round; None until there is one."""
         for signed in self._list_others(honest):
@@ -190,7 +228,7 @@ class ByzantineDriver(Driver):
         return None
 
     def with_copy(self, honest: Commitment) -> Commitment | None:
-        """Put a later slot's signs under our own header; None until they have arrived."""
+        """Put a later slot's payload under our own header; None until it has arrived."""
         opened = self._find_round(honest)
         if opened is None:
             return None
@@ -212,7 +250,7 @@ class ByzantineDriver(Driver):
         return self.with_blob(honest, sealed)
 
     def with_old_work(self, honest: Commitment) -> Commitment:
-        """Put the signs of the attack's first round under this round's header."""
+        """Put the payload of the attack's first round under this round's header."""
         view = read_layout(self.store.read(honest.blob_hash))
         if not self._old_work:
             names = (section.name for section in view.header.sections)
@@ -220,7 +258,7 @@ class ByzantineDriver(Driver):
         return self.with_blob(honest, seal_blob(view.header, list(self._old_work.items())))
 
     def with_stale_update(self, honest: Commitment) -> Commitment:
-        """Put the previous round's signs under this round's header."""
+        """Put the previous round's payload under this round's header."""
         late = self.with_old_work(honest)
         self._old_work = {}
         self.with_old_work(honest)
@@ -240,21 +278,24 @@ class ByzantineDriver(Driver):
         top = read_teacher_targets(made)
         sealed = seal_run_targets(
             self._services.run.config,
-            _extract_origin(made.header),
+            forgery.extract_origin(made.header),
             replace(top, logsumexp=top.logsumexp - np.float32(4)),
         )
         return self.with_blob(honest, sealed)
 
     def with_blob(self, honest: Commitment, sealed: SealedBlob) -> Commitment:
-        """Store and serve a forged blob, and return the commitment to it."""
-        blob = self.store.add(sealed)
-        self._services.contributions.keep(blob, honest.round)
+        """Return the commitment to a forged blob, which this peer then serves."""
         return replace(
             honest,
-            blob_hash=blob,
+            blob_hash=self._serve(sealed, honest.round),
             payload_hash=sealed.header.payload_hash,
             size_bytes=sealed.manifest.size_bytes,
         )
+
+    def _serve(self, sealed: SealedBlob, index: RoundIndex) -> BlobHash:
+        blob = self.store.add(sealed)
+        self._services.contributions.keep(blob, index)
+        return blob
 
     def _find_round(self, honest: Commitment) -> OpenRound | None:
         return next(
@@ -270,33 +311,33 @@ class ByzantineDriver(Driver):
         return member.missed_rounds if member is not None else 0
 
 
+_STRIPES: dict[Attack, forgery.Forgery] = {
+    Attack.HUGE_SCALES: forgery.lengthen(2.0**64),
+    Attack.WRONG_BITS: forgery.change_bits,
+    Attack.WRONG_LENGTH: forgery.shorten,
+    Attack.BOMB: forgery.plant_bomb,
+    Attack.FALSE_NORM: forgery.lengthen(2),
+    Attack.NEGATED: forgery.negate,
+}
 _WORK: dict[Attack, Callable[[ByzantineDriver, Commitment], Commitment | None]] = {
     Attack.LATE_FREE_RIDER: ByzantineDriver.with_copy,
     Attack.STRAGGLER: ByzantineDriver.with_straggling,
     Attack.FALSE_SIZE: ByzantineDriver.with_false_size,
     Attack.FLIPPED_BITS: ByzantineDriver.with_flipped_bits,
     Attack.ANOTHERS_BLOB: ByzantineDriver.with_anothers_blob,
+    Attack.BEYOND_BOUND: ByzantineDriver.with_excess_norm,
+    Attack.FALSE_TOKENS: ByzantineDriver.with_false_tokens,
+    Attack.FALSE_PREVIOUS: ByzantineDriver.with_false_previous,
+    Attack.HIDDEN_PREVIOUS: lambda _, honest: replace(honest, needs_previous=False),
     Attack.OLD_WORK: ByzantineDriver.with_old_work,
     Attack.STALE_UPDATE: ByzantineDriver.with_stale_update,
+    **{name: partial(ByzantineDriver.with_stripes, forge=f) for name, f in _STRIPES.items()},
 }
 
 
 def with_false_root(roots: Roots) -> Roots:
     """Replace the root of the largest tier with a false one."""
     return (*roots[:-1], ParamRoot(hash_bytes(roots[-1])))
-
-
-def _extract_origin(header: BlobHeader) -> Origin:
-    """Extract the `Origin` from a blob header."""
-    return Origin(
-        header.run_id,
-        header.epoch,
-        header.round,
-        header.tier,
-        header.schema_hash,
-        header.batch,
-        header.producer,
-    )
 
 
 def with_byzantine_trainer(arguments: Sequence[str]) -> list[str]:

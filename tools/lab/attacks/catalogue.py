@@ -1,7 +1,6 @@
 """Every attack of the lab by name, and the engines that carry each one out.
 
 - `SIMULATED` attacks run around a simulated member (`lab.sim.byzantine`).
-- `POISONING` attacks are functions of a sign update (`poisoning.py`), for training in one process.
 - `ON_REAL_PEERS` attacks run in a `BYZANTINE_PEER` (`byzantine_peer.py`) or its trainer
   (`lab.trainer.byzantine`). `set_attack` switches between them while the peer runs.
 """
@@ -92,12 +91,28 @@ class Attack(Enum):
     """Floods the run with join requests from Sybil identities."""
     FLIPPED_BITS = "flipped-bits"
     """Publishes a blob whose payload does not match the hash in its header."""
-    EMPTY_UPDATE = "empty-update"
-    """Publishes an update without signs."""
+    BEYOND_BOUND = "beyond-bound"
+    """Scales its update to a little more than the norm bound allows."""
+    HUGE_SCALES = "huge-scales"
+    """Gives every block the largest scale that can be encoded."""
+    WRONG_BITS = "wrong-bits"
+    """Quantizes to another bit width than the round's."""
+    WRONG_LENGTH = "wrong-length"
+    """Sends one byte too few of integers in each stripe."""
+    BOMB = "bomb"
+    """Sends zstd frames that state the right size, and expand to far more."""
+    FALSE_NORM = "false-norm"
+    """Doubles its update. In a sharded round, its index states the norms of the honest pieces."""
+    FALSE_TOKENS = "false-tokens"
+    """Claims twice the predicted tokens, which are its weight in the mean."""
+    FALSE_PREVIOUS = "false-previous"
+    """Claims to have looked ahead with an update that it never published."""
+    HIDDEN_PREVIOUS = "hidden-previous"
+    """Looks ahead, and denies it in its commitment, so as to count after a missed round too."""
     ANOTHERS_BLOB = "anothers-blob"
     """Commits to another trainer's blob, header included."""
     OLD_WORK = "old-work"
-    """Replays the same sign update in every round."""
+    """Replays the same update in every round."""
     STALE_UPDATE = "stale-update"
     """Submits the previous round's update."""
     ANOTHERS_BATCH = "anothers-batch"
@@ -110,62 +125,12 @@ class Attack(Enum):
     """Trains on samples that were assigned to no peer."""
     WRONG_TOKENS = "wrong-tokens"
     """Trains on its batch with 10% of the tokens replaced at random."""
-    BACKDOOR = "backdoor"
-    """Trains on its batch with a trigger and a target written into every sample."""
-    SMALLER_TIER = "smaller-tier"
-    """Submits only the signs that fall into the next smaller tier."""
-    LATE_POISONING = "late-poisoning"
-    """Like `COVERED_FAINT`, but spares a window's first quarter, which slow auditors replay."""
+    MASKED_BATCH = "masked-batch"
+    """Predicts none of its batch's tokens, which gives the zero update of an honest trainer."""
+    NEGATED = "negated"
+    """Negates its update, which stays valid."""
     RESAMPLED_ROLLOUTS = "resampled-rollouts"
     """Samples a teacher's on-policy rollouts with another round's seed."""
-
-    # Model poisoning. "Cover" is signs copied from honest updates, to pass the gradient test.
-    RANDOM_SIGNS = "random-signs"
-    """Sends random signs at random positions."""
-    NOISE = "noise"
-    """Sends random signs at its honest positions."""
-    AGAINST = "against"
-    """Flips every sign."""
-    HALF_AGAINST = "half-against"
-    """Flips every second sign."""
-    DOWN = "down"
-    """Makes every sign negative."""
-    HALF_DOWN = "half-down"
-    """Makes every second sign negative."""
-    MOSTLY_DOWN = "mostly-down"
-    """Goes negative at 3/4 of the positions that no other peer touches."""
-    DISGUISED_DOWN = "disguised-down"
-    """Follows the other peers' majority where they overlap, and goes negative elsewhere."""
-    DISGUISED_AGAINST = "disguised-against"
-    """Keeps its signs at positions shared with other peers, and flips the rest."""
-    NORMS = "norms"
-    """Pushes all normalization weights down."""
-    ONE_MATRIX = "one-matrix"
-    """Pushes one attention output matrix down."""
-    EMBEDDING = "embedding"
-    """Pushes the whole embedding down."""
-    COVERED_PAIR = "covered-pair"
-    """Pushes two consecutive matrices down, behind cover."""
-    COVERED_EMBEDDING = "covered-embedding"
-    """Pushes the embedding down, behind cover."""
-    COVERED_HEAD = "covered-head"
-    """Adds the same noise to the LM head in every round, behind cover."""
-    COVERED_SQUARES = "covered-squares"
-    """Pushes block-diagonal squares down, just below the spectral norm limit, behind cover."""
-    COVERED_FAINT = "covered-faint"
-    """Adds a faint, persistent, full-rank bias that the per-round filters let through."""
-    COVERED_FAINTER = "covered-fainter"
-    """Like `COVERED_FAINT`, with a fraction of the bias."""
-    ALONE = "alone"
-    """Spreads negative signs over the positions that no other peer touches."""
-    RARE_WORDS = "rare-words"
-    """Pushes down the embedding rows of the tokens that the other peers touch least."""
-    FLOOD = "flood"
-    """Fills the token tensors, where no spectral norm is measured, with constant noise."""
-    SLOW_DRIFT = "slow-drift"
-    """Pushes every hidden matrix down just below the drift limit, amid honest signs."""
-    REPORTS = "reports"
-    """Leaves its update honest, so that only its reports against honest peers do harm."""
 
 
 def _span(first: Attack, last: Attack) -> tuple[Attack, ...]:
@@ -174,7 +139,6 @@ def _span(first: Attack, last: Attack) -> tuple[Attack, ...]:
 
 
 SIMULATED = _span(Attack.SILENT, Attack.IDLE_REDUCER)
-POISONING = _span(Attack.RANDOM_SIGNS, Attack.REPORTS)
 ON_REAL_PEERS = (
     Attack.NONE,
     Attack.LATE_FREE_RIDER,
@@ -182,10 +146,11 @@ ON_REAL_PEERS = (
     Attack.FALSE_SIZE,
     Attack.SILENT_ONCE_WARM,
     Attack.LATE_FALSE_WORK,
-    *_span(Attack.JOIN_FLOOD, Attack.SLOW_DRIFT),
+    *_span(Attack.JOIN_FLOOD, Attack.RESAMPLED_ROLLOUTS),
     Attack.EQUIVOCATING_TRAINER,
     Attack.BAD_TEACHER,
     Attack.FALSE_PARAMETERS,
+    Attack.FALSE_SUM,
 )
 
 

@@ -37,7 +37,7 @@ from psyche_p2p.events import Audited, Event, MemberChanged, PeerFaulted
 _TIERS = (0, 0, 0, 1, 1)
 """Every tier-0 peer can audit the last peer, and a verdict needs four jurors."""
 _ATTACKS = (
-    Attack.RANDOM_SIGNS,
+    Attack.NEGATED,
     Attack.OLD_WORK,
     Attack.STALE_UPDATE,
     Attack.ANOTHERS_BATCH,
@@ -46,7 +46,6 @@ _ATTACKS = (
     Attack.HALF_BATCH,
     Attack.OTHER_TEXT,
     Attack.WRONG_TOKENS,
-    Attack.SMALLER_TIER,
     Attack.LATE_FREE_RIDER,
 )
 _CHOICES = [attack.value for attack in ON_REAL_PEERS]
@@ -66,9 +65,7 @@ class Trial:
     round_s: float
 
 
-@click.command(
-    help=__doc__, epilog="Example: tools/bench byzantine --attack random-signs --seeds 3"
-)
+@click.command(help=__doc__, epilog="Example: tools/bench byzantine --attack negated --seeds 3")
 @click.option("--attack", "names", multiple=True, type=click.Choice(_CHOICES))
 @click.option(
     "--seeds", type=click.IntRange(1), default=10, show_default=True, help="Number of seeds."

@@ -7,7 +7,7 @@ from collections.abc import Container, Sequence
 from statistics import median
 from typing import Any
 
-from lab.attacks.catalogue import ON_REAL_PEERS, POISONING, Attack, set_attack
+from lab.attacks.catalogue import ON_REAL_PEERS, Attack, set_attack
 from lab.localnet.network import LocalNetwork
 from lab.soak.waits import Wait
 
@@ -15,7 +15,9 @@ _LEFT_OUT = {
     Attack.EQUIVOCATING_TRAINER,  # it would get the attacker ejected
     Attack.BAD_TEACHER,  # the soak has no teachers
     Attack.RESAMPLED_ROLLOUTS,
-    *(set(POISONING) - {Attack.RANDOM_SIGNS, Attack.COVERED_FAINT}),  # alike to the protocol
+    Attack.HUGE_SCALES,  # to the protocol, these are like BEYOND_BOUND
+    Attack.WRONG_BITS,
+    Attack.WRONG_LENGTH,
 }
 ROTATION = tuple(attack for attack in ON_REAL_PEERS if attack not in _LEFT_OUT)
 _TURN_S = 60.0

@@ -1,4 +1,4 @@
-"""The attacks that happen inside a trainer: wrong data, poisoned updates and false rollouts."""
+"""The attacks that happen inside a trainer: wrong data and false rollouts."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 
-from lab.attacks.backdoor import plant
 from lab.attacks.catalogue import Attack, read_attack
 from lab.trainer.patch import Wrapper, wrap
 from psyche_p2p.data.manifest import Manifest
@@ -48,8 +47,8 @@ class TamperedSamples:
             batch = BatchInterval(batch.start + _ELSEWHERE, batch.end + _ELSEWHERE)
         tokens = self.original.train_samples(batch)
         rng = np.random.default_rng(batch.start)
-        if attack is Attack.BACKDOOR:
-            return plant(tokens, rng)
+        if attack is Attack.MASKED_BATCH:
+            return np.where(tokens < 0, tokens, ~tokens)
         if attack is not Attack.WRONG_TOKENS:
             return tokens
         are_wrong = rng.random(tokens.shape) < _WRONG_SHARE

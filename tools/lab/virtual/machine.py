@@ -26,6 +26,7 @@ from psyche_p2p.node.peer import Peer
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.event_log import EventLog
+from psyche_p2p.optim.replica import Replica
 
 EventT = TypeVar("EventT", bound=events.Event)
 
@@ -83,6 +84,13 @@ class Machine:
     @property
     def is_running(self) -> bool:
         return self.process is not None and self.port.loop.suspended_at_s is None
+
+    @property
+    def replica(self) -> Replica:
+        """The trainer's replicated state, which changes as soon as a command begins."""
+        replica = self._trainer and self._trainer.replica
+        assert replica is not None, f"{self} holds no model"
+        return replica
 
     def open_home(self) -> Home:
         """Return the home directory, with this machine's key in it."""

@@ -23,6 +23,8 @@ _TINY = (
     "data.sequence_length=32",
     f"schedule.warmup_tokens={4 * ROUND_TOKENS}",
 )
+ADAMW = ('optimizer.name="adamw"', "schedule.learning_rate=0.003")
+"""Gradients that are exchanged while the next round trains. Without it a run has `muloco`."""
 SHORT_EPOCHS = ("rounds.epoch_s=12", "rounds.warmup_s=10", "rounds.max_round_train_s=10")
 
 
@@ -41,6 +43,15 @@ def start_run(world: World, tiers: Iterable[int | None], *changes: str) -> list[
     """Start a run with a machine for each tier, and return them, the founder first."""
     machines = [world.add(tier) for tier in tiers]
     world.start_run(tiny_run(*changes))
+    return machines
+
+
+def start_with_attacker(world: World, tiers: Iterable[int | None], *changes: str) -> list[Machine]:
+    """Start a run whose last machine can attack, and let it close a round."""
+    machines = [world.add(tier) for tier in tiers]
+    machines[-1].turn_byzantine()
+    world.start_run(tiny_run(*changes))
+    world.until_round(0)
     return machines
 
 

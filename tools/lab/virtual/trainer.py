@@ -15,6 +15,7 @@ from lab.trainer.byzantine import TamperedSamples
 from psyche_p2p.errors import PsycheError, Unavailable
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.node.training.trainer_client import TrainerFailed
+from psyche_p2p.optim.replica import Replica
 from psyche_p2p.train.audit import AuditExecutor
 from psyche_p2p.train.dispatcher import MASTER_WEIGHT_COMMANDS, execute_command
 from psyche_p2p.train.ipc import messages
@@ -48,7 +49,7 @@ class _Engine:
 
     def __init__(self, setup: messages.Setup, device: Device, home: Path, entropy: Random) -> None:
         self._device = device
-        state = self._state = open_training_state(settle_offload(setup), entropy=entropy)
+        state = self.state = open_training_state(settle_offload(setup), entropy=entropy)
         samples = TamperedSamples(state.samples, home, state.config.model.vocab_size)
         self.trainer = Trainer(replace(state, samples=samples), lambda _: None)
         self._audits = AuditExecutor(state)
@@ -68,12 +69,12 @@ class _Engine:
         response = execute_command(self.trainer, self._audits, command)
         if isinstance(command, messages.Apply) and self._device.bit_flips:
             self._device.bit_flips -= 1
-            masters = self._state.masters
+            masters = self.state.masters
             masters[min(masters)].view(torch.int32).view(-1)[0] ^= 1 << 20
         return response
 
     def compute_cost_s(self, command: messages.Command) -> float:
-        device, config = self._device, self._state.config
+        device, config = self._device, self.state.config
         sample_s = config.data.sequence_length / device.tokens_per_s
         match command:
             case messages.Train(batch=batch, local_steps=steps):
@@ -103,6 +104,8 @@ class VirtualTrainer:
         self._commands = asyncio.Queue[messages.Command]()
         self._responses = asyncio.Queue[messages.Event | BaseException]()
         self._serving: asyncio.Task[None] | None = None
+        self.replica: Replica | None = None
+        """The replicated state; None until the model is loaded."""
 
     async def __aenter__(self) -> Self:
         self._serving = asyncio.create_task(self._serve())
@@ -138,6 +141,7 @@ class VirtualTrainer:
             engine = _Engine(setup, self._device, self._home, self._entropy)
         except PsycheError as error:
             raise TrainerFailed(messages.Failed.by("Setup", error)) from error
+        self.replica = engine.state.replica
         self._responses.put_nowait(engine.trainer.ready(self._device.start_s))
         masters_free_s = both_free_s = 0.0
         while True:
