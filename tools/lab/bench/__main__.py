@@ -17,7 +17,7 @@ BENCHMARKS = {
     "endurance": "Resource leaks of a peer over thousands of rounds.",
     "fleet": "32 real peers, or three with 100M parameters: roots, loss and traffic.",
     "generate": "Speed of generation against transformers, and the longest silence of a command.",
-    "join": "Download speed of 400 MB of weights for a joining peer.",
+    "join": "Download speed of 800 MB of weights and momentum for a joining peer.",
     "byzantine": "Rounds until audits eject a Byzantine trainer, and the audits' cost.",
     "unequal": "Round time against the ideal, with a slow machine beside fast ones.",
     "sybils": "Held-out loss increase from 100 Sybil identities in an open run.",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
 import sys
 import tempfile
 import time
@@ -15,7 +14,7 @@ from pathlib import Path
 from lab.localnet.network import LocalNetwork, Supervisor
 from lab.localnet.outcome import Outcome
 from lab.localnet.peer import Peer, end_all
-from lab.localnet.plan import PSYCHE_PEER, Plan, make_run_config, write_run_file
+from lab.localnet.plan import PSYCHE_PEER, Plan, make_run_config
 from lab.processes import Sample, sample
 from lab.trainer.options import TrainerOptions
 from lab.wan.links import PathProfile
@@ -105,7 +104,7 @@ class Sampler:
 
 @contextmanager
 def bench_folder(keep: Path | None) -> Iterator[Path]:
-    """Yield the directory for recordings, homes and logs: `keep`, or a temporary one."""
+    """Yield the directory for homes and logs: `keep`, or a temporary one."""
     folder = keep or Path(tempfile.mkdtemp(prefix="psyche-bench-"))
     folder.mkdir(parents=True, exist_ok=True)
     try:
@@ -113,17 +112,6 @@ def bench_folder(keep: Path | None) -> Iterator[Path]:
     finally:
         if keep is None:
             shutil.rmtree(folder, ignore_errors=True)
-
-
-def record_updates(scenario: Scenario, folder: Path) -> None:
-    """Record one real update per tier, in a subprocess, unless the folder has them."""
-    run_file = folder / "run.toml"
-    write_run_file(scenario.config(), run_file)
-    tiers = sorted({str(tier) for tier in scenario.plan().tiers})
-    if all((folder / f"tier{tier}.blob").exists() for tier in tiers):
-        return
-    module = [sys.executable, "-m", "lab.bench.recordings", "updates"]
-    subprocess.run([*module, str(run_file), str(folder), *tiers], check=True)
 
 
 class _RoundLimit(Supervisor):

@@ -1,6 +1,6 @@
 """Measure how fast a joining peer downloads the weights from honest and faulty donors.
 
-    tools/bench join                                 # all cases: 400 MB from 4 donors (needs root)
+    tools/bench join                                 # all cases: 800 MB from 4 donors (needs root)
     tools/bench join --case link --case corrupt --set model.num_layers=1
 
 Cases: `link` (the joining peer's downlink is the bottleneck), `uplinks` (the donors' uplinks are:
@@ -193,9 +193,9 @@ def _prepare_run(folder: Path, path: Path, changes: tuple[str, ...]) -> Prepared
     folder.mkdir()
     config = make_run_config(load_run_config(path), Plan((0,) * DONORS), None, changes)
     write_run_file(config, folder / "run.toml")
-    module = [sys.executable, "-m", "lab.bench.recordings", "snapshot"]
+    module = [sys.executable, "-m", "lab.bench.transfer.join_run"]
     donors = [f"donor {number}" for number in range(DONORS)]
-    subprocess.run([*module, str(folder / "run.toml"), str(folder), *donors], check=True)
+    subprocess.run([*module, str(folder / "run.toml"), *donors], check=True)
     run = PreparedRun(folder)
     snapshot = run.snapshot()
     report("join.snapshot", round(snapshot.seconds, 2), "s", size_bytes=snapshot.offer.size_bytes)

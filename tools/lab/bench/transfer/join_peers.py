@@ -35,7 +35,7 @@ _really_read = BlobMethods._read
 
 
 class PreparedRun:
-    """A run and its initial weights, as written by `recordings snapshot`."""
+    """A run and its initial weights, as written by `join_run.py`."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
