@@ -9,7 +9,7 @@ import pytest
 
 from psyche_p2p.coordinator import State, apply, due_commands, membership
 from psyche_p2p.coordinator.membership import prune_accounts
-from psyche_p2p.coordinator.state.replicated import new_account
+from psyche_p2p.coordinator.state.invitations import new_account
 from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS
 from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.coordinator.transition import apply_command
