@@ -266,6 +266,3 @@ Effect: TypeAlias = (
     | Report
     | Stop
 )
-
-
-FetchPastRounds = ForgetRounds  # a placeholder; it goes with its last import

@@ -180,12 +180,3 @@ def _count_certified(before: State) -> int:
 def _keep_last(table: dict[RoundIndex, Any], most: int = _KEPT_ROOTS) -> None:
     while len(table) > most:
         del table[next(iter(table))]
-
-
-# Placeholders for the trainer's imports; they go with its rollback code.
-RevertedUpdate = ClosedRound
-
-
-def list_reverted(_closed: ClosedRound) -> tuple[RevertedUpdate, ...]:
-    """Return nothing."""
-    return ()

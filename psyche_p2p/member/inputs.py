@@ -201,6 +201,3 @@ Input: TypeAlias = (
     | TimerFired
     | LeaveRequested
 )
-
-
-PastRoundsFetched = BlobMissing  # a placeholder; it goes with its last import
