@@ -57,7 +57,8 @@ def finish(world: World) -> Outcome:
     result = world.run(100_000_000)
     assert (result.violations, result.is_finished) == ((), True)
     states = world.peers[0].disk.states
-    assert {member.status for state in states for member in state.members} == {MemberStatus.ACTIVE}
+    honest = (m for state in states for m in state.members if world.is_honest(m.peer))
+    assert {member.status for member in honest} == {MemberStatus.ACTIVE}
     rounds = {opened.round: opened for state in states for opened in state.open_rounds}
     seconds = (states[-1].head_since_ms - states[-1].epoch_since_ms) / 1000
     return Outcome(

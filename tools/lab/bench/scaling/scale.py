@@ -1,4 +1,4 @@
-"""Simulate traffic and round time against the number of peers.
+"""Simulate the traffic and round time of MuLoCo against the number of peers.
 
 Members and consensus are the shipped code. Time and links are simulated, blobs have only sizes, and
 training and reducing only take time; there are no audits. Bytes count one copy of each gossip
@@ -23,9 +23,12 @@ from lab.sim.schedule import Schedule
 from lab.sim.world import SEQUENCE_LENGTH, World
 from psyche_p2p.errors import LocalError
 
-MAX_BITS, MAX_GROWTH, MIN_BUSY, MAX_SLOWDOWN = 3.3, 1.15, 0.9, 1.5
-UPDATE_BITS, SUM_BITS = 0.45, 1.2
-"""Bits a parameter, as `tools/bench gate` measures them with local steps."""
+MAX_BITS, MAX_GROWTH, MIN_BUSY, MAX_SLOWDOWN = 11.8, 1.15, 0.75, 1.5
+BITS = 2
+"""MuLoCo's updates on such links, as the planner chooses them."""
+GPU_FLOPS = 50e12
+"""Converts training time to tokens, at 6 operations a parameter and token."""
+APPLY_S = 10e-9
 REDUCE_S = 13e-9
 """A peer's time for its shard, per parameter of the whole model."""
 _STRIPE = 1 << 19
@@ -39,9 +42,9 @@ class Scenario:
 
     peers: int
     parameters: float = 1e9
-    batch_s: float = 180.0
-    rounds: int = 5
-    """Odd, since pipelined rounds close in pairs and the first only starts the clock."""
+    batch_s: float = 2100.0
+    rounds: int = 3
+    """The first only starts the clock."""
     downlink: int = 100
     uplink: int = 20
     slow_uplink: int = 0
@@ -58,8 +61,10 @@ class Scenario:
             rounds=self.rounds,
             links=LinkModel(bandwidth_bytes_per_ms=self.downlink * _BYTES_PER_MS),
             uplinks=tuple(uplink * _BYTES_PER_MS for uplink in uplinks),
-            update_bytes=round(self.parameters * UPDATE_BITS / 8),
-            sum_bytes=round(self.parameters * SUM_BITS / 8),
+            optimizer="muloco",
+            bits=BITS,
+            parameters=round(self.parameters),
+            apply_ms=round(self.parameters * APPLY_S * 1000),
             reduce_ms=round(self.parameters * REDUCE_S * 1000),
             stripe_count=max(self.peers, round(self.parameters / _STRIPE)),
             group_size=self.group_size,
@@ -130,11 +135,13 @@ def find_misses(equal: dict[int, Figures], slow: dict[int, Figures]) -> Iterator
 def _measure_and_report(scenario: Scenario) -> Figures:
     figures = measure(scenario)
     details: dict[str, Any] = {"peers": scenario.peers, "slow_uplink": scenario.slow_uplink}
+    tokens = scenario.batch_s * GPU_FLOPS / (6 * scenario.parameters)
     for name, value, unit in (
         ("round", figures.round_s, "s"),
         ("busy", figures.busy, ""),
         ("sent", figures.sent_bits, "bits/parameter"),
         ("received", figures.received_bits, "bits/parameter"),
+        ("sent_per_token", figures.sent_bits * scenario.parameters / 8 / tokens, "bytes/token"),
         ("gossip", figures.gossip_bits, "bits/parameter"),
         ("blocks", figures.blocks, "blocks/round"),
         ("cpu", figures.cpu_ms, "ms/round"),
@@ -149,8 +156,8 @@ def _measure_and_report(scenario: Scenario) -> Figures:
     "--peers", multiple=True, type=click.IntRange(2, 256), default=(32, 128, 256), show_default=True
 )
 @click.option("--parameters", type=click.FloatRange(1e6, 1e10), default=1e9, show_default=True)
-@click.option("--batch-s", type=click.FloatRange(0.1, 3600), default=180.0, show_default=True)
-@click.option("--rounds", type=click.IntRange(3, 16), default=5, show_default=True)
+@click.option("--batch-s", type=click.FloatRange(0.1, 14_400), default=2100.0, show_default=True)
+@click.option("--rounds", type=click.IntRange(2, 16), default=3, show_default=True)
 @click.option("--downlink", type=click.IntRange(1), default=100, show_default=True, help="Mbit/s.")
 @click.option("--uplink", type=click.IntRange(1), default=20, show_default=True, help="Mbit/s.")
 @click.option(
