@@ -37,24 +37,28 @@ def test_trainer_that_slows_down_gets_fewer_samples_and_stays(world: World) -> N
 
 
 @pytest.mark.slow
-def test_saturated_link_sets_the_pace_and_its_peer_still_trains(world: World) -> None:
-    founder, remote = start_run(
-        world, (0, 0), "model.hidden_size=128", "model.intermediate_size=256"
-    )
+@pytest.mark.parametrize(("optimizer", "bits"), [("adamw", 1), ("muloco", 2)])
+def test_rounds_adapt_to_a_saturated_link_and_its_peer_stays(
+    world: World, optimizer: str, bits: int
+) -> None:
+    model = ("model.hidden_size=128", "model.intermediate_size=256")
+    growing = (f"optimizer.name={optimizer}", "rounds.max_batch_growth=16")
+    founder, remote = start_run(world, (0, 0), *model, *growing)
     founder.device.tokens_per_s = remote.device.tokens_per_s = 1000
     remote.link.mbit = 0.1
-    world.until_round(2)
-    began_s, before_bytes = world.now_s, remote.link.sent_bytes
+    world.until_round(10)
     world.until_training(founder, remote)
     world.expect_one_root()
-    mbit = 8e-6 * (remote.link.sent_bytes - before_bytes) / (world.now_s - began_s)
-    assert remote.link.mbit / 2 < mbit < 1.1 * remote.link.mbit, "the last bytes are only queued"
+    size = founder.seen(events.RoundResized)[-1]
+    assert (size.bits, size.samples > 12) == (bits, True)
+    assert not list_dropped(world)
 
 
 def test_rounds_take_the_time_of_the_cost_model_since_transfers_overlap(world: World) -> None:
-    founder, _ = start_run(world, (0, 0))
+    founder, _ = start_run(world, (0, 0), "optimizer.name=adamw")
     world.until_round(2)
     began_s = world.now_s
     world.pass_rounds(6)
     compute_s = ROUND_TOKENS / 2 / founder.device.tokens_per_s + founder.device.step_s
     assert (world.now_s - began_s) / 6 == pytest.approx(compute_s, rel=0.03)
+    assert not founder.seen(events.RoundResized)
