@@ -71,6 +71,7 @@ def quantize_update(
     update: Tensors, stripes: Sequence[Stripe], tier: Tier, bits: int, norm_bound: float
 ) -> list[Quantized]:
     """Round an update on its device. In the rare case that this makes it too long, it shrinks."""
+    shrink = _SHRINK
     while True:
         parts = [
             quantize(pack_stripe(update, s, tier), s.count_values(tier), bits, torch, Tensor.cpu)
@@ -80,7 +81,8 @@ def quantize_update(
         if norm < ROUNDING * norm_bound - 1e-9 * norm:  # witnesses may add in another order
             return parts
         for tensor in update.values():
-            tensor.div_(_SHRINK)
+            tensor.div_(shrink)
+        shrink *= shrink  # a bound below the finest grid leaves only zero
 
 
 def apply_round(state: TrainingState, closed: ClosedRound) -> None:

@@ -14,7 +14,7 @@ from psyche_p2p.model.nn.gradients import accumulate_gradients
 from psyche_p2p.model.nn.moe import Router, measure_loads
 from psyche_p2p.model.nn.transformer import Transformer, initial_model, initial_state
 from psyche_p2p.model.spec.tiers import slice_state, tier_width
-from psyche_p2p.optim.optimizer import without_idle_experts
+from psyche_p2p.optim.working import WorkingCopy
 from tests.support.model.configs import tiny_config
 
 CONFIG = tiny_config(num_experts=6, experts_per_token=2)
@@ -74,18 +74,22 @@ def test_load_balancing_gradient_is_independent_of_micro_batch_size() -> None:
     )
 
 
-def test_expert_without_tokens_is_left_out_of_the_update() -> None:
+def test_momentum_does_not_move_an_expert_without_tokens() -> None:
     model = make_model()
     state = dict(model.named_parameters())
-    with torch.no_grad():
-        state["model.layers.0.mlp.gate.e_score_correction_bias"][3] = -10
-    accumulate_gradients(model, TOKENS)
-    gradients = {
-        name: torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
-        for name, parameter in state.items()
-    }
-    left_out = gradients.keys() - without_idle_experts(gradients).keys()
-    assert left_out == {
+    working = WorkingCopy(state, 1.0)
+    for bias in (0, -10):
+        with torch.no_grad():
+            state["model.layers.0.mlp.gate.e_score_correction_bias"][3] = bias
+        before = {name: parameter.clone() for name, parameter in state.items()}
+        model.zero_grad()
+        accumulate_gradients(model, TOKENS)
+        gradients = {
+            name: torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+            for name, parameter in state.items()
+        }
+        working.descend(gradients, torch.ones(CONFIG.vocab_size), 1e-3)
+    assert {name for name in state if torch.equal(state[name], before[name])} == {
         f"model.layers.0.mlp.experts.3.{part}_proj.weight" for part in ("gate", "up", "down")
     }
 

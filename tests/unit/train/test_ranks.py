@@ -10,11 +10,10 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
 
-import numpy as np
 import pytest
 import torch
 
-from psyche_p2p.codec import SignUpdate, VectorLayout
+from psyche_p2p.codec import VectorLayout
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.model.nn.gradients import Precision, share_of
@@ -53,11 +52,11 @@ def transmit(value: Any) -> Any:
     return read_value(lambda tensor: tensor.copy_(sent.popleft()), torch.device("cpu"))
 
 
-def test_message_carries_tensors_and_arrays() -> None:
+def test_message_carries_tensors() -> None:
     rows = torch.arange(12).view(3, 4)[:, 1:3]
-    same, signs = transmit((rows, SignUpdate(np.array([3, 9]), np.array([True, False]))))
+    same, number = transmit((rows, 2.5))
     assert torch.equal(same, rows)
-    assert (signs.positions.tolist(), signs.values.tolist()) == ([3, 9], [-1, 1])
+    assert number == 2.5
 
 
 def test_message_cannot_name_code() -> None:

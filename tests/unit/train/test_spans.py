@@ -11,6 +11,7 @@ from lab.trainer.commands import make_train
 
 from psyche_p2p.distill.loss import DistillationPlan, LossWeights, StudentLoss
 from psyche_p2p.distill.targets import make_targets
+from psyche_p2p.train import gradients
 from psyche_p2p.train import trainer as trainer_module
 from tests.unit.train.test_distillation import BITS, config_with, trainer_in
 
@@ -26,7 +27,7 @@ def test_each_span_has_its_own_mean(tmp_path: Path, is_student: bool) -> None:
     if is_student:  # of itself, which adds nothing to the cross-entropy
         plan = DistillationPlan(LossWeights(1.0, 1.0, 1.0), 1.0, 1.0, 1.0, 1.0)
         loss = StudentLoss(plan, make_targets(model, TOKENS_BT, config.distillation))
-    value = trainer._gradients.compute(0, TOKENS_BT, loss)
+    value = trainer.gradients.compute(0, TOKENS_BT, loss)
     read_bt = torch.where(TOKENS_BT < 0, ~TOKENS_BT, TOKENS_BT)
     ce_bt = -model(read_bt[:, :-1]).log_softmax(-1).gather(2, read_bt[:, 1:, None])[..., 0]
     expected = 0.3 * ce_bt[SPANS_BT == 1].mean() + 0.7 * ce_bt[SPANS_BT == 2].mean()
@@ -40,7 +41,8 @@ def test_utilization_is_the_share_of_time_in_steps(
 ) -> None:
     now = [0.0]
     clock = SimpleNamespace(perf_counter=lambda: now[0], monotonic=lambda: now[0])
-    monkeypatch.setattr(trainer_module, "time", clock)
+    for module in (trainer_module, gradients):
+        monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(
         trainer_module.Trainer, "_report_micro_batch", lambda _: now.append(now.pop() + 3)
     )

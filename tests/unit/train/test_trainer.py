@@ -5,41 +5,33 @@ from __future__ import annotations
 import tracemalloc
 from dataclasses import replace
 from pathlib import Path
-from random import Random
 from typing import Any
 from unittest.mock import Mock
 
-import numpy as np
 import pytest
 import torch
-from lab.attacks.catalogue import Attack
-from lab.attacks.poisoning import POISONING_ATTACKS
 from lab.trainer.commands import make_apply, make_train
 from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
-from psyche_p2p.blobs import read_layout, read_update
-from psyche_p2p.codec import BLOCK, signs, stripes
-from psyche_p2p.config import OptimizerConfig, RunConfig, load_run_config
+from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.identity import Identity
 from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.gradients import accumulate_gradients
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec import param_root
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.train import gradients
 from psyche_p2p.train.ipc.messages import Load, Measured, Snapshot, Trained, Warned
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
-from psyche_p2p.wire.records import Delegation
-from tests.support.codec.builders import make_signs
+from tests.support.blobs.builders import make_stripes
 from tests.support.paths import ROOT
 from tests.support.train.teams import make_setup
-from tests.unit.train.test_distillation import config_with
 
 CONFIG = ROOT / "configs" / "nano.toml"
 BITS = learning_rate_to_bits(2e-3)
@@ -84,13 +76,13 @@ def test_batch_reads_the_master_weights_once_and_hashes_none(
     hashed = Mock(wraps=hash_bytes)
     monkeypatch.setattr(param_root, "hash_bytes", hashed)
     first = trainer.train(COMMAND)
-    masters = trainer._state.optimizer.masters.values()
-    with ReadingsOf(next(iter(masters))) as readings:
+    weights = next(iter(trainer._state.masters.values()))
+    with ReadingsOf(weights) as readings:
         trainer.train(replace(COMMAND, round=RoundIndex(1)))
-    assert readings.sizes == [sum(master.numel() for master in masters)]
+    assert readings.sizes == [weights.numel()]
     hashed.assert_not_called()
     trainer.apply(make_apply(0, (first.commitment.blob_hash,), BITS))
-    assert hashed.call_count == len(masters), "they are hashed when they have moved"
+    assert hashed.call_count == 2 * len(trainer._state.masters), "weights and momentum have moved"
 
 
 @pytest.mark.parametrize(
@@ -174,9 +166,7 @@ def test_other_errors_are_not_treated_as_out_of_memory(
         trainer.train(COMMAND)
 
 
-def test_nan_loss_never_reaches_the_momentum(
-    trainer: Trainer, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_nan_loss_fails_only_its_round(trainer: Trainer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gradients, "accumulate_gradients", lambda *_, **__: float("nan"))
     with pytest.raises(ModelError, match=r"the loss in round 0 is nan; lower"):
         trainer.train(COMMAND)
@@ -185,23 +175,6 @@ def test_nan_loss_never_reaches_the_momentum(
     applied = trainer.apply(make_apply(0, (again.commitment.blob_hash,), BITS))
     assert 0 < again.loss < 7
     assert len(applied.roots) == 1
-
-
-@pytest.mark.slow
-def test_stretch_multiplies_the_local_steps(tmp_path: Path) -> None:
-    """Every peer applies the round with that multiplier, whether or not it trained in it."""
-    payloads, roots = set(), set()
-    for stretch, local_steps in ((4, 1), (2, 2), (1, 4)):
-        optimizer = OptimizerConfig(local_steps=local_steps)
-        config = load_run_config(CONFIG).model_copy(update={"optimizer": optimizer})
-        trainer = open_trainer(tmp_path / str(stretch), config, [])
-        trained = trainer.train(replace(COMMAND, stretch=stretch))
-        roots.add(
-            trainer.apply(make_apply(0, (trained.commitment.blob_hash,), BITS, stretch)).roots
-        )
-        payloads.add(trained.commitment.payload_hash)
-    assert len(payloads) == len(roots) == 1
-    assert trainer.apply(make_apply(1, (trained.commitment.blob_hash,), BITS, 2)).roots not in roots
 
 
 def test_snapshot_is_deterministic_and_loads_back(trainer: Trainer) -> None:
@@ -214,23 +187,18 @@ def test_snapshot_is_deterministic_and_loads_back(trainer: Trainer) -> None:
 
 
 @pytest.mark.slow
-def test_snapshot_of_a_smaller_tier_makes_no_copy(tmp_path: Path) -> None:
-    trainer = open_trainer(tmp_path, load_run_config(CONFIG), [], tier=0)
-    with ReadingsOf(next(iter(trainer._state.optimizer.masters.values()))) as readings:
-        small, whole = (trainer.snapshot(Snapshot(0, tier)) for tier in (2, 0))
-    assert small.offer.size_bytes < whole.offer.size_bytes
-    assert not readings.sizes
+def test_snapshot_of_a_smaller_tier_is_that_of_its_peers(tmp_path: Path, trainer: Trainer) -> None:
+    full = open_trainer(tmp_path, load_run_config(CONFIG), [], tier=0)
+    closed = make_apply(0, (full.train(COMMAND).commitment.blob_hash,), BITS)
+    for each in (full, trainer):
+        each.apply(closed)
+    assert full.snapshot(Snapshot(1, 2)).offer == trainer.snapshot(Snapshot(1, 2)).offer
 
 
 @pytest.mark.slow
-def test_applying_many_updates_does_not_hold_them_all_in_memory(
-    trainer: Trainer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(stripes, "_STRIP", 4 * BLOCK)
-    monkeypatch.setattr(signs, "_SEGMENT", 4 * BLOCK)
-    size = sum(master.numel() for master in trainer._state.optimizer.masters.values())
-    update = make_signs(size, np.random.default_rng(0))
-    blob = trainer._state.store.add(trainer.seal(COMMAND, update, 1, 1.0))
+def test_applying_many_updates_does_not_hold_them_all_in_memory(trainer: Trainer) -> None:
+    model = trainer._state.config.model
+    blob = trainer.store_update(COMMAND, make_stripes(model, tier=2), 1, 1.0, 0).blob_hash
 
     def measure(peers: int) -> int:
         tracemalloc.start()
@@ -240,42 +208,7 @@ def test_applying_many_updates_does_not_hold_them_all_in_memory(
         return peak
 
     few, many = measure(3), measure(11)
-    assert many - few < 8 * (update.positions.nbytes + update.down.nbytes) / 2
-
-
-@pytest.mark.slow
-def test_peer_reported_by_a_majority_is_excluded_by_all(tmp_path: Path) -> None:
-    # the drift test starts from secret directions, with a fifth of which it needs more rounds
-    entropy = Random(0)
-    config = config_with(distillation={"enabled": False})
-    peers = [Identity.from_seed(bytes([seed]) * 32).peer_id for seed in range(3)]
-    setups = [make_setup(tmp_path, config, 0, peer=peer) for peer in peers]
-    states = [open_training_state(setup, entropy=entropy) for setup in setups]
-    trainers, store = [Trainer(state, lambda _: None) for state in states], states[0].store
-    for index in range(8):
-        starts = range(12 * index, 12 * index + 12, 4)
-        commands = [make_train(index, start, start + 4, BITS) for start in starts]
-        blobs = [
-            trainer.train(command).commitment.blob_hash
-            for trainer, command in zip(trainers, commands, strict=True)
-        ]
-        *honest, own = (read_update(read_layout(store.read(blob))) for blob in blobs)
-        poisoned = POISONING_ATTACKS[Attack.COVERED_SQUARES](
-            own.signs, [update.signs for update in honest], own.layout
-        )
-        blobs[-1] = store.add(trainers[-1].seal(commands[-1], poisoned, 1, 1.0))
-        applied = [trainer.apply(make_apply(index, blobs, BITS)) for trainer in trainers]
-    assert {update.header.distrusted for update in honest} == {(peers[-1],)}
-    assert {(result.roots, result.uncounted) for result in applied} == {(applied[0].roots, (2,))}
-    assert trainers[0].apply(make_apply(8, blobs, BITS, fault_bound=2)).uncounted == ()
-    with_unproven = make_apply(9, blobs, BITS, unproven=(peers[0],))
-    assert trainers[0].apply(with_unproven).uncounted == (0,)
-    new_key = Identity.generate().peer_id
-    delegate = Trainer(open_training_state(make_setup(tmp_path, config, 0, peer=new_key)), print)
-    blobs[-1] = store.add(delegate.seal(commands[-1], poisoned, 1, 1.0))
-    assert trainers[0].apply(make_apply(10, blobs, BITS)).uncounted == ()
-    as_delegate = make_apply(11, blobs, BITS, delegations=(Delegation(new_key, peers[-1]),))
-    assert trainers[0].apply(as_delegate).uncounted == (2,), "reports follow the member"
+    assert many - few < count_parameters(model, Tier(2)), "less than one of them as integers"
 
 
 @pytest.mark.slow
@@ -316,10 +249,9 @@ def test_speed_separates_gradients_from_optimizer_steps(
         now_s[0] += 3.0
 
     monkeypatch.setattr(gradients, "accumulate_gradients", compute)
-    for module in ("train.speed", "optim.optimizer"):
-        monkeypatch.setattr(f"psyche_p2p.{module}.muon_step_", step)
-    for module in ("speed", "trainer"):
+    monkeypatch.setattr("psyche_p2p.optim.working.muon_step_", step)
+    for module in ("speed", "trainer", "gradients"):
         clock = Mock(perf_counter=lambda: now_s[0], monotonic=lambda: now_s[0])
         monkeypatch.setattr(f"psyche_p2p.train.{module}.time", clock)
     assert trainer.measure() == Measured(256.0, 3.0)
-    assert trainer.train(replace(COMMAND, stretch=2)).speed == Measured(256.0, 3.0)
+    assert trainer.train(replace(COMMAND, local_steps=2)).speed == Measured(256.0, 3.0)
