@@ -6,8 +6,8 @@ For display and for `--json`. All functions expect blobs that passed `validate_b
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping
+from dataclasses import astuple, dataclass
 
 import numpy as np
 
@@ -19,6 +19,8 @@ from psyche_p2p.codec import index_bound_bits, take_corner
 _BITS_PER_BYTE = 8
 _STEP_ELEMENTS = 1 << 20
 _INDEX_SECTIONS = (INDICES, "low", "unary")
+Strips = Iterable[tuple[str, Tensor]]
+"""A decoded update: some rows of a tensor at a time, with its name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,12 +38,15 @@ class UpdateSummary:
 class Overlap:
     """The overlap of two updates."""
 
-    common: int
+    common: int = 0
     """Parameters that both update."""
-    same: int
+    same: int = 0
     """Common parameters with equal signs."""
-    only_first: int
-    only_second: int
+    only_first: int = 0
+    only_second: int = 0
+
+    def __add__(self, other: Overlap) -> Overlap:
+        return Overlap(*map(sum, zip(astuple(self), astuple(other), strict=True)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,21 +106,19 @@ def summarise_targets(view: BlobView) -> TargetsSummary:
     )
 
 
-def summarise_update(update: Mapping[str, Tensor]) -> list[UpdateSummary]:
-    """Summarise each tensor of a decoded update, and then all of them as `total`."""
-    rows = [
-        UpdateSummary(
-            name,
-            values.shape,
-            int(np.count_nonzero(values)),
-            int(np.count_nonzero(np.greater(values, 0))),
-            _summarise_dense(name, values).norm,
-        )
-        for name, values in update.items()
+def summarise_update(shapes: Mapping[str, tuple[int, ...]], strips: Strips) -> list[UpdateSummary]:
+    """Summarise each tensor of an update, and then all of them as `total`."""
+    sums = {name: np.zeros(3) for name in shapes}
+    for name, values in strips:
+        counts = np.count_nonzero(values), np.count_nonzero(np.greater(values, 0))
+        sums[name] += *counts, _summarise_dense(name, values).norm ** 2
+    size = sum(map(math.prod, shapes.values()))
+    rows = [(name, shapes[name], sums[name]) for name in shapes]
+    rows.append(("total", (size,), sum(sums.values(), np.zeros(3))))
+    return [
+        UpdateSummary(name, shape, int(nonzero), int(positive), math.sqrt(squares))
+        for name, shape, (nonzero, positive, squares) in rows
     ]
-    size, norm = sum(math.prod(row.shape) for row in rows), math.hypot(*(row.norm for row in rows))
-    counts = sum(row.nonzero for row in rows), sum(row.positive for row in rows)
-    return [*rows, UpdateSummary("total", (size,), *counts, norm)]
 
 
 def summarise_dense(view: BlobView) -> list[DenseSummary]:
@@ -123,15 +126,14 @@ def summarise_dense(view: BlobView) -> list[DenseSummary]:
     return [_summarise_dense(name, array) for name, array in read_dense(view).items()]
 
 
-def compare_updates(
-    first: Mapping[str, Tensor], second: Mapping[str, Tensor]
-) -> dict[str, Overlap]:
-    """Return the overlap for each shared tensor, on the parameters that both tiers hold."""
-    return {
-        name: _compare_signs(take_corner(own, other.shape), take_corner(other, own.shape))
-        for name, own in first.items()
-        if (other := second.get(name)) is not None and other.ndim == own.ndim
-    }
+def compare_updates(first: Strips, second: Strips) -> dict[str, Overlap]:
+    """Return the overlap of two updates of one model, on the parameters that both tiers hold."""
+    overlaps: dict[str, Overlap] = {}
+    for (name, own), (other_name, other) in zip(first, second, strict=False):
+        if (name, own.ndim) == (other_name, other.ndim):
+            found = _compare_signs(take_corner(own, other.shape), take_corner(other, own.shape))
+            overlaps[name] = overlaps.get(name, Overlap()) + found
+    return overlaps
 
 
 def _compare_signs(first: Tensor, second: Tensor) -> Overlap:

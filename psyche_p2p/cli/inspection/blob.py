@@ -9,12 +9,11 @@ from pathlib import Path
 
 import click
 
-from psyche_p2p.blobs import BlobStore, Expectation, read_layout
+from psyche_p2p.blobs import BlobStore, BlobView, Expectation, read_layout
 from psyche_p2p.blobs.folders import StoreFolders, parse_hash
 from psyche_p2p.cli.inspection.blob_report import (
     BlobSource,
     Report,
-    Update,
     blob_sheets,
     decode_update,
     describe_blob,
@@ -71,8 +70,7 @@ def inspect_blob(
 
     Prints the header and sections. For each tensor of an update it also prints the shape, the
     slice, the number of values that are not zero, their density, the number of positive ones, and
-    the norm. In a sharded run an update lists its pieces, and a piece
-    or a sum its stripes.
+    the norm. In a sharded run an update lists its pieces, and a piece or a sum its stripes.
 
     Exit codes: 0: valid. 5: not found or unreadable. 11: invalid, or it does not fit the
     checkpoint; the reasons are listed.
@@ -129,19 +127,22 @@ def _show_difference(first: BlobSource, second: BlobSource, as_json: bool) -> in
             report = describe_blob(source, reasons)
             _print(report, blob_sheets(report), as_json)
             return ExitCode.INVALID
-    report = describe_difference(_require_update(first), _require_update(second))
+    ours, theirs = _require_update(first), _require_update(second)
+    if ours.header.schema_hash != theirs.header.schema_hash:
+        raise click.UsageError("the two updates are of different models")
+    report = describe_difference(decode_update(ours), decode_update(theirs))
     _print(report, difference_sheets(report), as_json)
     return ExitCode.OK
 
 
-def _require_update(source: BlobSource) -> Update:
+def _require_update(source: BlobSource) -> BlobView:
     view = read_layout(source.data)
     if view.header.kind is not BlobKind.UPDATE:
         kind = view.header.kind.name.lower()
         raise click.UsageError(f"{source.name} is of kind {kind}, this needs an update")
     if view.header.shard_count:
         raise click.UsageError(f"{source.name} only lists its pieces, this needs a whole update")
-    return decode_update(view)
+    return view
 
 
 def _print(report: Report, sheets: Iterable[Sheet], as_json: bool) -> None:

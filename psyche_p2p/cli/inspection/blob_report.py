@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass
+from itertools import islice
 from pathlib import Path
 from typing import Any
-
-import numpy as np
-from numpy.typing import NDArray
 
 from psyche_p2p.blobs import (
     BlobView,
@@ -26,6 +25,7 @@ from psyche_p2p.blobs.manifest import BlobError, count_chunks
 from psyche_p2p.blobs.shards import as_blob_error, read_index, split_stripes
 from psyche_p2p.blobs.summary import (
     Overlap,
+    Strips,
     compare_updates,
     summarise_dense,
     summarise_targets,
@@ -37,14 +37,16 @@ from psyche_p2p.codec import BLOCK, Quantized, VectorLayout, cut_stripes
 from psyche_p2p.ids import BlobHash, short_id
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
 from psyche_p2p.model.spec.tiers import matformer_prefix_dim
+from psyche_p2p.optim.replica import STATE_PREFIX
 from psyche_p2p.wire import BlobHeader, BlobKind
 
 _UPDATE_COLUMNS = ("tensor", "shape", "slice", ">nonzero", ">density", ">positive", ">norm")
 _DENSE_COLUMNS = ("tensor", ">shape", "dtype", ">bytes", ">min", ">max", ">norm")
 _OVERLAP_COLUMNS = ("tensor", ">in both", ">only A", ">only B", ">overlap", ">agreement")
 _FITS = "fits"
+_MOST_BLOCKS = 1 << 15
+"""Of one stripe, which is decoded at once. Only a row of millions of parameters exceeds it."""
 Report = dict[str, Any]
-Update = dict[str, NDArray[np.float32]]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -69,14 +71,17 @@ def validate_source(source: BlobSource, expected: Expectation) -> list[Reason]:
     view = None if reasons else read_layout(source.data)
     if view is not None and view.header.kind is BlobKind.UPDATE and not view.header.shard_count:
         try:
-            decode_update(view)
+            deque(decode_update(view), maxlen=0)
         except BlobError as error:
             reasons.append(Reason(Flaw.CONTENT, str(error)))
     return reasons
 
 
-def decode_update(view: BlobView) -> Update:
-    """Decode a whole update by its header alone, without its run; BlobError if it is malformed."""
+def decode_update(view: BlobView) -> Strips:
+    """Decode a whole update by its header alone, without its run; BlobError if it is malformed.
+
+    Only one stripe is in memory at a time: a small blob can describe a huge update.
+    """
     header, listed = view.header, split_stripes(view)
     own = read_update_layout(header)
     if header.tier > header.max_tier or own.size > BLOCK * len(view.payload):
@@ -87,14 +92,14 @@ def decode_update(view: BlobView) -> Update:
         )
         for tier in range(header.max_tier + 1)
     }
-    stripes, values_n = list(cut_stripes(layouts)), np.empty(own.size, np.float32)
-    if len(stripes) != len(listed):
-        raise BlobError(f"{len(listed)} stripes, these tensors have {len(stripes)}")
-    for stripe, (_, data) in zip(stripes, listed, strict=True):
+    if sum(1 for _ in islice(cut_stripes(layouts), len(listed) + 1)) != len(listed):
+        raise BlobError(f"these tensors do not have {len(listed)} stripes")
+    for stripe, (_, data) in zip(cut_stripes(layouts), listed, strict=True):
+        if (blocks := stripe.count_blocks(header.tier)) > _MOST_BLOCKS:
+            raise BlobError(f"stripe {stripe.index} has {blocks} blocks, too many to decode")
         with as_blob_error():
-            part = Quantized.decode(data, stripe.count_blocks(header.tier))
-        values_n[stripe.parts[header.tier]] = stripe.unpack(part.expand(), header.tier)
-    return own.split(values_n)
+            values_n = stripe.unpack(Quantized.decode(data, blocks).expand(), header.tier)
+        yield from stripe.layouts[header.tier].split(values_n).items()
 
 
 def _at_tier(name: str, shape: tuple[int, ...], held: int, tier: int) -> tuple[int, ...]:
@@ -123,21 +128,14 @@ def describe_blob(source: BlobSource, reasons: list[Reason]) -> Report:
     return report if reasons else {**report, **_describe_content(view)}
 
 
-def describe_difference(first: Update, second: Update) -> Report:
+def describe_difference(first: Strips, second: Strips) -> Report:
     """Report the overlap and sign agreement of two updates, per tensor and in total."""
     overlaps = compare_updates(first, second)
-    total = Overlap(
-        sum(overlap.common for overlap in overlaps.values()),
-        sum(overlap.same for overlap in overlaps.values()),
-        sum(overlap.only_first for overlap in overlaps.values()),
-        sum(overlap.only_second for overlap in overlaps.values()),
-    )
     return {
         "tensors": [
             {"name": name, **_describe_overlap(overlap)} for name, overlap in overlaps.items()
         ],
-        "total": _describe_overlap(total),
-        "not_compared": sorted({*first, *second} - set(overlaps)),
+        "total": _describe_overlap(sum(overlaps.values(), Overlap())),
     }
 
 
@@ -151,6 +149,7 @@ def describe_fit(header: BlobHeader, folder: Path) -> Report:
     tensors = [
         {"name": entry.name, "fits": _fit(entry.shape, expected.get(entry.name))}
         for entry in header.tensors
+        if not entry.name.startswith(STATE_PREFIX)
     ]
     lacking = sorted(set(expected) - {entry.name for entry in header.tensors})
     same_schema = header.schema_hash == schema_hash(model_schema(config))
@@ -199,9 +198,6 @@ def difference_sheets(report: Report) -> Iterator[Sheet]:
     rows = [_overlap_row(tensor["name"], tensor) for tensor in report["tensors"]]
     total = _overlap_row("total", report["total"])
     yield Sheet("difference of A and B", _OVERLAP_COLUMNS, (*rows, total))
-    if report["not_compared"]:
-        names = tuple((name,) for name in report["not_compared"])
-        yield Sheet("not in both", ("tensor",), names)
 
 
 def fit_sheets(report: Report) -> Iterator[Sheet]:
@@ -267,7 +263,7 @@ def _describe_content(view: BlobView) -> Report:
         return targets if view.header.codec is not None else {**targets, **_describe_dense(view)}
     if view.header.kind is not BlobKind.UPDATE:
         return _describe_dense(view)
-    *rows, total = summarise_update(decode_update(view))
+    *rows, total = summarise_update(read_update_layout(view.header).shapes, decode_update(view))
     tensors = [
         {**asdict(row), "slice": describe_slice(row.name, row.shape, view.header.tier)}
         for row in rows

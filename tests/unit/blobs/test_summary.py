@@ -7,41 +7,47 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from psyche_p2p.blobs import Update, read_layout, read_update, seal_dense
+from psyche_p2p.blobs import SealedBlob, read_layout, seal_dense
 from psyche_p2p.blobs.summary import (
     Overlap,
+    Strips,
+    UpdateSummary,
     compare_updates,
     summarise_dense,
     summarise_update,
-    summarise_whole,
 )
-from psyche_p2p.codec import SignUpdate, VectorLayout, map_positions
+from psyche_p2p.cli.inspection.blob_report import decode_update
+from psyche_p2p.ids import Tier
+from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.wire import BlobKind
-from tests.support.blobs.builders import SHARED, make_tiny_update, make_update
-from tests.support.codec.builders import make_layout
+from tests.support.blobs.builders import (
+    MODEL,
+    ORIGIN,
+    SHARED,
+    make_stripes,
+    make_tiny_update,
+    seal_stripes,
+)
 
 
-def update_of(seed: int) -> Update:
-    return read_update(read_layout(make_update(seed).to_bytes()))
+def decode(sealed: SealedBlob) -> Strips:
+    return decode_update(read_layout(sealed.to_bytes()))
 
 
 def test_each_tensor_is_counted_on_its_own() -> None:
-    a, b = summarise_update(read_update(read_layout(make_tiny_update().to_bytes())))
-    assert (a.name, a.shape, a.signs, a.up, a.share) == ("a", (2, 4), 2, 1, 0.25)
-    assert (b.name, b.shape, b.signs, b.up, b.share) == ("b", (4, 4), 1, 0, 1 / 16)
-    assert a.bits_each > 0
-    assert a.bound_ratio > 1
+    assert summarise_update({"a": (2, 4), "b": (4, 4)}, decode(make_tiny_update())) == [
+        UpdateSummary("a", (2, 4), 2, 1, 5),
+        UpdateSummary("b", (4, 4), 1, 0, 2),
+        UpdateSummary("total", (24,), 3, 1, 29**0.5),
+    ]
 
 
-def test_the_totals_are_those_of_the_file() -> None:
-    sealed = make_update()
-    update = read_update(read_layout(sealed.to_bytes()))
-    whole, parts = summarise_whole(update), summarise_update(update)
-    assert whole.signs == len(update.signs) == sum(part.signs for part in parts)
-    assert whole.up == sum(part.up for part in parts)
-    size_bits = 8 * len(read_layout(sealed.to_bytes()).payload)
-    assert whole.bits_each * whole.signs == pytest.approx(size_bits)
-    assert [part.name for part in parts] == sorted(make_layout().shapes)
+def test_strips_of_a_tensor_add_up() -> None:
+    first = [("a", np.array([[3.0, 0, 1]])), ("a", np.array([[-4.0, 0, 0]]))]
+    second = [("a", np.array([[1.0, 1, -1]])), ("a", np.array([[-1.0, 1, 0]]))]
+    summary, _ = summarise_update({"a": (2, 3)}, first)
+    assert (summary.nonzero, summary.positive, summary.norm) == (3, 2, pytest.approx(26**0.5))
+    assert compare_updates(first, second) == {"a": Overlap(3, 2, 0, 2)}
 
 
 def test_whole_tensors_have_their_extremes() -> None:
@@ -52,27 +58,10 @@ def test_whole_tensors_have_their_extremes() -> None:
     assert (summary.shape, summary.dtype, summary.size_bytes) == ((2, 2), "float32", 16)
 
 
-def test_differences_by_tensor_add_up() -> None:
-    first, second = update_of(1), update_of(2)
-    overlaps = compare_updates(first, second).values()
-    both = set(first.signs.positions.tolist()) & set(second.signs.positions.tolist())
-    assert sum(overlap.common for overlap in overlaps) == len(both) > 0
-    assert sum(overlap.only_first for overlap in overlaps) == len(first.signs) - len(both)
-    assert sum(overlap.only_second for overlap in overlaps) == len(second.signs) - len(both)
-    assert 0 < sum(overlap.same for overlap in overlaps) < len(both)
-
-
 def test_a_smaller_tier_is_compared_where_both_hold_the_parameters() -> None:
-    full, layout = update_of(3), make_layout(1)
-    positions, held = map_positions(full.signs.positions, full.layout, layout)
-    part = replace(full, layout=layout, signs=SignUpdate(positions, full.signs.down[held]))
-    overlaps = compare_updates(full, part).values()
-    assert sum(overlap.common for overlap in overlaps) == len(part.signs) < len(full.signs)
-    for overlap in overlaps:
-        assert overlap == Overlap(overlap.common, overlap.common, 0, 0)
-
-
-def test_tensors_that_one_lacks_are_not_compared() -> None:
-    update = read_update(read_layout(make_tiny_update().to_bytes()))
-    other = replace(update, layout=VectorLayout.of({"a": (2, 4), "c": (4, 4)}))
-    assert list(compare_updates(update, other)) == ["a"]
+    (whole,), blocks = make_stripes(), list_stripes(MODEL)[0].count_blocks(1)
+    part = replace(whole, codes_b=whole.codes_b[:blocks], integers_bk=whole.integers_bk[:blocks])
+    full, half = seal_stripes([whole])[0], seal_stripes([part], replace(ORIGIN, tier=Tier(1)))[0]
+    nonzero = int(np.count_nonzero(part.integers_bk))
+    overlaps = compare_updates(decode(full), decode(half))
+    assert sum(overlaps.values(), Overlap()) == Overlap(nonzero, nonzero, 0, 0)

@@ -17,14 +17,13 @@ from psyche_p2p.blobs import (
     SealedBlob,
     read_dense,
     read_layout,
-    read_update,
     seal_dense,
     seal_teacher_targets,
     validate_blob,
 )
 from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.manifest import Buffer
-from psyche_p2p.identity import Identity
+from psyche_p2p.cli.inspection.blob_report import BlobSource, validate_source
 from psyche_p2p.ids import (
     BatchInterval,
     BlobHash,
@@ -48,7 +47,6 @@ from tests.support.blobs.builders import (
     make_targets,
     make_update,
 )
-from tests.support.codec.builders import assert_same, make_layout, make_signs
 
 Maker = Callable[[], SealedBlob]
 MAKERS: dict[str, Maker] = {
@@ -91,13 +89,6 @@ def test_an_honest_blob_is_accepted(kind: str) -> None:
     sealed = MAKERS[kind]()
     assert validate_blob(sealed.to_bytes(), expect(sealed)) == []
     assert validate_blob(memoryview(sealed.to_bytes()), ANYTHING) == []
-
-
-def test_update_round_trip() -> None:
-    update = read_update(read_layout(make_update().to_bytes()))
-    layout = make_layout()
-    assert update.layout == layout
-    assert_same(update.signs, make_signs(layout.size, np.random.default_rng(0)))
 
 
 def test_dense_round_trip() -> None:
@@ -156,7 +147,7 @@ def test_another_tiers_tensors_are_refused() -> None:
     sealed = make_update(origin=replace(ORIGIN, tier=Tier(1)))
     problems = details(sealed.to_bytes(), expect(make_update()))
     assert "tier 1, expected 0" in problems
-    assert "tensors: 'ffn.down' (32, 64)" in problems
+    assert "mlp.down_proj.weight' (32, 32)" in problems
 
 
 def test_helper_mode_must_be_that_of_the_slot() -> None:
@@ -184,7 +175,7 @@ def test_a_header_longer_than_that_of_any_such_blob_is_not_read() -> None:
     allowed = f"at most {expected.most_header_bytes} are allowed"
     assert re.fullmatch(rf"layout: a header of \d+ bytes, {allowed}", details(data, expected))
     assert expected.most_header_bytes < 20_000
-    assert flaws(data, replace(expect(sealed), tensors=more)) == {Flaw.CONTENT}
+    assert not flaws(data, replace(expected, tensors=more))
 
 
 @pytest.mark.parametrize("kind", MAKERS)
@@ -214,19 +205,11 @@ def test_a_kind_without_what_it_needs_is_refused(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", MAKERS)
-def test_only_updates_carry_reports_and_their_number_is_limited(kind: str) -> None:
-    sealed, peer = MAKERS[kind](), Identity.from_seed(bytes(32)).peer_id
-    for count, is_refused in ((85, "update" not in kind), (86, True)):
-        problems = details(with_header(sealed, distrusted=(peer,) * count), ANYTHING)
-        assert ("distrusted peers" in problems) == is_refused
-
-
-@pytest.mark.parametrize("kind", MAKERS)
 def test_only_updates_carry_replay_fields(kind: str) -> None:
     sealed = MAKERS[kind]()
-    for fields in ({"param_round": 3}, {"is_fresh": True}):
+    for fields in ({"param_round": 3}, {"previous": BlobHash(ANOTHER_HASH)}):
         problems = details(with_header(sealed, **fields), ANYTHING)
-        assert ("may not have a param_round or is_fresh" in problems) == ("update" not in kind)
+        assert ("may not have a param_round or previous" in problems) == ("update" not in kind)
     later = sealed.header.round + 1
     assert "is after round" in details(with_header(sealed, param_round=later), ANYTHING)
 
@@ -246,12 +229,14 @@ def test_tensors_that_repeat_or_overlap_are_refused() -> None:
 def test_sections_that_claim_more_or_less_than_there_is_are_refused(by: int) -> None:
     for make in MAKERS.values():
         sealed = make()
-        *rest, last = sealed.header.sections
-        forged = (*rest, Section(last.name, last.size_bytes + by))
+        first, second, *rest = sealed.header.sections
+        forged = (Section(first.name, first.size_bytes + by), second, *rest)
         assert "bytes declared" in details(with_header(sealed, sections=forged), ANYTHING)
-        moved = (Section(rest[0].name, rest[0].size_bytes + 1), *rest[1:], last)
-        shorter = (*moved[:-1], Section(last.name, last.size_bytes - 1))
-        assert flaws(with_header(sealed, sections=shorter), ANYTHING) == {Flaw.CONTENT}
+        moved = (
+            Section(first.name, first.size_bytes + 1),
+            Section(second.name, second.size_bytes - 1),
+        )
+        assert flaws(with_header(sealed, sections=(*moved, *rest)), ANYTHING) == {Flaw.CONTENT}
 
 
 ABSURD_SHAPES = [(2**62, 2**62), (2**40,), (0, 5), (1,) * 5000, (2**62,) * 3000, (3, 2**31)]
@@ -265,8 +250,9 @@ def test_absurd_counts_take_no_memory(kind: str, shape: tuple[int, ...]) -> None
     first, *rest = sealed.header.tensors
     data = with_header(sealed, tensors=(replace(first, shape=shape), *rest))
     tracemalloc.start()
-    assert flaws(data, ANYTHING) == {Flaw.CONTENT}
-    assert len(details(data, ANYTHING)) < 1000
+    reasons = validate_source(BlobSource("", memoryview(data), None), ANYTHING)
+    assert {reason.flaw for reason in reasons} == {Flaw.CONTENT}
+    assert len("".join(map(str, reasons))) < 1000
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak < 4 << 20
@@ -275,8 +261,6 @@ def test_absurd_counts_take_no_memory(kind: str, shape: tuple[int, ...]) -> None
 @pytest.mark.parametrize(
     ("entry", "reason"),
     [
-        (TensorEntry("w", (2**14, 2**10), "float32"), "8192 must be"),
-        (TensorEntry("w", (2**20, 2**20), "float32"), "536870912 must be"),
         (TensorEntry("w", (2**21, 2**20), "float32"), "more than 1099511627776 parameters"),
         (TensorEntry("w", (2,) * 6, "float32"), "is no parameter"),
         (TensorEntry("w", (64, 64), "float16"), "are not float32 parameters"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -11,32 +12,43 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p.blobs import (
+    BlobError,
     SealedBlob,
     read_layout,
     read_teacher_targets,
-    read_update,
-    seal_update,
     validate_blob,
 )
-from psyche_p2p.codec import BLOCK, TopLogits, encode_signs, encode_top_logits
+from psyche_p2p.blobs.shards import encode_stripes, map_stripes
+from psyche_p2p.blobs.update import check_update_values
+from psyche_p2p.cli.inspection.blob_report import (
+    BlobSource,
+    blob_sheets,
+    describe_blob,
+    validate_source,
+)
+from psyche_p2p.codec import TopLogits, encode_top_logits
+from psyche_p2p.config import OptimizerConfig
 from psyche_p2p.ids import Tier
-from psyche_p2p.optim.aggregation import Contribution, SignAggregator, compute_gain
+from psyche_p2p.optim.aggregation import Contribution, WeightedMean
+from psyche_p2p.optim.optimizer import Step
+from psyche_p2p.optim.replica import Replica
+from psyche_p2p.train.ipc.rounds import list_shards
 from psyche_p2p.wire import BlobHeader, CodecParameters, Section, TensorEntry, encode, encode_frame
 from tests.support.blobs.builders import (
-    ORIGIN,
+    BITS,
+    MODEL,
     VOCAB_SIZE,
     expect,
     make_compact_targets,
     make_large,
+    make_stripes,
     make_update,
+    seal_stripes,
 )
-from tests.support.codec.builders import make_signs
-from tests.support.optim.rounds import MODEL
 from tests.unit.blobs.test_validate import ANYTHING, MAKERS, names, resealed
 
 
@@ -74,34 +86,52 @@ def with_damaged_section(sealed: SealedBlob, data: st.DataObject) -> bytes:
     return resealed(sealed, {name: bytes(changed)})
 
 
+def inspect(blob: bytes) -> None:
+    """Do all that `inspect-blob` does with a blob."""
+    source = BlobSource("", memoryview(blob), None)
+    report = describe_blob(source, validate_source(source, ANYTHING))
+    json.dumps(report, allow_nan=False)
+    assert list(blob_sheets(report))
+
+
 @given(st.data())
 def test_sections_of_any_bytes_raise_nothing(data: st.DataObject) -> None:
     """The hashes are made to fit, so that the bytes reach the decoders."""
-    sealed = make_update()
-    blob = with_damaged_section(sealed, data)
-    expected = replace(expect(sealed), payload_hash=None)
-    if not validate_blob(blob, expected):
-        # another update, but a canonical one: its bytes are the only ones it has
-        update = read_update(read_layout(blob))
-        again = encode_signs(update.signs, update.layout.size)
-        assert b"".join(again.values()) == bytes(read_layout(blob).payload)
+    index, pieces = seal_stripes(make_stripes(shards=2), shards=2)
+    inspect(with_damaged_section(data.draw(st.sampled_from([make_update(), index, *pieces])), data))
+
+
+@given(st.data())
+def test_update_with_any_tiers_and_shapes_can_be_inspected(data: st.DataObject) -> None:
+    sealed, tiers = make_update(), st.integers(0, 7)
+    sizes = st.sampled_from([1, 2, 3, 32, 64, 4097, 1 << 20])
+    tensors = list(sealed.header.tensors)
+    place, shape = (
+        data.draw(st.integers(0, len(tensors) - 1)),
+        data.draw(st.lists(sizes, max_size=3)),
+    )
+    tensors[place] = replace(tensors[place], shape=tuple(shape))
+    held = tuple(data.draw(st.sampled_from([tensors, [tensors[place]], sealed.header.tensors])))
+    inspect(resealed(sealed, tensors=held, tier=data.draw(tiers), max_tier=data.draw(tiers)))
 
 
 @given(st.data())
 def test_every_accepted_update_can_be_applied(data: st.DataObject) -> None:
     """Otherwise one malicious update in a block would stop every honest trainer for good."""
-    aggregator = SignAggregator(MODEL, Tier(0))
-    size = aggregator.layout.size
-    signs = make_signs(size, np.random.default_rng(0))
-    sealed = seal_update(ORIGIN, aggregator.layout, signs, tokens=1024, loss=2.5)
-    blob = with_damaged_section(sealed, data)
-    if not validate_blob(blob, replace(expect(sealed), payload_hash=None)):
-        forged = Contribution(Tier(0), read_update(read_layout(blob)).signs)
-        contributions = [forged, *[Contribution(Tier(0), signs)] * 2]
-        vector, aggregate = torch.zeros(size), aggregator.aggregate(contributions)
-        assert len(aggregate.included) == 3
-        aggregator.apply(vector, aggregate, 1.0)
-        assert vector.abs().max() <= compute_gain([1] * 3), "at most one step, times the gain"
+    (whole,), encoded = list_shards(MODEL, 1), bytearray(make_stripes()[0].encode())
+    begin = data.draw(st.integers(0, 80) | st.integers(0, len(encoded)))
+    encoded[begin : begin + data.draw(st.integers(0, 2))] = data.draw(st.binary(max_size=2))
+    view = read_layout(resealed(make_update(), dict(encode_stripes([bytes(encoded)]))))
+    try:
+        check_update_values(view, whole, BITS, 1.0)
+    except BlobError:
+        return
+    mean = WeightedMean(MODEL, [Contribution(Tier(0), map_stripes(view, whole))])
+    means = [(stripe, mean.compute(stripe, Tier(0))) for stripe in whole.stripes]
+    assert np.linalg.norm(means[0][1]) <= 1.0
+    replica = Replica(OptimizerConfig(name="adamw"), MODEL, Tier(0))
+    replica.step(means, Step(1.0))
+    assert all(np.abs(weights).max() < 1.001 for weights in replica.weights.values())
 
 
 @given(st.data())
@@ -131,7 +161,9 @@ headers = st.builds(
     st.sampled_from([make().header for make in MAKERS.values()]),
     tensors=st.lists(entries, max_size=4).map(tuple),
     sections=st.lists(
-        st.builds(Section, st.sampled_from(["counts", "low", "unary", "down", "w"]), counts),
+        st.builds(
+            Section, st.sampled_from(["table", "stripes", "salt", "pieces", "low", "w"]), counts
+        ),
         max_size=5,
     ).map(tuple),
     codec=st.none()
@@ -157,7 +189,7 @@ def test_any_header_before_any_bytes_raises_nothing(
         encoded = encode(header)
     except ValueError:
         return  # text that may not be sent
-    validate_blob(encode_frame(encoded) + payload, ANYTHING)
+    inspect(encode_frame(encoded) + payload)
 
 
 @given(st.binary(max_size=300))
@@ -172,19 +204,6 @@ def test_checking_a_large_blob_takes_little_memory() -> None:
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak < 4 << 20
-
-
-@pytest.mark.slow
-def test_the_most_a_small_blob_can_claim_stays_in_bounds(tmp_path: Path) -> None:
-    """Two megabytes of signs on all of eight million parameters, in limited memory."""
-    blocks = 2000
-    size = blocks * BLOCK
-    ones = b"\xff" * (size // 8)
-    sections = {"counts": np.full(blocks, BLOCK, "<u2").tobytes(), "low": b"", "unary": ones}
-    path = tmp_path / "blob"
-    entry = TensorEntry("w", (size,), "float32")
-    path.write_bytes(resealed(make_update(), {**sections, "down": ones}, tensors=(entry,)))
-    assert validate_in_child(path, 200 << 20) == "[]"
 
 
 @pytest.mark.slow

@@ -6,6 +6,7 @@ import io
 import json
 import subprocess
 import sys
+import tracemalloc
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -15,24 +16,32 @@ import numpy as np
 import pytest
 import torch
 
-from psyche_p2p.blobs import BlobStore, SealedBlob, seal_update
+from psyche_p2p.blobs import BlobStore, SealedBlob, list_tensors, seal_dense
+from psyche_p2p.blobs.layout import draft_header, seal_blob
+from psyche_p2p.blobs.shards import SALT, encode_stripes
 from psyche_p2p.cli.terminal import Sheet, print_sheets
-from psyche_p2p.codec import VectorLayout
-from psyche_p2p.config import ModelConfig
+from psyche_p2p.codec import BLOCK, Quantized
+from psyche_p2p.config import ModelConfig, OptimizerConfig
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
+from psyche_p2p.optim.replica import Replica
+from psyche_p2p.wire import BlobKind
 from tests.support.blobs.builders import (
+    MODEL,
     ORIGIN,
+    SHARED,
     make_compact_targets,
     make_large,
     make_parameters,
+    make_stripes,
     make_targets,
+    make_tiny_update,
     make_update,
+    seal_stripes,
 )
 from tests.support.cli import shell
-from tests.support.codec.builders import make_signs
 
 Output = pytest.CaptureFixture[str]
 
@@ -55,7 +64,14 @@ def test_an_update_is_shown_tensor_by_tensor(tmp_path: Path, capsys: Output) -> 
     sealed = make_update(origin=replace(ORIGIN, tier=Tier(1)))
     assert inspect(save(tmp_path, "a", sealed)) == ExitCode.OK
     text = capsys.readouterr().out
-    for expected in (sealed.blob_hash.hex(), "valid", "yes", "ffn.gate", "64x32", "total", "down"):
+    for expected in (
+        sealed.blob_hash.hex(),
+        "yes",
+        "gate_proj",
+        "32x32",
+        "rows :32 of 64",
+        "total",
+    ):
         assert expected in text
     assert "\x1b" not in text
     assert "│" not in text
@@ -69,11 +85,49 @@ def test_json_holds_the_full_report(tmp_path: Path, capsys: Output) -> None:
     assert (report["valid"], report["reasons"]) == (True, [])
     assert report["header"]["producer"] == ORIGIN.producer
     assert report["header"]["batch"] == [64, 68]
-    assert [section["name"] for section in report["sections"]] == ["counts", "low", "unary", "down"]
-    (gate,) = [tensor for tensor in report["tensors"] if tensor["name"] == "ffn.gate"]
-    assert 0 < gate["up"] < gate["signs"]
-    assert report["totals"]["signs"] == sum(tensor["signs"] for tensor in report["tensors"])
-    assert 1 < report["totals"]["bound_ratio"] < 1.5
+    assert [section["name"] for section in report["sections"]] == ["table", "stripes", "salt"]
+    assert all(0 < tensor["positive"] < tensor["nonzero"] for tensor in report["tensors"])
+    assert report["totals"]["nonzero"] == sum(tensor["nonzero"] for tensor in report["tensors"])
+    assert report["totals"]["norm"] == pytest.approx(0.5, rel=0.03)
+    assert 4 < report["bits_per_parameter"] < 4.5
+
+
+def test_an_index_lists_its_pieces_and_a_piece_its_stripes(tmp_path: Path, capsys: Output) -> None:
+    index, pieces = seal_stripes(make_stripes(shards=2), shards=2)
+    code, report = inspect_json(capsys, save(tmp_path, "index", index))
+    assert (code, [each["hash"] for each in report["pieces"]]) == (
+        0,
+        [piece.blob_hash.hex() for piece in pieces],
+    )
+    code, report = inspect_json(capsys, save(tmp_path, "piece", pieces[1]))
+    assert (code, report["header"]["shard"]) == (0, 1)
+    assert sum(each["size_bytes"] for each in report["stripes"]) == len(pieces[1].pieces[2])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("shape", "tier", "stripes", "reason"),
+    [
+        ((1 << 16, 1 << 10), 0, 128, ""),
+        ((1, 1 << 26), 0, 1, "too many to decode"),
+        ((1 << 26, 1), 7, 1, "do not have 1 stripes"),
+    ],
+    ids=["many zeros", "one huge row", "millions of stripes"],
+)
+def test_small_blob_of_a_huge_update_takes_little_memory(
+    tmp_path: Path, capsys: Output, shape: tuple[int, int], tier: Tier, stripes: int, reason: str
+) -> None:
+    blocks, tensors = (1 << 26) // BLOCK // stripes, list_tensors({"a.mlp.up_proj.weight": shape})
+    zeros = Quantized(1, np.zeros(blocks, np.uint8), np.zeros((blocks, BLOCK), np.int8)).encode()
+    draft = draft_header(BlobKind.UPDATE, replace(ORIGIN, tier=tier), tensors, max_tier=tier)
+    path = save(tmp_path, "a", seal_blob(draft, [*encode_stripes([zeros] * stripes), (SALT, b"")]))
+    tracemalloc.start()
+    _, report = inspect_json(capsys, path)
+    peak = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak < 32 << 20
+    assert report["valid"] == (not reason)
+    assert reason in str(report["reasons"])
 
 
 @pytest.mark.parametrize("form", ["plain", "compact"])
@@ -207,9 +261,16 @@ def checkpoint(model: ModelConfig, tmp_path_factory: pytest.TempPathFactory) -> 
 
 def update_of_model(model: ModelConfig, tier: Tier) -> SealedBlob:
     origin = replace(ORIGIN, tier=tier, schema_hash=schema_hash(model_schema(model)))
-    layout = VectorLayout.of(parameter_shapes(model, tier))
-    votes = make_signs(layout.size, np.random.default_rng(0))
-    return seal_update(origin, layout, votes, tokens=1, loss=0.0)
+    return make_update(origin=origin, model=model)
+
+
+def test_a_snapshot_fits_the_checkpoint_of_its_model(
+    tmp_path: Path, checkpoint: Path, model: ModelConfig
+) -> None:
+    origin = replace(SHARED, schema_hash=schema_hash(model_schema(model)))
+    arrays = Replica(OptimizerConfig(), model, Tier(0)).to_arrays(Tier(0))
+    path = save(tmp_path, "a", seal_dense(BlobKind.PARAMETERS, origin, arrays))
+    assert inspect(path, "--against", checkpoint) == ExitCode.OK
 
 
 @pytest.mark.parametrize("tier", [0, 1, 2])
@@ -237,7 +298,7 @@ def test_an_update_of_another_model_does_not_fit(
     code, report = inspect_json(capsys, path, "--against", checkpoint)
     assert code == ExitCode.INVALID
     assert len(report["fit"]["not_in_blob"]) == len(report["fit"]["tensors"]) - 3
-    path = save(tmp_path, "c", make_update())
+    path = save(tmp_path, "c", make_tiny_update())
     code, report = inspect_json(capsys, path, "--against", checkpoint)
     assert {tensor["fits"] for tensor in report["fit"]["tensors"]} == {"not in the model"}
     assert inspect(path, "--against", tmp_path) == ExitCode.MODEL
@@ -251,6 +312,7 @@ def test_invalid_arguments_are_usage_errors(tmp_path: Path, capsys: Output) -> N
         [path, "--diff", path, path],
         ["--diff", path, path, "--against", tmp_path],
         ["--diff", path, parameters],
+        ["--diff", path, save(tmp_path, "other", update_of_model(MODEL, Tier(0)))],
     ):
         assert inspect(*arguments) == ExitCode.USAGE, arguments
     assert inspect("--help") == ExitCode.OK
