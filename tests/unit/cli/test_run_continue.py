@@ -13,16 +13,21 @@ from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.files import write_atomically
 from psyche_p2p.ids import BlobHash, BlockHash, EpochIndex, Height, RoundIndex, Tier
-from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointOrigin
+from psyche_p2p.member.history import AgreedRoots, RoundHistory
+from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointOrigin, read_manifest
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.init import initial_roots
-from psyche_p2p.node.training.checkpoints import has_resume_checkpoint
+from psyche_p2p.node.training.checkpoints import Checkpoints, Decision, has_resume_checkpoint
+from psyche_p2p.train.ipc.messages import Save
 from psyche_p2p.wire.messages import OwnerAction
 from tests.support.cli import shell
 from tests.support.coordinator.recorded import JOINS, Recorded, certify_last
 from tests.support.coordinator.world import World, identity, make_config
+from tests.support.train.messages import close_round
 from tests.unit.coordinator.test_owner import GUEST, MEMBER, OWNER, order
+from tests.unit.train.test_step import make_command, open_trainer
 
 CONFIG = make_config(run={"total_rounds": 20})
 ROUND, SAMPLE = 12, 288
@@ -176,3 +181,54 @@ def test_one_flipped_bit_in_a_file_is_refused(
     path.write_bytes(data)
     assert run(taken, "--out", tmp_path / "again") == ExitCode.MODEL
     assert "is not what was written: its hash differs" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+def test_published_checkpoint_links_to_the_logs_root_and_only_unmodified_continues(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The log's root covers the optimizer's state, which a checkpoint does not hold."""
+    config = make_config(model={"hidden_size": 32, "intermediate_size": 64, "num_layers": 1})
+    trainer, command, rounds = (
+        open_trainer(tmp_path, config),
+        make_command(config, 0),
+        RoundIndex(1),
+    )
+    roots = trainer.apply(close_round(command, trainer.train(command))).roots
+    checkpoints = Checkpoints(tmp_path / "checkpoints", config, Tier(0), RoundHistory(), DATA)
+    checkpoints.open()
+    place = checkpoints.unproven_place(rounds)
+    saved = trainer.save(Save(str(place)))
+    agreed = AgreedRoots(
+        roots=roots,
+        height=Height(9),
+        block_hash=BlockHash(b"b" * 32),
+        epoch=EpochIndex(0),
+        first_sample=4,
+        tokens=512,
+        certified=len(roots),
+        accounts=(),
+    )
+    taken = checkpoints.carry_out(Decision(rounds, place, agreed, saved.optimizer_roots))
+    assert taken is not None
+    assert run(taken, "--out", tmp_path / "again") == ExitCode.OK
+    resume = load_run_config(tmp_path / "again" / "run.toml").resume
+    assert has_resume_checkpoint(taken.parent, resume)
+    assert resume.param_root == open_checkpoint(taken).compute_roots(config.model)[-1].hex()
+    assert resume.param_root != roots[-1].hex()
+
+    published = read_manifest(taken)
+    assert published is not None
+    assert published.origin is not None
+    weights = dict(open_checkpoint(taken).read_state())
+    weights["model.norm.weight"] = weights["model.norm.weight"] + 1e-6
+    modified = write_checkpoint(tmp_path / "modified", config.model, weights)
+    for folder, manifest, links in (
+        (tmp_path / "modified", modified, saved.optimizer_roots),
+        (taken, published, saved.optimizer_roots[::-1]),
+        (taken, published, saved.optimizer_roots[1:]),
+    ):
+        origin = replace(published.origin, optimizer_roots=links)
+        write_atomically(folder / MANIFEST_FILE, replace(manifest, origin=origin).to_json())
+        assert run(folder, "--out", tmp_path / "refused") == ExitCode.MODEL
+        assert "the log of its run named" in capsys.readouterr().err

@@ -10,7 +10,7 @@ import pytest
 from psyche_p2p.coordinator import Statements
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.ids import RoundIndex
-from psyche_p2p.member.history import RoundHistory, WorkDependencies
+from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.wire import Commitment, Phase
 from tests.support.coordinator.closing import commitments_of, head, holding
 from tests.support.coordinator.world import World, make_commitment, make_config
@@ -27,6 +27,7 @@ class TrainerTimeline:
             run={"total_rounds": 100},
             members={"max_missed_rounds": 100},
             rounds={"epoch_s": 1e6},
+            optimizer={"name": "adamw"},
             committee={"audit_interval_rounds": WINDOW},
         )
         self.world = World.start(config, 4)
@@ -34,9 +35,7 @@ class TrainerTimeline:
         self.me = head(self.world).slots[-1].trainer  # whose first update a copy displaces
         self.history = RoundHistory()
         self.history.on_state(self.world.state)
-        self.builds_on: dict[int, set[int]] = {}
-        self._dependencies, self._optimizer_rounds = WorkDependencies(self.history), set[int]()
-        self._commitments: dict[int, Commitment] = {}
+        self.commitments: dict[int, Commitment] = {}
         ahead = 0 if is_slow else 1
         for index in range(len(fates) + ahead):
             if index < len(fates) and fates[index] != "skipped":
@@ -52,27 +51,24 @@ class TrainerTimeline:
         ]
 
     def _train(self, index: RoundIndex, fate: str) -> None:
-        self.builds_on[index] = (
-            set() if self._dependencies.begin(index, self.me) else self._optimizer_rounds
-        )
-        self._optimizer_rounds = self.builds_on[index] | {index}
+        last = self.commitments.get(index - 1)
+        needs_previous = last is not None and self.history.may_hold(last, self.me)
         if fate != "failed":
             (opened,) = (opened for opened in self.world.state.open_rounds if opened.round == index)
             (slot,) = (slot for slot in opened.slots if slot.trainer == self.me)
             made = make_commitment(self.world.state, opened, slot)
-            needs_previous = self._dependencies.finish(index)
-            self._commitments[index] = replace(made, needs_previous=needs_previous)
+            self.commitments[index] = replace(made, needs_previous=needs_previous)
 
     def _close(self, fate: str) -> None:
         world, opened = self.world, head(self.world)
         commitments = [signed for signed in commitments_of(world) if signed.sender != self.me]
         if fate == "copied":
             copy = replace(
-                commitments[0].message, payload_hash=self._commitments[opened.round].payload_hash
+                commitments[0].message, payload_hash=self.commitments[opened.round].payload_hash
             )
             commitments[0] = world.sign(commitments[0].sender, copy)
         if fate in ("delivered", "copied"):
-            commitments.append(world.sign(self.me, self._commitments[opened.round]))
+            commitments.append(world.sign(self.me, self.commitments[opened.round]))
         attestations = tuple(holding(world, witness, commitments) for witness in opened.committee)
         statements = Statements(commitments=tuple(commitments), attestations=attestations)
         world.wait(300)
@@ -86,7 +82,8 @@ def test_every_accepted_update_can_be_audited() -> None:
         audited = timeline.list_audited()
         assert 3 in audited, (first, second, is_slow)
         for index in audited:
-            assert timeline.builds_on[index] <= set(audited), (first, second, is_slow)
+            needs_previous = timeline.commitments[index].needs_previous
+            assert index - needs_previous in audited, (first, second, is_slow)
 
 
 def test_a_late_update_costs_the_next_only_if_that_was_begun_already() -> None:
@@ -94,14 +91,15 @@ def test_a_late_update_costs_the_next_only_if_that_was_begun_already() -> None:
     assert TrainerTimeline(*fates, is_slow=True).list_audited() == [1, 2, 3]
     timeline = TrainerTimeline(*fates)
     assert timeline.list_audited() == [2, 3]
-    assert timeline.builds_on[3] == {2}, "one reset is enough"
+    needs = [commitment.needs_previous for commitment in timeline.commitments.values()]
+    assert needs == [False, True, False, True], "one round without look-ahead is enough"
     member = TrainerTimeline(*fates[:2]).world.state.find_member(timeline.me)
     assert member is not None
     assert member.missed_rounds == 0
 
 
-def test_copied_update_does_not_reset_the_authors_optimizer() -> None:
+def test_author_of_a_copied_update_can_build_on_it() -> None:
     timeline = TrainerTimeline("copied", "delivered", "delivered")
     assert [blob.trainer for blob in timeline.world.state.closed_rounds[0].copies] == [timeline.me]
     assert timeline.list_audited() == [0, 1, 2]
-    assert timeline.builds_on[2] == {0, 1}
+    assert timeline.commitments[2].needs_previous

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+import zstandard
 from lab.virtual.loop import run_virtually
 
 from psyche_p2p.blobs import (
@@ -21,9 +22,10 @@ from psyche_p2p.blobs import (
     SealedBlob,
     seal_run_targets,
     seal_teacher_targets,
-    seal_update,
 )
-from psyche_p2p.codec import TopLogits, VectorLayout
+from psyche_p2p.blobs.layout import seal_blob
+from psyche_p2p.blobs.shards import SALT, encode_stripes
+from psyche_p2p.codec import BLOCK, Quantized, TopLogits
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.errors import Unavailable
@@ -31,11 +33,11 @@ from psyche_p2p.events import Event, Received
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
 from psyche_p2p.member.effects import FetchTargets, FetchUpdate, ForgetRounds
 from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input
-from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.node.training.contributions import Contributions
+from psyche_p2p.train.ipc.rounds import compute_norm_bound
 from psyche_p2p.wire import Commitment, SignedCommitment
 from psyche_p2p.wire.records import OpenRound, Slot
-from tests.support.codec.builders import make_signs
+from tests.support.blobs.builders import make_stripes, seal_stripes
 from tests.support.coordinator.closing import head
 from tests.support.coordinator.world import SCHEMA, make_config
 from tests.support.member.follower import in_training
@@ -47,7 +49,11 @@ FORMS = ("plain", "compact")
 
 def config_of(form: str = "plain") -> RunConfig:
     distillation = {"enabled": True, "top_k": TOP_K, "targets_form": form, "logits_to_keep": 8}
-    return make_config(distillation=distillation | {"targets_wait_s": 30.0})
+    return make_config(
+        distillation=distillation | {"targets_wait_s": 30.0},
+        model={"hidden_size": 32, "intermediate_size": 64, "num_layers": 1},
+        optimizer={"name": "adamw", "bits": 4},
+    )
 
 
 class FakeSwarm:
@@ -164,33 +170,30 @@ class Harness:
         said = self.committed(self.targets(), **changes)
         return SignedCommitment(said.message, said.signature)
 
+    def stripes(self, norm: float = 0.5, bits: int = 4) -> list[Quantized]:
+        """Quantize a random update, whose norm is this part of the bound."""
+        norm *= compute_norm_bound(self.config, self.opened.local_steps)
+        return make_stripes(self.config.model, tier=self.slot.tier, bits=bits, norm=norm)
+
     def update(
         self,
-        share: float = 0.1,
-        *,
-        is_taught: bool = True,
-        targets_commitment: SignedCommitment | None = None,
+        stripes: list[Quantized] | None = None,
+        header: dict[str, Any] | None = None,
         **origin: Any,
     ) -> SealedBlob:
-        """Seal the student's update, with signs on a `share` of the parameters."""
-        whole = self.origin(tier=self.slot.tier, producer=self.student)
-        layout = VectorLayout.of(parameter_shapes(self.config.model, self.slot.tier))
-        votes = make_signs(layout.size, np.random.default_rng(0), share)
-        tokens = self.slot.batch.size * 128
-        return seal_update(
-            replace(whole, **origin),
-            layout,
-            votes,
-            tokens=tokens,
-            loss=2.5,
-            targets_commitment=targets_commitment or self.targets_commitment()
-            if is_taught
-            else None,
-        )
+        """Seal the student's update; `header` has fields of `draft_header`."""
+        whole = replace(self.origin(tier=self.slot.tier, producer=self.student), **origin)
+        fields = {
+            "tokens": self.slot.batch.size * 128,
+            "targets_commitment": self.targets_commitment(),
+            "param_round": self.opened.round,
+            **(header or {}),
+        }
+        return seal_stripes(stripes or self.stripes(), whole, self.config.model, **fields)[0]
 
-    def update_request(self, sealed: SealedBlob, learning_rate_bits: int = 1) -> FetchUpdate:
-        opened = replace(self.opened, learning_rate_bits=learning_rate_bits)
-        return FetchUpdate(self.committed(sealed, by=self.student), opened, self.slot)
+    def update_request(self, sealed: SealedBlob, **commitment: Any) -> FetchUpdate:
+        signed = self.committed(sealed, by=self.student, **commitment)
+        return FetchUpdate(signed, self.opened, self.slot)
 
 
 def reason(dispatched: Input) -> str:
@@ -300,7 +303,7 @@ def test_only_valid_blobs_are_pinned(tmp_path: Path) -> None:
     """Otherwise commitments alone could fill the store with pinned blobs."""
     harness = Harness(tmp_path)
     bad, missing = (
-        harness.update_request(harness.update(share=0.0)),
+        harness.update_request(harness.update(harness.stripes(2))),
         harness.update_request(harness.update()),
     )
     assert isinstance(harness.check(bad), BlobRefused)
@@ -357,6 +360,32 @@ def test_a_good_update_is_kept_until_its_round_is_forgotten(tmp_path: Path) -> N
     assert harness.store.holders(blob) == []
 
 
+def with_header(**fields: Any) -> Callable[[Harness], SealedBlob]:
+    return lambda harness: harness.update(header=fields)
+
+
+def forged(
+    change: Callable[[bytes, int], bytes], salt: bytes = b""
+) -> Callable[[Harness], SealedBlob]:
+    """Return a sealer that changes the stripe, given with its number of blocks; all hashes fit."""
+
+    def seal(harness: Harness) -> SealedBlob:
+        (stripe,) = harness.stripes()
+        sections = encode_stripes([change(stripe.encode(), len(stripe.codes_b))])
+        return seal_blob(harness.update().header, [*sections, (SALT, salt)])
+
+    return seal
+
+
+def with_frame(make: Callable[[int], bytes]) -> Callable[[Harness], SealedBlob]:
+    """Return a sealer with another zstd frame, which is made from the right size."""
+    return forged(lambda data, blocks: data[: 1 + blocks] + make(blocks * BLOCK))
+
+
+def compress(zeros: int, **options: Any) -> bytes:
+    return zstandard.ZstdCompressor(1, **options).compress(bytes(zeros))
+
+
 BAD_UPDATES: dict[str, tuple[Callable[[Harness], SealedBlob], str]] = {
     "wrong batch": (
         lambda harness: harness.update(batch=BatchInterval(900, 908)),
@@ -373,25 +402,61 @@ BAD_UPDATES: dict[str, tuple[Callable[[Harness], SealedBlob], str]] = {
         lambda harness: harness.update(producer=harness.teacher),
         "unexpected: producer",
     ),
-    "nothing in it": (
-        lambda harness: harness.update(share=0.0),
-        "the update is empty: it has no signs",
+    "too long": (
+        lambda harness: harness.update(harness.stripes(1.16)),
+        "content: the update's norm is 1.1",
+    ),
+    "huge scales": (
+        lambda harness: harness.update(
+            [replace(s, codes_b=s.codes_b | 255) for s in harness.stripes()]
+        ),
+        "at most 1.125 is allowed",
+    ),
+    "wrong bit width": (
+        lambda harness: harness.update(harness.stripes(bits=3)),
+        "stripe 0 has 3 bits, the round has 4",
+    ),
+    "impossible bit width": (
+        forged(lambda data, _: b"\x09" + data[1:]),
+        "not a bit width of 1 to 8",
+    ),
+    "cut short": (forged(lambda data, _: data[:-1]), "zstd: "),
+    "trailing bytes": (forged(lambda data, _: data + b"\0"), "zstd: "),
+    "wrong length": (with_frame(lambda size: compress(size - 1)), "the integers take"),
+    "decompression bomb": (
+        with_frame(lambda _: compress(1 << 26)),
+        "a zstd frame of 67108864 bytes",
+    ),
+    "bomb of no stated size": (
+        with_frame(lambda _: compress(1 << 24, write_content_size=False)),
+        "a zstd frame of -1 bytes",
+    ),
+    "salted copy": (forged(lambda data, _: data, salt=bytes(8)), "the salt is not"),
+    "zeros without salt": (with_frame(compress), "the salt is not"),
+    "too many tokens": (
+        with_header(tokens=1 << 40),
+        "1099511627776 predicted tokens, the batch has",
+    ),
+    "other tiers": (with_header(max_tier=1), "max_tier 1, the run has 2"),
+    "previous against the commitment": (
+        with_header(previous=BlobHash(bytes(32))),
+        "previous: it contradicts the commitment",
     ),
     "targets": (lambda harness: harness.targets(), "unexpected: kind"),
     "forged targets commitment": (
         lambda harness: harness.update(
-            targets_commitment=harness.targets_commitment(by=harness.student)
+            header={"targets_commitment": harness.targets_commitment(by=harness.student)}
         ),
         "did not sign this Commitment",
     ),
     "targets of another round": (
         lambda harness: harness.update(
-            targets_commitment=harness.targets_commitment(round=RoundIndex(7))
+            header={"targets_commitment": harness.targets_commitment(round=RoundIndex(7))}
         ),
         "targets: these targets are for another batch",
     ),
     "no targets": (
-        lambda harness: harness.update(is_taught=False),
+        with_header(targets_commitment=None),
         "names its teacher's targets",
     ),
 }
@@ -404,10 +469,32 @@ def test_invalid_update_is_refused_with_the_reason(tmp_path: Path, name: str) ->
     assert expected in reason(harness.check(harness.update_request(make(harness))))
 
 
-def test_empty_update_is_valid_at_zero_learning_rate(tmp_path: Path) -> None:
+@pytest.mark.parametrize("norm", [0.0, 1.08])
+def test_update_from_zero_to_the_rounded_bound_is_valid(tmp_path: Path, norm: float) -> None:
     harness = Harness(tmp_path)
-    held = harness.check(harness.update_request(harness.update(share=0.0), learning_rate_bits=0))
-    assert isinstance(held, BlobHeld)
+    request = harness.update_request(harness.update(harness.stripes(norm)))
+    assert isinstance(harness.check(request), BlobHeld)
+
+
+@pytest.mark.parametrize(
+    ("param_round", "looks_ahead", "needs_previous", "fault"),
+    [
+        (4, True, True, ""),
+        (4, False, False, ""),
+        (3, False, False, "content: trained after 3 rounds, 4 were closed"),
+        (5, True, True, "content: it looks ahead from weights that have the previous round"),
+        (4, False, True, "unexpected: previous: it contradicts the commitment"),
+    ],
+)
+def test_update_is_at_most_one_round_stale(
+    tmp_path: Path, param_round: int, looks_ahead: bool, needs_previous: bool, fault: str
+) -> None:
+    harness = Harness(tmp_path)
+    harness.opened = replace(harness.opened, round=RoundIndex(5))
+    previous = BlobHash(bytes(32)) if looks_ahead else None
+    sealed = harness.update(header={"param_round": param_round, "previous": previous})
+    answer = harness.check(harness.update_request(sealed, needs_previous=needs_previous))
+    assert ("" if isinstance(answer, BlobHeld) else reason(answer)) == fault
 
 
 def test_closed_round_fetches_only_its_accepted_updates(tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -13,10 +14,17 @@ from typing import Any
 import numpy as np
 import pytest
 
-from psyche_p2p.blobs import BlobStore, Origin, SealedBlob, read_layout, seal_update
+from psyche_p2p.blobs import BlobStore, Origin, SealedBlob, read_layout
 from psyche_p2p.blobs.layout import seal_blob
-from psyche_p2p.blobs.shards import PieceEntry, read_index, read_sum, seal_piece, seal_sum
-from psyche_p2p.codec import SignUpdate, StripeSum, join_signs
+from psyche_p2p.blobs.shards import (
+    SALT,
+    PieceEntry,
+    encode_index,
+    map_stripes,
+    read_index,
+    seal_sum,
+)
+from psyche_p2p.codec import Quantized
 from psyche_p2p.config import run_id
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.events import Event, Received, Reduced
@@ -27,14 +35,16 @@ from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.shards import ShardWork, ShardWorker
-from psyche_p2p.optim.aggregation import SignAggregator
-from psyche_p2p.train.ipc.rounds import list_shards, open_held, open_signs, store_pieces
+from psyche_p2p.optim.aggregation import WeightedMean
+from psyche_p2p.train.ipc.rounds import list_shards, open_contributions, open_means, read_update
 from psyche_p2p.wire.messages import AttestedBlob, ShardSum
 from psyche_p2p.wire.records import ClosedRound, Group, OpenRound, Slot
-from tests.support.codec.builders import make_signs
+from tests.support.blobs.builders import BITS, make_stripes, seal_stripes
 from tests.support.coordinator.world import identity, make_config
 
-CONFIG = make_config(model={"hidden_size": 32, "intermediate_size": 64, "num_layers": 2})
+CONFIG = make_config(
+    model={"hidden_size": 32, "intermediate_size": 64, "num_layers": 2}, optimizer={"name": "adamw"}
+)
 SCHEMA = schema_hash(model_schema(CONFIG.model))
 EPOCH, ROUND, SHARDS = EpochIndex(1), RoundIndex(5), 2
 TIERS = (Tier(0), Tier(0), Tier(1), Tier(0))
@@ -44,9 +54,9 @@ SLOTS = [
     Slot(BatchInterval(4 * place, 4 * place + 4), peer, tier, None)
     for place, (peer, tier) in enumerate(zip(PEERS, TIERS, strict=True))
 ]
-OPENED = OpenRound(ROUND, BlobHash(bytes(32)), 1, 1, tuple(SLOTS), (), 1, groups=GROUPS)
+OPENED = OpenRound(ROUND, BlobHash(bytes(32)), 1, 1, BITS, tuple(SLOTS), (), 1, groups=GROUPS)
 ORIGIN = Origin(run_id(CONFIG), EPOCH, ROUND, Tier(0), SCHEMA)
-SHARD = list_shards(SignAggregator(CONFIG.model, Tier(0)), SHARDS)[1]
+SHARD = list_shards(CONFIG.model, SHARDS)[1]
 Pieces = list[SealedBlob]
 
 
@@ -63,7 +73,6 @@ class Node:
         self.store = BlobStore.open(folder, 1 << 30)
         self.events: list[Event] = []
         self.tamper: Callable[[bytes], bytes] = lambda excerpt: excerpt
-        self.me = identity(9).peer_id
         self.first_sources: set[PeerId] = set()
         self._source = source
 
@@ -75,13 +84,6 @@ class Node:
             if not self._source.has(blob):
                 raise Unavailable("no peer has it")
             self.store.add(reseal(self._source, blob))
-
-    def list_held(self, published: Round) -> set[tuple[int, int]]:
-        """Return the place and shard of each piece that is here."""
-        rows = enumerate(published.list_pieces())
-        return {
-            (p, s) for p, row in rows for s in range(SHARDS) if self.store.has(row[s].blob_hash)
-        }
 
     async def excerpt(self, contact: Any, blob_hash: BlobHash, place: int) -> bytes:
         return self.tamper(ChunkReader(self._source).read_excerpt(blob_hash, place))
@@ -100,9 +102,7 @@ class Node:
             contributions = Contributions(
                 CONFIG, SCHEMA, self.store, self, members, Random(0), dispatch
             )
-            worker = ShardWorker(
-                CONFIG, self.me, self.store, contributions, self, members, dispatch
-            )
+            worker = ShardWorker(CONFIG, self.store, contributions, self, members, dispatch)
             worker.perform(effect)
             await asyncio.gather(*asyncio.all_tasks() - {asyncio.current_task()})
             return await asyncio.wait_for(answers.get(), 60)
@@ -117,25 +117,28 @@ class Round:
         self._folder = folder
         self.store = BlobStore.open(folder / "published", 1 << 30)
         accepted = tuple(self.publish(slot) for slot in SLOTS)
-        self.closed = ClosedRound(ROUND, 1, 1, accepted, fault_bound=1, groups=GROUPS)
+        self.closed = ClosedRound(ROUND, 1, 1, BITS, accepted, groups=GROUPS)
 
     def publish(
         self,
         slot: Slot,
         change: Callable[[Pieces], Pieces] = lambda pieces: pieces,
-        seed: int = 0,
-        reported: Sequence[PeerId] = (),
+        stripes: Sequence[Quantized] = (),
+        claim: Callable[[float], float] = float,
     ) -> AttestedBlob:
-        aggregator = SignAggregator(CONFIG.model, slot.tier)
+        """Publish an update; `claim` maps the squared norm of piece 1 to the one that it states."""
         origin = replace(ORIGIN, tier=slot.tier, batch=slot.batch, producer=slot.trainer)
-        signs = draw_signs(slot, seed)
-        pieces = change(store_pieces(self.store, aggregator, origin, signs, SHARDS))
+        stripes = stripes or draw_stripes(slot)
+        honest, pieces = seal_stripes(
+            stripes, origin, CONFIG.model, SHARDS, param_round=ROUND, tokens=slot.batch.end
+        )
+        first, second = (e.squared_norm for e in read_index(read_layout(honest.to_bytes())))
+        pieces = change(pieces)
         for piece in pieces:
             self.store.add(piece)
-        tokens = slot.batch.size * CONFIG.data.sequence_length
-        index = seal_update(
-            origin, aggregator.layout, pieces, tokens=tokens, loss=2.5, distrusted=tuple(reported)
-        )
+        listed = encode_index(pieces, [first, claim(second), 0.0][: len(pieces)])
+        header = replace(honest.header, shard_count=len(pieces))
+        index = seal_blob(header, [listed, (SALT, honest.pieces[-1])])
         blob = self.store.add(index)
         return AttestedBlob(slot.batch, slot.trainer, blob, index.header.payload_hash)
 
@@ -149,11 +152,12 @@ class Round:
         return node, node.perform(ReduceShard(EPOCH, self.closed, 1)).sum
 
     def forge(
-        self, change: Callable[[list[StripeSum]], list[StripeSum]], origin: Origin = ORIGIN
+        self, change: Callable[[list[Quantized]], list[Quantized]], origin: Origin = ORIGIN
     ) -> ShardSum:
         """Publish the true sum of shard 1 with other stripes."""
         node, true = self.reduce()
-        stripes = list(read_sum(read_layout(node.store.read(true.blob_hash)), SHARD, len(SLOTS)))
+        encoded = map_stripes(read_layout(node.store.read(true.blob_hash)), SHARD)
+        stripes = [Quantized.decode(encoded[s.index], s.count_blocks(0)) for s in SHARD.stripes]
         sealed = seal_sum(origin, SHARD, [stripe.encode() for stripe in change(stripes)])
         return ShardSum(1, self.store.add(sealed), sealed.manifest.size_bytes)
 
@@ -172,27 +176,33 @@ def published(tmp_path: Path) -> Round:
     return Round(tmp_path)
 
 
-def draw_signs(slot: Slot, seed: int = 0) -> SignUpdate:
-    size = SignAggregator(CONFIG.model, slot.tier).layout.size
-    return make_signs(size, np.random.default_rng(seed or slot.batch.end), 0.2)
+def draw_stripes(slot: Slot, **options: Any) -> list[Quantized]:
+    return make_stripes(CONFIG.model, slot.batch.end, tier=slot.tier, shards=SHARDS, **options)
 
 
 def fetch_piece(slot: Slot, blob: AttestedBlob) -> FetchPiece:
     return FetchPiece(EPOCH, OPENED, slot, blob, 1, (), None)
 
 
-def flip_third(stripes: list[StripeSum]) -> list[StripeSum]:
-    signs = stripes[2].signs
-    return [*stripes[:2], replace(stripes[2], signs=replace(signs, down=~signs.down)), *stripes[3:]]
+def flip_third(stripes: list[Quantized]) -> list[Quantized]:
+    return [*stripes[:2], replace(stripes[2], integers_bk=-stripes[2].integers_bk), *stripes[3:]]
 
 
 def test_pieces_join_to_the_update(published: Round) -> None:
-    aggregator = SignAggregator(CONFIG.model, Tier(0))
     for slot, blob in zip(SLOTS, published.closed.accepted, strict=True):
-        update = open_signs(published.store, aggregator, blob.blob_hash)
-        joined, signs = join_signs(list(update.signs.segments())), draw_signs(slot)
-        assert np.array_equal(joined.positions, signs.positions)
-        assert np.array_equal(joined.down, signs.down)
+        joined = read_update(CONFIG, published.store, blob.blob_hash)
+        assert [part.encode() for _, part in joined] == [s.encode() for s in draw_stripes(slot)]
+
+
+@pytest.mark.parametrize("tier", [Tier(0), Tier(2)])
+def test_sum_is_the_rounded_mean_and_a_void_shard_has_none(published: Round, tier: Tier) -> None:
+    closed = replace(published.closed, sums=(published.forge(list),))
+    means = dict(open_means(CONFIG, published.store, closed, tier))
+    assert [stripe.index for stripe in means] == [stripe.index for stripe in SHARD.stripes]
+    exact = WeightedMean(CONFIG.model, open_contributions(CONFIG, published.store, closed))
+    for stripe, mean_n in means.items():
+        expected_n = exact.compute(stripe, tier)
+        assert np.linalg.norm(mean_n - expected_n) < 0.1 * np.linalg.norm(expected_n)
 
 
 def test_sum_is_first_asked_of_the_seat_that_the_member_names(published: Round) -> None:
@@ -202,9 +212,14 @@ def test_sum_is_first_asked_of_the_seat_that_the_member_names(published: Round) 
     assert node.first_sources == {seats[0]}
 
 
-def test_copied_signs_have_the_same_payload_hash(published: Round) -> None:
-    first, copy = (published.publish(slot, seed=9) for slot in SLOTS[:2])
-    assert first.payload_hash == copy.payload_hash != published.closed.accepted[0].payload_hash
+@pytest.mark.parametrize("norm", [0.5, 0.0])
+def test_equal_updates_have_the_same_payload_hash_unless_zero(
+    published: Round, norm: float
+) -> None:
+    stripes = draw_stripes(SLOTS[0], norm=norm)
+    first, copy = (published.publish(slot, stripes=stripes) for slot in SLOTS[:2])
+    assert (first.payload_hash == copy.payload_hash) == bool(norm)
+    assert published.node().perform(fetch_piece(SLOTS[1], copy)).is_held
 
 
 def test_reducers_hold_only_their_pieces_and_seal_the_same_sum(published: Round) -> None:
@@ -219,26 +234,6 @@ def test_reducers_hold_only_their_pieces_and_seal_the_same_sum(published: Round)
 def test_reducing_without_a_piece_fails(published: Round) -> None:
     answer = published.node().perform(ReduceShard(EPOCH, published.closed, 1))
     assert answer == ShardReduced(ROUND, 1, None)
-
-
-def test_trainer_follows_a_tip_to_the_reporters_shard(published: Round) -> None:
-    accepted = (*published.closed.accepted[:3], published.publish(SLOTS[3], reported=PEERS[1:2]))
-    published.closed, node = replace(published.closed, accepted=accepted), published.node()
-    node.me = PEERS[0]
-    node.perform(ReduceShard(EPOCH, published.closed, 0))
-    assert node.list_held(published) == {(1, 1)}
-    settled = published.closed
-    held = open_held(CONFIG, node.store, SignAggregator(CONFIG.model, Tier(0)), settled)
-    assert [list(pieces) for _, pieces in held] == [[], [1], [], []]
-
-
-def test_piece_of_another_shard_is_not_observed(published: Round) -> None:
-    """Half of a group can get such an update accepted, and the piece is valid where it belongs."""
-    blob = published.publish(SLOTS[0], lambda pieces: [pieces[1], pieces[1]])
-    published.store.pin(published.list_pieces()[0][1].blob_hash, ROUND)
-    settled = replace(published.closed, accepted=(blob,))
-    held = open_held(CONFIG, published.store, SignAggregator(CONFIG.model, Tier(0)), settled)
-    assert [list(pieces) for _, pieces in held] == [[1]]
 
 
 def cut_short(piece: SealedBlob) -> SealedBlob:
@@ -257,7 +252,11 @@ def with_stripes(piece: SealedBlob, stripe: bytes) -> SealedBlob:
     return seal_blob(piece.header, [("table", table), ("stripes", stripes)])
 
 
-LATE_PIECE = seal_piece(replace(ORIGIN, round=RoundIndex(4)), SHARD, draw_signs(SLOTS[0]))
+def a_round_late(piece: SealedBlob) -> SealedBlob:
+    table, stripes = piece.pieces[1:]
+    return seal_blob(
+        replace(piece.header, round=RoundIndex(4)), [("table", table), ("stripes", stripes)]
+    )
 
 
 @pytest.mark.parametrize(
@@ -265,12 +264,13 @@ LATE_PIECE = seal_piece(replace(ORIGIN, round=RoundIndex(4)), SHARD, draw_signs(
     [
         (lambda pieces: [*pieces, pieces[0]], "shard_count 3, expected 2"),
         (
-            lambda pieces: [pieces[0], LATE_PIECE],
+            lambda pieces: [pieces[0], a_round_late(pieces[1])],
             "not that of the piece of shard 1 of 2 in round 5",
         ),
+        (lambda pieces: [pieces[0], pieces[0]], "not that of the piece of shard 1"),
         (lambda pieces: [pieces[0], cut_short(pieces[1])], "the table lists"),
         (lambda pieces: [pieces[0], flip_bit(pieces[1])], "not what the table's hash says"),
-        (lambda pieces: [pieces[0], with_stripes(pieces[1], bytes(40))], "counts"),
+        (lambda pieces: [pieces[0], with_stripes(pieces[1], bytes(40))], "not a bit width"),
         (lambda pieces: [pieces[0], with_stripes(pieces[1], bytes(1 << 15))], "are possible"),
     ],
 )
@@ -284,6 +284,26 @@ def test_invalid_piece_is_refused_and_not_pinned(
     assert {held for held in node.store.hashes() if node.store.holders(held)} <= {blob.blob_hash}
 
 
+@pytest.mark.parametrize(
+    ("options", "claim", "fault"),
+    [
+        ({}, lambda _: math.nan, "negative, huge or not a number"),
+        ({}, lambda _: math.inf, "negative, huge or not a number"),
+        ({}, lambda true: -true, "negative, huge or not a number"),
+        ({"norm": 1.2}, float, "at most 1.125 is allowed"),
+        ({"norm": 1.2}, lambda true: true / 100, "the piece's norm is not what its index says"),
+        ({"bits": 2}, float, "has 2 bits, the round has 4"),
+    ],
+)
+def test_false_or_excessive_norm_and_other_bits_are_refused(
+    published: Round, options: dict[str, Any], claim: Callable[[float], float], fault: str
+) -> None:
+    blob = published.publish(SLOTS[0], stripes=draw_stripes(SLOTS[0], **options), claim=claim)
+    answer = published.node().perform(fetch_piece(SLOTS[0], blob))
+    assert not answer.is_held
+    assert fault in answer.fault
+
+
 def test_withheld_piece_is_no_fault(published: Round) -> None:
     blob = published.closed.accepted[0]
     published.store.remove(published.list_pieces()[0][1].blob_hash)
@@ -291,30 +311,22 @@ def test_withheld_piece_is_no_fault(published: Round) -> None:
     assert answer == PieceFetched(ROUND, blob, 1, False)
 
 
-def push_one_way(stripes: list[StripeSum]) -> list[StripeSum]:
-    return [
-        replace(
-            stripe,
-            signs=SignUpdate.of(np.ones(stripe.stripe.largest.size, np.int8)),
-            levels=np.full_like(stripe.levels, 200),
-        )
-        for stripe in stripes
-    ]
-
-
 @pytest.mark.parametrize(
     ("change", "origin", "fault"),
     [
         (list, replace(ORIGIN, round=RoundIndex(4)), "not that of the sum of shard 1"),
         (lambda stripes: stripes[1:], ORIGIN, "stripes, shard 1 has"),
-        (lambda stripes: [replace(s, included=(True,) * 5) for s in stripes], ORIGIN, "padding"),
-        (lambda stripes: [replace(s, levels=s.levels | 255) for s in stripes], ORIGIN, "further"),
-        (push_one_way, ORIGIN, "further"),
+        (lambda stripes: [replace(s, bits=5) for s in stripes], ORIGIN, "5 bits, the round has 4"),
+        (
+            lambda stripes: [replace(s, codes_b=s.codes_b + 20) for s in stripes],
+            ORIGIN,
+            "valid updates give at most 2.25",
+        ),
     ],
 )
 def test_invalid_sum_is_refused(
     published: Round,
-    change: Callable[[list[StripeSum]], list[StripeSum]],
+    change: Callable[[list[Quantized]], list[Quantized]],
     origin: Origin,
     fault: str,
 ) -> None:

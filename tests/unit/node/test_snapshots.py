@@ -18,9 +18,8 @@ from psyche_p2p.blobs import BlobStore, Origin, SealedBlob, seal_dense
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import BlobHash, EpochIndex, ParamRoot, RoundIndex, RunId, SchemaHash, Tier
-from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.memory import count_state_bytes
-from psyche_p2p.model.spec.param_root import ParamTree, param_root
+from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import (
     model_schema,
     parameter_shapes,
@@ -37,6 +36,9 @@ from psyche_p2p.node.training.snapshots import (
     Snapshots,
     find_parameters_fault,
 )
+from psyche_p2p.optim.aggregation import list_stripes
+from psyche_p2p.optim.optimizer import Step
+from psyche_p2p.optim.replica import STEP_COUNT, Replica
 from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.support.blobs.builders import make_large, make_tiny_update
@@ -45,8 +47,22 @@ from tests.support.paths import ROOT
 
 CONFIG = load_run_config(ROOT / "configs" / "nano.toml")
 TIER, ROUND = Tier(CONFIG.model.max_tier), RoundIndex(7)
-STATE = initial_state(CONFIG.model, 1, TIER)
-ROOTS = (param_root(CONFIG.model, STATE, TIER),) + CONFIG.model.max_tier * (ParamRoot(bytes(32)),)
+
+
+def make_replica() -> Replica:
+    """Build the state after a step."""
+    replica, generator = Replica(CONFIG.optimizer, CONFIG.model, TIER), np.random.default_rng(0)
+    stripes = list_stripes(CONFIG.model)
+    replica.step(
+        ((s, generator.random(s.layouts[TIER].size, np.float32)) for s in stripes), Step(1)
+    )
+    return replica
+
+
+REPLICA = make_replica()
+STATE = REPLICA.to_arrays(TIER)
+ROOTS = REPLICA.compute_roots()[0] + CONFIG.model.max_tier * (ParamRoot(bytes(32)),)
+MOMENTUM = "optimizer.momentum_buffer"
 ORIGIN = Origin(run_id(CONFIG), EpochIndex(0), ROUND, TIER, schema_hash(model_schema(CONFIG.model)))
 Arrays = dict[str, NDArray[np.generic]]
 
@@ -56,7 +72,7 @@ class Parameters:
     """The contents of a snapshot, which a test can tamper with."""
 
     arrays: Arrays = field(
-        default_factory=lambda: {name: tensor.numpy().copy() for name, tensor in STATE.items()}
+        default_factory=lambda: {name: tensor.copy() for name, tensor in STATE.items()}
     )
     kind: BlobKind = BlobKind.PARAMETERS
     origin: Origin = ORIGIN
@@ -108,6 +124,18 @@ def _with_one_less(arrays: Arrays) -> Arrays:
     return {name: array for name, array in arrays.items() if name != _first(arrays)}
 
 
+def _flip_a_bit(name: str) -> Callable[[Arrays], Arrays]:
+    def flip(arrays: Arrays) -> Arrays:
+        arrays[name].view(np.uint32)[-1] ^= 2
+        return arrays
+
+    return flip
+
+
+def _as_if_initial(arrays: Arrays) -> Arrays:
+    return arrays | {name: np.zeros_like(arrays[name]) for name in (MOMENTUM, STEP_COUNT)}
+
+
 def _not_a_number(arrays: Arrays) -> Arrays:
     return {**arrays, _first(arrays): arrays[_first(arrays)] * np.float32("nan")}
 
@@ -116,6 +144,9 @@ def _not_a_number(arrays: Arrays) -> Arrays:
     ("tamper", "fault"),
     [
         (_changed, "the log says"),
+        (_flip_a_bit(MOMENTUM), "the log says"),
+        (_flip_a_bit(STEP_COUNT), "the log says"),
+        (_as_if_initial, "the log says"),
         (_reshaped, "tensors:"),
         (_cut, "tensors:"),
         (_in_bytes, "tensors:"),
@@ -159,7 +190,7 @@ def test_update_is_not_accepted_as_a_snapshot(tmp_path: Path) -> None:
 
 
 def test_a_model_larger_than_memory_is_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """No tensor is read again after it is hashed, and none is read before its turn."""
+    """No weight is read again after it is hashed, and none is read before its turn."""
     sealed = Parameters().seal()
     data = bytearray(sealed.to_bytes())
     store: Any = SimpleNamespace(read=lambda _: memoryview(data))
