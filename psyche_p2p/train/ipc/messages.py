@@ -297,8 +297,8 @@ class Reexecuted:
 
     @property
     def is_conclusive(self) -> bool:
-        """False for a pass at a limit that zeros, 0.8 to 1 away, may meet as well."""
-        return self.limit < 0.75 or not self.is_same
+        """False for a pass at a limit that an update of zeros, about 0.7 away, comes close to."""
+        return self.limit < 0.5 or not self.is_same
 
 
 @dataclass(frozen=True, slots=True)

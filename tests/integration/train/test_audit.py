@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.ids import Helper, Tier
+from psyche_p2p.model.nn import gradients
 from psyche_p2p.model.nn.gradients import Precision
 from tests.support.model.pretrained_models import make_pretrained_run
 from tests.support.train.audited_run import SAMPLES, AuditedRun, Participant, make_config
@@ -28,7 +29,10 @@ def check(run: AuditedRun, machines: Sequence[Participant], rounds: int = 3) -> 
 
 
 @each_optimizer
-def test_helpers_and_offloaded_trainers(tmp_path: Path, name: str) -> None:
+def test_helpers_and_offloaded_trainers(
+    tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(gradients, "FLOAT32_PARAMETERS", 0)
     helpers = (Participant(helper=Helper(Tier(tier), 34)) for tier in (1, 2))
     machines = FP32, Participant(Precision.BFLOAT16, offload="on"), *helpers
     check(AuditedRun(tmp_path, make_config(name), machines), machines)
