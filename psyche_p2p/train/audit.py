@@ -52,6 +52,8 @@ from psyche_p2p.wire import BlobHeader
 
 MIN_LIMIT = 0.2
 """A distance that always passes. Honest bf16 lies at about 0.04, and other data at 1.3."""
+_ROUTED_LIMIT = 0.75
+"""The least limit with experts: a trainer's rounding may flip routes where ours flips none."""
 _MARGIN, _LOCAL_STEPS_MARGIN = 4, 8
 """The limit in units of our own bf16 error, which local steps amplify unevenly."""
 FAR = 10.0
@@ -145,6 +147,8 @@ def replay(
     if distance > limit:  # even in a float32 model: ill-conditioning amplifies any rounding
         ours = zip(stripes, compute(Precision.BFLOAT16)[1], strict=True)
         margin = _LOCAL_STEPS_MARGIN if command.local_steps > 1 else _MARGIN
+        if any("experts" in name for name, _ in state.model.named_modules()):
+            limit = _ROUTED_LIMIT
         limit = min(max(limit, margin * measure_distance(ours, exact, state.tier)), FAR)
     return Reexecuted(work.round, distance, limit, 0.0)
 

@@ -14,6 +14,7 @@ from tests.support.model.pretrained_models import make_pretrained_run
 from tests.support.train.audited_run import SAMPLES, AuditedRun, Participant, make_config
 
 FP32, BF16 = Participant(), Participant(Precision.BFLOAT16)
+MOE = {"num_experts": 16, "experts_per_token": 2, "intermediate_size": 64}
 each_optimizer = pytest.mark.parametrize("name", ["adamw", "muloco"])
 
 
@@ -56,8 +57,15 @@ def test_student_is_reexecuted_with_its_teacher_targets(tmp_path: Path, name: st
 
 @each_optimizer
 def test_moe_whose_routing_flips_under_bf16(tmp_path: Path, name: str) -> None:
-    model = {"num_experts": 16, "experts_per_token": 2, "intermediate_size": 64}
-    check(AuditedRun(tmp_path, make_config(name, model=model), (BF16, FP32)), (BF16, FP32))
+    check(AuditedRun(tmp_path, make_config(name, model=MOE), (BF16, FP32)), (BF16, FP32))
+
+
+def test_moe_work_that_flipped_routes_may_explain_is_inconclusive(tmp_path: Path) -> None:
+    """One replaced sample is as far from the replay as honest work with local steps has been."""
+    run = AuditedRun(tmp_path, make_config("adamw", model=MOE))
+    run.play(2)
+    result = run.audit(0, run.train_on_other_samples(0, 1))
+    assert (result.is_same, result.is_conclusive) == (True, False)
 
 
 @each_optimizer
