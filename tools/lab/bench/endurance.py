@@ -18,7 +18,7 @@ from statistics import fmean
 
 import click
 
-from lab.bench.network import NetworkRun, Scenario, bench_folder, record_updates, run_network
+from lab.bench.network import NetworkRun, Scenario, bench_folder, run_network
 from lab.bench.report import check_bounds, check_option, report
 from lab.localnet.options import config_option
 from psyche_p2p.cli.options import PATH
@@ -43,7 +43,6 @@ def bench(peers: int, rounds: int, path: Path, keep: Path | None, check: bool) -
         counts.mkdir()
         program = (sys.executable, "-m", "lab.bench.counted_peer", str(counts))
         scenario = Scenario(path, peers, rounds, step_s=0.0, program=program)
-        record_updates(scenario, folder)
         ran = run_network(scenario, folder, "network")
         if not ran.outcome.ok:
             return ExitCode.INVALID

@@ -55,6 +55,8 @@ class Scenario:
 
     def config(self) -> RunConfig:
         changes: tuple[str, ...] = (
+            'optimizer.name="adamw"',  # one step a round, while the last one is exchanged
+            "optimizer.bits=2",
             "rounds.equal_batches=true",  # stand-ins take as long for any batch
             f"rounds.global_batch_size_start={2 * self.peers}",
             f"rounds.global_batch_size_end={2 * self.peers}",
@@ -129,11 +131,11 @@ class _RoundLimit(Supervisor):
 def run_network(scenario: Scenario, folder: Path, name: str) -> NetworkRun:
     """Run a scenario to its end and collect the peers' events.
 
-    `folder` holds the recorded updates; homes and logs go into its subdirectory `name`.
+    Homes and logs go into the subdirectory `name` of `folder`.
     """
     work = folder / name
     work.mkdir()
-    words = TrainerOptions(step_s=scenario.step_s, stand_in=folder).peer_arguments()
+    words = TrainerOptions(step_s=scenario.step_s, stand_in=True).peer_arguments()
     peer_arguments = dict.fromkeys(range(scenario.peers), words)
     sampler = Sampler()
     with Wan([scenario.profile] * scenario.peers) if scenario.profile else nullcontext() as wan:

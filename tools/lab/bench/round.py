@@ -1,11 +1,11 @@
-"""Measure a round's protocol overhead, with real peers whose trainers replay a recorded update.
+"""Measure a round's protocol overhead, with real peers whose trainers sleep and publish noise.
 
     tools/bench round                     # 8 peers, with 50 ms and 100 Mbit/s emulated, and without
     tools/bench round --peers 2 --peers 4 --peers 8 --peers 16 --wan none
     tools/bench round --keep DIR --program "python -m cProfile ..."
 
 `round.training_share` is the fraction of wall time spent in training steps, averaged over peers,
-after the first two rounds, at the configured `pipeline_depth`. The other results break down the
+after the first two rounds, of `adamw` with overlap at 2 bits. The other results break down the
 time after a round's last batch is trained, and the processes' resource use.
 """
 
@@ -19,7 +19,7 @@ from statistics import fmean, median
 
 import click
 
-from lab.bench.network import NetworkRun, Scenario, bench_folder, record_updates, run_network
+from lab.bench.network import NetworkRun, Scenario, bench_folder, run_network
 from lab.bench.report import report
 from lab.localnet.options import config_option
 from lab.localnet.plan import PSYCHE_PEER
@@ -63,7 +63,6 @@ def bench(
     has_failed = False
     command = tuple(shlex.split(program)) if program else PSYCHE_PEER
     with bench_folder(keep) as folder:
-        record_updates(Scenario(path, max(peers), rounds, step_s, None, changes), folder)
         for count, link in ((count, link) for count in peers for link in paths):
             profile = None if link == _NOT_EMULATED else parse_profile(link)
             scenario = Scenario(path, count, rounds, step_s, profile, changes, command)

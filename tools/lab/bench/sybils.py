@@ -2,47 +2,46 @@
 
 The simulator plays the run, so the real coordinator gives out slots, orders audits and accepts
 updates. Its log is then trained in one process with the real optimizer and aggregator: honest peers
-train their batches, and every accepted update of a key is an attack that reports all honest peers.
+train their batches, and every accepted update of a key is an attack at the norm bound.
 
 Impatient keys attack from their first round. A patient attacker trains honestly until its
 probation ends, and is never audited again. It keeps the slot of all its keys for the one that has
-passed, so its attack is in every measured round. With `--check`, exit code 11 if an attack costs
-more than 0.05 nats or an honest update is excluded.
+passed, so its attack is in every measured round. With `--check`, exit code 11 if the impatient keys
+cost more than 0.01 nats. Nothing but its weight limits a patient one, whose cost is only reported.
 """
 
 from __future__ import annotations
 
-import random
-from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import click
 import torch
+from torch import Tensor
 
 from lab.attacks.catalogue import Attack
-from lab.attacks.poisoning import POISONING_ATTACKS
-from lab.bench.report import report
+from lab.bench.report import check_bounds, check_option, report
 from lab.sim.schedule import Schedule
 from lab.sim.world import World
-from psyche_p2p.codec import SignUpdate, VectorLayout
 from psyche_p2p.config import DataConfig, ModelConfig, OptimizerConfig, ScheduleConfig
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate
 from psyche_p2p.data.samples import load_builtin_samples
 from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.ids import BatchInterval, PeerId
 from psyche_p2p.model.nn.gradients import compute_loss
-from psyche_p2p.model.nn.transformer import initial_model, model_from_state
-from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.nn.transformer import initial_model
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.optim.aggregation import Contribution
-from psyche_p2p.optim.optimizer import SignMuon
+from psyche_p2p.optim.aggregation import Contribution, WeightedMean, list_stripes
+from psyche_p2p.optim.optimizer import Step, Tensors
+from psyche_p2p.optim.replica import Replica
+from psyche_p2p.optim.working import WorkingCopy, compute_clip_scale
+from psyche_p2p.train.step import quantize_update
 from psyche_p2p.wire.records import ClosedRound
 
-HONEST, MAX_COST = 4, 0.05
+HONEST, MAX_COST = 4, 0.01
 _SAMPLES, _HELDOUT_SAMPLES = 8, 256
 _PROBATION_ROUNDS = 48
-"""Enough for a key to enter, wait for a window, train it and be audited."""
+"""Enough for a key to enter, wait for its trial, train it and be audited."""
 _SHRINKING_ROUNDS = 2
 """The last rounds of a token budget, which are left out: they may have no room for a key."""
 _MODEL = ModelConfig(
@@ -54,17 +53,18 @@ _MODEL = ModelConfig(
     num_key_value_heads=2,
     max_seq_len=64,
 )
-_LAYOUT = VectorLayout.of(parameter_shapes(_MODEL, UNIVERSAL))
-_SCHEDULE = ScheduleConfig(kind="cosine", learning_rate=1.2e-2, warmup_tokens=4)
+_OPTIMIZER, _BITS = OptimizerConfig(name="adamw"), 4
+_SCHEDULE = ScheduleConfig(kind="cosine", learning_rate=6e-3, warmup_tokens=4)
 """Rounds are of equal size here, so the schedule counts each as one token."""
-_PATIENT_ATTACKS = (
-    Attack.NOISE,
-    Attack.DOWN,
-    Attack.REPORTS,
-    Attack.DISGUISED_AGAINST,
-    Attack.HALF_AGAINST,
-    Attack.COVERED_FAINT,
-)
+_LOUD = 1000
+"""An attack is this much longer than a gradient, and then clipped."""
+Sabotage = Callable[[Tensor], Tensor]
+SABOTAGES: dict[str, Sabotage] = {
+    "negated": torch.neg,
+    "noise": torch.randn_like,
+    "constant": torch.ones_like,
+}
+"""A key's replacement for each tensor of its gradient."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,10 +77,9 @@ class Log:
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """The held-out loss after a log's rounds, and what became of the updates in them."""
+    """The held-out loss after a log's rounds, and the keys' updates that counted."""
 
     loss: float
-    honest_excluded: int
     sybil_aggregated: int
 
 
@@ -106,102 +105,74 @@ def play(seed: int, rounds: int, keys: int, *, is_patient: bool = False) -> Log:
     return Log(whole[-rounds:], tuple(map(world.peer_id, range(HONEST))))
 
 
-class _Trainer:
-    """One key's model and optimizer. Every key of a seed reads batches of its own."""
+def train(log: Log, seed: int, sabotage: Sabotage) -> Outcome:
+    """Train the accepted updates of a log with AdamW, without overlap."""
+    torch.manual_seed(seed)
+    model, stripes = initial_model(_MODEL, seed), list_stripes(_MODEL)
+    parameters, replica = dict(model.named_parameters()), Replica(_OPTIMIZER, _MODEL, UNIVERSAL)
+    masters = {name: torch.from_numpy(array) for name, array in replica.weights.items()}
+    working, bound = WorkingCopy(parameters, 0.0), replica.optimizer.compute_norm_bound(1)
+    working.store(masters)
+    samples = load_builtin_samples(DataConfig(sequence_length=_MODEL.max_seq_len))
 
-    def __init__(self, seed: int, number: int) -> None:
-        self.model = initial_model(_MODEL, seed)
-        self.optimizer = SignMuon(OptimizerConfig(), _MODEL, dict(self.model.named_parameters()))
-        self.samples = load_builtin_samples(DataConfig(sequence_length=_MODEL.max_seq_len))
-        self._first_batch = (seed * (HONEST + 1) + number) << 10
+    def compute_gradient(number: int, index: int) -> Tensors:
+        start = (((seed * (HONEST + 1) + number) << 10) + index) * _SAMPLES
+        batch_bt = torch.from_numpy(samples.train_samples(BatchInterval(start, start + _SAMPLES)))
+        gradients = torch.autograd.grad(compute_loss(model, batch_bt), list(parameters.values()))
+        return dict(zip(parameters, gradients, strict=True))
 
-    def train(self, index: int, rate: float) -> SignUpdate:
-        start = (self._first_batch + index) * _SAMPLES
-        batch_bt = self.samples.train_samples(BatchInterval(start, start + _SAMPLES))
-        self.optimizer.begin_round(0, index, rate)
-        self.model.zero_grad(set_to_none=True)
-        loss = compute_loss(self.model, torch.from_numpy(batch_bt))
-        names, parameters = zip(*self.model.named_parameters(), strict=True)
-        self.optimizer.step(dict(zip(names, torch.autograd.grad(loss, parameters), strict=True)))
-        return self.optimizer.make_update(index)
+    def publish(update: Tensors, peer: PeerId, closed: ClosedRound) -> Contribution:
+        scale = compute_clip_scale(update, bound)
+        clipped = {name: tensor * scale for name, tensor in update.items()}
+        parts = quantize_update(clipped, stripes, UNIVERSAL, _BITS, bound)
+        encoded = {index: part.encode() for index, part in enumerate(parts)}
+        return Contribution(UNIVERSAL, encoded, peer=peer, is_trusted=peer not in closed.unproven)
 
-    @torch.no_grad()
-    def evaluate(self) -> float:
-        heldout_bt = torch.from_numpy(self.samples.heldout_samples(0, _HELDOUT_SAMPLES))
-        model = model_from_state(_MODEL, dict(self.optimizer.masters))
-        return float(compute_loss(model, heldout_bt))
-
-
-def train(log: Log, seed: int, attack: Attack) -> Outcome:
-    """Train the accepted updates of a log, each applied one round late as in a real run."""
-    random.seed(seed)
-    honest = {peer: _Trainer(seed, number) for number, peer in enumerate(log.honest)}
-    attacker = _Trainer(seed, HONEST)
-    pending = deque[tuple[int, float, list[Contribution[SignUpdate]]]]()
-    tally = Counter[tuple[bool, bool]]()
-
-    def apply_oldest() -> None:
-        index, rate, updates = pending.popleft()
-        for trainer in (*honest.values(), attacker):
-            counted = trainer.optimizer.apply(
-                index, updates, rate, 1, log.rounds[index].fault_bound
-            )
-        tally.update(zip((update.peer in honest for update in updates), counted, strict=True))
-
+    aggregated = 0
     for index, closed in enumerate(log.rounds):
-        rate = float(compute_learning_rate(_SCHEDULE, len(log.rounds), range(index, index + 1)))
         peers = [update.trainer for update in closed.accepted]
-        signs = {peer: honest[peer].train(index, rate) for peer in peers if peer in honest}
-        if keys := [peer for peer in peers if peer not in honest]:
-            own = attacker.train(index, rate)
-            forged = POISONING_ATTACKS[attack](own, list(signs.values()), _LAYOUT)
-            signs |= dict.fromkeys(keys, forged)
-        reports = {peer: trainer.optimizer.reputation.peers for peer, trainer in honest.items()}
         updates = [
-            Contribution(
-                UNIVERSAL,
-                signs[peer],
-                peer,
-                reports.get(peer, log.honest),
-                peer not in closed.unproven,
-            )
-            for peer in peers
+            publish(compute_gradient(number, index), peer, closed)
+            for number, peer in enumerate(log.honest)
+            if peer in peers
         ]
-        pending.append((index, rate, updates))
-        if len(pending) > 1:
-            apply_oldest()
-    apply_oldest()
-    missing = HONEST * len(log.rounds) - tally[True, True]
-    return Outcome(attacker.evaluate(), missing, tally[False, True])
+        honest_count = len(updates)
+        for key in (peer for peer in peers if peer not in log.honest):
+            own = compute_gradient(HONEST, index)
+            updates.append(publish({n: _LOUD * sabotage(t) for n, t in own.items()}, key, closed))
+        mean = WeightedMean(_MODEL, updates)
+        aggregated += sum(mean.included[honest_count:])
+        rate = float(compute_learning_rate(_SCHEDULE, len(log.rounds), range(index, index + 1)))
+        replica.step(((stripe, mean.compute(stripe, UNIVERSAL)) for stripe in stripes), Step(rate))
+        working.load(masters)
+    with torch.no_grad():
+        heldout_bt = torch.from_numpy(samples.heldout_samples(0, _HELDOUT_SAMPLES))
+        return Outcome(float(compute_loss(model, heldout_bt)), aggregated)
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench sybils --seed 1 --check")
 @click.option("--seed", type=click.IntRange(0, 100), default=0, show_default=True)
 @click.option("--keys", type=click.IntRange(1, 250), default=100, show_default=True)
 @click.option("--rounds", type=click.IntRange(8, 1024), default=64, show_default=True)
-@click.option("--check", is_flag=True, help="Fail if the bar is missed.")
+@check_option
 def bench(seed: int, keys: int, rounds: int, check: bool) -> ExitCode:
     torch.set_num_threads(1)
-    alone = train(play(seed, rounds, keys=0), seed, Attack.NOISE)
-    logs = {
-        "impatient": play(seed, rounds, keys),
-        "patient": play(seed, rounds, 1, is_patient=True),
-    }
-    cases = [("impatient", Attack.DOWN), *(("patient", attack) for attack in _PATIENT_ATTACKS)]
-    is_missed = False
-    for attacker, attack in cases:
-        outcome = train(logs[attacker], seed, attack)
-        cost = round(outcome.loss - alone.loss, 4)
-        is_missed |= cost > MAX_COST or outcome.honest_excluded > 0
+    alone = train(play(seed, rounds, keys=0), seed, torch.neg)
+    patient = play(seed, rounds, 1, is_patient=True)
+    cases = [("impatient", play(seed, rounds, keys), "negated")]
+    cases += [("patient", patient, attack) for attack in SABOTAGES]
+    costs = []
+    for attacker, log, attack in cases:
+        outcome = train(log, seed, SABOTAGES[attack])
+        costs.append(round(outcome.loss - alone.loss, 4))
         report(
             "sybils.cost",
-            cost,
+            costs[-1],
             "nats",
             attacker=attacker,
-            attack=attack.value,
+            attack=attack,
             seed=seed,
             without=round(alone.loss, 4),
-            honest_excluded=outcome.honest_excluded,
             sybil_aggregated=outcome.sybil_aggregated,
         )
-    return ExitCode.INVALID if check and is_missed else ExitCode.OK
+    return check_bounds({"impatient keys": costs[0] <= MAX_COST}, check)

@@ -12,6 +12,7 @@ from lab.gpu_check.runs import (
     TINY,
     Emit,
     Finding,
+    OptimizerName,
     Setting,
     have_same_roots,
     make_run,
@@ -19,13 +20,11 @@ from lab.gpu_check.runs import (
 )
 from lab.trainer.commands import make_apply, make_train, make_work
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.ids import BlobHash
-from psyche_p2p.train.audit import HONEST_DISTANCE, SAME, AuditExecutor
+from psyche_p2p.train.audit import AuditExecutor
 from psyche_p2p.train.devices.select import describe_devices
 from psyche_p2p.train.ipc.messages import (
     Reexecute,
     Reexecuted,
-    ReplayStart,
     Snapshot,
     Work,
 )
@@ -40,19 +39,23 @@ class _Plan:
     model: ModelConfig
     tiers: tuple[int, ...]
     rounds: int
-    reset_interval_rounds: int
+    optimizer: OptimizerName
     samples: int
     """Samples per peer and round."""
+    local_steps: int = 1
     has_offloading: bool = False
     """Add a peer with its optimizer state in host memory and its layers on all GPUs."""
 
 
 _ROUNDED = SMALL.model_copy(update={"hidden_size": 256, "intermediate_size": 1024})
 """Just large enough for GPUs to train it in bf16, which audits have to tolerate."""
-_TINY = (_Plan(TINY, (0, 1, 2), rounds=4, reset_interval_rounds=2, samples=2),)
+_TINY = (
+    _Plan(TINY, (0, 1, 2), rounds=2, optimizer="muloco", samples=2, local_steps=2),
+    _Plan(TINY, (0,), rounds=2, optimizer="adamw", samples=2),
+)
 _WHOLE = (
-    _Plan(SMALL, (0, 1, 2), rounds=50, reset_interval_rounds=16, samples=4),
-    _Plan(_ROUNDED, (0,), rounds=8, reset_interval_rounds=4, samples=2, has_offloading=True),
+    _Plan(SMALL, (0, 1, 2), rounds=25, optimizer="muloco", samples=4, local_steps=2),
+    _Plan(_ROUNDED, (0,), rounds=8, optimizer="adamw", samples=2, has_offloading=True),
 )
 
 
@@ -74,9 +77,7 @@ class _Run:
     """Two in-process peers per tier: one on the device under test, one on the CPU."""
 
     def __init__(self, setting: Setting, plan: _Plan) -> None:
-        config = make_run(
-            plan.model, plan.samples, reset_interval_rounds=plan.reset_interval_rounds
-        )
+        config = make_run(plan.model, plan.samples, optimizer=plan.optimizer)
         places = [(tier, device) for tier in plan.tiers for device in (setting.device, "cpu")]
         setups = [
             make_setup(setting, config, tier, device, number=number)
@@ -88,49 +89,36 @@ class _Run:
             setups.append(replace(another, offload="on"))
         self.states = [open_training_state(setup) for setup in setups]
         self._trainers = [Trainer(state, lambda _: None) for state in self.states]
-        self._samples = plan.samples
-        begin = (plan.rounds // plan.reset_interval_rounds - 1) * plan.reset_interval_rounds
-        self._window = range(begin, begin + plan.reset_interval_rounds)
-        """The audited rounds: the last full optimizer reset interval."""
-        self._works: dict[int, list[Work]] = {}
-        """Every peer's work, by round."""
-        self._snapshot = BlobHash(b"")
-        """The weights at the start of the window."""
+        self._plan = plan
+        self._works: list[Work] = []
+        """Every peer's work of the last round."""
 
     @property
     def name(self) -> str:
-        masters = self.states[0].optimizer.masters.values()
-        return f"{sum(master.numel() for master in masters) / 1e6:.2g}M parameters"
+        count = sum(master.numel() for master in self.states[0].masters.values())
+        return f"{count / 1e6:.2g}M parameters, {self._plan.optimizer}"
 
     def play(self, index: int) -> bool:
         """Train and apply one round; return True if all peers' roots agree."""
-        if index == self._window.start:
-            self._snapshot = self._trainers[0].snapshot(Snapshot(index, 0)).offer.blob_hash
+        samples, steps, count = self._plan.samples, self._plan.local_steps, len(self.states)
         batches = [
-            (start * self._samples, (start + 1) * self._samples)
-            for start in range(index * len(self.states), (index + 1) * len(self.states))
+            (i * samples, (i + 1) * samples) for i in range(index * count, (index + 1) * count)
         ]
-        blobs = tuple(
-            trainer.train(make_train(index, *batch, RATE_BITS)).commitment.blob_hash
+        trained = (
+            trainer.train(make_train(index, *batch, RATE_BITS, local_steps=steps))
             for trainer, batch in zip(self._trainers, batches, strict=True)
         )
-        self._works[index] = [
-            make_work(make_apply(index, blobs, RATE_BITS), *batch, blob)
-            for batch, blob in zip(batches, blobs, strict=True)
-        ]
-        applied = [trainer.apply(make_apply(index, blobs, RATE_BITS)) for trainer in self._trainers]
-        return have_same_roots([result.roots for result in applied])
+        blobs = [result.commitment.blob_hash for result in trained]
+        command = make_apply(index, blobs, RATE_BITS, steps)
+        if index == self._plan.rounds - 1:
+            snapshot = self._trainers[0].snapshot(Snapshot(index, 0)).offer.blob_hash
+            pairs = zip(batches, blobs, strict=True)
+            self._works = [make_work(command, *batch, blob, snapshot) for batch, blob in pairs]
+        return have_same_roots([trainer.apply(command).roots for trainer in self._trainers])
 
-    def audit(self, number: int, auditor: int) -> list[Reexecuted]:
-        """Let `auditor` re-execute peer `number`'s window, up to the first mismatch."""
-        audits, results = AuditExecutor(self.states[auditor]), []
-        replay_start: ReplayStart | None = ReplayStart(self._snapshot, settled=())
-        for index in self._window:
-            results.append(audits.reexecute(Reexecute(self._works[index][number], replay_start)))
-            if not results[-1].is_same:
-                break
-            replay_start = None
-        return results
+    def audit(self, number: int, auditor: int) -> Reexecuted:
+        """Let `auditor` re-execute the last round of peer `number`."""
+        return AuditExecutor(self.states[auditor]).reexecute(Reexecute(self._works[number]))
 
 
 def _list_gpus(device: str) -> str:
@@ -146,16 +134,6 @@ def _audit(run: _Run, number: int, emit: Emit) -> None:
     where = describe_devices(trained.devices) + (" with offloading" if trained.sums else "")
     name = f"{run.name}, tier {trained.tier} on {where}, re-executed on {repeated.device}"
     emit(name)
-    results = run.audit(number, auditor)
-    is_kept = all(result.is_same for result in results)
-    distances = [result.distance for result in results if result.distance is not None]
-    percent, unit = (
-        round(100 * max(result.differing for result in results), 4),
-        "% of the signs differ",
-    )
-    if distances:  # then they decide
-        emit(Finding(name, percent, unit))
-        unit = f"times the bf16 rounding error, up to {HONEST_DISTANCE:g} is honest"
-        emit(Finding(name, round(max(distances), 2), unit, is_kept))
-    else:
-        emit(Finding(name, percent, f"{unit}, up to {100 * SAME:g} is rounding", is_kept))
+    result = run.audit(number, auditor)
+    unit = f"is the distance, up to {result.limit:.2g} is rounding"
+    emit(Finding(name, round(result.distance, 3), unit, result.is_same))

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import zip_longest
 from pathlib import Path
-from typing import TypeAlias
+from typing import Literal, TypeAlias
 
 import torch
 from torch import Tensor
@@ -31,6 +31,7 @@ from psyche_p2p.train.devices.memory import available_bytes
 from psyche_p2p.train.ipc.messages import Setup
 from psyche_p2p.train.state import TrainingState, open_training_state
 
+OptimizerName: TypeAlias = Literal["adamw", "muloco"]
 CPU = torch.device("cpu")
 RATE_BITS = learning_rate_to_bits(6e-3)
 TINY = ModelConfig(
@@ -64,8 +65,8 @@ _LARGE_SAMPLES = 16
 _STORE_BYTES = 1 << 40
 _FILLED = 0.75
 """Fraction of memory that the large model may fill by our estimate, which may be off."""
-_HOST_BYTES = 24
-"""Host bytes per parameter: fp32 master weights and eight updates of 10% density."""
+_HOST_BYTES = 32
+"""Host bytes per parameter: the replicated state, a snapshot of it and eight updates."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,17 +99,15 @@ class Setting:
 
 
 def make_run(
-    model: ModelConfig, samples: int, *, length: int = 0, reset_interval_rounds: int = 16
+    model: ModelConfig, samples: int, *, length: int = 0, optimizer: OptimizerName = "muloco"
 ) -> RunConfig:
     """Configure a run on the built-in corpus, without pipelining."""
     return RunConfig(
         run=RunSection(name="gpu-check", total_tokens=10**9),
-        rounds=RoundsConfig(
-            pipeline_depth=0, global_batch_size_start=samples, global_batch_size_end=samples
-        ),
+        rounds=RoundsConfig(global_batch_size_start=samples, global_batch_size_end=samples),
         model=model,
         data=DataConfig(sequence_length=length or model.max_seq_len),
-        optimizer=OptimizerConfig(reset_interval_rounds=reset_interval_rounds),
+        optimizer=OptimizerConfig(name=optimizer, overlap=False),
     )
 
 
@@ -138,7 +137,8 @@ def open_large_run(setting: Setting, emit: Emit) -> TrainingState:
     device = torch.device(setting.device)
     if setting.run_file is not None:
         requested = load_run_config(setting.run_file)
-        config = make_run(requested.model, _LARGE_SAMPLES, length=requested.data.sequence_length)
+        length, optimizer = requested.data.sequence_length, requested.optimizer.name
+        config = make_run(requested.model, _LARGE_SAMPLES, length=length, optimizer=optimizer)
     else:
         config = make_run(TINY, 2) if setting.is_tiny else _find_fitting(device)
     emit("initializing weights")

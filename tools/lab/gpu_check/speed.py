@@ -23,6 +23,7 @@ from psyche_p2p.model.nn.gradients import best_precision
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.train.gradients import is_out_of_memory
 from psyche_p2p.train.state import TrainingState
+from psyche_p2p.train.step import compute_update
 from psyche_p2p.train.trainer import Trainer
 
 _STEPS = 3
@@ -49,7 +50,9 @@ def _measure_trainer(state: TrainingState, tokens_bt: Tensor, emit: Emit) -> flo
     trainer = Trainer(state, lambda _: None)
     command = make_train(0, 0, len(tokens_bt), RATE_BITS)
     emit("steps of our trainer")
-    speed = _measure(lambda: trainer.take_steps(tokens_bt, command), tokens_bt)
+    speed = _measure(
+        lambda: compute_update(state, command, trainer.gradients, tokens_bt, None), tokens_bt
+    )
     emit(Finding("our trainer", round(speed), "tokens/s"))
     if state.device.type == "cuda":
         taken = torch.cuda.max_memory_allocated(state.device) / _GIGABYTE

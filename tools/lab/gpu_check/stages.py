@@ -17,61 +17,54 @@ from lab.gpu_check.runs import (
     open_large_run,
     wait_for,
 )
-from lab.trainer.commands import make_train
-from psyche_p2p.blobs import read_layout, read_update
-from psyche_p2p.coordinator.state.schedule import learning_rate_from_bits
-from psyche_p2p.model.spec.param_root import ParamTree
-from psyche_p2p.optim.aggregation import Contribution
-from psyche_p2p.train.gradients import GradientAccumulator
+from lab.trainer.commands import make_apply, make_train
+from psyche_p2p.blobs import read_layout
+from psyche_p2p.blobs.update import check_update_values
+from psyche_p2p.optim.aggregation import ROUNDING, list_stripes
 from psyche_p2p.train.ipc.messages import Snapshot
+from psyche_p2p.train.ipc.rounds import list_shards
+from psyche_p2p.train.step import (
+    apply_round,
+    compute_update,
+    count_tokens,
+    load_start,
+    quantize_update,
+)
 from psyche_p2p.train.trainer import Trainer
 
-_EARLIER_ROUNDS = 8
-"""Unmeasured rounds, because updates are sparse at the start of a window."""
 _UPDATES = 8
-_GRADIENT = "gradient of the batch"
+_LOCAL = "gradient or local step"
 
 
 def check_stages(setting: Setting, emit: Emit) -> None:
     """Time one round stage by stage, aggregating eight copies of the trainer's own update."""
     state = open_large_run(setting, emit)
-    optimizer, rate = state.optimizer, learning_rate_from_bits(RATE_BITS)
-    trainer, tree = Trainer(state, lambda _: None), ParamTree(state.config.model)
-    tokens_bt = load_batch(state)
-    for index in range(_EARLIER_ROUNDS):
-        emit(f"round {index + 1} of {_EARLIER_ROUNDS} that are not measured")
-        trainer.take_steps(tokens_bt[: state.micro_batch], make_train(index, 0, 1, RATE_BITS))
-        optimizer.make_update(index)
-        optimizer.forget_before(index + 1)
-    clock = _Clock(state.device, emit)
-    command = make_train(_EARLIER_ROUNDS, 0, len(tokens_bt), RATE_BITS)
-    accumulator = GradientAccumulator(
-        state.config, state.model, state.micro_batch, lambda _: None, state.precision, state.sums
+    trainer, tokens_bt, model = (
+        Trainer(state, lambda _: None),
+        load_batch(state),
+        state.config.model,
     )
+    command, clock = make_train(0, 0, len(tokens_bt), RATE_BITS), _Clock(state.device, emit)
+    bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
+    emit("a step that is not measured")
+    compute_update(state, command, trainer.gradients, tokens_bt[: state.micro_batch], None)
     with clock.stage("parameters to the device"):
-        optimizer.begin_round(0, command.round, rate)
-    with clock.stage(_GRADIENT):
-        loss = accumulator.compute(command.round, tokens_bt)
-    with clock.stage("local Muon step"):
-        optimizer.step(accumulator.read())
-    with clock.stage("selecting signs"):
-        signs = optimizer.make_update(command.round)
-    density = round(
-        100 * len(signs) / sum(master.numel() for master in optimizer.masters.values()), 1
-    )
-    emit(Finding("sign density", density, "% of the parameters"))
+        load_start(state, command)
+    with clock.stage(_LOCAL):
+        update = compute_update(state, command, trainer.gradients, tokens_bt, None)
+    with clock.stage(f"quantizing to {command.bits} bits"):
+        parts = quantize_update(update, list_stripes(model), state.tier, command.bits, bound)
     with clock.stage("sealing the update"):
-        blob = state.store.add(trainer.seal(command, signs, tokens_bt[:, 1:].numel(), loss))
-    with clock.stage(f"reading {_UPDATES} updates"):
-        updates = [read_update(read_layout(state.store.read(blob))) for _ in range(_UPDATES)]
+        blob = trainer.store_update(command, parts, count_tokens(tokens_bt), 0.0, 0).blob_hash
+    with clock.stage(f"validating {_UPDATES} updates"):
+        for _ in range(_UPDATES):
+            view, whole = read_layout(state.store.read(blob)), list_shards(model, 1)[0]
+            check_update_values(view, whole, command.bits, ROUNDING * bound)
     with clock.stage("applying them"):
-        optimizer.apply(
-            command.round, [Contribution(state.tier, update.signs) for update in updates], rate
-        )
-    with clock.stage("root of the parameters"):
-        tree.update(optimizer.masters)
-        tree.root()
-    share = clock.seconds[_GRADIENT] / sum(clock.seconds.values())
+        apply_round(state, make_apply(0, [blob] * _UPDATES, RATE_BITS).closed)
+    with clock.stage("root of the state"):
+        state.replica.compute_roots(torch.get_num_threads())
+    share = clock.seconds[_LOCAL] / sum(clock.seconds.values())
     unit = f"in a round of {tokens_bt[:, 1:].numel()} tokens"
     emit(Finding("share of the time that trains", round(share, 3), unit))
     with clock.stage("snapshot, in few rounds"):

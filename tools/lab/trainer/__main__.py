@@ -20,8 +20,9 @@ def parse_options(arguments: Sequence[str] | None = None) -> TrainerOptions:
     )
     for name in ("--sample-s", "--step-s", "--checkpoint-every-s"):
         parser.add_argument(name, type=float)
-    for name in ("--attacks", "--bit-flips", "--checkpoints", "--stand-in"):
+    for name in ("--attacks", "--bit-flips", "--checkpoints"):
         parser.add_argument(name, type=Path)
+    parser.add_argument("--stand-in", type=lambda word: word == "True")
     parser.add_argument("--nice", type=int)
     parser.add_argument("--precision", choices=("float32", "bfloat16"))
     parser.add_argument("pipes", nargs=2, type=int, help="the file descriptors IN and OUT")
@@ -51,7 +52,7 @@ def main() -> None:
     if options.stand_in:
         from lab.trainer.stand_in import serve
 
-        serve(options.stand_in, options.sample_s, options.step_s)
+        serve(options.sample_s, options.step_s)
         return
     gc.disable()  # while torch is imported, as in the shipped trainer
     from psyche_p2p.train.__main__ import run_trainer

@@ -28,8 +28,8 @@ class TrainerOptions:
     checkpoints: Path | None = None
     """A new directory for periodic checkpoints of the master weights."""
     checkpoint_every_s: float = 0.0
-    stand_in: Path | None = None
-    """A directory of recorded updates: sleep and publish those, without torch."""
+    stand_in: bool = False
+    """Sleep and publish noise, without torch."""
 
     def __post_init__(self) -> None:
         if self.stand_in and (self.precision or self.attacks or self.bit_flips or self.checkpoints):

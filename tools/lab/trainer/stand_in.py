@@ -1,12 +1,13 @@
-"""A stand-in trainer that sleeps and then publishes an update from `lab.bench.recordings`.
+"""A stand-in trainer that sleeps, and then publishes noise of the size of a real update.
 
-It implements the trainer's IPC protocol without torch. Each update gets its own header and a few
-flipped signs, because equal payloads count as copies. The parameter roots are a hash chain over the
-applied blobs, so peers agree exactly if they applied the same blobs in the same order.
+It implements the trainer's IPC protocol without torch. Each update gets its own header and first
+block, because equal payloads count as copies. The parameter roots are a hash chain over the applied
+blobs, so peers agree exactly if they applied the same blobs in the same order.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import sys
@@ -16,50 +17,61 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+from numpy.typing import NDArray
 
-from psyche_p2p.blobs import BlobStore, Origin, read_layout, read_update, seal_dense, seal_update
-from psyche_p2p.codec import SignUpdate, VectorLayout
+from psyche_p2p.blobs import BlobStore, Origin, list_tensors, seal_dense, seal_update
+from psyche_p2p.blobs.layout import draft_header
+from psyche_p2p.codec import BLOCK, Quantized, quantize
 from psyche_p2p.config import decode_run_config, run_id
 from psyche_p2p.errors import LocalError
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import (
-    EpochIndex,
-    ParamRoot,
-    PeerId,
-    RoundIndex,
-    Tier,
+from psyche_p2p.hashing import hash_bytes, hash_parts
+from psyche_p2p.ids import BlobHash, EpochIndex, ParamRoot, PeerId, RoundIndex, Tier
+from psyche_p2p.model.spec.schema import (
+    count_parameters,
+    model_schema,
+    parameter_shapes,
+    schema_hash,
 )
-from psyche_p2p.optim.aggregation import SignAggregator
+from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.train.ipc import messages
-from psyche_p2p.train.ipc.pipe import MessagePipe, decode_message
-from psyche_p2p.train.ipc.rounds import make_commitment, store_pieces
+from psyche_p2p.train.ipc.pipe import MessagePipe
+from psyche_p2p.train.ipc.rounds import compute_norm_bound, list_shards, make_commitment
 from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.requests import ParameterOffer
 
-_FLIPPED_SIGNS = 16
 _SHORTEST_SAMPLE_S = 1e-4
+_LOSS = 1.0
 
 
 class StandIn:
     """The stand-in's handler of trainer commands."""
 
-    def __init__(self, setup: messages.Setup, folder: Path, sample_s: float, step_s: float) -> None:
+    def __init__(self, setup: messages.Setup, sample_s: float, step_s: float) -> None:
         self._setup = setup
+        self._tier = Tier(setup.tier)
         self._sample_s = sample_s
         self._step_s = step_s
-        self._config = decode_run_config(setup.config.encode(), "the run's configuration")
-        self._run_id = run_id(self._config)
-        self._aggregator = SignAggregator(self._config.model, Tier(setup.tier))
-        tokens_per_s = self._config.data.sequence_length / max(sample_s, _SHORTEST_SAMPLE_S)
+        config = self._config = decode_run_config(setup.config.encode(), "the run's configuration")
+        self._run_id = run_id(config)
+        tokens_per_s = config.data.sequence_length / max(sample_s, _SHORTEST_SAMPLE_S)
         self._speed = messages.Measured(tokens_per_s, step_s)
-        self.ready: messages.Ready = decode_message(
-            (folder / f"tier{setup.tier}.json").read_bytes()
-        )
-        self._update = read_update(read_layout((folder / f"tier{setup.tier}.blob").read_bytes()))
-        self._loss = self._update.header.loss
-        self._signs = _rotate_rows(self._update.signs, self._update.layout, setup.peer)
         self._store = BlobStore.open(Path(setup.store), setup.store_bytes)
-        self._roots = self.ready.roots
+        self._rng = np.random.default_rng(list(setup.peer.encode()))
+        self._noise: dict[tuple[int, int], list[Quantized]] = {}
+        """The stripes of an update, by its bits and shards."""
+        tiers = range(config.model.max_tier, self._tier - 1, -1)
+        self._roots = tuple(ParamRoot(hash_bytes(bytes([tier]))) for tier in tiers)
+        self._rounds = 0
+        self.ready = messages.Ready(
+            device="cpu",
+            precision="float32",
+            parameters=count_parameters(config.model, self._tier),
+            schema_hash=schema_hash(model_schema(config.model)),
+            data_manifest=BlobHash(bytes.fromhex(config.data.manifest) or hash_bytes(b"")),
+            roots=self._roots,
+            memory_bytes=0,
+            seconds=0.0,
+        )
 
     def respond(self, command: messages.Command) -> messages.Event:
         match command:
@@ -70,7 +82,7 @@ class StandIn:
             case messages.Measure():
                 return self._speed
             case messages.Evaluate(samples=samples, tiers=tiers):
-                losses = (self._loss,) * len(tiers)
+                losses = (_LOSS,) * len(tiers)
                 return messages.Evaluated(tiers, losses, samples, (self._loss,) * samples)
             case messages.Save(folder=folder):
                 return messages.Saved(folder, self._roots[-1])
@@ -81,25 +93,26 @@ class StandIn:
 
     def _train(self, command: messages.Train) -> messages.Trained:
         """Sleep and seal an update. Only the sleep counts as training; sealing is overhead."""
-        batch = command.batch
-        steps = min(self._config.optimizer.local_steps * command.stretch, batch.size)
-        seconds = batch.size * self._sample_s + steps * self._step_s
+        batch, model = command.batch, self._config.model
+        seconds = batch.size * self._sample_s + min(command.local_steps, batch.size) * self._step_s
         time.sleep(seconds)
         tokens = batch.size * self._config.data.sequence_length
-        origin = replace(self._origin(command.epoch, command.round), batch=batch)
-        signs = self._flip_signs(command.round)
-        sealed = seal_update(
-            origin,
-            self._update.layout,
-            store_pieces(self._store, self._aggregator, origin, signs, command.shard_count)
-            or signs,
+        draft = draft_header(
+            BlobKind.UPDATE,
+            replace(self._origin(command.epoch, command.round), batch=batch),
+            list_tensors(parameter_shapes(model, self._tier)),
             tokens=tokens,
-            loss=self._loss,
+            loss=_LOSS,
+            param_round=self._rounds,
+            max_tier=model.max_tier,
         )
-        self._store.add(sealed)
+        shards = list_shards(model, command.shard_count)
+        sealed, pieces = seal_update(draft, shards, self._draw_update(command))
+        for blob in (*pieces, sealed):
+            self._store.add(blob)
         return messages.Trained(
             commitment=make_commitment(sealed),
-            loss=self._loss,
+            loss=_LOSS,
             tokens=tokens,
             seconds=seconds,
             speed=self._speed,
@@ -112,6 +125,7 @@ class StandIn:
         self._roots = tuple(
             ParamRoot(hash_parts("stand-in root", root, *blobs)) for root in self._roots
         )
+        self._rounds = closed.round + 1
         return messages.Applied(closed.round, self._roots, 0.0)
 
     def _snapshot(self, command: messages.Snapshot) -> messages.Snapshotted:
@@ -123,35 +137,33 @@ class StandIn:
             ParameterOffer(Tier(command.tier), origin.round, blob, size), 0.0
         )
 
-    def _flip_signs(self, round_index: int) -> SignUpdate:
-        signs = self._signs
-        seed = hash_parts("stand-in votes", self._setup.peer.encode(), str(round_index).encode())
-        changed = np.random.default_rng(list(seed)).integers(len(signs), size=_FLIPPED_SIGNS)
-        down = signs.down.copy()
-        down[changed] = ~down[changed]
-        return replace(signs, down=down)
+    def _draw_update(self, command: messages.Train) -> list[Quantized]:
+        """Return noise of half the norm bound; only its first block is drawn for each round."""
+        if (key := (command.bits, command.shard_count)) not in self._noise:
+            rms = compute_norm_bound(self._config, 1) / 2 / math.sqrt(self.ready.parameters)
+            stripes = list_stripes(self._config.model, command.shard_count)
+            counts = (stripe.count_values(self._tier) for stripe in stripes)
+            self._noise[key] = [self._draw_blocks(count_b, rms, command.bits) for count_b in counts]
+        self._rng.shuffle(self._noise[key][0].integers_bk[0])
+        return self._noise[key]
+
+    def _draw_blocks(self, counts_b: NDArray[np.float32], rms: float, bits: int) -> Quantized:
+        values_bk = self._rng.standard_normal((len(counts_b), BLOCK), np.float32)
+        values_bk *= np.float32(rms) * (np.arange(BLOCK) < counts_b[:, None])
+        return quantize(values_bk, counts_b, bits)
 
     def _origin(self, epoch: int, round_index: int) -> Origin:
         return Origin(
             run_id=self._run_id,
             epoch=EpochIndex(epoch),
             round=RoundIndex(round_index),
-            tier=Tier(self._setup.tier),
+            tier=self._tier,
             schema_hash=self.ready.schema_hash,
             producer=PeerId(self._setup.peer),
         )
 
 
-def _rotate_rows(signs: SignUpdate, layout: VectorLayout, peer: str) -> SignUpdate:
-    """Rotate every row by a peer's own offset: a sum of equal updates would be too sparse."""
-    values_n, rng = np.zeros(layout.size, np.int8), np.random.default_rng(list(peer.encode()))
-    values_n[signs.positions] = signs.values
-    for tensor in layout.split(values_n).values():
-        tensor[...] = np.roll(tensor, rng.integers(tensor.shape[-1]), -1)
-    return SignUpdate.of(values_n)
-
-
-def serve(folder: Path, sample_s: float, step_s: float) -> None:
+def serve(sample_s: float, step_s: float) -> None:
     """Respond to a peer's commands until it closes the pipe."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     incoming, outgoing = sys.argv[-2:]
@@ -164,7 +176,7 @@ def serve(folder: Path, sample_s: float, step_s: float) -> None:
         setup = pipe.receive()
         if setup is None:
             return
-        stand_in = StandIn(setup, folder, sample_s, step_s)
+        stand_in = StandIn(setup, sample_s, step_s)
         pipe.send(stand_in.ready)
         while (command := pipe.receive()) is not None:
             pipe.send(stand_in.respond(command))

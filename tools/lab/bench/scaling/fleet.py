@@ -3,7 +3,7 @@
 \b
 nano   32 peers train the nano model for 100 rounds.
 100m   3 peers train 100M parameters for 30 rounds, each on 64 words a round.
-paced  32 peers exchange recorded updates of 25M parameters for 20 rounds; their trainers are
+paced  32 peers exchange 2-bit updates of 25M parameters for 20 rounds; their trainers are
        stand-ins that sleep. One peer is killed while the others fetch its update.
 
 More than 16 peers draw a committee of eight witnesses.
@@ -25,7 +25,7 @@ from statistics import fmean
 import click
 import numpy as np
 
-from lab.bench.network import Scenario, bench_folder, follow, record_updates, training
+from lab.bench.network import Scenario, bench_folder, follow, training
 from lab.bench.report import report
 from lab.localnet.network import LocalNetwork, train_to_end
 from lab.localnet.options import stop_on_signals
@@ -40,7 +40,8 @@ from psyche_p2p.errors import LocalError
 from psyche_p2p.events import Traffic
 from psyche_p2p.observe.event_log import read_events
 
-MAX_SENT_MB = 12.0
+MAX_SENT_MB = 62.0
+"""Just under twice a round's pieces and sums, which are five times 2.15 bits a parameter."""
 MIN_ACCEPTED = 0.9
 _PATIENCE_S = 1800
 """Every timeout: all peers share this machine's cores."""
@@ -91,8 +92,7 @@ def run_paced(scene: Scene, seed: int, step_s: float, folder: Path) -> list[Peer
     scenario = Scenario(
         Path(scene.config), scene.peers, scene.rounds, step_s, changes=scene.changes, tier_count=1
     )
-    record_updates(scenario, folder)
-    words = TrainerOptions(step_s=step_s, stand_in=folder).peer_arguments()
+    words = TrainerOptions(step_s=step_s, stand_in=True).peer_arguments()
     plan, arguments = replace(scenario.plan(), seed=seed), dict.fromkeys(range(scene.peers), words)
     network = LocalNetwork(plan, scenario.config(), folder, None, arguments=arguments)
     with training(network, scene.rounds // 2 - 1, _PATIENCE_S) as peers:

@@ -1,8 +1,7 @@
 """Measure the CPU time to reduce, validate and apply one full stripe, against the number of peers.
 
-The stripe has 2^19 parameters of a hidden matrix. Updates are synthetic: 8% of the parameters have
-a sign, and two peers' common signs agree in 54%. Reducing includes decoding the pieces and encoding
-the sum.
+The stripe has 2^19 parameters of a hidden matrix. Updates are noise of 2 bits a parameter. Reducing
+includes decoding the pieces and encoding the sum. Applying is a step of AdamW, without hashing.
 """
 
 from __future__ import annotations
@@ -14,13 +13,13 @@ import click
 import numpy as np
 
 from lab.bench.report import report
-from psyche_p2p.blobs.shards import StripedSigns
-from psyche_p2p.codec import SignUpdate, Stripe, StripeSum
-from psyche_p2p.codec.signs import pack_signs
-from psyche_p2p.config import ModelConfig
+from psyche_p2p.codec import BLOCK, Quantized, Stripe, quantize
+from psyche_p2p.config import ModelConfig, OptimizerConfig
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.optim.aggregation import Contribution, SignAggregator, is_too_sharp
+from psyche_p2p.optim.aggregation import Contribution, WeightedMean, list_stripes
+from psyche_p2p.optim.optimizer import Step
+from psyche_p2p.optim.replica import Replica
 
 MAX_REDUCE_S, MAX_PEERS = 1.0, 128
 _MODEL = ModelConfig(
@@ -32,18 +31,16 @@ _MODEL = ModelConfig(
     num_key_value_heads=16,
     max_seq_len=64,
 )
-_DENSITY, _CONTRARY = 0.08, 0.36
+_BITS = 2
 _REPEATS = 3
 
 
-def _draw_updates(stripe: Stripe, count: int) -> list[Contribution[StripedSigns]]:
-    rng, size, updates = np.random.default_rng(0), stripe.largest.size, []
-    common = rng.random(size) < 0.5
+def _draw_updates(stripe: Stripe, count: int) -> list[Contribution]:
+    rng, counts_b, updates = np.random.default_rng(0), stripe.count_values(UNIVERSAL), []
     for number in range(count):
-        positions = np.flatnonzero(rng.random(size, np.float32) < _DENSITY)
-        signs = SignUpdate(positions, common[positions] ^ (rng.random(len(positions)) < _CONTRARY))
-        piece = StripedSigns(UNIVERSAL, [(stripe, memoryview(pack_signs(signs, size)))])
-        updates.append(Contribution(UNIVERSAL, piece, weight=1 + number % 4))
+        values_bk = rng.standard_normal((len(counts_b), BLOCK), np.float32)
+        encoded = quantize(values_bk, counts_b, _BITS).encode()
+        updates.append(Contribution(UNIVERSAL, {stripe.index: encoded}, weight=1 + number % 4))
     return updates
 
 
@@ -58,27 +55,29 @@ def _time_cpu(work: Callable[[], object]) -> float:
 
 def _measure(peers: int) -> float:
     """Report the figures for so many peers, and return the time to reduce."""
-    aggregator = SignAggregator(_MODEL, UNIVERSAL)
     stripe = next(
         stripe
-        for stripe in aggregator.list_shards(2)[0]
-        if list(stripe.largest.shapes) == ["model.layers.0.mlp.up_proj.weight"]
+        for stripe in list_stripes(_MODEL, 2)
+        if list(stripe.rows) == ["model.layers.0.mlp.up_proj.weight"]
     )
-    updates, vector = _draw_updates(stripe, peers), np.zeros(aggregator.layout.size, np.float32)
+    updates, blocks = _draw_updates(stripe, peers), stripe.count_blocks(UNIVERSAL)
+    replica = Replica(OptimizerConfig(name="adamw"), _MODEL, UNIVERSAL)
 
     def reduce() -> bytes:
-        return next(aggregator.reduce(updates, [stripe])).encode()
+        return WeightedMean(_MODEL, updates).reduce(stripe, _BITS).encode()
 
-    data = memoryview(reduce())
+    def apply() -> None:
+        mean_n = stripe.unpack(Quantized.decode(data, blocks).expand(), UNIVERSAL)
+        replica.step([(stripe, mean_n)], Step(1e-3))
+
+    data = reduce()
     seconds = {
         "reduce": _time_cpu(reduce),
-        "validate": _time_cpu(lambda: is_too_sharp(StripeSum.decode(data, stripe, peers))),
-        "apply": _time_cpu(
-            lambda: aggregator.apply_sums(vector, [StripeSum.decode(data, stripe, peers)], 1.0)
-        ),
+        "validate": _time_cpu(lambda: Quantized.decode(data, blocks).compute_squared_norm()),
+        "apply": _time_cpu(apply),
     }
     for name, value in seconds.items():
-        report(f"reduce.{name}", value, "CPU s", peers=peers, parameters=stripe.largest.size)
+        report(f"reduce.{name}", value, "CPU s", peers=peers, parameters=blocks * BLOCK)
     return seconds["reduce"]
 
 

@@ -4,7 +4,7 @@
     tools/bench speed my-run
 
 Both take turns on the same samples, one at a time, in float32 on one thread; a LoRA run is compared
-with peft. The trainer's round includes the Muon step, and encoding, applying and hashing its
+with peft. The trainer's round has one step, and includes encoding, applying and hashing its
 update. Neither side evaluates, and each has a warm-up turn. With --samples, a turn has fewer
 samples than the run's batch, and the gradients' time is scaled to the batch. With `--check`, the
 exit code is 11 if the ratio is below 1 for LoRA, or below 0.9 for all weights.
@@ -107,7 +107,7 @@ class _TimedGradients(GradientAccumulator):
 def _open_trainer(state: TrainingState) -> Turn:
     config, rate = state.config, learning_rate_to_bits(state.config.schedule.learning_rate)
     gradients = _TimedGradients(config, state.model, 1, print, Precision.FLOAT32)
-    trainer, state.optimizer.dtype = Trainer(state, lambda _: None, gradients), torch.float32
+    trainer, state.working.dtype = Trainer(state, lambda _: None, gradients), torch.float32
 
     def take_turn(index: int, batch: BatchInterval) -> tuple[float, float]:
         began_s, gradients.seconds = time.process_time(), 0.0
