@@ -5,13 +5,18 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
 from lab.trainer.commands import make_apply, make_train
 from lab.trainer.options import TrainerOptions
-from lab.trainer.recorder import read_notes
+from lab.trainer.stand_in import StandIn
 
+from psyche_p2p.blobs import BlobStore, read_layout
+from psyche_p2p.blobs.update import check_update_values
+from psyche_p2p.config import decode_run_config
 from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.node.training.trainer_client import TrainerProcess
 from psyche_p2p.train.ipc.messages import Applied, Trained
+from psyche_p2p.train.ipc.rounds import compute_norm_bound, list_shards
 from tests.unit.node.test_trainer_client import BITS, result_of, setup_in
 
 
@@ -22,7 +27,6 @@ def test_trainer_options_combine(tmp_path: Path) -> None:
         step_s=1.0,
         precision=precision.value,
         attacks=tmp_path,
-        checkpoints=tmp_path / "checkpoints",
     )
 
     async def train() -> None:
@@ -36,4 +40,19 @@ def test_trainer_options_combine(tmp_path: Path) -> None:
             assert isinstance(await result_of(trainer), Applied)
 
     asyncio.run(train())
-    assert [note.steps for note in read_notes(tmp_path / "checkpoints")] == [1]
+
+
+@pytest.mark.parametrize("bits", [1, 4])
+def test_stand_in_publishes_valid_and_distinct_updates(tmp_path: Path, bits: int) -> None:
+    setup = setup_in(tmp_path, tier=1)
+    stand_in, store = StandIn(setup, 0.0, 0.0), BlobStore.open(Path(setup.store), setup.store_bytes)
+    config = decode_run_config(setup.config.encode(), "the run")
+    payloads = set()
+    for index in range(2):
+        trained = stand_in.respond(make_train(index, 0, 2, BITS, bits=bits))
+        assert isinstance(trained, Trained)
+        view = read_layout(store.read(trained.commitment.blob_hash))
+        bound = compute_norm_bound(config, local_steps=1)
+        check_update_values(view, list_shards(config.model, 1)[0], bits, bound)
+        payloads.add(view.header.payload_hash)
+    assert len(payloads) == 2

@@ -18,12 +18,10 @@ def parse_options(arguments: Sequence[str] | None = None) -> TrainerOptions:
     parser = argparse.ArgumentParser(
         "python -m lab.trainer", description=__doc__, argument_default=argparse.SUPPRESS
     )
-    for name in ("--sample-s", "--step-s", "--checkpoint-every-s"):
+    for name in ("--sample-s", "--step-s"):
         parser.add_argument(name, type=float)
-    for name in ("--attacks", "--bit-flips", "--checkpoints"):
-        parser.add_argument(name, type=Path)
+    parser.add_argument("--attacks", type=Path)
     parser.add_argument("--stand-in", type=lambda word: word == "True")
-    parser.add_argument("--nice", type=int)
     parser.add_argument("--precision", choices=("float32", "bfloat16"))
     parser.add_argument("pipes", nargs=2, type=int, help="the file descriptors IN and OUT")
     given = vars(parser.parse_args(arguments))
@@ -33,18 +31,14 @@ def parse_options(arguments: Sequence[str] | None = None) -> TrainerOptions:
 
 def install(options: TrainerOptions) -> None:
     """Patch the shipped trainer's classes in this process."""
-    from lab.trainer import bf16, bit_flips, byzantine, checkpoints, pacing
+    from lab.trainer import bf16, byzantine, pacing
 
     if options.sample_s or options.step_s:
-        pacing.install(options.sample_s, options.step_s, options.nice)
+        pacing.install(options.sample_s, options.step_s)
     if options.precision:
         bf16.install(options.precision)
     if options.attacks:
         byzantine.install(options.attacks)
-    if options.checkpoints:
-        checkpoints.install(options.checkpoints, options.checkpoint_every_s)
-    if options.bit_flips:
-        bit_flips.install(options.bit_flips)
 
 
 def main() -> None:

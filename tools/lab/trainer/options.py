@@ -16,23 +16,16 @@ class TrainerOptions:
     sample_s: float = 0.0
     """Seconds of forward and backward pass per sample, in training and audits alike."""
     step_s: float = 0.0
-    """Seconds per optimizer step."""
-    nice: int = 0
-    """Niceness added during paced computation, so that it does not delay other peers' nodes."""
+    """Seconds per local Muon step; for a stand-in, also per gradient of `adamw`."""
     precision: str | None = None
     """Train in this precision (float32 or bfloat16) with a GPU's arithmetic."""
     attacks: Path | None = None
     """The home directory of a Byzantine peer, whose current attack the trainer carries out."""
-    bit_flips: Path | None = None
-    """A file that corrupts a master weight while it exists: once if empty, else every round."""
-    checkpoints: Path | None = None
-    """A new directory for periodic checkpoints of the master weights."""
-    checkpoint_every_s: float = 0.0
     stand_in: bool = False
     """Sleep and publish noise, without torch."""
 
     def __post_init__(self) -> None:
-        if self.stand_in and (self.precision or self.attacks or self.bit_flips or self.checkpoints):
+        if self.stand_in and (self.precision or self.attacks):
             raise ValueError("a stand-in computes nothing: it takes only --sample-s and --step-s")
 
     def command(self) -> tuple[str, ...]:

@@ -50,6 +50,7 @@ _CHANGES = (
     *(f"rounds.{key}={_PATIENCE_S}" for key in ("warmup_s", "max_round_train_s")),
     "rounds.epoch_s=86400",
     "rounds.cooldown_s=5",
+    "optimizer.local_steps=1",
     "optimizer.max_local_steps=1",
     "rounds.equal_batches=true",
     "members.min_members=1",
