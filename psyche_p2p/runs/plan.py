@@ -12,7 +12,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import require_known_keys, with_changes
 from psyche_p2p.data.samples import SampleSource, SlotSamples
 from psyche_p2p.errors import ConfigError
-from psyche_p2p.node.training.checkpoints import count_eval_samples
+from psyche_p2p.node.training.checkpoints import count_eval_samples, count_shortest_interval
 from psyche_p2p.runs.measure import Measurement
 from psyche_p2p.runs.speedup import CONSENSUS_S, Prediction, estimate_work_s, predict_speedup
 from psyche_p2p.text import show_duration
@@ -191,8 +191,9 @@ class Planner:
                 "rounds.max_round_train_s": timeout_s,
                 "rounds.epoch_s": max(_EPOCH_S, 4 * timeout_s),
                 "schedule.warmup_tokens": min(10, rounds // 10) * round_tokens,
-                # evaluating takes a few samples, however few a round has
-                "checkpoint.every_rounds": max(rounds // CHECKPOINTS, -(-BASE_BATCH // batch)),
+                "checkpoint.every_rounds": max(
+                    rounds // CHECKPOINTS, count_shortest_interval(batch)
+                ),
             }
         for key in planned.keys() - self.choices.changes.keys():
             section, name = key.split(".")

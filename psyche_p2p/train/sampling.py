@@ -19,6 +19,7 @@ from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import (
     TOKENIZER_FILE,
+    is_byte_level,
     read_eos_tokens,
 )
 from psyche_p2p.train.ipc.messages import Generated
@@ -26,7 +27,7 @@ from psyche_p2p.train.state import TrainingState
 
 BUILTIN_PROMPT = 'def parse(text):\n    """Return the'
 _PROMPT_TOKENS, _MAX_PROMPT_TOKENS, _MIN_QUESTION_TOKENS = 16, 256, 4
-_NEW_TOKENS, _NEW_BYTES, _MAX_CHARACTERS = 64, 96, 2000
+_NEW_TOKENS, _NEW_BYTES, _MAX_CHARACTERS = 64, 200, 2000
 _CURE = "try a checkpoint: psyche-peer generate"
 _SAMPLING = Sampling(temperature=0.7)
 _UNCACHED_PARAMETERS = 20_000_000
@@ -60,6 +61,9 @@ def _generate_sample(state: TrainingState, limit_s: float) -> Generated:
     elif TOKENIZER_FILE in files:
         prompt, count = choose_prompt(state.samples.heldout_samples(0, 1)[0]), _NEW_TOKENS
         decode = parse_tokenizer(files[TOKENIZER_FILE], TOKENIZER_FILE).decode
+    elif is_byte_level(state.config.model):
+        prompt, count = choose_prompt(state.samples.heldout_samples(0, 1)[0]), _NEW_BYTES
+        decode = _decode_bytes
     else:
         raise ModelError("no text sample: the model has no tokenizer", _CURE)
     tokens: list[int] = []
@@ -72,7 +76,7 @@ def _generate_sample(state: TrainingState, limit_s: float) -> Generated:
             raise _OutOfTime
 
     is_small = count_parameters(without_adapter(state.config.model)) < _UNCACHED_PARAMETERS
-    generate = generate_uncached if is_small or len(state.devices) > 1 else generate_tokens
+    generate = _generate_uncached if is_small or len(state.devices) > 1 else generate_tokens
     # A CPU compiles and caches bf16 kernels for each context length: 200 MB for one sample.
     is_float32 = is_small and state.device.type == "cpu" and len(state.devices) == 1
     precision = Precision.FLOAT32 if is_float32 else state.precision
@@ -81,6 +85,16 @@ def _generate_sample(state: TrainingState, limit_s: float) -> Generated:
     start = decode(prompt)  # decoded together, because a token's text depends on the one before
     text = decode(prompt + tokens)[len(start) :]
     return Generated(start[-_MAX_CHARACTERS:], text[:_MAX_CHARACTERS])
+
+
+def continue_bytes(model: Transformer, prompt: str) -> str:
+    """Return a small byte-level model's continuation of a prompt."""
+    tokens: list[int] = []
+    with torch.no_grad():
+        _generate_uncached(
+            model, [*prompt.encode()], _SAMPLING, _NEW_BYTES, frozenset(), tokens.append
+        )
+    return _decode_bytes(tokens)
 
 
 def choose_prompt(sample_t: Samples) -> list[int]:
@@ -92,7 +106,7 @@ def choose_prompt(sample_t: Samples) -> list[int]:
     return [int(token) for token in tokens_t[:end][-_MAX_PROMPT_TOKENS:]]
 
 
-def generate_uncached(
+def _generate_uncached(
     model: Transformer,
     prompt: list[int],
     sampling: Sampling,

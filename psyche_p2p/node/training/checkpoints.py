@@ -71,6 +71,11 @@ class _Losses:
         return sum(other.own[k] - self.own[k] for k in self.own.keys() & other.own.keys()) < 0
 
 
+def count_shortest_interval(batch_size: int) -> int:
+    """Return the fewest rounds between evaluations for which the smallest one takes 2%."""
+    return -(-_MIN_EVAL_SAMPLES * _TRAINED_PER_EVAL_SAMPLE // batch_size)
+
+
 def count_eval_samples(config: RunConfig) -> int:
     """Return the number of held-out samples in an evaluation, which the trainers share."""
     if not (every := config.checkpoint.every_rounds):

@@ -24,7 +24,7 @@ from lab.localnet.options import (
     stop_on_signals,
     work_folder,
 )
-from lab.localnet.outcome import describe_learning, summary_lines
+from lab.localnet.outcome import describe_learning, describe_sample, summary_lines
 from lab.localnet.peer import Peer
 from lab.localnet.plan import DEFAULT_STEPS, Plan, make_run_config, require_tiers
 from psyche_p2p.cli.exit_codes import run_command
@@ -32,11 +32,12 @@ from psyche_p2p.cli.options import PATH
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.data.load import load_samples, pin_data
 from psyche_p2p.files import storage_error
+from psyche_p2p.model.spec.tokenizer_files import is_byte_level
 from psyche_p2p.observe.dashboard import Dashboard
 
 _MODEL = "localnet-model"
 """The name of the kept model, in the system's temporary directory."""
-_TRIAL_PROMPT = "def __init__(self, "
+_CODE_PROMPT, _ENGLISH_PROMPT = "def __init__(self, ", "The people of the "
 
 
 @click.command(epilog="Example: tools/localnet --tiers 0,1,1 --config small --exit-after-steps 50")
@@ -199,10 +200,12 @@ def _keep_model(checkpoint: Path, former: Path) -> Path | None:
 def _describe_trial(model: Path, config: RunConfig) -> Iterator[str]:
     from psyche_p2p.node.reporting import format_generate_command  # slow to import
 
-    yield f"model           {model}"
     command = format_generate_command(model)
-    if config.data.provider == "builtin":
-        command = shlex.join(["psyche-peer", "generate", str(model), "--prompt", _TRIAL_PROMPT])
+    if is_byte_level(config.model):
+        prompt = _CODE_PROMPT if config.data.provider == "builtin" else _ENGLISH_PROMPT
+        yield from describe_sample(model, prompt)
+        command = shlex.join(["psyche-peer", "generate", str(model), "--prompt", prompt])
+    yield f"model           {model}"
     yield f"try it          {command}"
 
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from itertools import islice
 from math import isfinite
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -30,7 +31,7 @@ from psyche_p2p.text import make_printable
 _MOST_SHOWN = 3
 _ROOT_DIGITS = 12
 _LOSS_WINDOW = 8
-_SAMPLE_LINES, _SAMPLE_WIDTH, _PROMPT_WIDTH = 8, 76, 56
+_SAMPLE_LINES, _SAMPLE_WIDTH = 8, 76
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,7 +258,7 @@ def summary_lines(outcome: Outcome) -> Iterator[str]:
 
 
 def describe_learning(peers: Sequence[Peer], model: ModelConfig) -> list[str]:
-    """Describe what the sub-models contributed, and the largest model before and after training."""
+    """Describe what the sub-models contributed, and the largest model's held-out loss."""
     tallies = [peer.tally for peer in peers if peer.tally.role == "trainer"]
     largest = min(tallies, key=lambda tally: tally.tier)
     total, lines = sum(tally.accepted_tokens for tally in tallies), []
@@ -268,19 +269,20 @@ def describe_learning(peers: Sequence[Peer], model: ModelConfig) -> list[str]:
             f"small peers     tier {tier} has {size:.0%} of the weights, "
             f"and trained {share:.0%} of the tokens"
         )
-    evaluations = (event for event in largest.noted if isinstance(event, Evaluated))
-    losses = {event.param_round: event.loss for event in evaluations if event.tier == largest.tier}
-    samples = largest.history.run_history.samples
-    if samples:
-        lines.append(f"prompt          {make_printable(repr(samples[0].prompt[-_PROMPT_WIDTH:]))}")
-    for sample in samples[:1] + samples[1:][-1:]:
-        when = f"after {sample.param_round} rounds" if sample.tokens else "before training"
-        loss = losses[sample.param_round]
-        lines += ["", f"{when} (held-out loss {loss:.2f}):"]
-        lines += [
-            f"  | {part}" for part in islice(_wrap(sample.prompt + sample.text), _SAMPLE_LINES)
-        ]
-    return [*lines, ""]
+    curve = largest.history.run_history.heldout.get(largest.tier)
+    if curve is not None and curve.first is not None and not curve.first.tokens:
+        lines.append(f"before training held-out loss {curve.first.loss:.4f}")
+    return lines
+
+
+def describe_sample(checkpoint: Path, prompt: str) -> list[str]:
+    """Let a byte-level model continue a prompt, here and not in a peer."""
+    from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
+    from psyche_p2p.train.sampling import continue_bytes  # torch takes seconds to import
+
+    text = prompt + continue_bytes(load_model(plan_load(open_checkpoint(checkpoint))), prompt)
+    lines = (f"  | {part}" for part in islice(_wrap(text), _SAMPLE_LINES))
+    return ["", f"the trained model continues {prompt!r}:", *lines, ""]
 
 
 def _wrap(text: str) -> Iterator[str]:
