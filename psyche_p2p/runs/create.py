@@ -50,6 +50,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
 )
 from psyche_p2p.model.spec.tokenizer_settings import sanitize_settings
 from psyche_p2p.node.options import BASE_FOLDER, CHECKPOINT_FOLDER, OWNER_KEY, TOKENS_FOLDER
+from psyche_p2p.node.storage.capacity import estimate_update_bytes
 from psyche_p2p.runs.defaults import (
     LORA_OPTIMIZER,
     OPTIMIZER_KEY,
@@ -89,6 +90,8 @@ _IMPORTANCE_TOKENS = 4096
 _MODEL_COPIES = 2
 """The weights, and their gradient while a step is timed."""
 _COMPARED_TOKENS = 128
+_UPDATE_MARGIN = 2
+"""A run allows updates of so many times the estimated size, which depends on their entropy."""
 _MAX_DESCRIPTION_LENGTH = 500
 
 
@@ -335,6 +338,8 @@ def _plan(
 ) -> tuple[RunConfig, Summary]:
     """Measure the model, and return the planned run with its estimates."""
     measured = measure_model(config, samples, base, progress)
+    blob_bytes = max(config.network.max_blob_bytes, _UPDATE_MARGIN * estimate_update_bytes(config))
+    config = with_changes(config, {"network.max_blob_bytes": blob_bytes, **choices.changes})
     planner = Planner(config, samples, measured, choices)
     planned = plan(planner)
     before = measure_loss(planned, samples, base, measured, progress)

@@ -85,7 +85,7 @@ def test_model_too_large_to_transfer_is_refused(tmp_path: Path) -> None:
     path.write_text(text)
     result = CliRunner().invoke(run, ["create", str(path), "--out", str(tmp_path / "run")])
     assert isinstance(result.exception, ModelError)
-    output = "this model has 8.59 billion parameters, a run can train 8.52 billion at most; choose"
+    output = "this model has 8.59 billion parameters, a run can train 2.84 billion at most; choose"
     assert str(result.exception).startswith(output)
     assert not (tmp_path / "run").exists()
 
@@ -123,6 +123,16 @@ def test_another_optimizer_brings_its_own_learning_rate(tmp_path: Path) -> None:
     options = ("--no-checkpoint", "--set", "optimizer.name=adamw")
     assert create("--out", str(tmp_path / "run"), *SMALL, *options).exit_code == 0
     assert load_run_config(tmp_path / "run" / "run.toml").schedule.learning_rate == 3e-3
+
+
+@pytest.mark.slow
+def test_blob_limit_leaves_room_for_an_update(tmp_path: Path) -> None:
+    path = tmp_path / "tight.toml"
+    path.write_text(f"{Path(NANO).read_text()}[network]\nmax_blob_bytes = 65536\n")
+    options = [str(path), "--out", str(tmp_path / "run"), "--no-checkpoint", "--json", *SMALL]
+    made = json.loads(CliRunner().invoke(run, ["create", *options]).stdout)
+    limit_bytes = load_run_config(Path(made["run_file"])).network.max_blob_bytes
+    assert limit_bytes > made["update_bytes"] > 65536
 
 
 def test_run_file_explains_its_keys_and_omits_defaults(tmp_path: Path) -> None:
