@@ -100,7 +100,7 @@ def _batch_sizes(total: int, costs: list[Cost], limits: list[int]) -> dict[str, 
 
 def _round(number: int) -> dict[str, Any]:
     state = replace(World.start(CONFIG, JOINS).state, seed=BlobHash(_seed(number)))
-    opened = open_rounds(state, 1).open_rounds[0]
+    opened = open_rounds(state).open_rounds[0]
     return {
         "state_seed": state.seed.hex(),
         "seed": opened.seed.hex(),

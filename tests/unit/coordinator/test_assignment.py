@@ -40,6 +40,7 @@ def assign_slots(rules: Rules, crowd: list[Member], seed: bytes, size: int) -> t
         batch_size_end=size,
         total_samples=10 * size,
         pipeline_depth=0,
+        max_round_ms=1 << 40,  # a round that would miss its deadline shrinks
     )
     state = replace(FOUNDED, rules=rules, members=tuple(crowd), seed=BlobHash(seed))
     return open_rounds(state).open_rounds[0].slots
