@@ -19,17 +19,8 @@ def hash_parts(context: str, *parts: bytes) -> bytes:
     The context keys the hash (BLAKE3's `derive_key` mode) and every part is preceded by its length
     as eight bytes, least significant first.
     """
-    return _absorb(context, parts).digest()
-
-
-def draw_bytes(context: str, data: bytes, length: int) -> bytes:
-    """Expand `hash_parts(context, data)` into `length` deterministic pseudorandom bytes."""
-    return _absorb(context, (data,)).digest(length)
-
-
-def _absorb(context: str, parts: tuple[bytes, ...]) -> blake3:
     hasher = blake3(derive_key_context=f"psyche-p2p/v1/{context}")
     for part in parts:
         hasher.update(len(part).to_bytes(8, "little"))
         hasher.update(part)
-    return hasher
+    return hasher.digest()

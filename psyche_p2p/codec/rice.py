@@ -30,19 +30,18 @@ def compute_rice_parameter(universe: int, size: int) -> int:
     return parameter
 
 
-def compute_gaps(values: Integers, counts: Integers, spacing: int = 0) -> Integers:
-    """Return the gaps of concatenated sorted sets; set i starts at i * `spacing`."""
+def compute_gaps(values: Integers, counts: Integers) -> Integers:
+    """Return the gaps of concatenated sorted sets."""
     gaps, starts = count_between(values), _starts(counts)
-    gaps[starts] = values[starts] - spacing * np.flatnonzero(counts)
+    gaps[starts] = values[starts]
     return gaps
 
 
-def restore_values(gaps: Integers, counts: Integers, spacing: int = 0) -> Integers:
+def restore_values(gaps: Integers, counts: Integers) -> Integers:
     """Invert `compute_gaps`."""
-    steps, starts, origins = gaps + 1, _starts(counts), spacing * np.flatnonzero(counts) - 1
-    ends = origins + np.add.reduceat(steps, starts)
-    origins[1:] -= ends[:-1]
-    steps[starts] += origins
+    steps, starts = gaps + 1, _starts(counts)
+    steps[starts[1:]] -= np.add.reduceat(steps, starts)[:-1]
+    steps[:1] -= 1
     np.cumsum(steps, out=steps)
     return steps
 
@@ -99,13 +98,8 @@ def decode_unary(data: memoryview, size: int) -> Integers:
     return count_between(ends)
 
 
-def pack_bits(bits: NDArray[np.bool_]) -> bytes:
-    """Pack booleans, least significant bit first."""
-    return np.packbits(bits, bitorder="little").tobytes()
-
-
 def unpack_bits(what: str, data: memoryview, size: int) -> NDArray[np.bool_]:
-    """Invert `pack_bits`; padding must be zero."""
+    """Unpack so many bits; the padding must be zero."""
     require_length(what, data, (size + 7) // 8)
     bits = np.unpackbits(np.frombuffer(data, np.uint8), bitorder="little").view(np.bool_)
     if bits[size:].any():

@@ -250,7 +250,7 @@ class Trainer:
         if not len(rows_bt):
             raise ModelError("there is nothing to evaluate on", "hold out more of the data")
         self._load_masters()
-        rows = [evaluate(state.model, [row], self._precision, tiers) for row in rows_bt.split(1)]
+        rows = [evaluate(state.model, [row[None]], self._precision, tiers) for row in rows_bt]
         tokens = sum(row[0].token_count for row in rows)
         losses = tuple(
             sum(result.loss * result.token_count for result in column) / tokens

@@ -52,7 +52,7 @@ def test_joiner_trains_its_full_share_within_two_rounds_of_being_ready(
     joiner = world.join(world.add(tier))
     world.until(lambda: joiner.seen(events.PhaseEntered))
     loaded_round = world.last_round
-    world.until(lambda: joiner.seen(events.Applied) or joiner.seen(events.Resynced))
+    world.until(lambda: [*joiner.seen(events.Applied), *joiner.seen(events.Resynced)])
     ready_round = world.last_round
     (first,) = world.until(lambda: joiner.seen(events.Trained))
     assert ready_round - loaded_round <= (3 if tier else 0), "a snapshot is taken, and agreed on"

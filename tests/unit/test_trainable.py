@@ -120,7 +120,7 @@ def test_applying_updates_does_not_need_the_custom_program(tmp_path: Path) -> No
     with pytest.raises(ModelError, match="trains a custom model"):
         open_training_state(setup)
     state = open_training_state(replace(setup, only_applies=True))
-    names = {name: tensor.shape for name, tensor in state.optimizer.masters.items()}
+    names = {name: tensor.shape for name, tensor in state.masters.items()}
     assert names == {name: tensor.shape for name, tensor in read_module(module).items()}
 
 

@@ -10,6 +10,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import Tier
+from psyche_p2p.member.history import KEPT_ROUNDS
 from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.text import round_off
@@ -43,15 +44,14 @@ def estimate_round_bytes(config: RunConfig, members: int, bits: int = 0) -> int:
 
 
 def choose_store_bytes(config: RunConfig) -> int:
-    """Size the store for the kept snapshots, two in transfer, and the updates since the oldest.
+    """Size the store for the kept snapshots, two in transfer, and the updates that a peer keeps.
 
     With groups of r, a round takes at most 2r + 1 updates' worth, however many peers train: below
     two groups all updates, and else the peer's own, fewer than 1.5r in pieces, and the sums. With
     larger groups, or snapshots further apart, the store evicts the earliest rounds.
     """
-    rounds = KEPT_SNAPSHOTS * SNAPSHOT_ROUNDS + 1
     per_round = min(_PEERS, config.members.max_members, 2 * rules_of(config).group_size + 1)
-    updates = rounds * per_round * estimate_update_bytes(config)
+    updates = KEPT_ROUNDS * per_round * estimate_update_bytes(config)
     return max(_USUAL_BYTES, (KEPT_SNAPSHOTS + 2) * count_state_bytes(config) + updates)
 
 

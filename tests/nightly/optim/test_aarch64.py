@@ -36,5 +36,5 @@ def test_one_root_on_aarch64(prefix: Path, name: str) -> None:
     program = ["-B", "-m", "tests.support.optim.rounds", LONG_WAYS[name].to_argument()]
     environment = {"PYTHONPATH": f"{ROOT}:{prefix / 'wheels'}"}
     command = [*emulator, prefix / "bin" / f"python{_PYTHON}", *program]
-    printed = subprocess.check_output(command, cwd=ROOT, env=environment)
+    printed = subprocess.check_output(list(map(str, command)), cwd=ROOT, env=environment)
     assert json.loads(printed) == json.loads(FILE.read_text())["long"][name]

@@ -13,12 +13,12 @@ from typing import Any
 
 import numpy as np
 import torch
+from blake3 import blake3
 from torch import Tensor
 
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.data.samples import NoSamples, Samples
-from psyche_p2p.hashing import draw_bytes
 from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex
 from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.train.gradients import GradientAccumulator
@@ -31,7 +31,7 @@ from tests.support.train.teams import make_setup
 FILE = Path(__file__).parent / "vectors.json"
 TOLERANCE = 1e-3
 """Relative to a tensor's norm."""
-LONG_WAYS = {name: Way(name, steps=1000) for name in ("adamw", "muloco")}
+LONG_WAYS = {way.name: way for way in (Way("adamw", 1000), Way("muloco", 1000))}
 """Too long for a unit test: tests/integration/optim and tests/nightly/optim check these."""
 _MODEL = {
     "vocab_size": 256,
@@ -89,14 +89,12 @@ class _Samples(NoSamples):
     """Skewed random tokens: the builtin text differs between versions of Python."""
 
     def train_samples(self, batch: BatchInterval) -> Samples:
-        drawn = np.frombuffer(draw_bytes("vectors", b"samples", 17 * batch.end), np.uint8).astype(
-            np.int64
-        )
+        drawn = np.frombuffer(blake3(b"samples").digest(17 * batch.end), np.uint8).astype(np.int64)
         return (drawn * drawn >> 8).reshape(-1, 17)[batch.start :]
 
 
 def _draw(name: str, shape: tuple[int, ...]) -> Tensor:
-    drawn = np.frombuffer(draw_bytes("vectors", name.encode(), int(np.prod(shape))), np.int8)
+    drawn = np.frombuffer(blake3(name.encode()).digest(int(np.prod(shape))), np.int8)
     return torch.tensor(drawn, dtype=torch.float32).reshape(shape) / 74
 
 

@@ -58,7 +58,7 @@ def start(
     sizes = {"global_batch_size_start": 6 * peers, "global_batch_size_end": 6 * peers}
     sections["rounds"] = {"equal_batches": False, **sizes, **sections.get("rounds", {})}
     sections["optimizer"] = {"name": name, **sections.get("optimizer", {})}
-    defaults = {"run": {"total_rounds": 2000}, "committee": {"audit_fraction": 0.0}}
+    defaults: dict[str, Any] = {"run": {"total_rounds": 2000}, "committee": {"audit_fraction": 0.0}}
     world = World.start(make_config(**defaults | sections), peers)
     world.run_until(Phase.TRAIN)
     return Run(world, bit_ms, fixed_ms)

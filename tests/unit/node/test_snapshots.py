@@ -18,6 +18,7 @@ from psyche_p2p.blobs import BlobStore, Origin, SealedBlob, seal_dense
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import BlobHash, EpochIndex, ParamRoot, RoundIndex, RunId, SchemaHash, Tier
+from psyche_p2p.member.history import KEPT_ROUNDS
 from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import (
@@ -255,7 +256,7 @@ def test_store_has_room_for_a_run_of_any_size(size: int, name: str, snapshot: fl
     heads = {"num_attention_heads": 24, "num_key_value_heads": 8, "tie_word_embeddings": True}
     large = CONFIG.model.model_copy(update=shape | heads | {"num_layers": 28})
     updates = max(n if n < 2 * size else 2 + n / (n // size) for n in range(1, 257))
-    needed = 3 * snapshot + 2 * SNAPSHOT_ROUNDS * updates * 1.667e9
+    needed = 3 * snapshot + KEPT_ROUNDS * updates * 1.667e9
     committee = CONFIG.committee.model_copy(update={"group_size": size})
     optimizer = CONFIG.optimizer.model_copy(update={"name": name})
     sections = {"model": large, "committee": committee, "optimizer": optimizer}
