@@ -167,23 +167,25 @@ def measure_distance(
     if not squares_b.any():
         return FAR if excess_b.any() else 0.0
     weights_b = 1 / (squares_b + _BLOCK_FLOOR * squares_b.mean())
-    return min(FAR, math.sqrt(max(0.0, excess_b @ weights_b) / (squares_b @ weights_b)))
+    return min(FAR, math.sqrt((excess_b @ weights_b) / (squares_b @ weights_b)))
 
 
 def _compare_blocks(
     theirs: Quantized, values_bk: NDArray[np.float32], counts_b: NDArray[np.float32]
 ) -> NDArray[np.float64]:
     """Return each block's unexplained squared error, and its squared norm."""
-    ours = quantize(values_bk, counts_b, theirs.bits)
-    rounded_bk = ours.expand()
-    if theirs.bits > 1:  # an honest trainer's scale may be rounded the other way
-        steps_b1 = STEPS[np.minimum(theirs.codes_b, ours.codes_b.astype(int) + 1)][:, None]
-        rounded_bk = np.round(values_bk / steps_b1) * steps_b1
-    error_b, rounding_b, squares_b = (
-        np.square(part_bk, dtype=np.float64).sum(1)
+    ours_b = quantize(values_bk, counts_b, theirs.bits).codes_b.astype(int)
+    codes_b = np.minimum(theirs.codes_b, ours_b + 1)  # an honest scale may be rounded the other way
+    if theirs.bits == 1:
+        rounded_bk = np.sign(values_bk) * STEPS[np.maximum(codes_b, ours_b - 1)][:, None]
+    else:
+        rounded_bk = np.round(values_bk / STEPS[codes_b][:, None]) * STEPS[codes_b][:, None]
+    error_bk, rounding_bk, squares_bk = (
+        np.square(part_bk, dtype=np.float64)
         for part_bk in (theirs.expand() - values_bk, rounded_bk - values_bk, values_bk)
     )
-    return np.stack((error_b - rounding_b, squares_b))
+    # a value that is closer than its rounding must not make up for another's error
+    return np.stack((np.maximum(error_bk - rounding_bk, 0).sum(1), squares_bk.sum(1)))
 
 
 def _rebuild_replica(
