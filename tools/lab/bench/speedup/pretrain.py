@@ -38,8 +38,8 @@ METHODS: dict[str, Callable[[Entry], Result]] = {
 RIVALS = tuple(name for name in METHODS if name != OURS)
 MIN_TIER_SHARE = 0.8
 
-# Each recipe is the best of those tried on seed 100.
-ALONE = {1.0: Recipe(0.015, 4), 1.4: Recipe(0.015, 4), 2.5: Recipe(0.012, 8), 3.8: Recipe(0.012, 8)}
+# Recipes were chosen on seed 100 (docs/benchmarks.md).
+ALONE = {1.0: Recipe(0.012, 4), 1.4: Recipe(0.012, 4), 2.5: Recipe(0.01, 8), 3.8: Recipe(0.01, 8)}
 """By the run's length, in `SECONDS`. The bounds are among these, so they need no interpolation."""
 PEERS = {
     (1, 1): (Recipe(0.015, 4), 1.4),
