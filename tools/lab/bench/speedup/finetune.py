@@ -3,7 +3,8 @@
 Each peer is pinned to a core, and nothing is paced, so the machine must be idle. The peers are
 timed from `psyche-peer run create` to the adapter on disk, with the default audits. peft is timed
 from its process's start to its adapter; it gets the same samples, tokenized already, in the same
-order and with the same hyperparameters. Both adapters are then evaluated by peft.
+order and with the same hyperparameters. All have the base model on disk, and none merges the
+adapter. Both adapters are then evaluated by peft.
 
 The text is the State of the Union addresses, and forgetting is the rise of the loss on Python's
 help. The full size takes about 45 minutes. With --keep, --only runs one side at a time.
@@ -74,7 +75,7 @@ class Trial:
     """One comparison, and the directory of its files."""
 
     folder: Path
-    model: str
+    base: Path
     rounds: int
     seed: int
 
@@ -99,7 +100,7 @@ def time_peers(trial: Trial) -> Result:
     ).split()
     options += [
         "--from",
-        trial.model,
+        str(trial.base),
         "--data",
         str(work / "speeches.txt"),
         "--out",
@@ -133,7 +134,7 @@ def _train(trial: Trial, peers: Sequence[Peer]) -> float:
     """Run both peers to their exit, and return the time at which the adapter appeared."""
     (founder, joiner), invitation, written_s = peers, None, 0.0
     shown, shown_s = None, time.monotonic()
-    _start(founder, "start", str(trial.run))
+    _start(founder, "start", str(trial.run), "--no-merge")
     while any(peer.is_up for peer in peers):
         time.sleep(_POLL_S)
         for peer in peers:
@@ -142,7 +143,7 @@ def _train(trial: Trial, peers: Sequence[Peer]) -> float:
                     f"{peer.name} failed: {peer.last_log_line()}", f"see {peer.log_path}"
                 )
         if not invitation and (invitation := _INVITATION.search(founder.log_path.read_text())):
-            _start(joiner, "join", invitation[1])
+            _start(joiner, "join", invitation[1], "--base", str(trial.base))
         if not written_s and (trial.run / ADAPTER_FOLDER).exists():
             written_s = time.monotonic()
         if (closed := len(founder.tally.accepted)) != shown:
@@ -162,7 +163,7 @@ def _start(peer: Peer, *words: str) -> None:
 def time_peft(trial: Trial) -> Result:
     """Train with peft on the samples of the peers' run."""
     (path := trial.folder / "peft" / "job.pt").parent.mkdir(exist_ok=True)
-    torch.save(make_job(trial.load_setting(), find_model(trial.model)), path)
+    torch.save(make_job(trial.load_setting(), trial.base), path)
     began_s, cpu_s = time.monotonic(), _measure_children_s()
     _run(_pin(0, (*module_command("lab.bench.speedup.peft_alone"), str(path))))
     written_s = max(file.stat().st_mtime for file in path.with_name(ADAPTER_FOLDER).iterdir())
@@ -194,7 +195,7 @@ def make_job(setting: Setting, base: Path) -> Job:
 
 def score(trial: Trial, adapter: Path | None) -> Result:
     """Return the loss of an adapter or of the base model, on held-out text and on other text."""
-    base = find_model(trial.model)
+    base = trial.base
     model = load_base(str(base))
     adapted = model if adapter is None else PeftModel.from_pretrained(model, str(adapter))
     text = " ".join(" ".join(topics[name] for name in sorted(topics)).split())
@@ -256,10 +257,9 @@ def finetune(
         raise LocalError("pinning two peers takes Linux and two cores", "use another machine")
     stop_on_signals()
     rounds = rounds or (_QUICK_ROUNDS if flags["quick"] else _ROUNDS)
-    find_model(model)  # a download is not timed
     with bench_folder(keep) as kept:
         folder = kept.absolute() / f"{Path(model).name}-{rounds}-rounds-seed-{seed}"
-        trial = Trial(folder, model, rounds, seed)
+        trial = Trial(folder, find_model(model).absolute(), rounds, seed)
         if only == "peft" and not (folder / "peers.json").exists():
             raise click.UsageError("run --only peers first, with the same --keep")
         peers = remember(folder, "peers", lambda: time_peers(trial))
