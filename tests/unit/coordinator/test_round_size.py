@@ -190,3 +190,12 @@ def test_new_epoch_keeps_the_round_size() -> None:
     run.world.run_until(Phase.COOLDOWN)
     run.world.run_until(Phase.TRAIN)
     assert {opened.bits for opened in run.world.state.open_rounds} == {1}
+
+
+def test_replays_cost_no_bits_and_a_silent_auditor_hides_no_slow_link() -> None:
+    run = start(committee={"audit_fraction": 0.063})
+    while not run.world.state.audits:
+        run.play(1)
+    run.bit_ms = 700
+    assert run.list_changes(5) == [(4, 1)]
+    assert run.list_changes(8) == [(4, 1), (1, 1)]
