@@ -11,7 +11,6 @@ from lab.attacks.catalogue import Attack
 from lab.virtual.scenes import (
     ADAMW,
     list_dropped,
-    read_commands,
     start_run,
     start_with_attacker,
     tiny_run,
@@ -23,11 +22,11 @@ from numpy.typing import NDArray
 from psyche_p2p import events
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.ids import Helper, RoundIndex, Tier
+from psyche_p2p.member.effects import Effect
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.replica import STATE_PREFIX
 from psyche_p2p.train.ipc.rounds import list_shards
 from psyche_p2p.wire import BlobKind
-from psyche_p2p.wire.commands import SettleRound
 from psyche_p2p.wire.messages import ShardSum
 
 pytestmark = pytest.mark.slow
@@ -75,23 +74,29 @@ def test_trainer_killed_in_mid_scatter_catches_up_from_sums(
 
 
 def test_false_sums_are_never_settled_and_cost_the_seat(world: World) -> None:
-    forged: set[ShardSum] = set()
+    forged, settled = set[ShardSum](), set[ShardSum]()
 
     class Recording(ByzantineDriver):
         def with_negated_sum(self, honest: ShardSum, index: RoundIndex) -> ShardSum:
             forged.add(false := super().with_negated_sum(honest, index))
             return false
 
-    founder, *_, attacker = (world.add(tier) for tier in (0, 0, None, None))
+        def _perform(self, effect: Effect) -> None:
+            super()._perform(effect)
+            settled.update(named for closed in self.state.closed_rounds for named in closed.sums)
+
+    *_, attacker = (world.add(tier) for tier in (0, 0, None, None))
     attacker.driver_type = Recording
     world.start_run(tiny_run(_SHARDED))
     until_sharded(world)
     attacker.attack(Attack.FALSE_SUM)
     world.until(lambda: world.rounds[world.last_round].shards == 1)  # three seats are one group
     world.expect_one_root()
-    settled = [command for command in read_commands(founder) if isinstance(command, SettleRound)]
     assert len(forged) >= 2
-    assert all(len(command.sums) == 2 and forged.isdisjoint(command.sums) for command in settled)
+    assert forged.isdisjoint(settled)
+    assert len(settled) == sum(
+        closed.shards for closed in world.rounds.values() if closed.shards > 1
+    )
 
 
 def test_piece_that_is_longer_than_its_index_says_never_counts(world: World) -> None:

@@ -35,11 +35,14 @@ def paced_s(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     return durations
 
 
-def test_training_audits_and_measurement_are_paced(tmp_path: Path, paced_s: list[float]) -> None:
-    run = AuditedRun(tmp_path, make_config("muloco", local_steps=2))
+@pytest.mark.parametrize(("optimizer", "steps"), [("muloco", 2), ("adamw", 1)])
+def test_training_audits_and_measurement_are_paced(
+    tmp_path: Path, paced_s: list[float], optimizer: str, steps: int
+) -> None:
+    run = AuditedRun(tmp_path, make_config(optimizer, local_steps=steps))
     for work in (run.play, run.audit):
         work()
-        assert sum(paced_s) == SAMPLES * SAMPLE_S + 2 * STEP_S
+        assert sum(paced_s) == SAMPLES * SAMPLE_S + steps * STEP_S
         paced_s.clear()
     Trainer(run.open_state(Participant(), 0), lambda _: None).measure()
     assert {SAMPLE_S, STEP_S} <= set(paced_s)

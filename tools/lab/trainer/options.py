@@ -16,7 +16,7 @@ class TrainerOptions:
     sample_s: float = 0.0
     """Seconds of forward and backward pass per sample, in training and audits alike."""
     step_s: float = 0.0
-    """Seconds per local Muon step; for a stand-in, also per gradient of `adamw`."""
+    """Seconds per optimizer step."""
     precision: str | None = None
     """Train in this precision (float32 or bfloat16) with a GPU's arithmetic."""
     attacks: Path | None = None

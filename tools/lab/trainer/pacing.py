@@ -10,6 +10,7 @@ from typing import Any
 from lab.trainer.patch import Wrapper, wrap
 from psyche_p2p.model.nn import gradients
 from psyche_p2p.optim import working
+from psyche_p2p.optim.adamw import AdamW
 
 
 @contextmanager
@@ -21,7 +22,7 @@ def pace(seconds: float) -> Iterator[None]:
 
 
 def install(sample_s: float, step_s: float) -> None:
-    """Pace every micro-batch and local step of this process, including those of audits."""
+    """Pace every micro-batch and optimizer step of this process, including those of audits."""
 
     def backpropagate(original: Wrapper, samples: range, *args: Any) -> Any:
         with pace(sample_s * len(samples)):
@@ -31,5 +32,11 @@ def install(sample_s: float, step_s: float) -> None:
         with pace(step_s):
             return original(*args, **kwargs)
 
+    def take_gradient(original: Wrapper, *args: Any) -> Any:
+        gradient = original(*args)
+        with pace(step_s):  # in place of the replicated step, which a trainer does not time
+            return gradient
+
+    wrap(AdamW, "local", take_gradient)
     wrap(gradients, "backpropagate", backpropagate)
     wrap(working, "muon_step_", step)
