@@ -113,7 +113,8 @@ def test_trainer_that_negates_its_updates_counts_until_it_is_convicted(world: Wo
 @pytest.mark.slow
 @pytest.mark.parametrize("attack", [Attack.OLD_WORK, Attack.FALSE_PREVIOUS], ids=lambda a: a.value)
 def test_valid_but_false_gradient_fails_an_audit(world: World, attack: Attack) -> None:
-    founder, attacker = start_with_attacker(world, (0, 0), *ADAMW, *_AUDITED)
+    fixed = "optimizer.bits=4"  # at another width, an old update would be invalid
+    founder, attacker = start_with_attacker(world, (0, 0), *ADAMW, *_AUDITED, fixed)
     world.until(lambda: founder.seen(events.Audited, verdict="pass"))
     attacker.attack(attack)
     world.until(lambda: founder.seen(events.Audited, verdict="fail"))
