@@ -1,4 +1,4 @@
-"""Models of 8B parameters, tested without holding more than a part of one in memory."""
+"""Models of billions of parameters, tested without holding more than a part of one in memory."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from psyche_p2p.blobs import (
 )
 from psyche_p2p.blobs.layout import draft_header
 from psyche_p2p.blobs.manifest import count_chunks
-from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config, run_id
+from psyche_p2p.config import OptimizerConfig, RunConfig, canonical_bytes, load_run_config, run_id
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.model.nn.transformer import empty_model
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
 from psyche_p2p.node.training.snapshots import find_parameters_fault
-from psyche_p2p.train.ipc.formats import ANY_EPOCH, require_possible_size
+from psyche_p2p.train.ipc.formats import ANY_EPOCH, expect_parameters, require_possible_size
 from psyche_p2p.train.ipc.messages import Setup
 from psyche_p2p.train.state import load_parameters, open_training_state, seal_parameters
 from psyche_p2p.wire import BlobHeader, BlobKind, ChunkManifest, Section, decode, encode
@@ -34,7 +34,8 @@ from tests.support.model.configs import LLAMA_8B
 from tests.support.paths import ROOT
 from tests.support.train.teams import make_setup
 
-QWEN_8B = LLAMA_8B | {"vocab_size": 151_936, "intermediate_size": 12_288, "num_layers": 36}
+LARGEST = LLAMA_8B | {"num_layers": 8}
+"""2.8B parameters, whose snapshot with AdamW's moments just fits into a blob."""
 
 
 def of_shape(**shape: Any) -> RunConfig:
@@ -47,14 +48,15 @@ def make_origin(config: RunConfig) -> Origin:
     return Origin(run_id(config), ANY_EPOCH, RoundIndex(16), Tier(0), schema)
 
 
-@pytest.mark.parametrize("shape", [LLAMA_8B, QWEN_8B])
-def test_header_and_manifest_of_an_8b_snapshot_round_trip(shape: dict[str, Any]) -> None:
-    config = of_shape(**shape)
+def test_header_and_manifest_of_the_largest_snapshot_round_trip() -> None:
+    config = of_shape(**LARGEST).model_copy(update={"optimizer": OptimizerConfig(name="adamw")})
+    require_possible_size(config.model)
     shapes = {
         name: tuple(weight.shape) for name, weight in empty_model(config.model).named_parameters()
     }
-    tensors = list_tensors(shapes)
-    assert tensors == list_tensors(parameter_shapes(config.model))
+    assert list_tensors(shapes) == list_tensors(parameter_shapes(config.model))
+    tensors = expect_parameters(config, Tier(0), None, MAX_BLOB_BYTES).tensors
+    assert tensors is not None
     sections = tuple(Section(tensor.name, 4 * math.prod(tensor.shape)) for tensor in tensors)
     draft = draft_header(BlobKind.PARAMETERS, make_origin(config), tensors)
     header = replace(draft, sections=sections)
@@ -67,7 +69,7 @@ def test_header_and_manifest_of_an_8b_snapshot_round_trip(shape: dict[str, Any])
 
 def test_model_too_large_for_a_snapshot_is_refused(tmp_path: Path) -> None:
     setup = Setup(
-        config=canonical_bytes(of_shape(**LLAMA_8B | {"num_layers": 35})).decode(),
+        config=canonical_bytes(of_shape(**LARGEST | {"num_layers": 9})).decode(),
         store=str(tmp_path),
         store_bytes=1,
         peer="",
@@ -77,7 +79,7 @@ def test_model_too_large_for_a_snapshot_is_refused(tmp_path: Path) -> None:
         micro_batch=1,
         compile=False,
     )
-    with pytest.raises(ModelError, match=r"8\.68 billion parameters, .* 8\.52 billion at most"):
+    with pytest.raises(ModelError, match=r"3\.01 billion parameters, .* 2\.84 billion at most"):
         open_training_state(setup)
 
 
@@ -91,9 +93,10 @@ def test_moe_snapshot_with_thousands_of_tensors_round_trips(tmp_path: Path) -> N
     assert len(encode(sealed.header)) > 256 << 10
     blob, size_bytes = state.store.add(sealed), sealed.manifest.size_bytes
     offer = ParameterOffer(Tier(0), RoundIndex(16), blob, size_bytes)
-    roots = {RoundIndex(16): (param_root(config.model, state.optimizer.masters),)}
+    roots = {RoundIndex(16): (param_root(config.model, state.masters),)}
     assert find_parameters_fault(state.store, config, offer, roots) is None
-    assert load_parameters(state, blob) == 16
+    load_parameters(state, blob)
+    assert state.replica.rounds == 16
 
 
 def test_model_with_too_many_tensors_is_refused() -> None:

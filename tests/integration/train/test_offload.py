@@ -1,17 +1,22 @@
-"""CPU offload: the gradients summed on the host are those of the whole batch."""
+"""CPU offload: gradients that are summed on the host, and the updates that they give."""
 
 from __future__ import annotations
+
+from pathlib import Path
 
 import pytest
 import torch
 
-from psyche_p2p.config import OptimizerConfig
 from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients
 from psyche_p2p.model.nn.transformer import initial_model
-from psyche_p2p.optim.optimizer import SignMuon
 from psyche_p2p.train.devices import offload
 from psyche_p2p.train.devices.offload import enable_offload
 from tests.support.model.configs import tiny_config
+from tests.support.train.audited_run import SMALLEST_BF16
+from tests.support.train.messages import close_round
+from tests.support.train.teams import measure_difference
+from tests.unit.train.test_distillation import OPTIMIZERS
+from tests.unit.train.test_step import make_command, make_config, open_trainer
 
 CPU = torch.device("cpu")
 
@@ -23,8 +28,7 @@ def test_gradients_are_summed_on_the_host_and_freed_on_the_device(
     monkeypatch.setattr(offload, "_AT_ONCE", 100)  # smaller than most tensors
     config = tiny_config(**experts)
     whole, offloaded = (initial_model(config, 0) for _ in range(2))
-    SignMuon(OptimizerConfig(), config, dict(offloaded.named_parameters()), offload_from=CPU)
-    sums = enable_offload(offloaded)
+    sums = enable_offload(offloaded, CPU)
     tokens_bt = torch.randint(0, config.vocab_size, (4, 9), generator=torch.Generator())
     accumulate_gradients(whole, tokens_bt)
     for _ in range(2):  # as when memory ran out once
@@ -37,3 +41,16 @@ def test_gradients_are_summed_on_the_host_and_freed_on_the_device(
         assert parameter.grad is not None
         error = torch.linalg.vector_norm(sums.tensors[name] - parameter.grad)
         assert error < 0.03 * torch.linalg.vector_norm(parameter.grad), name
+
+
+@pytest.mark.parametrize("optimizer", OPTIMIZERS)
+def test_update_is_that_of_one_device_within_bf16_rounding(tmp_path: Path, optimizer: str) -> None:
+    config = make_config(optimizer, SMALLEST_BF16)
+    offloaded, plain = (open_trainer(tmp_path, config, offload=mode) for mode in ("on", "off"))
+    assert offloaded._state.model.output_weight.dtype == torch.bfloat16
+    for index in range(2):
+        command = make_command(config, index, bits=8)
+        ours, theirs = offloaded.train(command), plain.train(command)
+        assert measure_difference(plain, ours, theirs) < 0.05
+        closed = close_round(command, ours)
+        assert offloaded.apply(closed).roots == plain.apply(closed).roots

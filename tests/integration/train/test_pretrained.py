@@ -17,6 +17,7 @@ from psyche_p2p.errors import ModelError
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import RoundIndex
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.node.training.snapshots import find_parameters_fault
 from psyche_p2p.runs.lora_defaults import add_lora
 from psyche_p2p.train.ipc.messages import Load, Save, Snapshot
@@ -65,8 +66,9 @@ def test_unsliceable_model_trains_whole_and_refuses_lora(tmp_path: Path) -> None
     trained = trainer.train(make_train(0, 0, 1, BITS))
     (root,) = trainer.apply(make_apply(0, (trained.commitment.blob_hash,), BITS)).roots
     assert root.hex() != config.resume.param_root
-    trainer.save(Save(str(tmp_path / "taken")))
-    assert open_checkpoint(tmp_path / "taken").compute_roots(config.model)[-1] == root
+    saved = trainer.save(Save(str(tmp_path / "taken")))
+    weight_roots = open_checkpoint(tmp_path / "taken").compute_roots(config.model)
+    assert bind_roots(weight_roots, saved.optimizer_roots) == (root,)
     with pytest.raises(ModelError, match="LoRA is not supported for 'known'"):
         add_lora(config, open_checkpoint(tmp_path / "known"), 4)
 

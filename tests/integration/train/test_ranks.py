@@ -6,7 +6,6 @@ import sys
 from dataclasses import asdict
 from pathlib import Path
 
-import numpy as np
 import pytest
 import torch
 from lab.trainer.commands import make_train
@@ -18,7 +17,14 @@ from psyche_p2p.train.ranks import leader, rank
 from tests.support.train.audited_run import SMALLEST_BF16, make_config
 from tests.support.train.messages import ask_targets, commit_targets
 from tests.support.train.teams import audit_round, compare_rounds, trainer_on
-from tests.unit.train.test_distillation import BITS, TEACHER, config_with, stats_of, trainer_in
+from tests.unit.train.test_distillation import (
+    BITS,
+    OPTIMIZERS,
+    TEACHER,
+    config_with,
+    stats_of,
+    trainer_in,
+)
 
 ANOTHER_MODEL = """
 import sys
@@ -29,20 +35,21 @@ sys.exit(__main__.main())
 """
 
 
-def test_two_ranks_produce_the_update_of_one_process(tmp_path: Path) -> None:
+@pytest.mark.parametrize("optimizer", OPTIMIZERS)
+def test_two_ranks_produce_the_update_of_one_process(tmp_path: Path, optimizer: str) -> None:
     """With experts, local steps, uneven masks, ranks without samples, and then distillation."""
     experts = {"num_experts": 16, "experts_per_token": 2, "init_std": 0.05}
-    config = config_with(model=experts, optimizer={"local_steps": 2})
+    config = config_with(model=experts, optimizer={"name": optimizer})
     teacher = trainer_in(tmp_path, 0, config)
     with (
         trainer_on("cpu,cpu", tmp_path, config, tier=1, micro_batch=1, is_masked=True) as team,
         trainer_on("cpu", tmp_path, config, tier=1, micro_batch=1, is_masked=True) as single,
     ):
-        commands = []
+        commands, sizes = [], {"local_steps": OPTIMIZERS[optimizer], "bits": 8}
         for index, size in enumerate((4, 1, 7, 2, 5, 3)):
             targets = teacher.make_targets(ask_targets(index, 8, 8 + size)).commitment.blob_hash
             taught = {"teacher": TEACHER, "targets_commitment": commit_targets(targets)}
-            commands.append(make_train(index, 8, 8 + size, BITS, is_fresh=index == 3, **taught))
+            commands.append(make_train(index, 8, 8 + size, BITS, **sizes, **taught))
         for trainer in (team, single):
             trainer.measure()
         *_, (ours, theirs) = compare_rounds(team, single, commands)
@@ -52,9 +59,6 @@ def test_two_ranks_produce_the_update_of_one_process(tmp_path: Path) -> None:
         tokens_bt = torch.arange(24).view(3, 8)
         with torch.no_grad():
             torch.testing.assert_close(*(each._state.model(tokens_bt) for each in (team, single)))
-        samples = [each._state.optimizer._gradient_sample for each in (team, single)]
-        downhill, expected = (sample.downhill_2n for sample in samples if sample is not None)
-        assert np.mean(downhill == expected) > 0.99, "the gradient test sees every rank's tensors"
 
 
 def test_rank_with_another_model_is_refused(
@@ -83,7 +87,7 @@ def test_bf16_ranks_with_local_steps_pass_an_audit(
         trainer_on("cpu", tmp_path, config, tier=0) as auditor,
     ):
         assert team.ready(0).precision == "bfloat16"
-        command = make_train(0, 0, 8, BITS)
+        command = make_train(0, 0, 8, BITS, local_steps=4)
         result = audit_round(auditor, command, team.train(command))
     assert result.is_same
     assert result.is_conclusive

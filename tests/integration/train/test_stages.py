@@ -113,9 +113,7 @@ def test_on_policy_stage_is_deterministic(data: SmallConversations, stack: ExitS
         student = load_student(student_of(data, seed=3), plan, stack)
         teacher = ModelTeacher(student_of(data, seed=2))
         StagedDistiller(student, plan, BatchSource(plan, data, None)).train_on_policy(teacher)
-        weights.append(
-            torch.cat([weight.flatten() for weight in student.optimizer.masters.values()])
-        )
+        weights.append(torch.cat([weight.flatten() for weight in student.masters.values()]))
     assert torch.equal(*weights)
 
 

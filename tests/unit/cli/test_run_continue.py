@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.config import RunConfig, load_run_config, run_id
+from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.files import write_atomically
 from psyche_p2p.ids import BlobHash, BlockHash, EpochIndex, Height, RoundIndex, Tier
@@ -207,7 +208,7 @@ def test_published_checkpoint_links_to_the_logs_root_and_only_unmodified_continu
         first_sample=4,
         tokens=512,
         certified=len(roots),
-        accounts=(),
+        accounts=Ledger(),
     )
     taken = checkpoints.carry_out(Decision(rounds, place, agreed, saved.optimizer_roots))
     assert taken is not None

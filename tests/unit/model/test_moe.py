@@ -6,8 +6,10 @@ from pathlib import Path
 
 import pytest
 import torch
+from lab.trainer.commands import make_train
 
-from psyche_p2p.ids import Tier
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
+from psyche_p2p.ids import BatchInterval, Tier
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.gradients import accumulate_gradients
@@ -16,6 +18,8 @@ from psyche_p2p.model.nn.transformer import Transformer, initial_model, initial_
 from psyche_p2p.model.spec.tiers import slice_state, tier_width
 from psyche_p2p.optim.working import WorkingCopy
 from tests.support.model.configs import tiny_config
+from tests.support.train.messages import close_round
+from tests.unit.train.test_step import make_config, open_trainer
 
 CONFIG = tiny_config(num_experts=6, experts_per_token=2)
 TOKENS = torch.randint(0, 61, (6, 25), generator=torch.Generator().manual_seed(0))
@@ -92,6 +96,30 @@ def test_momentum_does_not_move_an_expert_without_tokens() -> None:
     assert {name for name in state if torch.equal(state[name], before[name])} == {
         f"model.layers.0.mlp.experts.3.{part}_proj.weight" for part in ("gate", "up", "down")
     }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("optimizer", "peak_rate", "rounds", "steps"),
+    [("adamw", 3e-3, 300, 1), ("muloco", 1.2e-2, 60, 2)],
+)
+def test_experts_are_balanced_through_the_codec(
+    tmp_path: Path, optimizer: str, peak_rate: float, rounds: int, steps: int
+) -> None:
+    """Without the balancing term, the loads end at about 0 and above 3."""
+    experts = {"num_experts": 8, "experts_per_token": 2, "intermediate_size": 16, "max_tier": 0}
+    trainer = open_trainer(tmp_path, make_config(optimizer, experts | {"init_std": 0.02}))
+    trainer.gradients.micro_batch = 8
+    for index in range(rounds):
+        rate = learning_rate_to_bits(peak_rate * min((index + 1) / 10, 1 - 0.9 * index / rounds))
+        command = make_train(index, 16 * index, 16 * index + 8, rate, local_steps=steps, bits=2)
+        trainer.apply(close_round(command, trainer.train(command)))
+    state = trainer._state
+    state.working.load(state.masters)
+    state.model(torch.from_numpy(state.samples.train_samples(BatchInterval(5000, 5128)))[:, :-1])
+    least, *_, most = measure_loads(state.model)
+    print("LOADS", least, most)
+    assert 0.25 < least <= most < 2
 
 
 def test_slice_is_initialized_as_a_prefix_of_the_full_model() -> None:
