@@ -15,7 +15,7 @@ from safetensors.torch import load_file, save_file
 from psyche_p2p.cli.model.checkpoint import merge
 from psyche_p2p.cli.model.inference import evaluate_checkpoint
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator.state.schedule import compute_learning_rate, learning_rate_to_bits
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.identity import Identity
 from psyche_p2p.member.inputs import Roots
@@ -49,13 +49,10 @@ def make_trainer(
     return Trainer(open_training_state(setup), lambda _: None)
 
 
-def train(trainers: list[Trainer], config: RunConfig, rounds: int) -> set[Roots]:
+def train(trainers: list[Trainer], rounds: int) -> set[Roots]:
     """Train rounds of one sample per trainer, and return the set of final roots."""
-    roots: set[Roots] = set()
+    roots, rate = set[Roots](), learning_rate_to_bits(1e-2)
     for number in range(rounds):
-        tokens = range(number * config.round_tokens, (number + 1) * config.round_tokens)
-        total = rounds * config.round_tokens
-        rate = learning_rate_to_bits(compute_learning_rate(config.schedule, total, tokens))
         at = number * len(trainers)
         trained = [
             trainer.train(make_train(number, at + place, at + place + 1, rate))
@@ -79,7 +76,7 @@ def test_peers_with_different_base_precisions_get_the_same_adapters(
     trainers = [make_trainer(tmp_path, config, precision.value) for precision in BasePrecision]
     first = initial_roots(config.model, config.run.seed)[-1]
     assert {trainer.ready(0.0).roots for trainer in trainers} == {(first,)}
-    (roots,) = train(trainers, config, rounds=2)
+    (roots,) = train(trainers, rounds=2)
     assert roots != (first,)
 
 
@@ -88,7 +85,7 @@ def test_adapters_load_in_peft_and_merge_into_the_base(tmp_path: Path) -> None:
 
     config = make_pretrained_run(tmp_path, "qwen3", lora=4)
     trainer = make_trainer(tmp_path, config, "float32")
-    train([trainer], config, rounds=2)
+    train([trainer], rounds=2)
     taken, merged = tmp_path / "taken", tmp_path / "merged"
     trainer.save(Save(str(taken)))
     assert (taken / "chat_template.jinja").exists()
@@ -124,7 +121,7 @@ def test_loss_on_general_text_follows_the_weights(tmp_path: Path) -> None:
     tokenizer = json.loads(make_byte_tokenizer_files()["tokenizer.json"])
     (tmp_path / "known" / "tokenizer.json").write_text(json.dumps(tokenizer, indent=1))
     before = trainer.evaluate(Evaluate(1, has_general_text=True))
-    train([trainer], config, rounds=1)
+    train([trainer], rounds=1)
     after = trainer.evaluate(Evaluate(1, has_general_text=True))
     assert 0 < before.general_loss != after.general_loss != after.losses[0]
 

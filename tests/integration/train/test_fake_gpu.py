@@ -14,7 +14,8 @@ def test_fake_gpu_gets_only_supported_ops_and_no_extra_syncs() -> None:
     result = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False)
     assert result.returncode == 0, result.stderr
     report = json.loads(result.stdout)
-    assert len(report["kept"]) == 7
+    assert len(report["kept"]) == 10
+    assert all(any(name in kept for kept in report["kept"]) for name in ("adamw", "muloco"))
     assert all(report["kept"].values()), "GPU and CPU peers must keep identical weights"
     waits = {name: four - single for name, (single, four) in report["waits"].items()}
     assert waits == {"plain": 0, "experts": 3, "adapters": 0}, (

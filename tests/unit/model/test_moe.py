@@ -118,7 +118,6 @@ def test_experts_are_balanced_through_the_codec(
     state.working.load(state.masters)
     state.model(torch.from_numpy(state.samples.train_samples(BatchInterval(5000, 5128)))[:, :-1])
     least, *_, most = measure_loads(state.model)
-    print("LOADS", least, most)
     assert 0.25 < least <= most < 2
 
 
