@@ -41,6 +41,7 @@ def test_localnet_trains_its_budget_with_equal_roots(tmp_path: Path) -> None:
     options += [f"--set={change}" for change in SMALL_MODEL]
     subprocess.run([sys.executable, *program, *options], cwd=tmp_path, check=True)
     assert json.loads((tmp_path / "out.json").read_text())["roots_equal"]
+    assert (tmp_path / "network" / "tokens" / "speeches.bin").exists(), "it trains on English"
 
 
 @needs_namespaces

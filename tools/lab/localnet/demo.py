@@ -16,9 +16,13 @@ DEMO_RUN = Path(__file__).with_name("demo.toml")
 _TEXT = Path(__file__).with_name("speeches.txt.xz")
 
 
+def read_demo_text() -> bytes:
+    """Return the addresses, about 500 kB."""
+    return lzma.decompress(_TEXT.read_bytes())
+
+
 def write_demo_tokens(folder: Path) -> Path:
     """Write the text as a token file with a token for each byte, and return `folder`."""
-    text = lzma.decompress(_TEXT.read_bytes())
     folder.mkdir()
-    np.frombuffer(text, np.uint8).astype("<u2").tofile(folder / "speeches.bin")
+    np.frombuffer(read_demo_text(), np.uint8).astype("<u2").tofile(folder / "speeches.bin")
     return folder

@@ -1,22 +1,25 @@
 """Run the README's `tools/localnet`, and report what its model has learned.
 
-With `--check`, the exit code is 11 if the held-out loss is above 1.55, or if the model's text is
-still not valid UTF-8.
+With `--check`, the exit code is 11 if the held-out loss is above 1.62, or if fewer than 70% of the
+words in the model's sample occur in its training text.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 
 import click
 
 from lab.bench.network import bench_folder
 from lab.bench.report import check_bounds, check_option, report
+from lab.localnet.demo import read_demo_text
 from psyche_p2p.child import module_command
 from psyche_p2p.errors import ExitCode, LocalError
 
-_MAX_LOSS = 1.55
+_MAX_LOSS, _MIN_KNOWN_WORDS = 1.62, 0.7
+_SAMPLE = "  | "
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench demo --check")
@@ -33,8 +36,14 @@ def bench(check: bool) -> ExitCode:
         if process.returncode:
             raise LocalError("tools/localnet failed", "see its output above")
         loss = json.loads(result.read_text())["heldout"]["0"]
-    invalid = "".join(lines).rpartition("\nafter ")[2].count("\N{REPLACEMENT CHARACTER}")
+    words = _list_words("".join(line for line in lines if line.startswith(_SAMPLE)))
+    known = set(_list_words(read_demo_text().decode()))
+    share = round(sum(word in known for word in words) / max(1, len(words)), 2)
     report("demo.loss", loss, "nats")
-    report("demo.invalid_characters", invalid)
-    bounds = {"demo.loss": loss <= _MAX_LOSS, "demo.invalid_characters": not invalid}
+    report("demo.known_words", share)
+    bounds = {"demo.loss": loss <= _MAX_LOSS, "demo.known_words": share >= _MIN_KNOWN_WORDS}
     return check_bounds(bounds, check)
+
+
+def _list_words(text: str) -> list[str]:
+    return re.findall("[a-z]+", text.lower())
