@@ -203,7 +203,8 @@ def _describe_trial(model: Path, config: RunConfig) -> Iterator[str]:
     command = format_generate_command(model)
     if is_byte_level(config.model):
         prompt = _CODE_PROMPT if config.data.provider == "builtin" else _ENGLISH_PROMPT
-        yield from describe_sample(model, prompt)
+        if (model / "config.json").is_file():  # a whole model, not an adapter
+            yield from describe_sample(model, prompt)
         command = shlex.join(["psyche-peer", "generate", str(model), "--prompt", prompt])
     yield f"model           {model}"
     yield f"try it          {command}"
