@@ -41,7 +41,7 @@ from psyche_p2p.optim.optimizer import Vector, flush_tiny_
 ROUNDING = 1.125
 """An update may be this many times as long as the norm bound. Rounding to 2 bits adds 4%."""
 SUM_ROUNDING = 2 * ROUNDING
-"""The same for a shard's sum. A reducer cannot shorten it, and rounding at most doubles a value."""
+"""The factor for a shard's sum, which no reducer can shorten: rounding at most doubles it."""
 _LEAST_SUM_BITS = 2
 
 

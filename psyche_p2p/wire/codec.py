@@ -101,7 +101,7 @@ SPECS: dict[type[Any], Spec] = {
         (consensus_pb2.DESCRIPTOR, messages.Anchor, 8 * MIB - KIB),  # fits a frame of the log
         (consensus_pb2.DESCRIPTOR, messages.StoredStatement, MIB),
         (blob_pb2.DESCRIPTOR, messages.BlobHeader, 8 * MIB),
-        (blob_pb2.DESCRIPTOR, messages.ChunkManifest, MIB + 64 * KIB),
+        (blob_pb2.DESCRIPTOR, messages.ChunkManifest, 3 * MIB + 192 * KIB),
         (anti_entropy_pb2.DESCRIPTOR, messages.AntiEntropyDigest, GOSSIP_BODY_BYTES),
         (bulk_pb2.DESCRIPTOR, requests.BlobRequest, KIB),
         (bulk_pb2.DESCRIPTOR, requests.ExcerptRequest, KIB),

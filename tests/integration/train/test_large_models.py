@@ -34,8 +34,8 @@ from tests.support.model.configs import LLAMA_8B
 from tests.support.paths import ROOT
 from tests.support.train.teams import make_setup
 
-LARGEST = LLAMA_8B | {"num_layers": 8}
-"""2.8B parameters, whose snapshot with AdamW's moments just fits into a blob."""
+LARGEST = LLAMA_8B | {"num_layers": 34}
+"""8.5B parameters, whose snapshot with AdamW's moments just fits into a blob."""
 
 
 def of_shape(**shape: Any) -> RunConfig:
@@ -69,7 +69,7 @@ def test_header_and_manifest_of_the_largest_snapshot_round_trip() -> None:
 
 def test_model_too_large_for_a_snapshot_is_refused(tmp_path: Path) -> None:
     setup = Setup(
-        config=canonical_bytes(of_shape(**LARGEST | {"num_layers": 9})).decode(),
+        config=canonical_bytes(of_shape(**LARGEST | {"num_layers": 35})).decode(),
         store=str(tmp_path),
         store_bytes=1,
         peer="",
@@ -79,7 +79,7 @@ def test_model_too_large_for_a_snapshot_is_refused(tmp_path: Path) -> None:
         micro_batch=1,
         compile=False,
     )
-    with pytest.raises(ModelError, match=r"3\.01 billion parameters, .* 2\.84 billion at most"):
+    with pytest.raises(ModelError, match=r"8\.68 billion parameters, .* 8\.57 billion at most"):
         open_training_state(setup)
 
 

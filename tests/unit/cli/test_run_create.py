@@ -85,7 +85,7 @@ def test_model_too_large_to_transfer_is_refused(tmp_path: Path) -> None:
     path.write_text(text)
     result = CliRunner().invoke(run, ["create", str(path), "--out", str(tmp_path / "run")])
     assert isinstance(result.exception, ModelError)
-    output = "this model has 8.59 billion parameters, a run can train 2.84 billion at most; choose"
+    output = "this model has 8.59 billion parameters, a run can train 8.57 billion at most; choose"
     assert str(result.exception).startswith(output)
     assert not (tmp_path / "run").exists()
 
