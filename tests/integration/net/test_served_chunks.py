@@ -62,7 +62,7 @@ def test_manifest_of_largest_blob_fits_in_a_message(tmp_path: Path) -> None:
     """gRPC refuses messages that are larger than we allow."""
     hashes = (BlobHash(b"\xff" * 32),) * (MAX_BLOB_BYTES // CHUNK_BYTES)
     largest = ChunkManifest(MAX_BLOB_BYTES, hashes)
-    with pytest.raises(ValueError, match="at most 1114112 are allowed"):
+    with pytest.raises(ValueError, match="at most 3342336 are allowed"):
         encode(ChunkManifest(MAX_BLOB_BYTES + 1, (*hashes, hashes[0])))
     alice, bob, blob_hash = make_person("alice"), make_person("bob"), compute_blob_hash(largest)
 
