@@ -14,6 +14,7 @@ from lab.virtual.scenes import (
     find_log,
     list_dropped,
     read_commands,
+    read_saved_root,
     start_run,
 )
 from lab.virtual.world import World
@@ -24,7 +25,6 @@ from psyche_p2p.errors import (
     ExitCode,
     StorageError,
 )
-from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.observe.event_log import read_events
 from psyche_p2p.wire import Proposal, open_envelope
 from psyche_p2p.wire.commands import CloseRound
@@ -183,12 +183,11 @@ def test_ctrl_c_leaves_the_run_and_the_newest_weights(world: World) -> None:
     world.until_round(2)
     friend.interrupt()
     result = world.until_exit(friend)
-    saved = open_checkpoint(result.newest).manifest
-    assert saved is not None
+    saved = read_saved_root(result.newest)
     assert result.rounds >= 2
     world.until_training(founder)
     (applied,) = founder.seen(events.Applied, param_round=result.rounds)
-    assert saved.param_root.hex() == applied.roots[-1]
+    assert saved.hex() == applied.roots[-1]
     assert founder.seen(events.MemberChanged, peer=friend.id, what="withdrew")
     friend.start()
     world.until_training(friend)

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from lab.virtual.scenes import (
     ROUND_TOKENS,
+    read_saved_root,
     start_run,
     tiny_run,
 )
@@ -20,7 +21,6 @@ from psyche_p2p.errors import (
     Rejected,
 )
 from psyche_p2p.identity import Identity
-from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.node.network.invite_code import (
     make_voucher,
 )
@@ -54,9 +54,7 @@ def test_pause_leaves_equal_checkpoints_and_the_run_resumes_there(world: World) 
         first, *_, last = machine.seen(events.CheckpointWritten)
         assert (first.param_round, last.param_round) == (2, state.param_round)
         assert len(list(Path(last.folder).parent.iterdir())) <= 2
-        manifest = open_checkpoint(Path(last.folder)).manifest
-        assert manifest is not None
-        assert manifest.param_root in state.param_roots
+        assert read_saved_root(Path(last.folder)) in state.param_roots
         text = (Path(last.folder) / MODEL_CARD_FILE).read_text()
         from_the_log.add(text.partition("## Evaluation")[0])
     (text,) = from_the_log

@@ -81,7 +81,7 @@ def test_named_teacher_scores_its_students_rollouts(world: World) -> None:
     taught = ("enabled=true", f'teachers=["{teacher.id}"]', "top_k=8")
     on_policy = ("on_policy.enabled=true", "on_policy.prompt_tokens=24")
     world.start_run(
-        tiny_run(lasting(_ROUNDS), *(f"distillation.{key}" for key in taught + on_policy))
+        tiny_run(*ADAMW, lasting(_ROUNDS), *(f"distillation.{key}" for key in taught + on_policy))
     )
     finish(world, students)
     assert all(student.has_logged("distillation stats") for student in students)

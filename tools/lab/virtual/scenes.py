@@ -11,7 +11,9 @@ from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import parse_changes, with_changes
 from psyche_p2p.coordinator.blocks import decode_command
 from psyche_p2p.events import MemberChanged, PeerFaulted
-from psyche_p2p.ids import Height
+from psyche_p2p.ids import Height, ParamRoot
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.node.storage.block_log import copied_log
 
 ROUND_TOKENS = 12 * 32
@@ -80,6 +82,14 @@ def until_accused(world: World, accused: Machine, reason: str) -> None:
         return any(reason in fault.reason for fault in machine.seen(PeerFaulted, peer=accused.id))
 
     world.until(lambda: all(has_accused(m) for m in world.machines if m is not accused))
+
+
+def read_saved_root(folder: Path) -> ParamRoot:
+    """Return the root in the log that a checkpoint's weights are bound to."""
+    manifest = open_checkpoint(folder).manifest
+    assert manifest is not None, "a peer wrote it"
+    assert manifest.origin is not None, "in a run of this version"
+    return bind_roots([manifest.param_root], manifest.origin.optimizer_roots[-1:])[0]
 
 
 def find_log(machine: Machine) -> Path:
