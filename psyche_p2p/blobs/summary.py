@@ -111,7 +111,7 @@ def summarise_update(shapes: Mapping[str, tuple[int, ...]], strips: Strips) -> l
     sums = {name: np.zeros(3) for name in shapes}
     for name, values in strips:
         counts = np.count_nonzero(values), np.count_nonzero(np.greater(values, 0))
-        sums[name] += *counts, _summarise_dense(name, values).norm ** 2
+        sums[name] += np.array([*counts, _summarise_dense(name, values).norm ** 2])
     size = sum(map(math.prod, shapes.values()))
     rows = [(name, shapes[name], sums[name]) for name in shapes]
     rows.append(("total", (size,), sum(sums.values(), np.zeros(3))))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from psyche_p2p.blobs import BlobStore, read_layout
 from psyche_p2p.blobs.folders import StoreFolders
@@ -146,12 +146,13 @@ def _reexecute(setup: Setup, work: Work, progress: Progress) -> Reexecuted | Non
         if header.tier < setup.tier:
             progress.on_message(f"{name} trains tier {header.tier}: audit it from such a peer")
             return None
+        stated: Any = header.base_precision or BasePrecision.FLOAT32.value  # witnesses checked it
         theirs = replace(
             setup,
             peer=work.update.trainer,
             tier=header.tier,
             helper=header.helper,
-            base_precision=header.base_precision or BasePrecision.FLOAT32.value,
+            base_precision=stated,
         )
         return replay(open_training_state(theirs), work)
     except (ModelError, StorageError) as error:

@@ -30,7 +30,7 @@ def compute_gradient(precision: Precision) -> Tensor:
 def compute_steps(precision: Precision) -> Tensor:
     matrices = torch.randn(3, 16, 24, generator=torch.Generator().manual_seed(0))
     named = {f"model.layers.{index}.weight": matrix for index, matrix in enumerate(matrices)}
-    muon_step_(named, precision.dtype)
+    muon_step_(named, torch.ones(1), precision.dtype)
     return matrices
 
 

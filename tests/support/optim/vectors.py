@@ -31,7 +31,7 @@ from tests.support.train.teams import make_setup
 FILE = Path(__file__).parent / "vectors.json"
 TOLERANCE = 1e-3
 """Relative to a tensor's norm."""
-LONG_WAYS = {way.name: way for way in (Way("adamw", 1000), Way("muloco", 1000))}
+LONG_WAYS: dict[str, Way] = {way.name: way for way in (Way("adamw", 1000), Way("muloco", 1000))}
 """Too long for a unit test: tests/integration/optim and tests/nightly/optim check these."""
 _MODEL = {
     "vocab_size": 256,
@@ -48,7 +48,7 @@ _MUON_SHAPES = ((256, 300), (257, 300), (600, 257))
 
 def compute_vectors(stored: Mapping[str, Any] | None = None) -> dict[str, Any]:
     """Compute all vectors; the long ones are taken from `stored`, if it is given."""
-    names = tuple(LONG_WAYS)
+    names = [way.name for way in LONG_WAYS.values()]
     steps = {f"{name}, {n} shards": take_steps(Way(name, 8, n)) for name in names for n in (1, 2)}
     matrices = {f"x.layers.{shape}": _draw(str(shape), shape) for shape in _MUON_SHAPES}
     muon_step_(matrices, torch.ones(1), torch.float32)

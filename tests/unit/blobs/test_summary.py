@@ -46,7 +46,7 @@ def test_strips_of_a_tensor_add_up() -> None:
     first = [("a", np.array([[3.0, 0, 1]])), ("a", np.array([[-4.0, 0, 0]]))]
     second = [("a", np.array([[1.0, 1, -1]])), ("a", np.array([[-1.0, 1, 0]]))]
     summary, _ = summarise_update({"a": (2, 3)}, first)
-    assert (summary.nonzero, summary.positive, summary.norm) == (3, 2, pytest.approx(26**0.5))
+    assert [summary.nonzero, summary.positive, summary.norm] == pytest.approx([3, 2, 26**0.5])
     assert compare_updates(first, second) == {"a": Overlap(3, 2, 0, 2)}
 
 

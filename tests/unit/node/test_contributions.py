@@ -408,7 +408,7 @@ BAD_UPDATES: dict[str, tuple[Callable[[Harness], SealedBlob], str]] = {
     ),
     "huge scales": (
         lambda harness: harness.update(
-            [replace(s, codes_b=s.codes_b | 255) for s in harness.stripes()]
+            [replace(s, codes_b=np.full_like(s.codes_b, 255)) for s in harness.stripes()]
         ),
         "at most 1.125 is allowed",
     ),

@@ -83,7 +83,7 @@ class StandIn:
                 return self._speed
             case messages.Evaluate(samples=samples, tiers=tiers):
                 losses = (_LOSS,) * len(tiers)
-                return messages.Evaluated(tiers, losses, samples, (self._loss,) * samples)
+                return messages.Evaluated(tiers, losses, samples, (_LOSS,) * samples)
             case messages.Save(folder=folder):
                 return messages.Saved(folder, self._roots[-1])
             case messages.Snapshot():

@@ -88,7 +88,7 @@ class Machine:
     @property
     def replica(self) -> Replica:
         """The trainer's replicated state, which changes as soon as a command begins."""
-        replica = self._trainer and self._trainer.replica
+        replica = None if self._trainer is None else self._trainer.replica
         assert replica is not None, f"{self} holds no model"
         return replica
 

@@ -38,7 +38,7 @@ def load_base(base: str) -> Any:
 def add_adapters(job: Job) -> Any:
     """Load the base model, and give it new adapters."""
     torch.manual_seed(job["seed"])
-    lora = LoraConfig(r=job["rank"], lora_alpha=job["alpha"], target_modules="all-linear")  # type: ignore[arg-type]
+    lora = LoraConfig(r=job["rank"], lora_alpha=job["alpha"], target_modules="all-linear")
     return get_peft_model(load_base(job["base"]), lora)
 
 
