@@ -25,6 +25,7 @@ from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact
 from psyche_p2p.net.limits import CallLimits
 from psyche_p2p.net.sync.swarm import Swarm, SwarmLimits
 from psyche_p2p.node.training.parameter_source import ParameterSource
+from psyche_p2p.optim.replica import Replica
 from psyche_p2p.train.ipc.formats import ANY_EPOCH
 from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.requests import ParameterOffer, RunDescription
@@ -40,7 +41,7 @@ from tests.support.net.builders import (
 )
 from tests.support.timeouts import NEVER_S
 
-CONFIG = make_config(model={"vocab_size": 11_000})
+CONFIG = make_config(model={"vocab_size": 2_300}, optimizer={"name": "adamw"})
 RUN = run_id(CONFIG)
 DONORS = [make_person(f"donor {number}") for number in range(4)]
 JOINER = make_person("joiner")
@@ -54,7 +55,7 @@ VALUES = {
 SEALED: SealedBlob = seal_dense(
     BlobKind.PARAMETERS,
     Origin(RUN, ANY_EPOCH, RoundIndex(0), Tier(0), schema_hash(model_schema(CONFIG.model))),
-    VALUES,
+    Replica(CONFIG.optimizer, CONFIG.model, Tier(0)).to_arrays(Tier(0)) | VALUES,
 )
 CHUNKS = len(SEALED.manifest.chunks)
 OFFER = ParameterOffer(Tier(0), RoundIndex(0), SEALED.blob_hash, SEALED.manifest.size_bytes)

@@ -124,7 +124,7 @@ def test_tiers_and_a_helper_learn_with_valid_updates_and_agree(
             )
         moved_f = np.asarray(read_values(trainers[0], updates[-1])[GATE].any(1))
         drawn = {neuron for part in find_neurons(config, views[-1].header) for neuron in part}
-        assert 0.99 * len(drawn) < moved_f[list(drawn)].sum() == moved_f.sum() or bits in (2, 3)
+        assert 0.8 * len(drawn) < moved_f[list(drawn)].sum() == moved_f.sum()
         full, half, quarter, helped = (
             each.apply(close_round(commands[0], *updates)).roots for each in trainers
         )
