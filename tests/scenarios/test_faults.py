@@ -14,7 +14,6 @@ from lab.virtual.scenes import (
     find_log,
     list_dropped,
     read_commands,
-    read_saved_root,
     start_run,
 )
 from lab.virtual.world import World
@@ -25,6 +24,8 @@ from psyche_p2p.errors import (
     ExitCode,
     StorageError,
 )
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.observe.event_log import read_events
 from psyche_p2p.wire import Proposal, open_envelope
 from psyche_p2p.wire.commands import CloseRound
@@ -183,7 +184,9 @@ def test_ctrl_c_leaves_the_run_and_the_newest_weights(world: World) -> None:
     world.until_round(2)
     friend.interrupt()
     result = world.until_exit(friend)
-    saved = read_saved_root(result.newest)
+    manifest, (_, moments) = open_checkpoint(result.newest).manifest, friend.replica.compute_roots()
+    assert manifest is not None
+    (saved,) = bind_roots([manifest.param_root], moments[-1:])  # the log may not have it yet
     assert result.rounds >= 2
     world.until_training(founder)
     (applied,) = founder.seen(events.Applied, param_round=result.rounds)
