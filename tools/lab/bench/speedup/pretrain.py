@@ -38,30 +38,30 @@ METHODS: dict[str, Callable[[Entry], Result]] = {
 RIVALS = tuple(name for name in METHODS if name != OURS)
 MIN_TIER_SHARE = 0.8
 
-# Recipes were chosen on seed 100 (docs/benchmarks.md).
+# docs/benchmarks.md says which recipes were tuned, on seed 100.
 ALONE = {1.0: Recipe(0.012, 4), 1.4: Recipe(0.012, 4), 2.5: Recipe(0.01, 8), 3.8: Recipe(0.01, 8)}
 """By the run's length, in `SECONDS`. The bounds are among these, so they need no interpolation."""
 PEERS = {
-    (1, 1): (Recipe(0.015, 4), 1.4),
-    (1, 1, 1, 1): (Recipe(0.015, 4), 2.5),
-    (1,) * 8: (Recipe(0.015, 4), 3.8),
-    (4, 1, 1, 1, 1): (Recipe(0.015, 4), 1.3),
+    (1, 1): (Recipe(0.013, 4), 1.4),
+    (1, 1, 1, 1): (Recipe(0.015, 8), 2.5),
+    (1,) * 8: (Recipe(0.015, 8), 3.8),
+    (4, 1, 1, 1, 1): (Recipe(0.013, 4), 1.3),
 }
 """By speeds: the recipe, and the least speedup in tokens a peer."""
 LINKS_MBIT = {(4, 4, 4, 1): 0.94, (16, 4, 1): 0.375}
 """A run can send 2,150 or 860 bits a parameter; eight GPUs at 20 Mbit/s have 810 for 135M."""
 RECIPES = {
     (4, 4, 4, 1): {
-        OURS: Recipe(0.015, 4, local_steps=16),
-        "ddp": Recipe(0.03, 32, machines=3),
-        "diloco": Recipe(0.015, 4, local_steps=48, machines=3, outer_momentum=0.4),
-        "hivemind": Recipe(0.015, 4, local_steps=64, machines=3),
+        OURS: Recipe(0.015, 8),
+        "ddp": Recipe(0.025, 32, machines=3),
+        "diloco": Recipe(0.012, 8, local_steps=24, machines=3, outer_momentum=0.4),
+        "hivemind": Recipe(0.012, 8, local_steps=32, machines=3),
     },
     (16, 4, 1): {
-        OURS: Recipe(0.015, 4, local_steps=64),
-        "ddp": Recipe(0.03, 64, machines=2),
-        "diloco": Recipe(0.015, 4, local_steps=128, machines=2, outer_momentum=0.2),
-        "hivemind": Recipe(0.015, 4, local_steps=128, machines=2),
+        OURS: Recipe(0.012, 4, local_steps=48),
+        "ddp": Recipe(0.025, 64, machines=2),
+        "diloco": Recipe(0.012, 4, local_steps=128, machines=2, outer_momentum=0.2),
+        "hivemind": Recipe(0.012, 4, local_steps=128, machines=2),
     },
 }
 
