@@ -1,9 +1,9 @@
-"""The parts that check recipes, with the package's optimizers in one process and no clock."""
+"""The parts that check the recipes of fine-tuning, in one process and without a clock."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -122,8 +122,8 @@ def parity(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool
 def lora_rate(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
     """Check that the default learning rate of LoRA gains 90% of what the best one does.
 
-    A peer trains SmolLM2-135M and distilgpt2 for 96 rounds of 2 x 64 tokens; with --quick, only
-    distilgpt2. Its adapters are never exported, which is all that `run create` refuses for it.
+    SmolLM2-135M and distilgpt2 train for 96 rounds of 2 x 64 tokens; with --quick, only distilgpt2.
+    Peers have no LoRA for the latter, so peft trains both: `parity` checks that peers follow it.
     """
     torch.set_num_threads(1)
     with bench_folder(keep) as folder:
@@ -139,22 +139,31 @@ def _sweep_lora(model: str, seed: int, folder: Path) -> Iterator[Figure]:
     setting = make_lora_setting(base, tokens, (2,), _ROUNDS, _seeded(seed))
     default = setting.config.schedule.learning_rate
     rates = [factor * default for factor in _RATE_FACTORS]
-    gains = _sweep(setting, rates, _HELDOUT_SAMPLES, folder, f"{name}-{seed}")
+    gains = _sweep(setting, rates, partial(_train_peft, base), folder, f"{name}-{seed}")
     yield from (Figure(f"{name}.{rate:g}.gain", gain, "nats") for rate, gain in gains.items())
     yield Figure(f"{name}.share", gains[default] / max(gains.values()), least=MIN_RATE_SHARE)
 
 
+def _train_peft(base: Path, setting: Setting, *, trains: bool) -> float:
+    model = peft_alone.add_adapters(job := make_job(setting, base))
+    if trains:
+        peft_alone.train(model, job)
+    heldout_bt = torch.from_numpy(setting.samples.heldout_samples(0, _HELDOUT_SAMPLES))
+    return measure_loss(model, heldout_bt)
+
+
+def _train_peers(setting: Setting, *, trains: bool) -> float:
+    return setting.measure(Simulation(setting).run() if trains else setting.make_model())[0]
+
+
 def _sweep(
-    setting: Setting, rates: Sequence[float], heldout: int, folder: Path, name: str
+    setting: Setting, rates: Sequence[float], train: Callable[..., float], folder: Path, name: str
 ) -> dict[float, float]:
     """Return the fall of the held-out loss at each learning rate."""
 
     def measure(rate: float) -> Result:
-        if not rate:
-            return {"loss": setting.measure(setting.make_model(), heldout)[0]}
-        config = with_changes(setting.config, {"schedule.learning_rate": rate})
-        model = Simulation(replace(setting, config=config)).run()
-        return {"loss": setting.measure(model, heldout)[0]}
+        config = with_changes(setting.config, {"schedule.learning_rate": rate} if rate else {})
+        return {"loss": train(replace(setting, config=config), trains=bool(rate))}
 
     losses = {
         r: remember(folder, f"{name}-{r:g}", partial(measure, r))["loss"] for r in (0, *rates)
@@ -187,7 +196,7 @@ def optimizers(seed: int, quick: bool, keep: Path | None, as_json: bool, check: 
         for name, rates in _FULL_RATES.items():
             setting = make_setting(late, 16 * rounds, {"optimizer.name": name})
             setting = replace(setting, pretrained=torch.load(path))
-            gains = _sweep(setting, rates, 256, folder, f"full-{name}-{rounds}-{seed}")
+            gains = _sweep(setting, rates, _train_peers, folder, f"full-{name}-{rounds}-{seed}")
             figures += [Figure(f"{name}.{rate:g}.gain", gains[rate], "nats") for rate in rates]
             best[name] = max(gains.values())
     share = Figure("share", best[FULL_OPTIMIZER] / max(best.values()), least=MIN_RATE_SHARE)
