@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import click
-import numpy as np
 import torch
 from peft import set_peft_model_state_dict
 from tokenizers import Tokenizer
@@ -26,8 +25,8 @@ from lab.bench.speedup.figures import (
     shared_options,
 )
 from lab.bench.speedup.finetune import MODEL, RANK, make_job, measure_loss
-from lab.simulate_training import Setting, Simulation, train_dense
-from lab.text import make_samples, read_speeches, tokenize_speeches
+from lab.simulate_training import Setting, Simulation
+from lab.text import make_samples, read_speeches
 from psyche_p2p.config import LoRAConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.tokens import READ_ONLY
@@ -43,9 +42,7 @@ _MODELS = (MODEL, "distilbert/distilgpt2")
 _YEARS = range(2009, 2021)
 _LENGTH, _HELDOUT_SAMPLES, _ROUNDS = 64, 32, 96
 _RATE_FACTORS = (0.4, 1.0, 2.5, 6.0)
-_FULL_RATES = {"adamw": (5e-4, 1e-3, 2e-3, 4e-3), "muloco": (1e-3, 2e-3, 4e-3, 8e-3)}
-_EARLY_SHARE = 0.8
-"""The addresses before about 1960, on which the small model is pre-trained."""
+_FULL_MODEL, _FULL_RATES = "EleutherAI/pythia-14m", (4e-5, 1e-4, 2.5e-4)
 
 
 def make_lora_setting(
@@ -75,6 +72,11 @@ def compare_with_peft(setting: Setting, base: Path) -> Result:
     losses = {"peers": measure(Simulation(setting).run()), "before": measure(setting.make_model())}
     peft_alone.train(rival, job)
     return losses | {"peft": measure_loss(rival, heldout_bt)}
+
+
+def _encode_speeches(base: Path) -> list[int]:
+    tokenizer = Tokenizer.from_file(str(base / "tokenizer.json"))
+    return list(tokenizer.encode(read_speeches(_YEARS).decode()).ids)
 
 
 def _encode_chats(base: Path) -> list[int]:
@@ -134,9 +136,7 @@ def lora_rate(seed: int, quick: bool, keep: Path | None, as_json: bool, check: b
 
 def _sweep_lora(model: str, seed: int, folder: Path) -> Iterator[Figure]:
     base, name = find_model(model), Path(model).name
-    tokenizer = Tokenizer.from_file(str(base / "tokenizer.json"))
-    tokens = tokenizer.encode(read_speeches(_YEARS).decode()).ids
-    setting = make_lora_setting(base, tokens, (2,), _ROUNDS, _seeded(seed))
+    setting = make_lora_setting(base, _encode_speeches(base), (2,), _ROUNDS, _seeded(seed))
     default = setting.config.schedule.learning_rate
     rates = [factor * default for factor in _RATE_FACTORS]
     gains = _sweep(setting, rates, partial(_train_peft, base), folder, f"{name}-{seed}")
@@ -177,27 +177,22 @@ def _sweep(
 def optimizers(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
     """Check that the default optimizer of full fine-tuning gains 90% of what the better one does.
 
-    AdamW pre-trains the model of `pretrain` on the earlier addresses. Two peers then fine-tune it
-    on the later ones, at several learning rates, for 96 rounds of 16 x 64 tokens; with --quick, 32.
+    Two peers fine-tune all weights of Pythia-14M, at several learning rates, for 96 rounds of
+    16 x 64 tokens; with --quick, 32.
     """
     torch.set_num_threads(1)
     rounds, figures, best = 32 if quick else _ROUNDS, list[Figure](), {}
+    checkpoint = open_checkpoint(base := find_model(_FULL_MODEL))
+    model, tokens = checkpoint.config.model_copy(update={"max_tier": 0}), _encode_speeches(base)
     with bench_folder(keep) as folder:
-        tokens = tokenize_speeches(contest.MODEL.vocab_size, folder)
-        early, late = np.split(tokens, [int(_EARLY_SHARE * len(tokens))])
-
-        def make_setting(text: Any, samples: int, changes: dict[str, Any]) -> Setting:
-            config = contest.make_config(contest.MODEL, _LENGTH, samples, seed, changes)
-            return Setting(config, make_samples(text, config.data), (8, 8))
-
-        if not (path := folder / f"pretrained-{seed}.pt").exists():
-            pretraining = make_setting(early, 4 * contest.SAMPLES, {"schedule.learning_rate": 6e-3})
-            torch.save(train_dense(pretraining, "adamw").state_dict(), path)
-        for name, rates in _FULL_RATES.items():
-            setting = make_setting(late, 16 * rounds, {"optimizer.name": name})
-            setting = replace(setting, pretrained=torch.load(path))
-            gains = _sweep(setting, rates, _train_peers, folder, f"full-{name}-{rounds}-{seed}")
-            figures += [Figure(f"{name}.{rate:g}.gain", gains[rate], "nats") for rate in rates]
+        for name in ("adamw", "muloco"):
+            changes = {"optimizer.name": name, "data.heldout_fraction": 0.2}
+            config = contest.make_config(model, _LENGTH, 16 * rounds, seed, changes)
+            samples, weights = make_samples(tokens, config.data), checkpoint.read_state()
+            setting = Setting(config, samples, (8, 8), pretrained=weights)
+            label = f"pythia-{name}-{rounds}-{seed}"
+            gains = _sweep(setting, _FULL_RATES, _train_peers, folder, label)
+            figures += [Figure(f"{name}.{rate:g}.gain", gains[rate], "nats") for rate in gains]
             best[name] = max(gains.values())
     share = Figure("share", best[FULL_OPTIMIZER] / max(best.values()), least=MIN_RATE_SHARE)
     return print_figures("optimizers", [*figures, share], as_json, check)
