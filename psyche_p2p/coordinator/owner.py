@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 
 from psyche_p2p.coordinator.membership import ban, invite, with_applicants
-from psyche_p2p.coordinator.payouts import mark_paid
 from psyche_p2p.coordinator.state.amendments import amend
+from psyche_p2p.coordinator.state.payouts import mark_paid
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_phase
 from psyche_p2p.coordinator.state.signed import Verify, require_signed

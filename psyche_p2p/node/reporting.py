@@ -13,7 +13,7 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import State, learning_rate_from_bits
 from psyche_p2p.coordinator.audits import has_auditor
 from psyche_p2p.coordinator.misconduct import find_misconduct
-from psyche_p2p.coordinator.payouts import count_points
+from psyche_p2p.coordinator.state.payouts import count_points
 from psyche_p2p.errors import StorageError
 from psyche_p2p.files import write_atomically
 from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id

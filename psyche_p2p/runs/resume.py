@@ -15,7 +15,7 @@ from psyche_p2p.config.schema import MAX_CREDITS, CarriedCredit
 from psyche_p2p.consensus.anchors import verify_entries
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import begin_log
-from psyche_p2p.coordinator.payouts import VestingHistory, count_points, get_paid_epoch
+from psyche_p2p.coordinator.state.payouts import VestingHistory, count_points, get_paid_epoch
 from psyche_p2p.errors import ConfigError, ModelError, VersionError
 from psyche_p2p.ids import ParamRoot, PeerId
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointOrigin

@@ -18,7 +18,7 @@ from psyche_p2p.cli.terminal import Sheet, print_sheets
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import BrokenLog
-from psyche_p2p.coordinator.payouts import Statement, VestingHistory, get_paid_epoch
+from psyche_p2p.coordinator.state.payouts import Statement, VestingHistory, get_paid_epoch
 from psyche_p2p.errors import ConfigError, ExitCode, Rejected, RemoteError, WireError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.ids import EpochIndex

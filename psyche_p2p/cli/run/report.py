@@ -9,7 +9,7 @@ from typing import Any
 from psyche_p2p.cli.terminal import Sheet
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.payouts import count_points, get_paid_epoch
+from psyche_p2p.coordinator.state.payouts import count_points, get_paid_epoch
 from psyche_p2p.events import RunFound
 from psyche_p2p.ids import Height, PeerId, short_id
 from psyche_p2p.node.reporting import explain_stall, run_event

@@ -16,7 +16,7 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.canonical import list_differences
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import BrokenLog
-from psyche_p2p.coordinator.payouts import mark_paid
+from psyche_p2p.coordinator.state.payouts import mark_paid
 from psyche_p2p.errors import ConfigError, Rejected, StorageError, VersionError, WireError
 from psyche_p2p.files import write_atomically
 from psyche_p2p.node.founding import fill_template, records_founding

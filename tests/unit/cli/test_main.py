@@ -135,7 +135,7 @@ def test_run_show_output_loads_as_the_same_run() -> None:
         for text in (shown, (CONFIGS / "nano.toml").read_text())
     )
     assert written == original
-    assert "pipeline_depth = 1  # default" in shown
+    assert "overlap = true  # default" in shown
     assert "hidden_size = 128\n" in shown
 
 

@@ -7,7 +7,7 @@ import pytest
 from psyche_p2p import events
 from psyche_p2p.cli.run.report import report_run
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.payouts import VestingHistory, count_points
+from psyche_p2p.coordinator.state.payouts import VestingHistory, count_points
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import EpochIndex
 from psyche_p2p.node.reporting import report_step

@@ -19,7 +19,7 @@ from psyche_p2p.cli.inspection.log import verify_log
 from psyche_p2p.consensus.anchors import find_first_needed_round
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import BrokenLog, encode_log_entry, encode_log_head
-from psyche_p2p.coordinator.payouts import VestingHistory
+from psyche_p2p.coordinator.state.payouts import VestingHistory
 from psyche_p2p.ids import EpochIndex, Height
 from psyche_p2p.node.log_sync import Replay
 from psyche_p2p.node.options import TrustedBlock

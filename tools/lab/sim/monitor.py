@@ -17,7 +17,7 @@ from psyche_p2p.coordinator import (
     seed_message,
 )
 from psyche_p2p.coordinator.audits import find_audit, is_suspect
-from psyche_p2p.coordinator.payouts import Statement
+from psyche_p2p.coordinator.state.payouts import Statement
 from psyche_p2p.identity import SEED_CONTEXT
 from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RunId, StateRoot
 from psyche_p2p.wire import Block, DecidedBlock, Envelope, Phase, Proposal, Role, Vote, VoteStep

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from lab.sim.peer import Environment
 from lab.sim.schedule import OrderKind
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.payouts import VestingHistory, get_paid_epoch
+from psyche_p2p.coordinator.state.payouts import VestingHistory, get_paid_epoch
 from psyche_p2p.errors import Rejected
 from psyche_p2p.member.member import Keys
 from psyche_p2p.wire import Envelope
