@@ -82,8 +82,10 @@ def _choose(state: State, sizing: Sizing) -> Sizing:
     if sizing.growth > most:
         return replace(sizing, growth=most)
     is_futile = 0 < 9 * sizing.futile_permille < 10 * best  # until the waits get longer
-    if sizing.bits > rules.min_bits and _is_gain(best, WHOLE_PERMILLE) and not is_futile:
-        bits = rules.min_bits if 3 * busy < 2 * WHOLE_PERMILLE else sizing.bits // 2
+    bits = rules.min_bits if 3 * busy < 2 * WHOLE_PERMILLE else sizing.bits // 2
+    # a machine that slows down looks like short waits, which are not worth the loss of plain signs
+    is_waiting = best < rules.min_busy_permille if bits == 1 else _is_gain(best, WHOLE_PERMILLE)
+    if sizing.bits > rules.min_bits and is_waiting and not is_futile:
         tried = replace(sizing, bits=bits, before_bits=sizing.bits, before_permille=busy)
         return _defer_probe(state, tried)
     if best < rules.min_busy_permille and sizing.growth < most:

@@ -110,6 +110,15 @@ def test_bits_return_if_the_link_is_not_the_cause_of_the_waits() -> None:
     assert run.list_changes(24) == [(4, 1), (1, 1), (4, 1), (4, 3)]
 
 
+def test_machines_that_slow_down_for_some_rounds_do_not_cause_plain_signs() -> None:
+    """Each slowdown ends by itself, just as if the fewer bits had helped."""
+    run, sizes = start(), []
+    for slowdown in (0.12, 0.0) * 3:
+        run.fixed_ms = round(TRAIN_MS * (1 + 2 * slowdown))
+        sizes += run.play(4)
+    assert min(sizes) == (2, 1)
+
+
 def test_bits_that_did_not_help_are_tried_again_once_the_link_slows_down() -> None:
     run = start(fixed_ms=1200)
     assert run.list_changes(16) == [(4, 1), (2, 1), (4, 1)]
