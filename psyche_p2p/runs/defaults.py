@@ -19,7 +19,7 @@ from psyche_p2p.runs.plan import BASE_BATCH, CHECKPOINTS
 OPTIMIZER_KEY, _RATE_KEY = "optimizer.name", "schedule.learning_rate"
 LORA_OPTIMIZER = "adamw"
 FULL_OPTIMIZER = "adamw"
-_LORA_RATE = {"adamw": 5e-4, "muloco": 1e-3}
+_LORA_RATE = {"adamw": 1e-3, "muloco": 1e-3}
 _FULL_RATE_TIMES_WIDTH = {"adamw": 0.04, "muloco": 0.1}
 """Learning rate times hidden size in full fine-tuning: AdamW's usual 2e-5 at a width of 2,048."""
 _NARROWEST_FULL = 400

@@ -88,7 +88,7 @@ class _Request:
     "--learning-rate",
     type=_POSITIVE,
     help="The peak learning rate. A higher one learns more of the data, and forgets more of the "
-    "rest.  [default: 0.04 / hidden size, at most 1e-4; 5e-4 with --lora-rank]",
+    "rest.  [default: 0.04 / hidden size, at most 1e-4; 1e-3 with --lora-rank]",
 )
 @click.option(
     "--sequence-length",

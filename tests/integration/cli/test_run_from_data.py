@@ -81,7 +81,7 @@ def test_lora_has_the_defaults_of_peft_with_adamw(tmp_path: Path, model: Path) -
     result = create(model, chats, tmp_path / "run", "--lora-rank", "4")
     assert result.exit_code == 0, result.output + repr(result.exception)
     config = load_run_config(tmp_path / "run" / "run.toml")
-    assert (config.optimizer.name, config.schedule.learning_rate) == ("adamw", 5e-4)
+    assert (config.optimizer.name, config.schedule.learning_rate) == ("adamw", 1e-3)
     assert config.model.lora.alpha == 8
 
 

@@ -41,7 +41,7 @@ AS_DDP = {"optimizer.bits": 8, "optimizer.overlap": False, "optimizer.max_grad_n
 _MODELS = (MODEL, "distilbert/distilgpt2")
 _YEARS = range(2009, 2021)
 _LENGTH, _HELDOUT_SAMPLES, _ROUNDS = 64, 32, 96
-_RATE_FACTORS = (0.4, 1.0, 2.5, 6.0)
+_LORA_RATES = (2e-4, 5e-4, 1.25e-3, 3e-3)
 _FULL_MODEL, _FULL_RATES = "EleutherAI/pythia-14m", (4e-5, 1e-4, 2.5e-4)
 
 
@@ -138,7 +138,7 @@ def _sweep_lora(model: str, seed: int, folder: Path) -> Iterator[Figure]:
     base, name = find_model(model), Path(model).name
     setting = make_lora_setting(base, _encode_speeches(base), (2,), _ROUNDS, _seeded(seed))
     default = setting.config.schedule.learning_rate
-    rates = [factor * default for factor in _RATE_FACTORS]
+    rates = sorted({default, *_LORA_RATES})
     gains = _sweep(setting, rates, partial(_train_peft, base), folder, f"{name}-{seed}")
     yield from (Figure(f"{name}.{rate:g}.gain", gain, "nats") for rate, gain in gains.items())
     yield Figure(f"{name}.share", gains[default] / max(gains.values()), least=MIN_RATE_SHARE)
