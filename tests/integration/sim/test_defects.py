@@ -22,13 +22,13 @@ from psyche_p2p.coordinator import (
     audits,
     epochs,
     membership,
-    payouts,
     proposal,
     refusals,
     rounds,
     transition,
 )
 from psyche_p2p.coordinator.mempool import Mempool
+from psyche_p2p.coordinator.state import payouts
 from psyche_p2p.coordinator.state import replicated as state
 from psyche_p2p.coordinator.state.signed import require_signed
 from psyche_p2p.errors import Rejected
