@@ -20,7 +20,7 @@ OPTIMIZER_KEY, _RATE_KEY = "optimizer.name", "schedule.learning_rate"
 LORA_OPTIMIZER = "adamw"
 FULL_OPTIMIZER = "adamw"
 _LORA_RATE = {"adamw": 1e-3, "muloco": 1e-3}
-_FULL_RATE_TIMES_WIDTH = {"adamw": 0.04, "muloco": 0.1}
+_FULL_RATE_TIMES_WIDTH = {"adamw": 0.04, "muloco": 0.016}
 """Learning rate times hidden size in full fine-tuning: AdamW's usual 2e-5 at a width of 2,048."""
 _NARROWEST_FULL = 400
 """Narrower pretrained models get the rate of this width: 1e-4 with AdamW."""
