@@ -80,15 +80,15 @@ def test_steps_are_even_in_size() -> None:
         assert size == pytest.approx(in_matrix if step.ndim > 1 else 0.8, rel=0.25)
 
 
-def test_matrices_that_do_not_fit_at_once_take_the_same_steps(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    together, apart = draw(1), draw(1)
-    muon_step_(together, EVEN_V)
-    monkeypatch.setattr(muon, "_IN_CACHE", 1)
-    muon_step_(apart, EVEN_V)
-    for name, step in together.items():
-        torch.testing.assert_close(apart[name], step)
+def test_matrices_that_do_not_fit_at_once_take_the_same_steps() -> None:
+    """A CPU takes two matrices of this size at a time, so the last batch is not full."""
+    drawn_nrc = torch.randn(5, 128, 1024, generator=torch.Generator().manual_seed(1))
+    together = {f"model.layers.{n}.mlp.down_proj.weight": m for n, m in enumerate(drawn_nrc)}
+    apart = {name: matrix.clone() for name, matrix in together.items()}
+    muon_step_(together, EVEN_V, torch.float32)
+    for name, matrix in apart.items():
+        muon_step_({name: matrix}, EVEN_V, torch.float32)
+        torch.testing.assert_close(together[name], matrix)
 
 
 def test_token_rows_step_by_frequency_and_in_proportion_to_their_gradient() -> None:
