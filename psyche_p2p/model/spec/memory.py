@@ -21,7 +21,9 @@ FLOAT32_PARAMETERS = 4_000_000
 POSITIONS_AT_ONCE = 128  # faster than 256 to 1024 at 32,000 tokens: the logits stay in cache
 GPU_POSITIONS_AT_ONCE = 1024  # each chunk reads and writes the LM head's whole gradient
 CPU_ACTIVATION_BYTES = 256 << 20
-"""The activations of a micro-batch on a CPU, unless one sample has more: larger is no faster."""
+CPU_TOKENS = 512
+"""A CPU's micro-batch fills those bytes, and has at least these tokens: with fewer, it reads the
+weights too often, and more is no faster."""
 FLOAT_BYTES, BF16_BYTES = 4, 2
 _DEVICE_COPIES = {"adamw": 2, "muloco": 4}
 """Working weights and gradients; for local steps also Muon's momentum and the summed descent."""
@@ -195,7 +197,8 @@ def _adjust_for_family(values: Values, length: int, attention: int, ffn: int) ->
 
 def limit_cpu_micro_batch(config: RunConfig, tier: Tier, batch: int) -> int:
     """Return the micro-batch size on a CPU with ample memory, for a batch of this size."""
-    most = max(1, CPU_ACTIVATION_BYTES // estimate_sample_bytes(config, tier))
+    fitting = CPU_ACTIVATION_BYTES // estimate_sample_bytes(config, tier)
+    most = max(1, fitting, CPU_TOKENS // config.data.sequence_length)
     return math.ceil(batch / math.ceil(batch / most))
 
 
