@@ -7,7 +7,9 @@
     |   |-- IdentityError      a key file that cannot be used
     |   |-- StorageError       the disk is full, read-only, or holds damaged data
     |   |-- ModelError         a checkpoint, schema or tensor that does not fit
-    |   |   `-- LossDiverged   a loss that is not finite, or far too high
+    |   |   `-- TrainingSpoiled
+    |   |       |-- LossDiverged   a loss that is not finite, or far too high
+    |   |       `-- AuditFailed    a cheater that too few peers can convict
     |   |-- DataError          training data that is missing or not what the manifest says
     |   |-- DivergenceError    this machine keeps computing other parameters than the run
     |   `-- ResourceError      too little memory, no such device, a taken port
@@ -104,10 +106,20 @@ class DivergenceError(LocalError):
     exit_code = ExitCode.DIVERGED
 
 
-class LossDiverged(ModelError):
+class TrainingSpoiled(ModelError):
+    """A reason to leave a run, and to keep earlier weights than its newest."""
+
+
+class LossDiverged(TrainingSpoiled):
     """The loss is not finite, or stays far above its minimum."""
 
     exit_code = ExitCode.DIVERGED
+
+
+class AuditFailed(TrainingSpoiled):
+    """A trainer failed its audit, and too few peers can confirm that to eject it."""
+
+    exit_code = ExitCode.INVALID
 
 
 class ResourceError(LocalError):

@@ -169,7 +169,7 @@ class Trained(Event):
     seconds: float
 
 
-IdleReason: TypeAlias = Literal["too slow", "auditing", "waiting for its turn", "too few samples"]
+IdleReason: TypeAlias = Literal["too slow", "no targets", "waiting for its turn", "too few samples"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -316,25 +316,37 @@ class PeerFaulted(Event):
     reason: str
 
 
+AuditOutcome: TypeAlias = Literal["pass", "fail", "abstain"]
+
+
 @dataclass(frozen=True, slots=True)
 class Audited(Event):
-    """This peer re-executed rounds of another trainer for an audit."""
+    """This peer replayed a round of another trainer."""
 
     NAME: ClassVar[str] = "audit_result"
     peer: PeerId
-    first_round: int
-    """The first round of the audited interval."""
-    rounds: tuple[int, ...]
-    """The re-executed rounds. An audit ends with the first that fails."""
+    round: int
+    work: Literal["update", "targets"]
     distance: float
-    """The relative distance between update and replay, in the round that is worst for its limit."""
+    """The relative distance between the work and its replay."""
     limit: float
-    """The distance that rounding errors explain in that round."""
-    verdict: str
-    """`pass`, `fail`, `inconclusive` (rounding would hide a cheat), `unauditable` (the work lacks
-    an input) or `abstain` (this peer does).
-    """
+    """The distance that rounding errors explain."""
+    verdict: AuditOutcome
+    """It abstains if rounding would hide a cheat, or with a limit of 0 if it could not replay."""
     seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class Rewound(Event):
+    """The run returned to an earlier state. Round numbers go on."""
+
+    NAME: ClassVar[str] = "rewound"
+    round: int
+    """The round without updates that takes this step."""
+    to_round: int
+    """The number of rounds whose updates stay in the weights."""
+    tokens: int
+    """The tokens that those trained on."""
 
 
 @dataclass(frozen=True, slots=True)

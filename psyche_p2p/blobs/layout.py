@@ -66,6 +66,8 @@ class Origin:
     batch: BatchInterval | None = None
     producer: PeerId | None = None
     helper: Helper | None = None
+    param_round: int = 0
+    """The number of rounds applied to the weights that the work was made from."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +173,6 @@ def draft_header(
     loss: float = 0.0,
     targets_commitment: SignedCommitment | None = None,
     base_precision: str = "",
-    param_round: int = 0,
     previous: BlobHash | None = None,
     max_tier: int = 0,
 ) -> BlobHeader:
@@ -194,7 +195,7 @@ def draft_header(
         payload_hash=_UNSEALED,
         targets_commitment=targets_commitment,
         base_precision=base_precision,
-        param_round=param_round,
+        param_round=origin.param_round,
         previous=previous,
         helper=origin.helper,
         max_tier=max_tier,

@@ -307,7 +307,7 @@ def _run(options: PeerOptions, dashboard_port: int | None, tracker: str | None) 
         except (KeyboardInterrupt, asyncio.CancelledError):
             log.write(Stopped("interrupted", ExitCode.INTERRUPTED))
             raise click.Abort from None
-        failure = None if trained is None else trained.divergence
+        failure = None if trained is None else trained.failure
         log.write(
             Stopped(str(failure or "in order"), failure.exit_code if failure else ExitCode.OK)
         )

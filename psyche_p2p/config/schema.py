@@ -230,12 +230,10 @@ class CommitteeConfig(Section):
     """The committee size. 0 selects every member, up to 32."""
     authorities: PeerIds = ()
     """Peer ids of a fixed committee. If empty, the committee is sampled from the members."""
-    audit_fraction: Annotated[float, Field(ge=0.0, le=1.0)] = 0.05
-    """The fraction of a trainer's rounds that another trainer re-executes to detect forged updates.
-    That takes about as long as training them.
-    """
-    audit_interval_rounds: Annotated[int, Field(ge=1, le=1 << 20)] = 16
-    """Draw the rounds to audit every N rounds, from the last N. A trial lasts that long too."""
+    audit_fraction: Annotated[float, Field(ge=0.0, le=0.5)] = 0.05
+    """The fraction of its time that every trainer spends replaying the rounds of others."""
+    audit_action: Literal["eject", "report"] = "eject"
+    """What a conviction does: eject the trainer and rewind the run, or only report it."""
     group_size: Annotated[int, Field(ge=0, le=256)] = 0
     """The reducers that each sum one shard of the model. 0 selects 4, or 8 in an open run.
     With fewer voters than two groups need, so always with 256, every peer sums all updates.
@@ -562,9 +560,8 @@ class DistillationConfig(Section):
     strengthens the loss when the teacher is uncertain.
     """
     targets_wait_s: Seconds = 60.0
-    """Seconds that a student waits for its teacher targets; must be below
-    `rounds.max_round_train_s`. After the timeout its round fails or, with `distillation.teachers`,
-    trains on the data alone.
+    """Seconds that a named teacher waits for its inference server; must be below
+    `rounds.max_round_train_s`.
     """
     suffix_gate: SuffixGateConfig = SuffixGateConfig()
     """The ramp that phases in the FFN neurons which only the larger tiers have."""

@@ -28,7 +28,7 @@ from psyche_p2p.coordinator import (
     encode_state,
     state_root,
 )
-from psyche_p2p.coordinator.audits import count_past_rounds
+from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS
 from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import restore_state
 from psyche_p2p.errors import Rejected, WireError
@@ -110,7 +110,7 @@ def _check_confirmations(anchor: Anchor, checker: SignatureChecker) -> Iterator[
 
 def find_first_needed_round(state: State) -> int:
     """Return the first round that a member's log must have for audits, from this state on."""
-    return state.closed_count - count_past_rounds(state.rules) - 1
+    return state.closed_count - KEPT_ROUNDS * (state.rules.audit_permille > 0) - 1
 
 
 def verify_entries(genesis: State, entries: Iterable[DecidedBlock | Anchor]) -> Iterator[State]:

@@ -34,6 +34,9 @@ from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, RoundIndex
 from psyche_p2p.wire.messages import Role
 from psyche_p2p.wire.records import Member, OpenRound, Slot, Trust
 
+TURN_ROUNDS = 16
+"""The length of an untrusted trainer's turn."""
+
 
 def open_rounds(state: State) -> State:
     """Open rounds until the pipeline is full or the whole budget is in flight."""
@@ -93,9 +96,8 @@ def _plan_round(state: State, seed: bytes) -> Plan:
 def _take_turns(state: State, plan: Plan, seed: bytes) -> list[Member]:
     """Select the untrusted trainers of the next round, each with the end of its turn.
 
-    They get fewer than a third of all slots, but at least one, so that probation is possible. A
-    turn lasts to the end of an audit interval and is long enough for a trial. Then the
-    key that has waited longest is next, so a key that fails its audits cannot keep the slot.
+    They get fewer than a third of all slots, but at least one, so that probation is possible. After
+    a turn the key that has waited longest is next, so no key can keep a slot.
     """
     round_index = state.next_round
     waiting = {
@@ -107,8 +109,7 @@ def _take_turns(state: State, plan: Plan, seed: bytes) -> list[Member]:
         (waiting[peer] for peer in rank(waiting, seed, "turn")),
         key=lambda member: (member.turn_end_round <= round_index, member.turn_end_round),
     )
-    earliest_end = round_index + state.rules.min_trial_rounds
-    turn_end = earliest_end + -earliest_end % state.rules.audit_interval_rounds
+    turn_end = round_index + TURN_ROUNDS
     return [
         member if member.turn_end_round > round_index else replace(member, turn_end_round=turn_end)
         for member in queue[: max(1, (plan.member_count - 1) // 2)]
@@ -123,17 +124,15 @@ def _make_slots(state: State, shares: Sequence[Share], seed: bytes) -> Iterator[
     speakers: dict[PeerId, PeerId] = {}
     for share in sorted(shares, key=lambda share: (state.is_delegate(share.peer), -share.samples)):
         speakers.setdefault(state.principal_of(share.peer), share.peer)
-    trusted = (member for member in state.active_members if state.is_trusted(member.peer))
-    teachers = state.select_representatives(trusted) if state.rules.has_teachers else ()
+    teachers = list_teachers(state)
     for share in shares:
         trust = state.trust_of(share.peer)
-        is_trial = share.is_held_back if trust is Trust.TRUSTED else trust is Trust.PROBATION
         if trust is Trust.TRUSTED and speakers[state.principal_of(share.peer)] != share.peer:
             trust = Trust.DELEGATED
         batch = BatchInterval(0, share.samples)
         teacher = _select_teacher(state.rules, teachers, share.member, seed)
         join = share.member.join
-        yield Slot(batch, share.peer, join.tier, teacher, trust, is_trial, helper=join.helper)
+        yield Slot(batch, share.peer, join.tier, teacher, trust, helper=join.helper)
 
 
 def compute_fault_bound(state: State, slots: Sequence[Slot]) -> int:
@@ -154,20 +153,23 @@ def trainers_of(members: Sequence[Member]) -> tuple[Member, ...]:
     return tuple(member for member in members if Role.TRAINER in member.join.roles)
 
 
-def _select_teacher(
-    rules: Rules, members: Sequence[Member], student: Member, seed: bytes
-) -> PeerId | None:
-    """Select the tier-0 trainer that computes a student's targets, if the run distills.
-
-    If the run names teachers with their own models, one of them is selected, and the other tier-0
-    trainers are students too.
-    """
-    is_taught = student.peer not in rules.teachers if rules.teachers else student.join.tier > 0
-    if not rules.has_teachers or not is_taught:
-        return None
-    full = [
+def list_teachers(state: State) -> list[PeerId]:
+    """Return the trainers that may compute targets: the named teachers, or else those of tier 0."""
+    rules = state.rules
+    trusted = (member for member in state.active_members if state.is_trusted(member.peer))
+    return [
         member.peer
-        for member in trainers_of(members)
+        for member in trainers_of(
+            state.select_representatives(trusted) if rules.has_teachers else ()
+        )
         if member.join.tier == 0 and (not rules.teachers or member.peer in rules.teachers)
     ]
-    return next(iter(rank(full, seed, "teacher", bytes(student.peer, "ascii"))), None)
+
+
+def _select_teacher(
+    rules: Rules, teachers: Sequence[PeerId], student: Member, seed: bytes
+) -> PeerId | None:
+    """Select a student's teacher. With named teachers, all other trainers are students."""
+    is_taught = student.peer not in rules.teachers if rules.teachers else student.join.tier > 0
+    order = rank(teachers if is_taught else (), seed, "teacher", bytes(student.peer, "ascii"))
+    return next(iter(order), None)

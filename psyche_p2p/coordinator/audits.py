@@ -1,408 +1,195 @@
-"""Audits: drawing rounds to re-execute, selecting juries, and applying their verdicts.
+"""Audits in the block log: passes, accusations and convictions (docs/concepts/audits.md).
 
-An honest update is a function of the log, so any peer that followed the run can replay its round.
-The rounds are drawn from each audit interval after its work is done (docs/reference/protocol.md,
-"Audits"). The auditor's verdict decides what follows:
+Peers choose in secret which rounds to replay, so the log holds only their signed verdicts:
 
-- It passes the work: the audit is clean.
-- It accuses: a jury re-executes the same work, and only a quorum of it convicts.
-- It replayed nothing that would show a cheat: the audit is closed, and is not clean.
-- It could not re-execute the work: the audit goes to the next voter.
-- It stays silent until the audit expires: another voter audits the trainer's newest interval.
+- A pass bounds a later rewind. Passes by more than f members prove a trainer, which ends its
+  probation and begins to lift the cap on its share.
+- A failure is an accusation, which the judges repeat. Their majority convicts, if it has at least
+  two members and more than f: one of them is then honest. Where there are too few judges for that,
+  the owner's peer decides alone.
 
-A trial reverses the burden of proof. The interval of a new key, or of a trainer that its limit
-holds back, is always audited. Only a clean audit lets the key's updates into the model, or raises
-the limit.
+Signatures count by principal, since a member can make many keys.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
 from dataclasses import replace
 
-from psyche_p2p.coordinator.auditors import AUDIT_INTERVALS, appoint, record_batches, with_pause
-from psyche_p2p.coordinator.membership import eject, forfeit, list_keys, with_members
+from psyche_p2p.coordinator.membership import ban_keys, list_keys, with_accounts
+from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS, order_rewind
 from psyche_p2p.coordinator.state.budget import is_spent
-from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE, rank
-from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
+from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE
+from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import State
-from psyche_p2p.coordinator.state.require import require_account, require_rising
-from psyche_p2p.coordinator.state.rules import Rules
-from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
+from psyche_p2p.coordinator.state.require import require_account
+from psyche_p2p.coordinator.state.signed import Verify, require_signed, trust
 from psyche_p2p.errors import Rejected
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
-from psyche_p2p.wire.commands import JuryVerdict, PeerSignature, RecordVerdict
-from psyche_p2p.wire.messages import AuditOutcome, Phase, Role, Verdict
-from psyche_p2p.wire.records import WHOLE_PERMILLE, Audit, Member
+from psyche_p2p.ids import PeerId, RoundIndex, Signature, Tier, short_id
+from psyche_p2p.wire.commands import RecordVerdict
+from psyche_p2p.wire.messages import Phase, Role, Verdict
+from psyche_p2p.wire.records import Account, Accusation, Member
 
-MIN_JUDGES = 4
-"""Smallest jury that tolerates a Byzantine judge; a smaller one settles nothing in the log."""
-MAX_FALSE_ACCUSATIONS = 2
-THOROUGH_REPLAYS = 4
-"""The fewest replays of a trial or of a suspect's audit: work that is half false passes 1 in 26."""
-_AWAITED_ROUNDS = 8
-"""Rounds that a run's end waits per replay: two audits and their juries, each at half speed."""
+ACCUSER_WAIT_ROUNDS = 256
+"""A member is heard once in so many rounds, unless its accusation led to a conviction."""
+REWOUND_ROUNDS = 64
+"""A rewind goes at least so far back from a failed round: audits rarely find the first."""
+_PASS_ROUNDS, _KEPT_PASSES = 16, 8
+"""The log keeps a trainer's last passes, so many rounds apart that they span `AUDIT_ROUNDS`."""
 
 
-# Sampling audits and auditors
+# Who audits whom
 
 
-def draw_audits(state: State) -> State:
-    """Sample an interval's audits when the round after it closes; call after every closed round.
-
-    This block's seed was unpredictable until the interval's last round had closed.
-    """
-    last = state.closed_count - 1
-    is_new_interval = _find_interval(state, last) == last
-    if is_new_interval and last > state.epoch_since_round:
-        state = draw_interval(state, last)
-    return record_batches(state, is_new_interval=is_new_interval)
+def can_audit(state: State, auditor: Member, peer: PeerId, tier: Tier) -> bool:
+    """Return True if a member holds a tier, and works for another principal than this peer."""
+    is_holder = Role.TRAINER in auditor.join.roles and auditor.join.tier <= tier
+    return is_holder and state.principal_of(auditor.peer) != state.principal_of(peer)
 
 
-def draw_interval(state: State, end: int) -> State:
-    """Sample the audits of the interval that ends before round `end`, and tend the open ones.
-
-    Rounds wait for the busiest auditor, so one random value decides for all trainers. Those that
-    have left are included, or a cheater could leave to evade its audit.
-    """
-    first, oldest = _find_interval(state, end - 1), end - count_open_rounds(state.rules)
-    expired = [audit for audit in state.audits if audit.first_round < oldest]
-    state = replace(state, audits=tuple(a for a in state.audits if a.first_round >= oldest))
-    silent = {a.peer: (a.auditor,) for a in expired if a.auditor not in a.declined}
-    for audit in state.audits:
-        silent.pop(audit.peer, None)  # or unanswered audits would multiply
-        if all(member.peer != audit.auditor for member in _list_candidates(state, audit)):
-            state = _hand_over(state, audit)
-    sampled = []
-    for member in state.members:
-        peer = member.peer
-        least = THOROUGH_REPLAYS if is_suspect(state, peer) else int(peer in silent)
-        audit = _order_audit(state, member, first, end, least)
-        is_exempt = state.is_on_probation(peer) or find_audit(state, peer, first) is not None
-        if member.largest_batch and audit.replays and not is_exempt:
-            sampled.append(replace(audit, declined=silent.get(peer, ())))
-    return _add_audits(state, sampled)
+def list_judges(state: State, peer: PeerId, tier: Tier) -> frozenset[PeerId]:
+    """Return the principals of the voters that can replay a peer's work at a tier."""
+    able = (voter for voter in state.voters if can_audit(state, voter, peer, tier))
+    return frozenset(state.principal_of(voter.peer) for voter in able)
 
 
-def draw_trials(state: State) -> State:
-    """Order an audit of each trial interval that the round just settled has completed.
-
-    An interval also ends with its epoch. One with too few updates proves too little and is dropped.
-    """
-    worked, end = [member for member in state.members if member.trial_rounds], state.closed_count
-    if not worked or (end % state.rules.audit_interval_rounds and state.open_rounds):
-        return state
-    first, trials = _find_interval(state, end - 1), []
-    for member in worked:
-        share, account = (
-            member.trial_permille // member.trial_rounds,
-            state.find_account(member.peer),
-        )
-        proves_more = state.is_trusted(member.peer) and account and share > account.proven_permille
-        is_due = proves_more or state.is_on_probation(member.peer)
-        if is_due and member.trial_rounds >= state.rules.min_trial_rounds:
-            audit = _order_audit(state, member, first, end, THOROUGH_REPLAYS)
-            trials.append(replace(audit, is_trial=True, share_permille=share))
-    reset = {member.peer: replace(member, trial_rounds=0, trial_permille=0) for member in worked}
-    return _add_audits(with_members(state, reset), trials if state.rules.audit_permille else [])
+def is_convicting(state: State, verdict: Verdict, signers: frozenset[PeerId]) -> bool:
+    """Return True if a failed verdict convicts once these principals have signed it."""
+    judges = list_judges(state, verdict.peer, verdict.tier)
+    needed = max(2, max_faulty(len(state.voters)) + 1, len(judges) // 2 + 1)
+    if len(judges) >= needed:
+        return len(signers & judges) >= needed
+    accounts = map(state.find_account, signers & judges)
+    return state.rules.owner is not None and any(a is not None and a.is_founder for a in accounts)
 
 
-def _find_interval(state: State, index: int) -> RoundIndex:
-    """Return the first round of the interval that holds this round of the current epoch."""
-    start = index - index % state.rules.audit_interval_rounds
-    return RoundIndex(max(start, state.epoch_since_round))
+def can_convict(state: State, verdict: Verdict) -> bool:
+    """Return False if a failed verdict would not convict even if every judge signed it."""
+    return is_convicting(state, verdict, list_judges(state, verdict.peer, verdict.tier))
 
 
-def _order_audit(state: State, member: Member, first: RoundIndex, end: int, least: int) -> Audit:
-    """Describe an interval's audit; the trainer stands in for its auditor.
-
-    It replays the audit fraction of the rounds, rounded up or down at random, or `least` of them.
-    """
-    peer, tier, rounds = member.peer, member.join.tier, end - first
-    chance = int.from_bytes(hash_parts("audit", state.seed)[:8], "little") % WHOLE_PERMILLE
-    drawn = (state.rules.audit_permille * rounds + chance) // WHOLE_PERMILLE
-    replays = min(rounds, max(drawn, least))
-    return Audit(peer, peer, first, rounds, replays, state.seed, tier, member.largest_batch)
+def list_unaudited(state: State) -> list[PeerId]:
+    """Return the trainers with work in the weights that are neither proven nor convicted."""
+    worked = (account for account in state.accounts if account.first_round is not None)
+    return [a.peer for a in worked if not a.is_proven and a.failed_round is None]
 
 
-def select_replays(audit: Audit, worked: Iterable[RoundIndex]) -> list[RoundIndex]:
-    """Select the rounds to replay from the interval's rounds that have the trainer's work."""
-
-    def draw(index: RoundIndex) -> bytes:
-        return hash_parts("replay", audit.seed, audit.peer.encode(), index.to_bytes(8, "little"))
-
-    return sorted(sorted(worked, key=draw)[: audit.replays])
+def is_closing(state: State) -> bool:
+    """Return True in the run's last cooldown, in which peers audit the trainers without a pass."""
+    return state.phase is Phase.COOLDOWN and is_spent(state) and state.rewind_target is None
 
 
-def _add_audits(state: State, audits: Iterable[Audit]) -> State:
-    """Open these audits, but for intervals begun before a conviction: one fault counts once."""
-    for audit in sorted(audits, key=lambda audit: -audit.samples):  # pauses are scarce
-        account = state.find_account(state.principal_of(audit.peer))
-        is_forgiven = account is not None and audit.first_round < (account.failed_round or 0)
-        chosen = None if is_forgiven else appoint(state, _list_candidates(state, audit), audit)
-        if chosen is not None:
-            opened = replace(audit, auditor=chosen.auditor.peer, replays=chosen.replays)
-            state = replace(with_pause(state, chosen), audits=(*state.audits, opened))
-    return state
-
-
-def _hand_over(state: State, audit: Audit) -> State:
-    """Give an open audit to its next candidate, if there is one now."""
-    chosen = appoint(state, _list_candidates(state, audit), audit)
-    if chosen is None:
-        return state
-    return _replace_audit(with_pause(state, chosen), replace(audit, auditor=chosen.auditor.peer))
-
-
-def _list_candidates(state: State, audit: Audit) -> Iterator[Member]:
-    """Yield an audit's possible auditors, as they follow its trainer in a random ring."""
-    ring = rank({audit.peer, *(member.peer for member in state.members)}, audit.seed, "audit")
-    able = set(_list_able(state, audit.peer, audit.tier)).difference(audit.declined)
-    auditors = {member.peer: member for member in _list_auditors(state) if member.peer in able}
-    place = ring.index(audit.peer)
-    return (auditors[peer] for peer in ring[place:] + ring[:place] if peer in auditors)
-
-
-def has_auditor(state: State, member: Member) -> bool:
-    """Return True if some voter can audit this trainer. Without one its probation never ends."""
-    able = _list_able(state, member.peer, member.join.tier)
-    return state.rules.audit_permille > 0 and any(a.peer in able for a in _list_auditors(state))
-
-
-def is_suspect(state: State, peer: PeerId) -> bool:
-    """Return True if every interval of this trainer is audited, until one passes."""
-    account = state.find_account(peer)
-    return account is not None and account.is_suspect
-
-
-def _list_auditors(state: State) -> Iterator[Member]:
-    for voter in state.voters:
-        account = state.find_account(state.principal_of(voter.peer))
-        if account is None or account.false_accusations < MAX_FALSE_ACCUSATIONS:
-            yield voter
-
-
-def _list_able(state: State, peer: PeerId, tier: Tier) -> list[PeerId]:
-    """Return the voters that can replay work at this tier, and do not share a peer's principal."""
-    account, principal = state.find_account(peer), state.principal_of(peer)
-    return [
-        voter.peer
-        for voter in (() if account is None or account.is_banned else state.voters)
-        if Role.TRAINER in voter.join.roles
-        and voter.join.tier <= tier
-        and state.principal_of(voter.peer) != principal
-    ]
-
-
-def count_open_rounds(rules: Rules) -> int:
-    """Return the age of an interval's first round up to which its audits survive a draw."""
-    return AUDIT_INTERVALS * rules.audit_interval_rounds
-
-
-def is_awaiting_audits(state: State) -> bool:
-    """Return True while the run's end waits for an audit that could lead to a conviction."""
-    return _count_awaited_replays(state) > 0
-
-
-def _count_awaited_replays(state: State) -> int:
-    """Return the replays of the longest audit that the run's end waits for."""
-    is_last = state.phase is Phase.COOLDOWN and is_spent(state)
-    served = (audit for audit in state.audits if is_last and audit.auditor not in audit.declined)
-    return max((audit.replays for audit in served if has_jury(state, audit)), default=0)
-
-
-def compute_cooldown_ms(state: State) -> int:
-    """Return the cooldown's least duration; at the run's end it has time for open audits."""
-    rounds = min(_AWAITED_ROUNDS * _count_awaited_replays(state), count_open_rounds(state.rules))
-    return state.rules.cooldown_ms + rounds * state.usual_round_ms
-
-
-def count_past_rounds(rules: Rules) -> int:
-    """Return how many rounds of history a trainer needs for audits."""
-    return count_open_rounds(rules) + rules.audit_interval_rounds if rules.audit_permille else 0
+def compute_closing_ms(state: State) -> int:
+    """Return the longest time for which a peer holds up the end of this epoch with audits."""
+    return 2 * state.rules.max_round_ms if is_closing(state) and state.rules.audit_permille else 0
 
 
 # Verdicts
 
 
-def find_audit(state: State, peer: PeerId, first_round: RoundIndex) -> Audit | None:
-    """Return the open audit of a peer's rounds from `first_round`, or None."""
-    return next((a for a in state.audits if (a.peer, a.first_round) == (peer, first_round)), None)
+def apply_record_verdict(state: State, command: RecordVerdict, verify: Verify) -> State:
+    """Log a verdict. One that would change nothing is rejected, so none can be repeated."""
+    verdict, auditor = command.verdict, state.find_member(command.auditor)
+    account = state.find_account(verdict.peer)
+    if not state.rules.audit_permille or state.phase is Phase.FINISHED:
+        raise Rejected("this run has no audits, or is finished")
+    is_able = auditor is not None and can_audit(state, auditor, verdict.peer, verdict.tier)
+    if not is_able or not state.is_trusted(command.auditor):
+        raise Rejected(f"{short_id(command.auditor)} cannot audit this work")
+    if account is None or account.failed_round is not None:
+        raise Rejected(f"{short_id(verdict.peer)} is unknown, or convicted already")
+    oldest = max(state.closed_count - AUDIT_ROUNDS, state.rules.first_round, account.pardon_round)
+    if not oldest <= verdict.round < state.closed_count or verdict.tier > state.rules.max_tier:
+        raise Rejected(f"no peer keeps work of round {verdict.round} at tier {verdict.tier}")
+    require_account(state, command.auditor)
+    signer = require_account(state, state.principal_of(command.auditor))
+    require_signed(verify, state.genesis, command.auditor, verdict, command.signature)
+    if verdict.is_failed:
+        return _accuse(state, signer, verdict)
+    return _pass(state, signer.peer, verdict, account)
 
 
-def list_judges(state: State, audit: Audit) -> frozenset[PeerId]:
-    """Return an audit's jury: the auditor and a sample of the voters that can re-execute it.
-
-    A jury too small to convict still judges: each judge shows its finding to its operator.
-    """
-    able = _list_able(state, audit.peer, audit.tier)
-    if audit.auditor not in able:
-        return frozenset()
-    others = rank((peer for peer in able if peer != audit.auditor), audit.seed, "judge")
-    return frozenset((audit.auditor, *others[: MAX_COMMITTEE - 1]))
+def is_of_use(state: State, auditor: PeerId, verdict: Verdict) -> bool:
+    """Return True if a block could log this verdict now."""
+    try:
+        apply_record_verdict(state, RecordVerdict(auditor, verdict, Signature(b"")), trust)
+    except Rejected:
+        return False
+    return True
 
 
-def has_jury(state: State, audit: Audit) -> bool:
-    """Return True if Byzantine judges cannot convict an honest trainer.
-
-    All f Byzantine voters may be among the few that hold the trainer's tier. And where the jury is
-    a sample, it may by chance contain more than their share of them.
-    """
-    judges, able = len(list_judges(state, audit)), len(_list_able(state, audit.peer, audit.tier))
-    faulty = max_faulty(len(state.voters))
-    return judges >= MIN_JUDGES and (compute_quorum(judges) > faulty or 5 * faulty <= 2 * able)
-
-
-def is_of_use(state: State, judge: PeerId, verdict: Verdict) -> bool:
-    """Return True if this verdict comes from a judge of an open audit that has not declined it."""
-    audit = find_audit(state, verdict.peer, verdict.first_round)
-    return audit is not None and judge in list_judges(state, audit).difference(audit.declined)
+def _pass(state: State, signer: PeerId, verdict: Verdict, account: Account) -> State:
+    rounds, passed = account.passed_rounds, account
+    if not rounds or verdict.round >= rounds[-1] + _PASS_ROUNDS:
+        passed = replace(passed, passed_rounds=(*rounds, verdict.round)[-_KEPT_PASSES:])
+    if not account.is_proven and signer not in account.passed_by:
+        faulty = max_faulty(min(len(state.voters), MAX_COMMITTEE))
+        needed = min(faulty + 1, len(list_judges(state, verdict.peer, verdict.tier)))
+        passed = replace(passed, passed_by=(*account.passed_by, signer))
+        if len(passed.passed_by) >= needed:
+            passed = replace(passed, passed_by=(), is_proven=True)
+    if passed == account:
+        raise Rejected(f"the log has such a pass of {short_id(verdict.peer)} already")
+    return with_accounts(state, [passed])
 
 
-def make_judgements(state: State, verdicts: Collection[Signed]) -> Iterator[JuryVerdict]:
-    """Yield the commands that settle the accusations among these verdicts."""
-    for accusation in verdicts:
-        said = accusation.message
-        is_failed = said.outcome is AuditOutcome.FAIL
-        audit = find_audit(state, said.peer, said.first_round) if is_failed else None
-        if audit is None or (accusation.sender, said) != (audit.auditor, _say(audit, True)):
-            continue
-        others = list_judges(state, audit) - {audit.auditor}
-        for is_failed in (True, False):
-            agreeing = {
-                s.sender: s.signature for s in verdicts if s.message == _say(audit, is_failed)
-            }
-            judges = tuple(PeerSignature(p, agreeing[p]) for p in sorted(others & agreeing.keys()))
-            if has_jury(state, audit) and len(judges) >= _count_needed(state, audit, is_failed):
-                yield JuryVerdict(
-                    audit.peer, audit.first_round, accusation.signature, is_failed, judges
-                )
+def _accuse(state: State, signer: Account, verdict: Verdict) -> State:
+    """Add a signature to an open accusation, or open one."""
+    known = next((old for old in state.accusations if old.verdict == verdict), None)
+    if known is None:
+        if state.closed_count < signer.next_accusation_round:
+            name, index = short_id(signer.peer), signer.next_accusation_round
+            raise Rejected(f"{name} has accused lately, and is heard again in round {index}")
+        heard = replace(signer, next_accusation_round=state.closed_count + ACCUSER_WAIT_ROUNDS)
+        known = Accusation(verdict, ())
+        state = replace(with_accounts(state, [heard]), accusations=(*state.accusations, known))
+    if signer.peer in known.signers:
+        raise Rejected(f"{short_id(signer.peer)} has signed this accusation already")
+    signed = Accusation(verdict, (*known.signers, signer.peer))
+    accusations = tuple(signed if old == known else old for old in state.accusations)
+    state = replace(state, accusations=accusations)
+    if not is_convicting(state, verdict, frozenset(signed.signers)):
+        return state
+    principal = state.principal_of(verdict.peer)
+    if not state.rules.has_ejections:
+        return _record_conviction(state, principal, verdict.round)
+    # a trainer that got itself banned first must not keep its updates
+    return undo_work(ban_keys(state, list_keys(state, principal)), principal, verdict.round)
 
 
-def _say(audit: Audit, is_failed: bool) -> Verdict:
-    outcome = AuditOutcome.FAIL if is_failed else AuditOutcome.PASS
-    return Verdict(audit.peer, audit.first_round, outcome)
-
-
-def _count_needed(state: State, audit: Audit, is_failed: bool) -> int:
-    """Return how many verdicts, besides the accusation, convict, or make a quorum impossible."""
-    if is_failed:
-        return _count_quorum(state, audit, len(audit.declined)) - 1
-    judges = len(list_judges(state, audit))
-    return judges - compute_quorum(judges) + 1
-
-
-def _count_quorum(state: State, audit: Audit, absent: int) -> int:
-    """Return the quorum of a jury without its absent judges, which never shrinks to f."""
-    judges, faulty = len(list_judges(state, audit)), max_faulty(len(state.voters))
-    remaining = compute_quorum(max(MIN_JUDGES, judges - absent))
-    return min(compute_quorum(judges), max(remaining, faulty + 1))
-
-
-def _require_verdict(
-    state: State, judge: PeerId, verdict: Verdict, signature: bytes, verify: Verify
-) -> None:
-    if not is_of_use(state, judge, verdict):
-        raise Rejected(f"{short_id(judge)} does not judge {short_id(verdict.peer)}'s work")
-    require_signed(verify, state.genesis, judge, verdict, signature)
-
-
-def _require_audit(state: State, peer: PeerId, first: RoundIndex) -> Audit:
-    audit = find_audit(state, peer, first)
-    if audit is None:
-        what = f"the work of {short_id(peer)} from round {first} on"
-        raise Rejected(f"{what} has no open audit: it was not sampled, is settled, or expired")
-    return audit
+def forget_accusations(state: State) -> State:
+    """Drop the accusations of rounds that peers no longer keep; call as a round closes."""
+    oldest = state.closed_count - AUDIT_ROUNDS
+    kept = tuple(old for old in state.accusations if old.verdict.round >= oldest)
+    return state if kept == state.accusations else replace(state, accusations=kept)
 
 
 # Consequences
 
 
-def apply_jury_verdict(state: State, command: JuryVerdict, verify: Verify) -> State:
-    """Settle an accusation by its jury's verdict. An auditor refuted twice audits no more."""
-    audit = _require_audit(state, command.peer, command.first_round)
-    if not has_jury(state, audit):
-        raise Rejected("too few voters can judge this audit")
-    given, needed = len(command.judges), _count_needed(state, audit, command.is_failed)
-    if given < needed:
-        raise Rejected(f"{given} of {needed} verdicts in addition to the accusation")
-    require_rising([judge.peer for judge in command.judges], "judges")
-    if any(judge.peer == audit.auditor for judge in command.judges):
-        raise Rejected(f"{short_id(audit.auditor)} accuses, and cannot judge as well")
-    _require_verdict(state, audit.auditor, _say(audit, True), command.accusation, verify)
-    for judge in command.judges:
-        _require_verdict(state, judge.peer, _say(audit, command.is_failed), judge.signature, verify)
-    if command.is_failed:
-        return convict(state, audit.peer)
-    accuser = require_account(state, state.principal_of(audit.auditor))
-    refuted = replace(accuser, false_accusations=accuser.false_accusations + 1)
-    state = replace(state, accounts=state.accounts.updated({accuser.peer: refuted}))
-    return _pass(state, audit)
+def find_clean_round(state: State, peer: PeerId, failed_round: RoundIndex) -> RoundIndex | None:
+    """Return the rounds that can stay if a peer and its delegates cheated; None if all can."""
+    clean = []
+    for account in filter(None, map(state.find_account, list_keys(state, peer))):
+        if account.first_round is not None:
+            earlier = (index for index in account.passed_rounds if index < failed_round)
+            latest = min(max(earlier, default=0), failed_round - REWOUND_ROUNDS)
+            clean.append(RoundIndex(max(account.first_round, latest)))
+    return min(clean, default=None)
 
 
-def apply_record_verdict(state: State, command: RecordVerdict, verify: Verify) -> State:
-    """Record that the auditor closes an audit, or that it or a judge could not re-execute the work.
-
-    Work that a quorum finds unauditable costs its trainer points and weight. That is no conviction:
-    a crash can cause it.
-    """
-    judge, verdict = command.judge, command.verdict
-    audit = _require_audit(state, verdict.peer, verdict.first_round)
-    is_final = verdict.outcome in (AuditOutcome.PASS, AuditOutcome.INCONCLUSIVE)
-    if verdict.outcome is AuditOutcome.FAIL or (is_final and judge != audit.auditor):
-        raise Rejected("this verdict counts only as part of a jury's")
-    _require_verdict(state, judge, verdict, command.signature, verify)
-    if is_final:
-        return _pass(state, audit) if verdict.outcome is AuditOutcome.PASS else _close(state, audit)
-    blames = audit.unauditable_count + (verdict.outcome is AuditOutcome.UNAUDITABLE)
-    audit = replace(audit, declined=(*audit.declined, judge), unauditable_count=blames)
-    if has_jury(state, audit) and blames >= _count_quorum(
-        state, audit, len(audit.declined) - blames
-    ):
-        return _demote(_close(state, audit), audit.peer)
-    state = _replace_audit(state, audit)
-    return _hand_over(state, audit) if judge == audit.auditor else state
+def undo_work(state: State, peer: PeerId, failed_round: RoundIndex) -> State:
+    """Convict a peer and its delegates, and order a rewind if their work is in the weights."""
+    target = find_clean_round(state, peer, failed_round)
+    convicted = _record_conviction(state, peer, failed_round)
+    return convicted if target is None else order_rewind(convicted, target)
 
 
-def _pass(state: State, audit: Audit) -> State:
-    """Close an audit whose rounds were reproduced; a trial ends and proves its share."""
-    state, account = _close(state, audit), require_account(state, audit.peer)
-    passed = replace(
-        account,
-        is_suspect=False,
-        has_passed_probation=account.has_passed_probation or audit.is_trial,
-        proven_permille=max(account.proven_permille, audit.share_permille),
-    )
-    return replace(state, accounts=state.accounts.updated({audit.peer: passed}))
-
-
-def convict(state: State, peer: PeerId) -> State:
-    """Record a failed audit in the principal's account: a new delegate is no fresh start.
-
-    Hardware may fail once, so only the second conviction ejects. Its updates stay in the weights.
-    """
-    account = require_account(state, state.principal_of(peer))
-    others = (audit for audit in state.audits if state.principal_of(audit.peer) != account.peer)
-    state = replace(state, audits=tuple(others))
-    if account.failed_round is not None:
-        return eject(state, peer)
-    failed = replace(account, failed_round=state.next_round, has_passed_probation=False)
-    return _demote(replace(state, accounts=state.accounts.updated({account.peer: failed})), peer)
-
-
-def _demote(state: State, peer: PeerId) -> State:
-    """Forfeit a member's pending points, and make its keys unproven suspects."""
-    state = forfeit(state, require_account(state, state.principal_of(peer)))
-    accounts = map(state.find_account, list_keys(state, state.principal_of(peer)))
-    suspects = {a.peer: replace(a, proven_permille=0, is_suspect=True) for a in accounts if a}
-    return replace(state, accounts=state.accounts.updated(suspects))
-
-
-def _close(state: State, audit: Audit) -> State:
-    closed = find_audit(state, audit.peer, audit.first_round)
-    return replace(state, audits=tuple(other for other in state.audits if other != closed))
-
-
-def _replace_audit(state: State, audit: Audit) -> State:
-    return replace(state, audits=(*_close(state, audit).audits, audit))
+def _record_conviction(state: State, peer: PeerId, failed_round: RoundIndex) -> State:
+    """Mark a peer and its delegates, close their accusations, and hear those accusers again."""
+    keys = list_keys(state, peer)
+    settled = [old for old in state.accusations if old.verdict.peer in keys]
+    convicts = filter(None, map(state.find_account, keys))
+    state = with_accounts(state, (replace(a, failed_round=failed_round) for a in convicts))
+    accusers = filter(None, (state.find_account(old.signers[0]) for old in settled))
+    state = with_accounts(state, (replace(a, next_accusation_round=0) for a in accusers))
+    return replace(state, accusations=tuple(a for a in state.accusations if a not in settled))

@@ -29,7 +29,7 @@ AnyCommand: TypeAlias = (
     | wire.CloseEpoch
     | wire.EjectForVotes
     | wire.EjectForCommitments
-    | wire.JuryVerdict
+    | wire.Rewind
     | wire.Enter
     | wire.RecordVerdict
     | wire.Revoke
@@ -46,7 +46,7 @@ _TYPES: dict[CommandKind, type[AnyCommand]] = {
     CommandKind.CLOSE_EPOCH: wire.CloseEpoch,
     CommandKind.EJECT_FOR_VOTES: wire.EjectForVotes,
     CommandKind.EJECT_FOR_COMMITMENTS: wire.EjectForCommitments,
-    CommandKind.JURY_VERDICT: wire.JuryVerdict,
+    CommandKind.REWIND: wire.Rewind,
     CommandKind.ENTER: wire.Enter,
     CommandKind.RECORD_VERDICT: wire.RecordVerdict,
     CommandKind.REVOKE: wire.Revoke,

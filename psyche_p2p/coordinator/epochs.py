@@ -11,7 +11,7 @@ from dataclasses import replace
 from operator import attrgetter
 
 from psyche_p2p.coordinator.assignment import open_rounds, trainers_of
-from psyche_p2p.coordinator.audits import compute_cooldown_ms, draw_interval, has_jury
+from psyche_p2p.coordinator.audits import list_judges, list_unaudited
 from psyche_p2p.coordinator.final_roots import require_final_roots
 from psyche_p2p.coordinator.membership import (
     list_earned,
@@ -19,6 +19,7 @@ from psyche_p2p.coordinator.membership import (
     vest_points,
     with_applicants,
 )
+from psyche_p2p.coordinator.rewinds import note_points
 from psyche_p2p.coordinator.state.amendments import enact_amendments
 from psyche_p2p.coordinator.state.budget import is_spent
 from psyche_p2p.coordinator.state.committee import score, select_committee
@@ -142,7 +143,7 @@ def _list_retained(state: State) -> Iterator[Member]:
     awaited = {slot.trainer for slot in slots} | {slot.teacher for slot in slots}
     for member in state.members:
         is_here = member.status is MemberStatus.ACTIVE or member.has_voting_rights
-        has_worked = member.largest_batch > 0 or state.has_worked(member.peer)
+        has_worked = state.has_worked(member.peer)
         if is_here or member.peer in awaited or has_worked or state.is_granted(member.peer):
             yield member
 
@@ -150,12 +151,12 @@ def _list_retained(state: State) -> Iterator[Member]:
 def list_late(state: State) -> dict[PeerId, Applicant]:
     """Return the waiting trainers that could enter this epoch.
 
-    An interval's auditor is chosen for one tier, so a trainer with work in it cannot return with
-    another, or in another helper mode.
+    A trainer cannot return with another tier or helper mode while it has an open slot.
     """
     active = {member.peer for member in state.active_members}
-    bound: dict[PeerId, Join | Slot] = {m.peer: m.join for m in state.members if m.largest_batch}
-    bound |= {slot.trainer: slot for opened in state.open_rounds for slot in opened.slots}
+    bound: dict[PeerId, Join | Slot] = {
+        slot.trainer: slot for opened in state.open_rounds for slot in opened.slots
+    }
     return {
         applicant.peer: applicant
         for applicant in state.applicants
@@ -204,21 +205,13 @@ def _make_late(state: State, applicant: Applicant) -> Member:
         silent_rounds=0 if is_awaited else 1,
         tokens_per_s=0,
         max_permille=None if before is None else before.max_permille,
-        largest_batch=0 if before is None else before.largest_batch,
         strikes=0 if before is None else before.strikes,
         has_voting_rights=before is not None and before.has_voting_rights,
     )
 
 
 def enter_cooldown(state: State) -> State:
-    """TRAIN -> COOLDOWN, once the last open round is settled.
-
-    The run's last interval is drawn now, since no peer stays after the cooldown. Audits without a
-    jury could not change the outcome any more.
-    """
-    if is_spent(state):
-        state = draw_interval(state, state.closed_count)
-        state = replace(state, audits=tuple(a for a in state.audits if has_jury(state, a)))
+    """TRAIN -> COOLDOWN, once the last open round is settled."""
     return replace(
         state,
         phase=Phase.COOLDOWN,
@@ -231,11 +224,10 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
     """COOLDOWN -> waiting, paused or finished, with the agreed final param roots."""
     require_phase(state, Phase.COOLDOWN)
     require_epoch(state, command.epoch)
-    reason = "members may still save or audit"
-    require_elapsed(state, state.phase_since_ms, compute_cooldown_ms(state), reason)
+    if state.rewind_target is not None:
+        raise Rejected("a rewind is due first")
+    require_elapsed(state, state.phase_since_ms, state.rules.cooldown_ms, "members may still save")
     require_final_roots(state, command, verify)
-    if not is_spent(state):
-        state = draw_interval(state, state.closed_count)
     stay = tuple(Applicant(member.peer, member.join) for member in state.active_members)
     amended = enact_amendments(replace(state, epoch=EpochIndex(state.epoch + 1)))
     closed = replace(
@@ -249,7 +241,17 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
         param_roots=command.param_roots,
         closing_committee=(),
     )
-    return prune_accounts(vest_points(closed))
+    return prune_accounts(vest_points(note_points(closed), _list_auditable(state)))
+
+
+def _list_auditable(state: State) -> set[PeerId]:
+    """Return the members with a trainer that voters could audit, and have not passed yet."""
+    tiers = {member.peer: member.join.tier for member in state.members}
+    return {
+        state.principal_of(peer)
+        for peer in (list_unaudited(state) if state.rules.audit_permille else ())
+        if peer in tiers and list_judges(state, peer, tiers[peer])
+    }
 
 
 def warm_statement(state: State) -> WarmupDone:
@@ -322,8 +324,6 @@ def _members_of(state: State, warm: tuple[Applicant, ...]) -> tuple[Member, ...]
         member.peer: replace(
             member,
             tokens_per_s=known.get(member.peer, member).tokens_per_s or member.tokens_per_s,
-            paused_until_round=known.get(member.peer, member).paused_until_round,
-            largest_batch=known.get(member.peer, member).largest_batch,
             has_voting_rights=member.peer in voters,
         )
         for member in (new_member(entrant.peer, entrant.join) for entrant in warm)
@@ -379,6 +379,7 @@ def _is_enough(state: State, members: tuple[Member, ...]) -> bool:
     return (
         len(working) >= state.rules.min_members
         and any(state.is_keeper(member.join) for member in working)
+        and state.has_teacher(working)
         and any(trainer.has_voting_rights for trainer in trainers_of(working))
         and (not incumbents or len(staying) >= compute_quorum(len(incumbents)))
     )

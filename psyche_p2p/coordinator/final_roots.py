@@ -50,7 +50,7 @@ def recount_statement(state: State, param_roots: tuple[ParamRoot, ...]) -> Recou
 
 def closing_voters(state: State) -> frozenset[PeerId]:
     """Return the peers whose final attestations count toward closing this epoch."""
-    return list_closers(state).union(*_list_holders(state))
+    return list_closers(state).union(*list_holders(state))
 
 
 def make_close_epoch(
@@ -69,7 +69,7 @@ def _close_as_reached(state: State, attestations: Iterable[Signed]) -> CloseEpoc
         if _is_final(state, signed.message, counts.get(signed.sender))
     )
     vectors = {peer: signed.message.param_roots for peer, signed in by_sender.items()}
-    agreed = find_agreed(vectors, _list_holders(state))
+    agreed = find_agreed(vectors, list_holders(state))
     if agreed is None:
         return None
     signatures = tuple(
@@ -103,7 +103,7 @@ def _require_reached(state: State, command: CloseEpoch, verify: Verify) -> None:
         require_signed(verify, state.genesis, signer.peer, statement, signer.signature)
     signers = frozenset(signer.peer for signer in command.signatures)
     _require_quorum(signers, list_closers(state), "witnesses reached these roots")
-    for place, holders in enumerate(_list_holders(state)):
+    for place, holders in enumerate(list_holders(state)):
         tier = state.rules.max_tier - place
         if holders:
             _require_quorum(signers, holders, f"holders of tier {tier} reached its root")
@@ -154,7 +154,7 @@ def list_closers(state: State) -> frozenset[PeerId]:
     return get_present(state, state.closing_committee) or _list_vouchers(state)
 
 
-def _list_holders(state: State) -> list[frozenset[PeerId]]:
+def list_holders(state: State) -> list[frozenset[PeerId]]:
     """For each index of the root vector, return the peers that may attest it.
 
     Members without voting rights may keep alive a tier that no voter holds, if they have accepted

@@ -10,7 +10,7 @@ Invariant: `points_issued == sum(earned_points) + points_forfeited`.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 
 from psyche_p2p.coordinator.blocks import AnyCommand
@@ -164,7 +164,7 @@ def eject(state: State, peer: PeerId) -> State:
     if state.is_unknown_key(peer):
         raise Rejected(f"{short_id(peer)} has never been a member")
     require_other_voter(state, peer)
-    return _ban_keys(state, list_keys(state, state.principal_of(peer)))
+    return ban_keys(state, list_keys(state, state.principal_of(peer)))
 
 
 def ban(state: State, peer: PeerId) -> State:
@@ -172,7 +172,7 @@ def ban(state: State, peer: PeerId) -> State:
     opened, _ = _open_account(state, peer)
     require_account(opened, peer)
     require_other_voter(opened, peer)
-    return _ban_keys(opened, list_keys(opened, peer))
+    return ban_keys(opened, list_keys(opened, peer))
 
 
 def invite(state: State, peer: PeerId) -> State:
@@ -185,7 +185,6 @@ def invite(state: State, peer: PeerId) -> State:
         is_banned=False,
         is_invited=True,
         failed_round=None,
-        is_suspect=False,
         principal=None,
     )
     if account.is_banned:
@@ -200,7 +199,7 @@ def list_keys(state: State, peer: PeerId) -> list[PeerId]:
     return [peer, *(other.peer for other in candidates if other.principal == peer)]
 
 
-def _ban_keys(state: State, peers: Iterable[PeerId]) -> State:
+def ban_keys(state: State, peers: Iterable[PeerId]) -> State:
     """Ban these keys, but for the run's last voter, and revoke the invitations that admitted them.
 
     Otherwise a banned peer would return under a new key with the same invite code.
@@ -233,6 +232,11 @@ def with_applicants(
 def with_members(state: State, updated: Mapping[PeerId, Member]) -> State:
     members = tuple(updated.get(member.peer, member) for member in state.members)
     return replace(state, members=members)
+
+
+def with_accounts(state: State, accounts: Iterable[Account]) -> State:
+    updated = {account.peer: account for account in accounts}
+    return replace(state, accounts=state.accounts.updated(updated)) if updated else state
 
 
 def _is_waiting(state: State, peer: PeerId) -> bool:
@@ -296,10 +300,10 @@ def prune_accounts(state: State) -> State:
 
 
 def _has_history(account: Account) -> bool:
-    has_faults = account.failed_round is not None or account.is_suspect
-    is_known = account.is_banned or account.is_invited or account.false_accusations
+    has_work = account.earned_points or account.first_round is not None
+    is_known = account.is_banned or account.is_invited or account.next_accusation_round
     is_related = account.principal is not None or account.delegate_count
-    return bool(account.earned_points or has_faults or is_known or is_related)
+    return bool(has_work or is_known or is_related)
 
 
 def credit(state: State, earned: Mapping[PeerId, int]) -> State:
@@ -327,13 +331,17 @@ def list_earned(state: State) -> dict[PeerId, int]:
     return {peer: points for peer, points in earned.items() if points}
 
 
-def vest_points(state: State) -> State:
-    """As an epoch closes, vest the points that have waited long enough; all if the run is over."""
-    waiting = 0 if state.phase is Phase.FINISHED else state.rules.vesting_epochs
-    updated = {}
+def vest_points(state: State, held: Container[PeerId] = ()) -> State:
+    """As an epoch closes, vest the points that have waited long enough; all if the run is over.
+
+    Those of the `held` members wait for another epoch.
+    """
+    is_over, updated = state.phase is Phase.FINISHED, {}
     for account in (account for account in state.accounts if account.unvested_points):
         queue = (*account.vesting, account.epoch_points)
-        due = max(0, len(queue) - waiting)
+        due = max(0, len(queue) - (0 if is_over else state.rules.vesting_epochs))
+        if due and not is_over and account.peer in held:
+            queue, due = (sum(queue[:due]), *queue[due:]), 0
         vesting = queue[due:] if any(queue[due:]) else ()
         points = account.points + sum(queue[:due])
         updated[account.peer] = replace(account, points=points, epoch_points=0, vesting=vesting)

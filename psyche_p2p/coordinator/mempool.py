@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any, TypeAlias
 
-from psyche_p2p.coordinator.audits import is_awaiting_audits, is_of_use, make_judgements
+from psyche_p2p.coordinator.audits import is_closing, is_of_use
 from psyche_p2p.coordinator.blocks import AnyCommand
 from psyche_p2p.coordinator.membership import apply_revoke, require_may_join
 from psyche_p2p.coordinator.misconduct import is_pardoned, make_ejection
@@ -28,21 +28,18 @@ from psyche_p2p.wire import Attestation, Commitment, Envelope, Join
 from psyche_p2p.wire.codec import cached_by_identity
 from psyche_p2p.wire.commands import Admit, EjectForCommitments, EjectForVotes, Revoke
 from psyche_p2p.wire.messages import (
-    AuditOutcome,
     OwnerOrder,
     Recount,
-    Refusal,
     Revocation,
     Verdict,
     WarmupDone,
     Withdraw,
 )
-from psyche_p2p.wire.records import Audit, MemberStatus, OpenRound
+from psyche_p2p.wire.records import MemberStatus, OpenRound
 
 _ROUNDS_AHEAD = 4  # beyond the rounds known to be open: other peers may be a few blocks ahead
 _MAX_EARLY = 64  # commitments per sender for rounds that are not open here yet
 _MAX_SENDERS = 512  # per kind of statement that non-members may send; the oldest is evicted
-_MAX_REFUSALS = 256  # per witness, over all open rounds
 _MAX_REFUSED_JOINS = 64  # peers reported per epoch: Sybil keys would flood the event log
 _MAX_CONTRADICTIONS = 32  # per batch: each witness of a committee may hold a different one
 _get_trainer = attrgetter("trainer")
@@ -90,7 +87,6 @@ class Statements:
     commitments: tuple[Signed, ...] = ()
     attestations: tuple[Signed, ...] = ()
     recounts: tuple[Signed, ...] = ()
-    refusals: tuple[Signed, ...] = ()
     verdicts: tuple[Signed, ...] = ()
     evidence: tuple[AnyCommand, ...] = ()
     sum_attestations: tuple[Signed, ...] = ()
@@ -136,11 +132,8 @@ class Mempool:
         self._commitments: dict[_CommitmentKey, list[Signed]] = {}
         self._attestations: dict[tuple[PeerId, RoundIndex], Signed] = {}
         self._recounts: dict[PeerId, Signed] = {}
-        self._refusals: dict[PeerId, dict[Refusal, Signed]] = {}
-        self._verdicts: dict[tuple[PeerId, PeerId, RoundIndex], Signed] = {}
-        """Keyed by judge and audit: each judge has one verdict."""
-        self._is_settled = False
-        """True if the verdicts suffice to settle an accusation."""
+        self._verdicts: dict[tuple[PeerId, bool], Signed] = {}
+        """Each auditor's last pass and last failure; it repeats the others."""
         self._evidence: dict[PeerId, AnyCommand] = {}
         self.refused_joins = RefusedJoins()
         """Reset in every epoch."""
@@ -167,8 +160,8 @@ class Mempool:
     def has_urgent(self) -> bool:
         """True if a statement should get a block without waiting for a round to close."""
         is_any = self._evidence or self._withdrawals or self._orders or self._revocations
-        is_awaited = self._verdicts and is_awaiting_audits(self._state)
-        return bool(is_any or is_awaited) or self._is_settled
+        is_awaited = any(is_failed or is_closing(self._state) for _, is_failed in self._verdicts)
+        return bool(is_any) or is_awaited
 
     @property
     def has_joins(self) -> bool:
@@ -186,9 +179,6 @@ class Mempool:
             commitments=tuple(signed for stored in self._commitments.values() for signed in stored),
             attestations=tuple(self._attestations.values()),
             recounts=tuple(self._recounts.values()),
-            refusals=tuple(
-                signed for stored in self._refusals.values() for signed in stored.values()
-            ),
             verdicts=tuple(self._verdicts.values()),
             evidence=tuple(self._evidence.values()),
             sum_attestations=tuple(
@@ -207,8 +197,6 @@ class Mempool:
                 return self._take_commitment(envelope, message)
             case Attestation():
                 return self._take_attestation(envelope, message)
-            case Refusal():
-                return self._take_refusal(envelope, message)
             case Verdict():
                 return self._take_verdict(envelope, message)
             case Revocation():
@@ -252,25 +240,9 @@ class Mempool:
             if about == round_index:
                 yield stored[0]
 
-    def is_accused(self, audit: Audit) -> bool:
-        """Return True if the auditor has reported this audit as failed."""
-        verdict = self._verdicts.get((audit.auditor, audit.peer, audit.first_round))
-        return verdict is not None and verdict.message.outcome is AuditOutcome.FAIL
-
     def is_held(self, opened: OpenRound, quorum: int) -> bool:
-        """Return True if a quorum holds an update from every trainer that the round waits for.
-
-        This is a cheap upper bound: a student is excused as soon as one witness refuses its
-        targets.
-        """
-        refused = {
-            refusal.batch
-            for stored in self._refusals.values()
-            for refusal in stored
-            if refusal.round == opened.round
-        }
-        excused = {index for index, slot in enumerate(opened.slots) if slot.batch in refused}
-        _, expected = list_expected(self._state, opened, excused)
+        """Return True if a quorum holds an update from every trainer that the round waits for."""
+        _, expected = list_expected(self._state, opened)
         counts = self._holder_counts.get(opened.round, Counter())
         held = {blob[:3] for blob, count in counts.items() if count >= quorum}
         slots = (opened.slots[index] for index in expected)
@@ -310,11 +282,6 @@ class Mempool:
         self._recounts = {k: v for k, v in self._recounts.items() if v.message.epoch == state.epoch}
         self._commitments = {k: v for k, v in self._commitments.items() if self._is_of_use(*k)}
         self._attestations = {k: v for k, v in self._attestations.items() if k[1] >= first}
-        self._refusals = {
-            sender: kept
-            for sender, stored in self._refusals.items()
-            if (kept := {k: v for k, v in stored.items() if k.round >= first})
-        }
         self.witness_counts = {k: v for k, v in self.witness_counts.items() if k >= first}
         self._holder_counts = {k: v for k, v in self._holder_counts.items() if k >= first}
         self._evidence = {k: v for k, v in self._evidence.items() if k not in self._banned}
@@ -323,7 +290,6 @@ class Mempool:
         self._verdicts = {
             k: v for k, v in self._verdicts.items() if is_of_use(state, k[0], v.message)
         }
-        self._update_is_settled()
         for (sender, index), signed in list(self._attestations.items()):
             is_old = signed.message.epoch < state.epoch  # an earlier epoch's final attestation
             if is_old or not self._may_attest(sender, index):
@@ -502,27 +468,15 @@ class Mempool:
         return len(roots) == self._state.root_count_of(signed.sender), countable, -len(blobs)
 
     def _take_verdict(self, envelope: Envelope, verdict: Verdict) -> bool:
-        key = (envelope.sender, verdict.peer, verdict.first_round)
-        if key in self._verdicts or not is_of_use(self._state, envelope.sender, verdict):
+        key = envelope.sender, verdict.is_failed
+        is_known = key in self._verdicts and self._verdicts[key].message == verdict
+        if is_known or not is_of_use(self._state, envelope.sender, verdict):
             return False
         self._verdicts[key] = as_signed(envelope)
-        self._update_is_settled()
-        return True
-
-    def _update_is_settled(self) -> None:
-        self._is_settled = any(make_judgements(self._state, self._verdicts.values()))
-
-    def _take_refusal(self, envelope: Envelope, refusal: Refusal) -> bool:
-        if not self._is_near(refusal.round):
-            return False
-        stored = self._refusals.setdefault(envelope.sender, {})
-        if refusal in stored or len(stored) >= _MAX_REFUSALS:
-            return False
-        stored[refusal] = as_signed(envelope)
         return True
 
 
-def _recency(message: Join | Withdraw | OwnerOrder | WarmupDone | Recount) -> tuple[int, bool]:
+def _recency(message: Join | Withdraw | OwnerOrder | WarmupDone | Recount) -> tuple[int, int]:
     """Return a key that sorts one sender's statements by recency.
 
     A `ready_statement` is later than a `warm_statement` of the same epoch: its sender missed
@@ -530,7 +484,9 @@ def _recency(message: Join | Withdraw | OwnerOrder | WarmupDone | Recount) -> tu
     """
     if isinstance(message, WarmupDone):
         return message.epoch, not any(message.param_root)
-    return (message.epoch if isinstance(message, Recount) else message.nonce), False
+    if isinstance(message, Recount):
+        return message.epoch, message.param_round
+    return message.nonce, 0
 
 
 def _discount(counts: Counter[HeldBlob], blobs: frozenset[HeldBlob]) -> None:

@@ -10,22 +10,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
-from psyche_p2p.coordinator.audits import find_audit, is_suspect
 from psyche_p2p.coordinator.blocks import decode_command
 from psyche_p2p.coordinator.membership import eject
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.events import PeerFaulted
-from psyche_p2p.ids import PeerId, short_id
-from psyche_p2p.wire import AuditOutcome, Block, Commitment, Envelope, Verdict, Vote
-from psyche_p2p.wire.commands import (
-    CloseRound,
-    EjectForCommitments,
-    EjectForVotes,
-    JuryVerdict,
-    RecordVerdict,
-)
+from psyche_p2p.wire import Block, Commitment, Envelope, Verdict, Vote
+from psyche_p2p.wire.commands import CloseRound, EjectForCommitments, EjectForVotes, RecordVerdict
 
 
 def make_ejection(
@@ -91,7 +83,7 @@ def find_misconduct(before: State, after: State, block: Block) -> Iterator[PeerF
     An omission from a block proves nothing: an invalid update is reported by the peers that checked
     it.
     """
-    unauditable = set[PeerId]()
+    accused = []
     for data in block.commands:
         match decode_command(data):
             case CloseRound() as command:
@@ -100,33 +92,14 @@ def find_misconduct(before: State, after: State, block: Block) -> Iterator[PeerF
                 yield PeerFaulted(peer, f"round {first.round}: two contributions for one batch")
             case EjectForVotes(peer=peer, first=first):
                 yield PeerFaulted(peer, f"block {first.height}: two votes for one view")
-            case JuryVerdict() as command:
-                yield from _find_audit_faults(before, command)
-            case RecordVerdict(verdict=Verdict(peer, first, outcome)) if outcome in (
-                AuditOutcome.UNAUDITABLE,
-                AuditOutcome.ABSTAIN,
-            ):
-                is_settled = find_audit(before, peer, first) and not find_audit(after, peer, first)
-                if is_settled and peer not in unauditable and is_suspect(after, peer):
-                    unauditable.add(peer)
-                    yield PeerFaulted(peer, f"a quorum could not audit its work from round {first}")
+            case RecordVerdict(verdict=Verdict(is_failed=True) as verdict):
+                accused.append(verdict.peer)
             case _:
                 pass
-
-
-def _find_audit_faults(state: State, command: JuryVerdict) -> Iterator[PeerFaulted]:
-    audit = find_audit(state, command.peer, command.first_round)
-    if audit is None:  # an earlier command of the same block sampled it
-        return
-    count, first = len(command.judges), audit.first_round
-    if command.is_failed:
-        done = f"{count + 1} peers re-executed its work from round {first}: audit failed"
-        yield PeerFaulted(audit.peer, done)
-    else:
-        whom = short_id(audit.peer)
-        yield PeerFaulted(
-            audit.auditor, f"round {first}: {count} judges acquit {whom}, whom it accused"
-        )
+    for peer in dict.fromkeys(accused):
+        account = after.find_account(peer)
+        if account is not None and account.failed_round is not None:
+            yield PeerFaulted(peer, f"round {account.failed_round}: it failed an audit, confirmed")
 
 
 def _find_round_faults(before: State, after: State, command: CloseRound) -> Iterator[PeerFaulted]:
@@ -136,12 +109,6 @@ def _find_round_faults(before: State, after: State, command: CloseRound) -> Iter
         if count > 1:
             trainer = opened.slots[slot].trainer
             yield PeerFaulted(trainer, f"round {opened.round}: two contributions for one batch")
-    for refused in command.refused:
-        teacher, count = opened.slots[refused.targets.slot].teacher, len(refused.witnesses)
-        if teacher is not None:
-            yield PeerFaulted(
-                teacher, f"round {opened.round}: {count} witnesses refuse its targets"
-            )
     for witnessing in command.witnessings:
         agreed = after.param_roots[: len(witnessing.param_roots)]
         if witnessing.param_round == after.param_round and witnessing.param_roots != agreed:

@@ -1,16 +1,19 @@
-"""Orders of the run's owner: pause, resume, ban, invite, amend, and mark a payout as paid."""
+"""The owner's orders: pause, resume, ban, invite, rewind, amend, and mark a payout as paid."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
+from psyche_p2p.coordinator.audits import undo_work
 from psyche_p2p.coordinator.membership import ban, invite, with_applicants
+from psyche_p2p.coordinator.rewinds import order_rewind
 from psyche_p2p.coordinator.state.amendments import amend
 from psyche_p2p.coordinator.state.payouts import mark_paid
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_phase
 from psyche_p2p.coordinator.state.signed import Verify, require_signed
 from psyche_p2p.errors import Rejected
+from psyche_p2p.ids import RoundIndex
 from psyche_p2p.wire.commands import OwnerCommand
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Phase
 
@@ -31,6 +34,8 @@ def _execute(state: State, order: OwnerOrder) -> State:
     needs = order.action is OwnerAction.AMEND, order.action is OwnerAction.MARK_PAID
     if needs != (order.amendment is not None, order.payout is not None):
         raise Rejected("an order lacks its amendment or payout, or has one that it does not need")
+    if order.round is not None:
+        return _rewind(state, order, order.round)
     match order.action, order.peer:
         case OwnerAction.PAUSE, None:
             return _pause(state)
@@ -45,7 +50,22 @@ def _execute(state: State, order: OwnerOrder) -> State:
         case OwnerAction.MARK_PAID, None if order.payout:
             return mark_paid(state, order.payout)
         case _:
-            raise Rejected("ban and invite orders must name a peer, others must not")
+            raise Rejected("only a ban and an invitation name a peer, and a rewind names a round")
+
+
+def _rewind(state: State, order: OwnerOrder, index: RoundIndex) -> State:
+    first, last = state.rules.first_round, state.closed_count - 1
+    if not first <= index <= last:
+        raise Rejected(f"round {index} is not closed", f"choose one from {first} to {last}")
+    match order.action, order.peer:
+        case OwnerAction.REWIND, None:
+            return order_rewind(state, index)
+        case OwnerAction.BAN, str(peer):
+            account = state.find_account(peer)
+            banned = state if account is not None and account.is_banned else ban(state, peer)
+            return undo_work(banned, peer, index)
+        case _:
+            raise Rejected("only a rewind and a ban name a round")
 
 
 def _pause(state: State) -> State:

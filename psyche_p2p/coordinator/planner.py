@@ -35,8 +35,6 @@ def resize(state: State, sealed: SealedRound) -> State:
     opened, old = state.open_rounds[0], state.sizing
     if opened.round < old.since_round or not opened.planned_ms:
         return state
-    if sealed.closed.accepted and _is_auditing(state):
-        return state
     took_ms = state.time_ms - state.head_since_ms
     round_ms = sealed.turnaround_ms // (state.rules.pipeline_depth + 1) or took_ms
     is_alone = sum(Role.TRAINER in member.join.roles for member in state.active_members) == 1
@@ -61,15 +59,6 @@ def find_max_growth(rules: Rules) -> int:
     """Return the largest growth that the configuration and the token budget allow."""
     rounds = rules.total_samples // max(rules.batch_size_start, rules.batch_size_end)
     return max(1, min(rules.max_growth, rounds // MIN_ROUNDS))
-
-
-def _is_auditing(state: State) -> bool:
-    """Return True while replays prolong the rounds, as a slow link would.
-
-    A replay takes the turns of about three rounds, so a silent auditor cannot stop measurements.
-    """
-    ends = (audit.first_round + audit.rounds + 3 * (audit.replays + 1) for audit in state.audits)
-    return any(state.closed_count <= end for end in ends)
 
 
 def _choose(state: State, sizing: Sizing) -> Sizing:

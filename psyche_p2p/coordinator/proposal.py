@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
 
-from psyche_p2p.coordinator.audits import compute_cooldown_ms, is_awaiting_audits, make_judgements
+from psyche_p2p.coordinator.audits import is_closing
 from psyche_p2p.coordinator.blocks import (
     AnyCommand,
     encode_command,
@@ -27,7 +27,7 @@ from psyche_p2p.coordinator.epochs import (
 from psyche_p2p.coordinator.final_roots import make_close_epoch
 from psyche_p2p.coordinator.membership import has_new_applicant
 from psyche_p2p.coordinator.mempool import HeldBlob, Statements, list_held_blobs
-from psyche_p2p.coordinator.refusals import MAX_REFUSED, contribution_of, find_refused
+from psyche_p2p.coordinator.rewinds import make_rewind
 from psyche_p2p.coordinator.rounds import due_times_ms as round_due_times_ms
 from psyche_p2p.coordinator.rounds import (
     require_closable,
@@ -56,8 +56,6 @@ from psyche_p2p.ids import (
 from psyche_p2p.wire import commands as wire
 from psyche_p2p.wire.messages import Attestation, Block, Commitment, Phase
 from psyche_p2p.wire.records import OpenRound
-
-REFUSED_AS_CONTRIBUTIONS = 11  # a refusal's size with the largest committee's signatures
 
 JOIN_BLOCK_AFTER_MS = 2000
 """Age of a round at which joins may get their own block; shorter rounds end too soon to gain."""
@@ -114,7 +112,7 @@ def due_times_ms(state: State) -> tuple[int, ...]:
         case Phase.TRAIN:
             return round_due_times_ms(state)
         case Phase.COOLDOWN:
-            return (state.phase_since_ms + compute_cooldown_ms(state),)
+            return (state.phase_since_ms + state.rules.cooldown_ms,)
         case _:
             return ()
 
@@ -171,6 +169,8 @@ def _phase_command(state: State, statements: Statements) -> AnyCommand | None:
             return _close_round(state, state.head_round, statements)
         case Phase.COOLDOWN:
             command = make_close_epoch(state, statements.attestations, statements.recounts)
+            if command is None or state.rewind_target is not None:
+                command = make_rewind(state, statements.attestations)
     return command if command is not None and _applies(state, command) else None
 
 
@@ -200,11 +200,9 @@ def _signatures(
 
 
 def _urgent(state: State, statements: Statements) -> Iterator[AnyCommand]:
-    """Yield the commands that get a block at once: proofs, juries, orders and withdrawals."""
+    """Yield the commands that get a block at once: proofs, accusations, orders and withdrawals."""
     yield from statements.evidence
-    yield from make_judgements(state, statements.verdicts)
-    if is_awaiting_audits(state):
-        yield from _record_verdicts(statements)
+    yield from (c for c in _record_verdicts(statements) if c.verdict.is_failed or is_closing(state))
     orders = [order for order in statements.orders if order.sender == state.rules.owner]
     for signed in sorted(orders, key=lambda order: order.message.nonce):
         yield wire.OwnerCommand(signed.message, signed.signature)
@@ -220,7 +218,7 @@ def _record_verdicts(statements: Statements) -> Iterator[wire.RecordVerdict]:
 
 
 def _unhurried(state: State, statements: Statements) -> Iterator[AnyCommand]:
-    """Yield the commands that can wait for a block: single verdicts, then joins.
+    """Yield the commands that can wait for a block: passes, then joins.
 
     Known peers' joins come first, so that Sybil keys cannot crowd them out.
     """
@@ -305,7 +303,7 @@ def _applies(state: State, command: AnyCommand) -> bool:
 
 
 def make_close_round(state: State, opened: OpenRound, statements: Statements) -> wire.CloseRound:
-    """Build a round's CloseRound from all its commitments, attestations and refusals."""
+    """Build a round's CloseRound from all its commitments and attestations."""
     known = _contributions(state, opened, statements.commitments)
     attested = _attestations(state, opened, statements.attestations, known)
     kept = _select(known, (held for _, held in attested.values()))
@@ -328,9 +326,6 @@ def make_close_round(state: State, opened: OpenRound, statements: Statements) ->
             for witness, (signed, held) in sorted(attested.items())
             if bits.keys() >= held
         ),
-        refused=find_refused(
-            state, opened, statements.commitments, statements.refusals, _room_for_refused(len(kept))
-        ),
     )
 
 
@@ -349,7 +344,15 @@ def _contributions(
             continue
         place = (commitment.batch.start, commitment.batch.end, signed.sender)
         if place in slots and not find_size_fault(state.rules, commitment.size_bytes):
-            contribution = contribution_of(slots[place], commitment, signed.signature)
+            contribution = wire.Contribution(
+                slots[place],
+                commitment.blob_hash,
+                commitment.size_bytes,
+                commitment.payload_hash,
+                commitment.tokens_per_s,
+                signed.signature,
+                commitment.needs_previous,
+            )
             known.setdefault((*place, commitment.blob_hash, commitment.payload_hash), contribution)
     return known
 
@@ -391,7 +394,3 @@ def _select(
     support = Counter(chain.from_iterable(attested))
     ranked = sorted(known, key=lambda blob: (-support[blob], blob))
     return sorted(ranked[:MAX_CONTRIBUTIONS], key=lambda blob: (known[blob].slot, blob))
-
-
-def _room_for_refused(contributions: int) -> int:
-    return min(MAX_REFUSED, (MAX_CONTRIBUTIONS - contributions) // REFUSED_AS_CONTRIBUTIONS)

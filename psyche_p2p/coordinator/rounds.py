@@ -14,23 +14,24 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import chain
 
 from psyche_p2p.coordinator.assignment import open_rounds, trainers_of
-from psyche_p2p.coordinator.audits import draw_audits, draw_trials
+from psyche_p2p.coordinator.audits import forget_accusations
 from psyche_p2p.coordinator.epochs import enter_cooldown
 from psyche_p2p.coordinator.membership import (
     POINTS_PER_ATTESTED_BATCH,
     contribution_points,
     credit,
     eject,
+    with_accounts,
     with_members,
 )
 from psyche_p2p.coordinator.planner import resize
-from psyche_p2p.coordinator.refusals import commitment_of, excused_slots, require_refused
+from psyche_p2p.coordinator.rewinds import note_points
 from psyche_p2p.coordinator.shares import estimate_cost, to_permille
 from psyche_p2p.coordinator.state.budget import settle_samples
 from psyche_p2p.coordinator.state.committee import get_present
@@ -45,9 +46,9 @@ from psyche_p2p.coordinator.state.require import (
 from psyche_p2p.coordinator.state.rules import find_size_fault
 from psyche_p2p.coordinator.state.signed import Verify, require_signed, trust
 from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex, short_id
+from psyche_p2p.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, short_id
 from psyche_p2p.wire.commands import CloseRound, Contribution, Witnessing
-from psyche_p2p.wire.messages import Attestation, AttestedBlob, Phase
+from psyche_p2p.wire.messages import Attestation, AttestedBlob, Commitment, Phase
 from psyche_p2p.wire.records import (
     ClosedRound,
     Delegation,
@@ -81,9 +82,8 @@ def apply_close_round(state: State, command: CloseRound, verify: Verify) -> Stat
 
 def close_sealed(state: State, sealed: SealedRound, equivocators: Iterable[PeerId] = ()) -> State:
     """Close the head round, whose step is now fixed, and open the next."""
-    settled = draw_audits(_eject_equivocators(_settle(resize(state, sealed), sealed), equivocators))
-    continued = _continue(settled)
-    return draw_trials(continued)
+    settled = _eject_equivocators(_settle(resize(state, sealed), sealed), equivocators)
+    return _continue(forget_accusations(note_points(settled)))
 
 
 def require_closable(
@@ -115,14 +115,13 @@ def why_not_yet(state: State, opened: OpenRound, result: RoundResult, now_ms: in
 
     It may close at once when all expected batches are delivered: those of the trainers that were
     responsive in the last round, or of all if most were not. After the grace period half of the
-    batches suffice, and at the deadline any number. Students of a refused teacher cannot train, and
-    are not expected.
+    batches suffice, and at the deadline any number.
     """
     delivered = result.delivered
     elapsed_ms = now_ms - state.head_since_ms
     if elapsed_ms >= state.rules.max_round_ms:
         return None
-    possible, expected = list_expected(state, opened, result.excused)
+    possible, expected = list_expected(state, opened)
     arrived = sum(index in delivered for index in possible)
     if 2 * arrived < len(possible):
         return f"{arrived} of {len(possible)} batches delivered before the deadline"
@@ -133,25 +132,22 @@ def why_not_yet(state: State, opened: OpenRound, result: RoundResult, now_ms: in
     return "expected batches have not been delivered yet"
 
 
-def list_expected(
-    state: State, opened: OpenRound, excused: Collection[int]
-) -> tuple[list[int], list[int]]:
-    """Return the trusted slots that can be delivered, and the slots that a round waits for.
+def list_expected(state: State, opened: OpenRound) -> tuple[list[int], list[int]]:
+    """Return the slots of which half are needed before the deadline, and those that are awaited.
 
-    An untrusted trainer is awaited, within the grace period, only if it was responsive last round.
+    The first are the trusted slots; those of students only if there are no others, since a teacher
+    can hold them up. An untrusted trainer is awaited, within the grace period, only if it was
+    responsive last round.
     """
     members = {member.peer: member for member in state.active_members}
-    possible = [
-        index
-        for index, slot in enumerate(opened.slots)
-        if slot.trainer in members and index not in excused
-    ]
+    possible = [index for index, slot in enumerate(opened.slots) if slot.trainer in members]
     responsive = [
         index for index in possible if members[opened.slots[index].trainer].silent_rounds == 0
     ]
     trusted = [index for index in possible if opened.slots[index].trust is Trust.TRUSTED]
     most_respond = 2 * len(set(responsive).intersection(trusted)) >= len(trusted)
-    return trusted, responsive if most_respond else sorted({*responsive, *trusted})
+    needed = [index for index in trusted if opened.slots[index].teacher is None] or trusted
+    return needed, responsive if most_respond else sorted({*responsive, *trusted})
 
 
 def grace_ms(state: State, pace_ms: int | None = None) -> int:
@@ -202,10 +198,6 @@ class RoundResult:
     """The time from its opening to its close, without its slowest trainers; None if unknown."""
     overdue_slot: int | None
     """The slot that most witnesses had to wait for, if any."""
-    refused: frozenset[PeerId]
-    """Teachers whose targets a quorum refuses."""
-    excused: frozenset[int]
-    """The slots of the refused teachers' students."""
 
 
 def check_close_round(
@@ -216,7 +208,6 @@ def check_close_round(
     _check_contributions(state, opened, command)
     if not is_checked:
         _require_committed(state, opened, command, verify)
-    refused = require_refused(state, opened, command, verify)
     present = get_present(state, opened.committee)
     _check_witnessings(state, opened, command, present)
     if not is_checked:
@@ -248,8 +239,6 @@ def check_close_round(
         pace_ms=_find_median(witnessing.pace_ms for witnessing in command.witnessings),
         turnaround_ms=_find_median(witnessing.turnaround_ms for witnessing in command.witnessings),
         overdue_slot=_find_overdue(command.witnessings),
-        refused=refused,
-        excused=excused_slots(opened, refused),
     )
 
 
@@ -321,9 +310,24 @@ def _require_committed(
 ) -> None:
     """Rebuild every commitment, and verify its trainer's signature."""
     for contribution in command.contributions:
-        commitment = commitment_of(command.epoch, opened, contribution)
+        commitment = _rebuild_commitment(command.epoch, opened, contribution)
         trainer = opened.slots[contribution.slot].trainer
         require_signed(verify, state.genesis, trainer, commitment, contribution.signature)
+
+
+def _rebuild_commitment(
+    epoch: EpochIndex, opened: OpenRound, contribution: Contribution
+) -> Commitment:
+    return Commitment(
+        epoch=epoch,
+        round=opened.round,
+        batch=opened.slots[contribution.slot].batch,
+        blob_hash=contribution.blob_hash,
+        size_bytes=contribution.size_bytes,
+        payload_hash=contribution.payload_hash,
+        tokens_per_s=contribution.tokens_per_s,
+        needs_previous=contribution.needs_previous,
+    )
 
 
 def _require_attested(state: State, opened: OpenRound, command: CloseRound, verify: Verify) -> None:
@@ -461,14 +465,23 @@ def _credit(state: State, opened: OpenRound, result: RoundResult) -> State:
         earned[slot.trainer] += contribution_points(state.rules, slot.batch.size, slot.paid_tier)
     for witness, count in result.attested.items():
         earned[witness] += count * POINTS_PER_ATTESTED_BATCH
-    return credit(state, earned)
+    return credit(_note_first_work(state, opened, result), earned)
+
+
+def _note_first_work(state: State, opened: OpenRound, result: RoundResult) -> State:
+    """Record the first round in which a trainer's update or targets enter the weights."""
+    slots = [opened.slots[index] for index in result.accepted]
+    teachers = (slot.teacher for slot in slots if slot.teacher and not state.rules.teachers)
+    accounts = map(state.find_account, (*(slot.trainer for slot in slots), *teachers))
+    new = (account for account in accounts if account is not None and account.first_round is None)
+    return with_accounts(state, (replace(account, first_round=opened.round) for account in new))
 
 
 def _note_presence(state: State, opened: OpenRound, result: RoundResult) -> State:
     """Update each participant's missed rounds, silent rounds and throughput."""
     had_time = state.time_ms - state.head_since_ms >= grace_ms(state, result.pace_ms)
     updated = {
-        member.peer: _after_round(member, opened, result, had_time=had_time)
+        member.peer: _after_round(state, member, result, had_time=had_time)
         for member in state.participants
     }
     for index, slot in enumerate(opened.slots):
@@ -493,7 +506,8 @@ def _is_slower_than_claimed(state: State, index: int, result: RoundResult, had_t
     opened = state.open_rounds[0]
     slot = opened.slots[index]
     member = state.find_member(slot.trainer)
-    if member is None or index in result.excused or state.is_granted(slot.trainer):
+    is_excused = slot.teacher is not None and index not in result.delivered
+    if member is None or is_excused or state.is_granted(slot.trainer):
         return False
     cost = estimate_cost(state.rules, member, opened.local_steps)
     claims_half = 2 * cost.compute_time_us(slot.batch.size) <= 1000 * opened.planned_ms
@@ -501,36 +515,29 @@ def _is_slower_than_claimed(state: State, index: int, result: RoundResult, had_t
     return claims_half and was_awaited
 
 
-def _after_round(
-    member: Member, opened: OpenRound, result: RoundResult, *, had_time: bool
-) -> Member:
+def _after_round(state: State, member: Member, result: RoundResult, *, had_time: bool) -> Member:
     """Update a member after a round. A responsive one misses it only after the grace period.
 
-    A teacher whose targets were refused always misses it.
+    A student may have lacked its targets, so it misses none, and is dropped only for silence.
+    A named teacher misses a round in which none of its students delivers.
     """
+    opened = state.open_rounds[0]
     mine = [i for i, slot in enumerate(opened.slots) if slot.trainer == member.peer]
     delivered = [result.delivered[i] for i in mine if i in result.delivered]
-    slots = [i for i in mine if i not in result.excused]
     is_responsive = bool(delivered) or member.peer in result.attested
-    missed = member.missed_rounds
+    owed = [i for i in mine if opened.slots[i].teacher is None]
+    if member.peer in state.rules.teachers:
+        owed += [i for i, slot in enumerate(opened.slots) if slot.teacher == member.peer]
     if delivered:
         speed = _update_speed(member.tokens_per_s, delivered[0].tokens_per_s)
-        member = replace(member, missed_rounds=0, tokens_per_s=speed)
-    elif slots and (had_time or not is_responsive):
-        member = replace(member, missed_rounds=missed + 1)
-    for index in mine:
-        if opened.slots[index].is_trial and (index in result.probation or index in result.accepted):
-            share = to_permille(opened.slots[index].batch.size, opened.samples)
-            member = replace(
-                member,
-                trial_rounds=member.trial_rounds + 1,
-                trial_permille=member.trial_permille + share,
-            )
-    if member.peer in result.refused:
-        member = replace(member, missed_rounds=missed + 1)
+        member = replace(member, tokens_per_s=speed)
+    if delivered or any(index in result.delivered for index in owed):
+        member = replace(member, missed_rounds=0)
+    elif owed and (had_time or not is_responsive):
+        member = replace(member, missed_rounds=member.missed_rounds + 1)
     if is_responsive:
         return replace(member, silent_rounds=0, is_late=False)
-    if slots or member.peer in opened.committee:
+    if mine or member.peer in opened.committee:
         return replace(member, silent_rounds=member.silent_rounds + 1)
     return member
 
@@ -662,6 +669,8 @@ def _must_end(state: State) -> bool:
     """Return True if the epoch must end for any reason but a spent token budget."""
     return (
         state.is_pause_pending
+        or state.rewind_target is not None
+        or not state.has_teacher(state.active_members)
         or len(state.active_members) < state.rules.min_members
         or not any(state.is_keeper(member.join) for member in state.active_members)
         or not any(state.is_trusted(member.peer) for member in trainers_of(state.active_members))

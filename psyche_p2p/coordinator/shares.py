@@ -6,7 +6,7 @@ machine that is too slow for a single sample gets none. No trainer gets more tha
 before the deadline, even if the round then has fewer samples.
 
 Speeds are claims, and samples are weight in the aggregate. The founder and invited members are
-believed. Any other trainer takes at most the share that it has proven in an audit. Unproven samples
+believed. Any other trainer's share is capped, and each logged pass raises the cap. Unproven samples
 come on top of the round's own, and together stay below a third of the whole.
 """
 
@@ -26,6 +26,8 @@ _US_PER_S, _US_PER_MS = 1_000_000, 1000
 _MAX_STEP_MS = 3_600_000
 _MAX_UNPROVEN_MACHINES = 4
 """Machines of one member with unproven samples in a round: every peer downloads each update."""
+_PROVING_PASSES = 4
+"""The passes that lift the cap on a trainer's share, in equal steps."""
 _SLACK = 8
 """A round may get longer by one part in this many, so that a slow trainer has one sample."""
 _ROUNDING = 16
@@ -59,8 +61,6 @@ class Share:
 
     member: Member
     samples: int
-    is_held_back: bool
-    """True if it has unproven samples and is fast enough for more."""
 
     @property
     def peer(self) -> PeerId:
@@ -110,7 +110,7 @@ class Plan:
         is_timed = bool(speeds) and not state.rules.has_equal_batches
         self._usual_speed = median_low(speeds) if is_timed else 0
         self._costs = [self._estimate_cost(trainer) for trainer in trainers]
-        self._sizes = self._divide_proven()
+        self._sizes = divide(samples, self._costs, self._fit_deadline(self._list_limits()))
         self._time_us = max(map(Cost.compute_time_us, self._costs, self._sizes), default=0)
 
     @property
@@ -145,8 +145,6 @@ class Plan:
 
         Where latency makes rounds much longer than planned, one sample may take half of a round.
         """
-        if member.paused_until_round > self._state.next_round:
-            return 0
         cost = self._estimate_cost(member)
         idle_us = self._state.usual_round_ms * _US_PER_MS // 2 if self._usual_speed else 0
         just_one = min(1, cost.count_samples(max(self._time_us * (_SLACK + 1) // _SLACK, idle_us)))
@@ -164,20 +162,10 @@ class Plan:
         shares, has_room_for_all = [], len(self._trainers) <= self.samples
         for member, size, more, most in zip(members, proven, unproven, wanted, strict=True):
             if not size and has_room_for_all and self._state.is_granted(member.peer):
-                shares.append(Share(member, min(1, most), is_held_back=False))
+                shares.append(Share(member, min(1, most)))
             else:
-                shares.append(Share(member, size + more, 0 < more < most))
+                shares.append(Share(member, size + more))
         return [share for share in shares if share.samples]
-
-    def _divide_proven(self) -> list[int]:
-        """Divide the round's own samples. Auditors pause only if the others can do without them."""
-        limits = self._fit_deadline(self._list_limits())
-        unpaused = [
-            0 if trainer.paused_until_round > self._state.next_round else limit
-            for trainer, limit in zip(self._trainers, limits, strict=True)
-        ]
-        is_enough = sum(unpaused) >= self.samples
-        return divide(self.samples, self._costs, unpaused if is_enough else limits)
 
     def _fit_deadline(self, limits: list[int]) -> list[int]:
         """Lower the limits to the samples that are done in time, but leave the round one."""
@@ -223,17 +211,17 @@ class Plan:
                 sizes[index] = size
         return sizes
 
-    def _order_unproven(self, entry: tuple[int, Member]) -> tuple[bool, int, int]:
-        """Order guests, then trainers whose trial has begun, then those that have proven least."""
+    def _order_unproven(self, entry: tuple[int, Member]) -> tuple[bool, int]:
+        """Order guests, then the trainers that have proven least."""
         _, member = entry
-        is_trusted = self._state.is_trusted(member.peer)
-        return is_trusted, -member.trial_rounds, self._count_proven(member)
+        return self._state.is_trusted(member.peer), self._count_proven(member)
 
     def _count_proven(self, member: Member) -> int:
         if self._state.is_granted(member.peer):
             return self.samples
         account = self._state.find_account(member.peer)
-        return (account.proven_permille if account else 0) * self.samples // WHOLE_PERMILLE
+        passes = len(account.passed_rounds) if account and account.is_proven else 0
+        return self.samples * min(passes, _PROVING_PASSES) // _PROVING_PASSES
 
     def _find_ceiling(self, member: Member) -> int:
         """Return the most samples that a trainer gets: one until its first update arrives.

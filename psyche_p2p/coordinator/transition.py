@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Any
 
-from psyche_p2p.coordinator.audits import apply_jury_verdict, apply_record_verdict
+from psyche_p2p.coordinator.audits import apply_record_verdict
 from psyche_p2p.coordinator.blocks import (
     AnyCommand,
     compute_block_hash,
@@ -29,6 +29,7 @@ from psyche_p2p.coordinator.misconduct import (
     apply_eject_for_votes,
 )
 from psyche_p2p.coordinator.owner import apply_owner_command
+from psyche_p2p.coordinator.rewinds import apply_rewind
 from psyche_p2p.coordinator.rounds import apply_close_round
 from psyche_p2p.coordinator.shards.settlement import apply_settle_round
 from psyche_p2p.coordinator.state.committee import proposer_at, proposer_order
@@ -48,6 +49,7 @@ _PHASE_COMMANDS = (
     wire.BeginTraining,
     wire.CloseRound,
     wire.SettleRound,
+    wire.Rewind,
     wire.CloseEpoch,
 )
 """At most one of these per block, so that the result of each is visible in some state."""
@@ -63,7 +65,7 @@ _HANDLERS: dict[type[Any], Callable[[State, Any, Verify], State]] = {
     wire.CloseEpoch: apply_close_epoch,
     wire.EjectForVotes: apply_eject_for_votes,
     wire.EjectForCommitments: apply_eject_for_commitments,
-    wire.JuryVerdict: apply_jury_verdict,
+    wire.Rewind: apply_rewind,
     wire.Enter: apply_enter,
     wire.RecordVerdict: apply_record_verdict,
     wire.Revoke: apply_revoke,

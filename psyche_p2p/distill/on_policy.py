@@ -1,8 +1,8 @@
-"""On-policy rollouts in a run: prompts, deterministic sampling, and its verification.
+"""On-policy rollouts in a run: prompts and deterministic sampling.
 
 The teacher generates the rollouts of the run's model, since it can batch many students' prompts.
 Tokens are sampled by inverse CDF from uniforms that derive from the run, the round and the sample.
-So a teacher cannot resample until it likes a rollout, and any peer with the weights can check it.
+So any peer with the weights gets the same rollout, up to rounding.
 
 Shape suffixes: b sample, t token, n position, v vocabulary.
 """
@@ -12,7 +12,6 @@ from __future__ import annotations
 import numpy as np
 import numpy.typing as npt
 import torch
-import torch.nn.functional as F
 from blake3 import blake3
 from torch import Tensor
 
@@ -20,11 +19,6 @@ from psyche_p2p.config.schema import OnPolicyConfig
 from psyche_p2p.distill.stats import summarize_rollouts
 from psyche_p2p.ids import BatchInterval, RoundIndex, RunId
 
-TOLERANCE = 0.3
-"""The distance allowed between a uniform and its token's CDF interval. The weights may have moved
-by a round or two since sampling, which matters early in training (docs/concepts/threat-model.md).
-"""
-_MIN_EXPECTED_MISSES = 4.0
 _PADDING = ~0
 _MODES = ("low", "medium", "high")
 _ROLLOUT_CONTEXT = "psyche-p2p/v1/answers"
@@ -133,34 +127,6 @@ def choose_tokens(log_p_bv: Tensor, uniforms_b: Tensor) -> Tensor:
     falls_b1 = uniforms_b.to(ends_bv.device).unsqueeze(1) * ends_bv[:, -1:]
     chosen_b1 = torch.searchsorted(ends_bv, falls_b1, right=True)
     return chosen_b1.clamp(max=log_p_bv.shape[1] - 1).to(log_p_bv.device)
-
-
-class RolloutCheck:
-    """A test of whether a rollout was sampled from the model with the prescribed uniforms."""
-
-    def __init__(self) -> None:
-        self._missed = self._by_chance = 0.0
-
-    def observe(self, log_p_nv: Tensor, tokens_n: Tensor, uniforms_n: Tensor) -> None:
-        """Count the tokens whose uniform is more than `TOLERANCE` from their CDF interval."""
-        ends_nv = _cdf(log_p_nv)
-        tokens_n, uniforms_n = tokens_n.to(ends_nv.device), uniforms_n.to(ends_nv.device)
-        falls_n = uniforms_n * ends_nv[:, -1]
-        end_n = ends_nv.gather(1, tokens_n.unsqueeze(1)).squeeze(1)
-        begin_n = F.pad(ends_nv, (1, 0)).gather(1, tokens_n.unsqueeze(1)).squeeze(1)
-        distance_n = torch.maximum(begin_n - falls_n, falls_n - end_n)
-        allowed_n = (end_n + TOLERANCE).clamp(max=1) - (begin_n - TOLERANCE).clamp(min=0)
-        self._missed += float((distance_n > TOLERANCE).sum())
-        self._by_chance += float((1 - allowed_n).sum())
-
-    @property
-    def mismatch(self) -> float:
-        """The observed misses, divided by those expected from unrelated uniforms.
-
-        0 for an honest rollout, about 1 for a resampled one, and 0 if there is too little evidence.
-        """
-        is_known = self._by_chance >= _MIN_EXPECTED_MISSES
-        return self._missed / self._by_chance if is_known else 0.0
 
 
 def _cdf(log_p_nv: Tensor) -> Tensor:

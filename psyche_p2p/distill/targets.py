@@ -9,6 +9,7 @@ Shape suffixes: b sample, t position, n both, d hidden, k kept logit, v vocabula
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -17,7 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from psyche_p2p.config import DistillationConfig
-from psyche_p2p.model.nn.gradients import Precision
+from psyche_p2p.model.nn.gradients import Precision, emulate_if_slow
 from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.model.nn.transformer import Transformer
 
@@ -48,22 +49,25 @@ class TeacherTargets:
         """Return the mean probability mass of the top-k tokens (`q_topk_mass`)."""
         return float(self._probabilities().sum(dim=2).clamp(max=1.0).mean())
 
-    def distance_to(self, other: TeacherTargets) -> Tensor:
-        """Return a lower bound on the total variation distance at each position, as [b, t].
+    def measure_distance(self, replayed: TeacherTargets) -> float:
+        """Return a lower bound on |p - q| / |q|, for our probabilities p and a replay's q.
 
         It is only a bound because both sides keep just their top-k logits.
         """
-        return torch.maximum(self._find_excess(other), other._find_excess(self))
+        error = (
+            self._find_excess(replayed).square().sum() + replayed._find_excess(self).square().sum()
+        )
+        return float((error / replayed._probabilities().square().sum()).sqrt())
 
     def _find_excess(self, other: TeacherTargets) -> Tensor:
-        """Sum max(0, ours - theirs) over our tokens; one they lack counts as their smallest."""
+        """Return max(0, ours - theirs) for our tokens; one they lack counts as their smallest."""
         positions_btk = torch.searchsorted(other.indices_btk, self.indices_btk)
         positions_btk.clamp_(max=other.shape[2] - 1)
         is_kept_btk = other.indices_btk.gather(2, positions_btk) == self.indices_btk
         probabilities_btk = other._probabilities()
         least_bt1 = probabilities_btk.amin(dim=2, keepdim=True)
         theirs_btk = torch.where(is_kept_btk, probabilities_btk.gather(2, positions_btk), least_bt1)
-        return (self._probabilities() - theirs_btk).clamp(min=0).sum(dim=2)
+        return (self._probabilities() - theirs_btk).clamp(min=0)
 
     def _probabilities(self) -> Tensor:
         return (self.logits_btk - self.logsumexp_bt.unsqueeze(2)).exp()
@@ -99,15 +103,17 @@ def make_targets(
     *,
     micro_batch: int | None = None,
     precision: Precision = Precision.FLOAT32,
+    pause: Callable[[], None] = lambda: None,
 ) -> TeacherTargets:
     """Compute a model's targets for samples [b, t + 1], whose last token is only a label."""
-    parts = []
+    parts, device = [], tokens_bt.device
     for part_bt in torch.split(tokens_bt, micro_batch or len(tokens_bt)):
-        with precision.autocast(tokens_bt.device):
+        with emulate_if_slow(precision.dtype, device), precision.autocast(device):
             hidden_btd = model.hidden(split_tokens(part_bt)[0])
             kept = config.kept_positions(hidden_btd.shape[1])
             # project only the kept positions: with a large vocabulary the LM head dominates
             parts.append(_top(hidden_btd[:, -kept:], model, config))
+        pause()
     indices, logits, sums = zip(*parts, strict=True)
     return TeacherTargets(torch.cat(indices), torch.cat(logits), torch.cat(sums))
 

@@ -1,81 +1,91 @@
-"""A member's audit duties: re-executing sampled work as an auditor or judge, and its verdicts."""
+"""A member's audit duties: its verdicts, others' accusations, and the audits that end a run.
+
+Routine audits are drawn in secret by the driver, since a member has no randomness.
+"""
 
 from __future__ import annotations
 
-from typing import TypeAlias
+from dataclasses import replace
 
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.audits import list_judges
-from psyche_p2p.coordinator.mempool import Mempool
-from psyche_p2p.coordinator.rounds import grace_ms
-from psyche_p2p.ids import PeerId, RoundIndex
+from psyche_p2p.coordinator.audits import (
+    can_audit,
+    compute_closing_ms,
+    is_of_use,
+    list_judges,
+    list_unaudited,
+)
+from psyche_p2p.coordinator.state.committee import rank
+from psyche_p2p.ids import PeerId
 from psyche_p2p.member.actions import Actions
-from psyche_p2p.member.effects import RepeatWork, Send
-from psyche_p2p.wire import Envelope, Verdict
-from psyche_p2p.wire.records import Audit
-
-_Key: TypeAlias = tuple[PeerId, RoundIndex]
-_GRACE_SHARE = 0.75
-"""The share of the grace period that a round's training and auditing may fill together."""
-_SLICES = 4
-"""A replayed micro-batch has at most 1/N of the samples that the auditor trains in a round."""
-
-
-def compute_allowance_s(state: State, peer: PeerId) -> float | None:
-    """Return the time that a peer may spend on a round's training and auditing together.
-
-    None means that it audits only when idle: it missed its last round, or is about to be paused.
-    """
-    member = state.find_member(peer)
-    if member is None or member.missed_rounds or member.paused_until_round > state.closed_count:
-        return None
-    return _GRACE_SHARE * grace_ms(state) / 1000
+from psyche_p2p.member.effects import AuditAtOnce
+from psyche_p2p.member.inputs import AuditEnded
+from psyche_p2p.wire import Verdict
 
 
 class AuditDuties:
-    """Requests each audit once, and repeats its verdict until the log has settled it.
+    """Requests the urgent audits once each, and repeats verdicts until the log has them.
 
-    Nothing is persisted: a restarted peer re-executes the work and reaches the same verdict.
+    Nothing is persisted: a restarted peer finds the open accusations in the log.
     """
 
-    def __init__(self, me: PeerId, mempool: Mempool, actions: Actions) -> None:
+    def __init__(self, me: PeerId, actions: Actions) -> None:
         self._me = me
-        self._mempool = mempool
         self._actions = actions
-        self._verdicts: dict[_Key, Envelope | None] = {}
-        """Our verdict on each open audit that we have begun; None while it runs."""
-        self._closed_count = RoundIndex(0)
+        self._verdicts: list[Verdict] = []
+        """Our verdicts that the log lacks."""
+        self._requested: set[AuditAtOnce] = set()
+        self._running: set[AuditAtOnce] = set()
 
     def on_state(self, state: State) -> None:
-        """Start the audits for which this peer is the auditor, or a judge of an accusation.
+        """Judge the accusations. At the run's end, audit one unproven trainer after another."""
+        self._verdicts = [own for own in self._verdicts if is_of_use(state, self._me, own)]
+        accused, unaudited = self._list_accused(state), self._list_unaudited(state)
+        self._requested.intersection_update((*accused, *unaudited))
+        self._running &= self._requested
+        for request in (*accused, *unaudited):
+            if request not in self._requested and (request.work or not self._running):
+                self._requested.add(request)
+                self._running.add(request)
+                self._actions.do(request)
 
-        Gossip may lose a verdict and anti-entropy does not cover them, so they are resent every
-        round.
-        """
-        audits = {(a.peer, a.first_round): a for a in state.audits if self._me not in a.declined}
-        self._verdicts = {key: said for key, said in self._verdicts.items() if key in audits}
-        for key, audit in audits.items():
-            if key not in self._verdicts and self._is_ours(state, audit):
-                self._verdicts[key] = None
-                self._actions.do(self._make_request(state, audit))
-        if state.closed_count > self._closed_count:
-            for envelope in filter(None, self._verdicts.values()):
-                self._actions.do(Send(envelope, is_repeat=True))
-        self._closed_count = state.closed_count
+    def on_ended(self, ended: AuditEnded, state: State) -> None:
+        """Publish an audit's verdict, if the log has a use for it."""
+        self._running.discard(ended.request)
+        if ended.verdict is not None and is_of_use(state, self._me, ended.verdict):
+            self._verdicts.append(ended.verdict)
+            self._actions.publish(ended.verdict)
+        self.on_state(state)
 
-    def on_verdict(self, verdict: Verdict) -> None:
-        """Publish a re-execution's verdict, if its audit is still open."""
-        key = (verdict.peer, verdict.first_round)
-        if key in self._verdicts:
-            self._verdicts[key] = self._actions.publish(verdict)
+    def repeat(self) -> None:
+        """Send our verdicts again: gossip may lose them, and anti-entropy does not cover them."""
+        for verdict in self._verdicts:
+            self._actions.publish(verdict)
 
-    def _make_request(self, state: State, audit: Audit) -> RepeatWork:
-        """Describe an audit for the driver."""
-        blobs = (blob for closed in state.closed_rounds for blob in closed.work)
-        samples = max((blob.batch.size for blob in blobs if blob.trainer == self._me), default=0)
-        return RepeatWork(audit, audit.auditor != self._me, max(1, samples // _SLICES))
+    def holds_up_end(self, state: State, wall_ms: int) -> bool:
+        """Return True while the run's end should wait for our audits, or for their confirmation."""
+        me = state.principal_of(self._me)
+        is_accusing = any(me in accusation.signers for accusation in state.accusations)
+        is_busy = bool(self._running or self._verdicts) or is_accusing
+        return is_busy and wall_ms < state.phase_since_ms + compute_closing_ms(state)
 
-    def _is_ours(self, state: State, audit: Audit) -> bool:
-        if audit.auditor == self._me:
-            return True
-        return self._mempool.is_accused(audit) and self._me in list_judges(state, audit)
+    def _list_accused(self, state: State) -> list[AuditAtOnce]:
+        me = state.principal_of(self._me)
+        is_voter = any(voter.peer == self._me for voter in state.voters)
+        return [
+            AuditAtOnce(verdict.peer, replace(verdict, is_failed=False))
+            for verdict in (old.verdict for old in state.accusations if me not in old.signers)
+            if is_voter and me in list_judges(state, verdict.peer, verdict.tier)
+            if verdict not in self._verdicts
+        ]
+
+    def _list_unaudited(self, state: State) -> list[AuditAtOnce]:
+        """List them in an order of our own, so that peers share the work."""
+        me = state.find_member(self._me)
+        if me is None or not compute_closing_ms(state) or not state.is_trusted(self._me):
+            return []
+        return [
+            AuditAtOnce(peer)
+            for peer in rank(list_unaudited(state), state.genesis, "audit", self._me.encode())
+            if can_audit(state, me, peer, state.rules.max_tier)
+        ]

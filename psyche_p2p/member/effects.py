@@ -16,9 +16,9 @@ from psyche_p2p.consensus import Persist
 from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
-from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, SignedCommitment
+from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, SignedCommitment, Verdict
 from psyche_p2p.wire.messages import AttestedBlob, HeldoutLoss, ShardSum
-from psyche_p2p.wire.records import Audit, ClosedRound, OpenRound, Slot
+from psyche_p2p.wire.records import ClosedRound, OpenRound, Slot
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +56,9 @@ class FetchUpdate:
 
 @dataclass(frozen=True, slots=True)
 class FetchTargets:
-    """Fetch and validate a teacher's targets; answered like `FetchUpdate`."""
+    """Fetch and validate the targets for our batch; answered like `FetchUpdate`."""
 
     signed: Signed
-    is_needed: bool
-    """True if one of our batches waits for them; otherwise they are only validated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +123,7 @@ class Train:
     opened: OpenRound
     slot: Slot
     targets_commitment: SignedCommitment | None
-    """The teacher's commitment to its targets; None without a teacher, or if none arrived."""
+    """The teacher's commitment to its targets; None without a teacher."""
 
     @property
     def targets(self) -> BlobHash | None:
@@ -148,22 +146,12 @@ class MakeTargets:
 
 
 @dataclass(frozen=True, slots=True)
-class CompareTargets:
-    """Spot-check another teacher's targets against this peer's own teacher model."""
+class AuditAtOnce:
+    """Audit a trainer at full speed, beside our own rounds: `AuditEnded`."""
 
-    teacher: PeerId
-    commitment: Commitment
-
-
-@dataclass(frozen=True, slots=True)
-class RepeatWork:
-    """Re-execute another trainer's audited rounds, alongside our own work: `WorkRepeated`."""
-
-    audit: Audit
-    is_accused: bool
-    """True if this peer judges an accusation and others wait; False if it is the auditor."""
-    micro_batch: int
-    """The most samples to re-execute without giving way to our own work."""
+    peer: PeerId
+    work: Verdict | None = None
+    """The work to replay, as the verdict that would pass it; None for any recent work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,8 +241,7 @@ Effect: TypeAlias = (
     | ForgetRounds
     | Train
     | MakeTargets
-    | CompareTargets
-    | RepeatWork
+    | AuditAtOnce
     | ApplyRounds
     | ReplaceParameters
     | RecountParameters

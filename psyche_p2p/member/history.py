@@ -7,18 +7,16 @@ from dataclasses import dataclass
 from typing import Any
 
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.audits import count_past_rounds
+from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS
 from psyche_p2p.coordinator.state.committee import get_present
 from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.wire import Commitment
-from psyche_p2p.wire.records import ClosedRound, Slot
+from psyche_p2p.wire.records import ClosedRound, RewindPoint, RewindRound, Slot
 
-KEPT_ROUNDS = 96
-"""The fewest past rounds whose updates a peer keeps, for recounts and for returning peers."""
-_KEPT_ROOTS, _KEPT_SLOT_ROUNDS = 512, 16
+_KEPT_ROOTS = 512
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,15 +54,19 @@ class RoundHistory:
         """The number of closed rounds."""
         self.start_round = RoundIndex(0)
         """The number of rounds already applied to the run's initial weights."""
+        self.rewind_points: tuple[RewindPoint, ...] = ()
+        self.rewinds: tuple[RewindRound, ...] = ()
 
     @property
     def agreed_roots(self) -> Mapping[RoundIndex, Roots]:
         """The agreed roots, by number of rounds applied."""
-        return {param_round: agreed.roots for param_round, agreed in self._agreed.items()}
+        old = {point.round: point.param_roots for point in self.rewind_points if point.param_roots}
+        return old | {param_round: agreed.roots for param_round, agreed in self._agreed.items()}
 
     def on_state(self, state: State) -> None:
         """Record a state; call with the genesis or an anchor, and then after every block."""
         self.closed_count = state.closed_count
+        self.rewind_points, self.rewinds = state.rewind_points, state.rewinds
         if self._previous is None:
             self.start_round = state.rules.first_round
             self.known_round = state.closed_count
@@ -122,6 +124,15 @@ class RoundHistory:
             first = RoundIndex(first - 1)
         return first
 
+    def find_branch_start(self, index: RoundIndex) -> RoundIndex:
+        """Return the first round since the last rewind before this round, or the run's first."""
+        starts = (RoundIndex(rewind.round + 1) for rewind in self.rewinds if rewind.round < index)
+        return max(starts, default=self.start_round)
+
+    def is_undone(self, param_round: RoundIndex) -> bool:
+        """Return True if a rewind has discarded the weights after so many rounds."""
+        return any(rewind.to_round < param_round <= rewind.round for rewind in self.rewinds)
+
     def round(self, index: RoundIndex) -> ClosedRound | None:
         """Return a closed round, or None if it is still open or was pruned."""
         return self._rounds.get(index)
@@ -145,20 +156,20 @@ class RoundHistory:
 
     def forget_before(self, first: RoundIndex) -> RoundIndex:
         """Prune the rounds before `first` that no peer may need; return the first one kept."""
-        if self._previous is not None:
-            kept = max(KEPT_ROUNDS, count_past_rounds(self._previous.rules) + 1)
-            first = RoundIndex(max(0, min(first, self.closed_count - kept)))
+        first = RoundIndex(max(0, min(first, self.closed_count - KEPT_ROUNDS)))
         self._rounds = {index: closed for index, closed in self._rounds.items() if index >= first}
         return first
 
     def _note_progress(self, state: State) -> None:
         """Record how far the closed rounds have got in the data, and the open rounds' epoch."""
         earlier, *_ = next(reversed(self._progress.values()), (state.rules.first_sample,))
+        if state.rewinds and state.rewinds[-1].round + 1 == state.closed_count:
+            earlier, *_ = self._progress.get(state.rewinds[-1].to_round, (state.data_index,))
         ends = [blob.batch.end for closed in state.closed_rounds[-1:] for blob in closed.accepted]
         self._progress[state.closed_count] = max([earlier, *ends]), state.trained_tokens
         self._epochs |= {opened.round: state.epoch for opened in state.open_rounds}
         self._slots |= {opened.round: opened.slots for opened in state.open_rounds}
-        _keep_last(self._slots, _KEPT_SLOT_ROUNDS)
+        _keep_last(self._slots, KEPT_ROUNDS)
         _keep_last(self._progress)
         _keep_last(self._epochs)
 

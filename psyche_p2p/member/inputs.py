@@ -8,6 +8,7 @@ from typing import TypeAlias
 
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.ids import EpochIndex, Height, ParamRoot, PeerId, RoundIndex
+from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, Verdict
 from psyche_p2p.wire.messages import AttestedBlob, HeldoutLoss, ShardSum
 
@@ -119,10 +120,19 @@ class TargetsMade:
 
 
 @dataclass(frozen=True, slots=True)
-class WorkRepeated:
-    """The result of re-executing audited rounds."""
+class AuditEnded:
+    """The result of an audit."""
 
-    verdict: Verdict
+    verdict: Verdict | None
+    """None if this peer abstains, or has nothing for the log."""
+    request: AuditAtOnce | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ParametersMissing:
+    """Neither this peer nor another has served it the weights after so many rounds."""
+
+    rounds: RoundIndex
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +151,7 @@ class ParametersRecounted:
     """The recounted roots of the largest known model at the end of an epoch."""
 
     epoch: EpochIndex
+    rounds: RoundIndex
     roots: Roots
 
 
@@ -193,7 +204,8 @@ Input: TypeAlias = (
     | SumsChecked
     | UpdateTrained
     | TargetsMade
-    | WorkRepeated
+    | AuditEnded
+    | ParametersMissing
     | ParametersChanged
     | ParametersRecounted
     | HeldoutMeasured

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 from psyche_p2p.config import DistillationConfig
 from psyche_p2p.consensus import (
@@ -31,7 +31,7 @@ from psyche_p2p.coordinator.state.signed import as_signed
 from psyche_p2p.errors import Rejected, VersionError
 from psyche_p2p.ids import PeerId, RoundIndex, Signature, Tier, View
 from psyche_p2p.member.actions import Actions
-from psyche_p2p.member.audits import AuditDuties, compute_allowance_s
+from psyche_p2p.member.audits import AuditDuties
 from psyche_p2p.member.distillation import Distillation
 from psyche_p2p.member.effects import (
     AppendBlock,
@@ -47,6 +47,7 @@ from psyche_p2p.member.effects import (
 )
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import (
+    AuditEnded,
     BlobHeld,
     BlobMissing,
     BlobRefused,
@@ -57,6 +58,7 @@ from psyche_p2p.member.inputs import (
     LeaveRequested,
     MessageReceived,
     ParametersChanged,
+    ParametersMissing,
     ParametersRecounted,
     PieceFetched,
     ShardReduced,
@@ -66,19 +68,26 @@ from psyche_p2p.member.inputs import (
     TargetsMade,
     TimerFired,
     UpdateTrained,
-    WorkRepeated,
 )
 from psyche_p2p.member.membership import Membership
 from psyche_p2p.member.parameters import OwnParameters
 from psyche_p2p.member.rounds import Rounds, compute_retry_ms
 from psyche_p2p.member.shards import Shards
 from psyche_p2p.member.voting import FollowedRun, Voting
-from psyche_p2p.wire import Commitment, Envelope, Join, Phase, Proposal, Role, Verdict, Vote
+from psyche_p2p.wire import Commitment, Envelope, Join, Phase, Proposal, Role, Vote
 from psyche_p2p.wire.messages import HeldoutLoss, Receipt
 from psyche_p2p.wire.records import Applicant
 
 REPEAT_MS = 2000
 """Least time without progress after which this peer's statements are retransmitted."""
+_TrainerInput: TypeAlias = (
+    ParametersChanged
+    | ParametersRecounted
+    | ParametersMissing
+    | Speed
+    | HeldoutMeasured
+    | AuditEnded
+)
 
 
 class Keys(Signer, Protocol):
@@ -124,14 +133,14 @@ class Member:
         keys, join = config.keys, config.join
         self.history = history
         """The closed rounds; the driver reads them to apply their updates."""
-        self._me: PeerId = keys.peer
+        self.peer: PeerId = keys.peer
         self._ticket = join.ticket
         self._persisted = persisted
         self.mempool = Mempool(state)
         """Received statements that are not in the log yet."""
         self._run = FollowedRun(
             state,
-            self._me,
+            self.peer,
             keys.sign,
             self.mempool.statements,
             config.clock_offset_ms,
@@ -144,9 +153,9 @@ class Member:
         self._progress: tuple[object, ...] = ()
         """Phase, epoch and closed rounds; a change makes earlier statements obsolete."""
         self._own = OwnParameters(history, is_trainer=Role.TRAINER in join.roles)
-        self._distillation = Distillation(self._me, config.distillation, self.mempool, actions)
+        self._distillation = Distillation(self.peer, config.distillation, self.mempool, actions)
         self._rounds = Rounds(
-            self._me,
+            self.peer,
             state,
             self._own,
             self._distillation,
@@ -154,10 +163,12 @@ class Member:
             self.mempool,
             actions,
         )
-        self._shards = Shards(self._me, keys.sign, self.mempool, actions)
-        self._audits = AuditDuties(self._me, self.mempool, actions)
-        self._membership = Membership(self._me, join, config.clock_offset_ms, self._own, actions)
-        self._voting = Voting(self._me, self._run, core, self.mempool, actions)
+        self._shards = Shards(self.peer, keys.sign, self.mempool, actions)
+        self._audits = AuditDuties(self.peer, actions)
+        self._membership = Membership(
+            self.peer, join, config.clock_offset_ms, self._own, self._audits, actions
+        )
+        self._voting = Voting(self.peer, self._run, core, self.mempool, actions)
 
     # Queries
 
@@ -180,11 +191,6 @@ class Member:
     def is_finished(self) -> bool:
         """True once the run has finished."""
         return self.state.phase is Phase.FINISHED
-
-    @property
-    def audit_allowance_s(self) -> float | None:
-        """The time for one round's training and auditing together; None if only training fits."""
-        return compute_allowance_s(self.state, self._me)
 
     def is_member(self, peer: PeerId) -> bool:
         """Return True if a peer is a voter, member or entrant of the run."""
@@ -238,12 +244,10 @@ class Member:
             case UpdateTrained(commitment) | TargetsMade(commitment):
                 self._rounds.commit(commitment)
                 self._shards.on_commitments(commitment.round)
-            case WorkRepeated(verdict):
-                self._audits.on_verdict(verdict)
-            case ParametersChanged() | ParametersRecounted() | Speed() | HeldoutMeasured():
-                self._on_trainer(event)
             case LeaveRequested(reason):
                 self._membership.leave(self.state, reason)
+            case _:
+                self._on_trainer(event)
         return self._finish()
 
     def _set_time(self, now_ms: int) -> None:
@@ -255,7 +259,7 @@ class Member:
         if not envelope.is_of(self.state.genesis):
             return False  # from another genesis of a Byzantine founder
         if isinstance(envelope.message, (Vote, Proposal)):
-            if envelope.sender == self._me or not self._voting.take(envelope):
+            if envelope.sender == self.peer or not self._voting.take(envelope):
                 return False
             self._follow(self._voting.pass_on())
             return True
@@ -269,8 +273,6 @@ class Member:
             self._voting.poll_soon()
         if isinstance(envelope.message, Commitment):
             self._rounds.on_commitment(as_signed(envelope))
-        elif isinstance(envelope.message, Verdict):
-            self._audits.on_state(self.state)
         return True
 
     def _on_blob(self, event: BlobHeld | BlobRefused | BlobMissing) -> None:
@@ -282,22 +284,24 @@ class Member:
             case BlobMissing():
                 self._rounds.on_missing(event)
 
-    def _on_trainer(
-        self, event: ParametersChanged | ParametersRecounted | Speed | HeldoutMeasured
-    ) -> None:
-        if isinstance(event, HeldoutMeasured):
-            self._actions.publish(event.share)
-            return
-        if isinstance(event, Speed):
-            self._membership.on_speed(event, self.state)
-            return
-        if isinstance(event, ParametersRecounted):  # computed in a copy of the weights
-            self._membership.publish_recount(self.state, event)
-            return
-        self._own.note(event)
-        self._compare_with_log()
-        self._rounds.on_parameters()
-        self._membership.on_state(self.state)
+    def _on_trainer(self, event: _TrainerInput) -> None:
+        match event:
+            case HeldoutMeasured(share):
+                self._actions.publish(share)
+            case Speed():
+                self._membership.on_speed(event, self.state)
+            case ParametersRecounted():  # computed in a copy of the weights
+                self._membership.publish_recount(self.state, event)
+            case ParametersMissing(rounds):
+                self._membership.on_missing(self.state, rounds)
+            case AuditEnded():
+                self._audits.on_ended(event, self.state)
+                self._membership.on_state(self.state)
+            case ParametersChanged():
+                self._own.note(event)
+                self._compare_with_log()
+                self._rounds.on_parameters()
+                self._membership.on_state(self.state)
 
     def _finish(self) -> list[Effect]:
         for held in self._shards.take_complete():
@@ -353,7 +357,7 @@ class Member:
         """Stop if this peer is ejected, no longer invited or too old: it would wait for ever."""
         try:
             require_supported(self.state.rules)
-            self.state.roster.require_welcome(self._me, self._ticket, self.state.time_ms)
+            self.state.roster.require_welcome(self.peer, self._ticket, self.state.time_ms)
         except (Rejected, VersionError) as error:
             self._actions.do(Stop(error))
 
@@ -366,11 +370,12 @@ class Member:
         progress = (state.phase, state.epoch, state.closed_count)
         if progress != self._progress:
             self._progress = progress
+            self._audits.repeat()
             self._repeat_later(progress)
 
     def _repeat_later(self, progress: tuple[object, ...]) -> None:
         """Schedule a retransmission. A joining peer repeats little, and must not wait for long."""
-        is_active = any(member.peer == self._me for member in self.state.active_members)
+        is_active = any(member.peer == self.peer for member in self.state.active_members)
         delay_ms = compute_retry_ms(self.state, self.mempool.time_ms, REPEAT_MS)
         delay_ms = int(delay_ms * compute_slowdown(len(self.state.voters)))
         self._actions.after(delay_ms if is_active else REPEAT_MS, self._repeat, progress)
@@ -382,6 +387,7 @@ class Member:
         rounds, membership = self._rounds.list_repeats(), self._membership.list_repeats(self.state)
         for envelope in (*rounds, *self._shards.list_repeats(), *membership):
             self._actions.do(Send(envelope, is_repeat=True))
+        self._audits.repeat()
         self._update_duties()
         self._voting.poll_soon()
         self._repeat_later(progress)

@@ -14,9 +14,11 @@ from psyche_p2p.coordinator import (
     recount_statement,
     warm_statement,
 )
-from psyche_p2p.coordinator.audits import compute_cooldown_ms
-from psyche_p2p.ids import EpochIndex, PeerId
+from psyche_p2p.coordinator.audits import compute_closing_ms, list_unaudited
+from psyche_p2p.coordinator.rewinds import is_rewinding
+from psyche_p2p.ids import EpochIndex, PeerId, RoundIndex
 from psyche_p2p.member.actions import Actions
+from psyche_p2p.member.audits import AuditDuties
 from psyche_p2p.member.effects import RecountParameters
 from psyche_p2p.member.inputs import ParametersRecounted, Speed
 from psyche_p2p.member.parameters import OwnParameters
@@ -38,17 +40,26 @@ class Membership:
     """Publishes this peer's own membership statements, from epoch to epoch."""
 
     def __init__(
-        self, me: PeerId, join: Join, clock_offset_ms: int, own: OwnParameters, actions: Actions
+        self,
+        me: PeerId,
+        join: Join,
+        clock_offset_ms: int,
+        own: OwnParameters,
+        audits: AuditDuties,
+        actions: Actions,
     ) -> None:
         self._me = me
         self._join = join
         self._clock_offset_ms = clock_offset_ms
         self._own = own
+        self._audits = audits
         self._actions = actions
         self._published: dict[type, Envelope] = {}
         self._published_at_ms: dict[type, int] = {}
-        self._recount_at: tuple[EpochIndex, int] | None = None
-        """The epoch to recount and the time to do so, unless it closes before."""
+        self._recount_at: tuple[tuple[EpochIndex, RoundIndex], int] | None = None
+        """The epoch and rounds to recount, and the time to do so unless it closes before."""
+        self._missing_since_ms: dict[RoundIndex, int] = {}
+        """The time since which the rewound weights after so many rounds cannot be had."""
         self._speed: Speed | None = None
         """The trainer's latest speed; None if it is still the one in the first join."""
         self.is_leaving = False
@@ -56,8 +67,9 @@ class Membership:
     def on_state(self, state: State) -> None:
         """Publish the statements that this state calls for, once each."""
         if state.phase is Phase.COOLDOWN:
-            self._publish_final(state)
-            self._request_recount(state)
+            if not self._audits.holds_up_end(state, self._actions.now_ms + self._clock_offset_ms):
+                self._publish_final(state)
+                self._request_recount(state)
         elif state.phase is not Phase.FINISHED:
             self._ask_to_join(state)
         if state.phase is Phase.WARMUP:
@@ -160,25 +172,36 @@ class Membership:
             if not self._has_published(statement):
                 self._publish(statement)
 
+    def on_missing(self, state: State, rounds: RoundIndex) -> None:
+        """Attest no roots if no peer has served the rewound weights for a round's deadline."""
+        if rounds != state.closed_count or not is_rewinding(state):
+            return
+        now_ms, statement = self._actions.now_ms, final_attestation(state, ())
+        since_ms = self._missing_since_ms.get(rounds, now_ms)
+        self._missing_since_ms = {rounds: since_ms}
+        if now_ms >= since_ms + state.rules.max_round_ms and not self._has_published(statement):
+            self._publish(statement)
+
     def _request_recount(self, state: State) -> None:
         """Request a recount if the epoch does not close because holders disagree or are gone.
 
         It is delayed, because it takes the memory of a second model and most epochs close without
         it.
         """
-        now_ms = self._actions.now_ms
-        if self._recount_at is None or self._recount_at[0] != state.epoch:
-            due_ms = now_ms + compute_cooldown_ms(state) + RECOUNT_AFTER_MS
-            self._recount_at = state.epoch, due_ms
+        now_ms, end = self._actions.now_ms, (state.epoch, state.closed_count)
+        if self._recount_at is None or self._recount_at[0] != end:
+            audits_ms = compute_closing_ms(state) if list_unaudited(state) else 0
+            self._recount_at = end, now_ms + state.rules.cooldown_ms + audits_ms + RECOUNT_AFTER_MS
         elif now_ms >= self._recount_at[1] and self._me in list_closers(state):
-            self._recount_at = state.epoch, now_ms + RECOUNT_AFTER_MS
+            self._recount_at = end, now_ms + RECOUNT_AFTER_MS
             if Recount not in self._published:
                 tier, rounds = state.largest_known_tier, state.closed_count
                 self._actions.do(RecountParameters(state.epoch, tier, rounds))
 
     def publish_recount(self, state: State, recounted: ParametersRecounted) -> None:
         """Publish the result of our recount, unless the epoch has closed meanwhile."""
-        if state.phase is Phase.COOLDOWN and state.epoch == recounted.epoch:
+        is_same_end = (state.epoch, state.closed_count) == (recounted.epoch, recounted.rounds)
+        if state.phase is Phase.COOLDOWN and is_same_end:
             self._publish(recount_statement(state, recounted.roots))
 
     def _publish(self, message: Any) -> None:
@@ -205,7 +228,8 @@ class Membership:
         if isinstance(message, WarmupDone):
             wanted = {Phase.WARMUP: warm_statement, Phase.TRAIN: ready_statement}.get(state.phase)
             return wanted is not None and message == wanted(state)
-        return state.phase is Phase.COOLDOWN and message.epoch == state.epoch
+        is_same_end = (message.epoch, message.param_round) == (state.epoch, state.closed_count)
+        return state.phase is Phase.COOLDOWN and is_same_end
 
     def _takes_part(self, state: State) -> bool:
         waiting = {applicant.peer for applicant in (*state.applicants, *state.entrants)}

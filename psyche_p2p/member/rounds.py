@@ -297,7 +297,7 @@ class Rounds:
             return
         slot = tracked.slots.get(about)
         if slot is None:
-            self._distillation.take(signed, tracked.opened)
+            self._distillation.take(signed)
             return
         if about in tracked.held or key in tracked.requested:
             return
@@ -338,11 +338,7 @@ class Rounds:
         if (commitment.batch, signed.sender) in tracked.slots:
             self._accuse(signed, reason)
             return
-        refusal = self._distillation.on_refused(signed, tracked.opened, reason)
-        if refusal is not None:
-            tracked.published[refusal] = self._actions.publish(refusal)
-            tracked.awaited = None
-            self._attest_if_complete(tracked)
+        self._distillation.on_refused(signed, reason)
 
     def _accuse(self, signed: Signed, reason: str) -> None:
         fault = f"round {signed.message.round}: {reason}"
@@ -392,14 +388,8 @@ class Rounds:
             self._attest(tracked)
 
     def _find_expected(self, tracked: _Round) -> set[BatchInterval]:
-        slots, has_refused = tracked.opened.slots, self._distillation.has_refused
-        excused = {
-            index
-            for index, slot in enumerate(slots)
-            if has_refused(tracked.opened.round, slot.batch)
-        }
-        _, expected = list_expected(self._state, tracked.opened, excused)
-        return {slots[index].batch for index in expected}
+        _, expected = list_expected(self._state, tracked.opened)
+        return {tracked.opened.slots[index].batch for index in expected}
 
     def _attest_late(self, index: RoundIndex) -> None:
         """Attest an incomplete round after a timeout, and retry the missing fetches.
@@ -468,7 +458,7 @@ class Rounds:
         """Drop the closed rounds, and keep fetching only the work that they recorded."""
         first = state.closed_count
         self._rounds = {index: tracked for index, tracked in self._rounds.items() if index >= first}
-        self._distillation.forget_before(first)
+        self._distillation.on_closed(state)
         wanted = {blob.blob_hash for closed in state.closed_rounds for blob in closed.work}
         wanted.update(held.blob_hash for closed in state.closed_rounds for held in closed.sums)
         self._actions.do(ForgetRounds(first, wanted))

@@ -9,7 +9,7 @@ from psyche_p2p import events
 from psyche_p2p.config import run_id
 from psyche_p2p.consensus import IdentitySigner, Persist, SignatureChecker
 from psyche_p2p.coordinator import State
-from psyche_p2p.errors import LossDiverged
+from psyche_p2p.errors import TrainingSpoiled
 from psyche_p2p.ids import View
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import (
@@ -275,11 +275,11 @@ class Driver:
             await asyncio.wait_for(stop.wait(), max(_FLUSH_S, until_s - clock()))
         return await self._model.save_result()
 
-    async def give_up(self, divergence: LossDiverged) -> TrainedModel:
-        """Leave a run that has diverged, and return its best checkpoint or raise `divergence`."""
-        await self.leave("the loss diverged")
-        if (result := self._model.find_result_before(divergence)) is None:
-            raise divergence
+    async def give_up(self, failure: TrainingSpoiled) -> TrainedModel:
+        """Leave a spoiled run, and return an earlier checkpoint or raise `failure`."""
+        await self.leave("training is spoiled")
+        if (result := self._model.find_result_before(failure)) is None:
+            raise failure
         return result
 
     def request_sample(self) -> None:

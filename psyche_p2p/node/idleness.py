@@ -43,7 +43,12 @@ class IdleWatch:
         """Check the newest round, if this block opened one that could have had a slot for us."""
         me = _find_trainer(after, self._me)
         was_there = before.phase is Phase.WARMUP or _find_trainer(before, self._me) is not None
-        if me is None or not was_there or after.next_round <= before.next_round:
+        if (
+            me is None
+            or not was_there
+            or after.next_round <= before.next_round
+            or not after.open_rounds
+        ):
             return
         opened = after.open_rounds[-1]
         if any(self._me in (slot.trainer, slot.teacher) for slot in opened.slots):
@@ -56,7 +61,7 @@ class IdleWatch:
             self._idle_rounds = self._next_benchmark = 0
         idle = explain_idleness(after, opened, me, self._config)
         self._idle_rounds += 1
-        if idle.reason != "auditing" and self._idle_rounds >= self._next_benchmark:
+        if self._idle_rounds >= self._next_benchmark:
             self._next_benchmark = _BACKOFF * self._idle_rounds
             self._measure()
         if idle.reason not in self._told:
@@ -75,9 +80,6 @@ def explain_idleness(state: State, opened: OpenRound, me: Member, config: RunCon
         )
         remedies = ", or ".join(_list_remedies(me, config, needed_ms / opened.planned_ms))
         return events.Idle(opened.round, "too slow", detail, remedies)
-    if me.paused_until_round > opened.round:
-        detail = f"it re-executes another trainer's work until round {me.paused_until_round}"
-        return events.Idle(opened.round, "auditing", detail, "")
     if not state.is_granted(me.peer):
         remedy = f"an invitation (psyche-peer run invite {me.peer})" if config.run.owner else ""
         detail = "trainers without an invitation take turns, and others have theirs now"

@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack
 
 from psyche_p2p import events
 from psyche_p2p.config import run_id
-from psyche_p2p.errors import DivergenceError, LossDiverged
+from psyche_p2p.errors import DivergenceError, TrainingSpoiled
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.net.gossip.pubsub import Gossip
 from psyche_p2p.node.connect import LocalPeer, connect
@@ -34,6 +34,7 @@ _LASTING_EVENTS = (
     events.RunFound,
     events.Continued,
     events.Amended,
+    events.Rewound,
     events.Evaluated,
     events.Sampled,
     events.CheckpointWritten,
@@ -74,8 +75,8 @@ class Peer:
         """Take part until the run is finished or `stop` is set. Unrecoverable errors propagate.
 
         Returns:
-            The newest weights, or None if this peer has none that were trained. If training has
-            diverged, the best ones.
+            The newest weights, or None if this peer has none that were trained. If training is
+            spoiled, earlier ones.
         """
         await asyncio.to_thread(self._load_event_history)
         while True:
@@ -120,9 +121,9 @@ class Peer:
             assert self._driver is not None, "only a member can diverge"
             await self._driver.leave("diverged")  # so that no round waits for this peer
             raise
-        except LossDiverged as divergence:
+        except TrainingSpoiled as failure:
             assert self._driver is not None, "only a member trains"
-            return await self._driver.give_up(divergence)
+            return await self._driver.give_up(failure)
         return None if self._driver is None else await self._driver.shut_down(stop)
 
     async def _take_part(self, services: RunServices, tree: TaskTree, ended: asyncio.Event) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Literal
 from psyche_p2p import events
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import State, learning_rate_from_bits
-from psyche_p2p.coordinator.audits import has_auditor
+from psyche_p2p.coordinator.audits import list_judges
 from psyche_p2p.coordinator.misconduct import find_misconduct
 from psyche_p2p.coordinator.state.payouts import count_points
 from psyche_p2p.errors import StorageError
@@ -36,7 +36,7 @@ from psyche_p2p.wire.requests import LossReport
 _Change = Literal["admitted", "dropped", "ejected", "withdrew"]
 _LEAVING: dict[MemberStatus, tuple[_Change, str]] = {
     MemberStatus.DROPPED: ("dropped", "missed too many rounds"),
-    MemberStatus.EJECTED: ("ejected", "proven misconduct, or the owner's order"),
+    MemberStatus.EJECTED: ("ejected", "proven misconduct, a failed audit, or the owner's order"),
     MemberStatus.WITHDRAWN: ("withdrew", "asked to leave"),
 }
 _MAX_NAMES = 5
@@ -182,7 +182,10 @@ def report_losses(history: RunHistory) -> tuple[LossReport, ...]:
 
 
 def _changes(before: State, after: State) -> Iterator[events.Event]:
-    if after.closed_count > before.closed_count:
+    if after.rewinds != before.rewinds:
+        rewind = after.rewinds[-1]
+        yield events.Rewound(rewind.round, rewind.to_round, after.trained_tokens)
+    elif after.closed_count > before.closed_count:
         yield _round_closed(before, after)
         yield from _resized(before, after)
     if after.param_round > before.param_round or after.param_roots != before.param_roots:
@@ -264,9 +267,9 @@ def _probation(before: State, after: State) -> Iterator[events.MemberChanged]:
 
 
 def _probation_terms(state: State, member: Member) -> str:
-    if Role.TRAINER in member.join.roles and has_auditor(state, member):
-        rounds = state.rules.min_trial_rounds
-        return f"its updates count once a voter has audited a turn of {rounds} or more rounds"
+    has_judges = state.rules.audit_permille and list_judges(state, member.peer, member.join.tier)
+    if Role.TRAINER in member.join.roles and has_judges:
+        return "its updates count once its work has passed the voters' audits"
     if state.rules.owner is None:
         return "no voter can audit it, so its work will not count; it must be in members.allowlist"
     invite = f"psyche-peer run invite {member.peer}"
@@ -292,6 +295,8 @@ def log_event(event: events.Event, history: RunHistory) -> None:
             _log.warning("peer misbehaved", peer=event.peer, reason=event.reason)
         case events.Audited():
             _log_audit(event, history.name_of(event.peer))
+        case events.Rewound():
+            _log.warning("the run is rewound", to_round=event.to_round, tokens=event.tokens)
         case events.Diverged():
             _log.debug("the roots differ", ours=event.ours[:16], theirs=event.theirs[:16])
             _log.error("weights diverged; resyncing from peers", rounds=event.param_round)
@@ -300,12 +305,15 @@ def log_event(event: events.Event, history: RunHistory) -> None:
 
 
 def _log_audit(event: events.Audited, peer: str) -> None:
-    rounds = ",".join(map(str, event.rounds))
-    fields = {"peer": peer, "rounds": rounds, "distance": event.distance, "limit": event.limit}
+    fields = {"peer": peer, "round": event.round, "distance": event.distance, "limit": event.limit}
     if event.verdict == "fail":
-        _log.error("a trainer failed its audit", **fields, remedy=advise_ban(event.peer))
-    else:
-        _log.info("audit finished", **fields, verdict=event.verdict)
+        remedy = f"if the run does not eject it: {advise_ban(event.peer, event.round)}"
+        _log.error("a trainer failed its audit", **fields, remedy=remedy)
+    elif event.verdict == "pass":
+        _log.info("audit passed", **fields)
+    elif event.limit:
+        remedy = "a lower learning rate (`run amend`), or fewer local steps"
+        _log.warning("an audit is blind: rounding would hide a cheat", **fields, remedy=remedy)
 
 
 def _log_progress(event: events.Event, history: RunHistory) -> None:
@@ -362,6 +370,8 @@ def explain_stall(state: State, awaited: Sequence[PeerId]) -> str | None:
         key = "min_members" if state.epoch else "init_min_members"
         who = "invited trainers" if state.is_gathering_voters else "peers"
         return f"{ready} of {needed} {who} are ready (members.{key})"
+    if not state.has_teacher(state.applicants):
+        return "none of the run's teachers is here (distillation.teachers)"
     if any(state.is_keeper(applicant.join) for applicant in state.applicants):
         return "every trainer here is on probation: the run waits for an invited or voting trainer"
     tier = state.largest_known_tier

@@ -37,6 +37,7 @@ from psyche_p2p.events import (
     Recorded,
     Restarted,
     Resynced,
+    Rewound,
     RoundClosed,
     RoundResized,
     RunFound,
@@ -321,10 +322,19 @@ class RunHistory:
             case Sampled():
                 earlier = [made for made in self.samples if made.param_round < event.param_round]
                 self.samples = [*earlier[:1], *earlier[1:][2 - _MOST_SAMPLES :], event]
+            case Rewound():
+                self._on_rewound(event)
             case CheckpointWritten():
                 self.checkpoint = event
             case Metrics():
                 self._on_metrics(event.values)
+
+    def _on_rewound(self, rewound: Rewound) -> None:
+        """Forget what was measured of the discarded weights."""
+        kept = self.resume_from(rewound.to_round)
+        self.loss, self.heldout, self.general = kept.loss, kept.heldout, kept.general
+        self.samples, self.checkpoint = kept.samples, None
+        self.rounds_closed, self.tokens = rewound.round + 1, rewound.tokens
 
     def _on_metrics(self, values: Mapping[str, float]) -> None:
         """Replace each reported metric with all its labels, so that no stale one stays."""
@@ -406,9 +416,9 @@ class RunHistory:
         return done
 
 
-def advise_ban(peer: PeerId) -> str:
-    """Return the remedy for a failed audit, which has no consequence in a run without a jury."""
-    return f"with fewer than five trainers only the owner can eject it: psyche-peer run ban {peer}"
+def advise_ban(peer: PeerId, failed_round: int) -> str:
+    """Return the owner's command that ejects a cheater and undoes its work."""
+    return f"psyche-peer run ban {peer} --failed-round {failed_round}"
 
 
 def _as_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
@@ -418,9 +428,19 @@ def _as_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
         case PeerFaulted():
             return Notice(time_ms, "is at fault", event.peer, event.reason, False)
         case Audited(verdict="fail"):
-            found = f"round {event.rounds[-1]} is at distance {event.distance:.2f} from its replay"
-            reason = f"{found}; {advise_ban(event.peer)}"
+            found = f"round {event.round} is at distance {event.distance:.2f} from its replay"
+            reason = f"{found}; if the run does not eject it: {advise_ban(event.peer, event.round)}"
             return Notice(time_ms, FAILED_AUDIT, event.peer, reason, True)
+        case JoinRefused():
+            return Notice(time_ms, "was refused admission", event.peer, event.reason, False)
+        case Rewound():
+            return Notice(time_ms, "rewinds", peer, f"the run, to round {event.to_round}", True)
+    return _as_own_notice(time_ms, event, peer)
+
+
+def _as_own_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
+    """Return the notice of an event that is about this peer itself."""
+    match event:
         case Idle():
             detail = (
                 f"{event.detail}; it would with {event.remedy}" if event.remedy else event.detail
@@ -430,8 +450,6 @@ def _as_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
             steps = f" in {event.local_steps} local steps" * (event.local_steps > 1)
             size = f"{event.samples} samples{steps}, {event.bits}-bit updates"
             return Notice(time_ms, "resizes its rounds", peer, size, True)
-        case JoinRefused():
-            return Notice(time_ms, "was refused admission", event.peer, event.reason, False)
         case Restarted():
             what = "restarted" if event.what == "node" else f"restarted its {event.what}"
             return Notice(time_ms, what, peer, event.reason, True)

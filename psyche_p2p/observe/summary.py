@@ -19,7 +19,6 @@ from psyche_p2p.observe.run_history import (
     PeerHistory,
     Point,
     RunHistory,
-    advise_ban,
     find_best_informed,
 )
 from psyche_p2p.text import show_bytes, show_count, show_duration
@@ -169,8 +168,8 @@ def describe_figures(seen: RunHistory) -> Iterator[Fact]:
     if seen.speedup is not None:
         note, tone = "the fastest machine alone", "good" if seen.speedup > 1 else "bad"
         yield Fact("throughput", f"{seen.speedup:.1f} times", note, tone)
-    for peer in dict.fromkeys(n.peer for n in seen.notices if n.what == FAILED_AUDIT):
-        yield Fact(FAILED_AUDIT, seen.name_of(peer), advise_ban(peer), "bad")
+    for notice in {n.peer: n for n in seen.notices if n.what == FAILED_AUDIT}.values():
+        yield Fact(FAILED_AUDIT, seen.name_of(notice.peer), notice.reason, "bad")
 
 
 def describe_progress(seen: RunHistory) -> dict[str, object]:

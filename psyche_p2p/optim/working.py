@@ -9,7 +9,8 @@ For each local step, with the clipped gradient g and a momentum m that begins ea
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor
@@ -38,9 +39,30 @@ class WorkingCopy:
     @torch.no_grad()
     def load(self, weights: Tensors, round_index: int = 0) -> None:  # noqa: ARG002 - for helpers
         """Begin a round at these weights, without momentum."""
-        self._momentum, self.descent = {}, {}
+        self.release()
         for name, parameter in self._parameters.items():
             parameter.copy_(weights[name])
+
+    def release(self) -> None:
+        """Free the momentum and the descent of a finished round."""
+        self._momentum, self.descent = {}, {}
+
+    @contextmanager
+    def parked(self) -> Iterator[None]:
+        """Keep an unfinished round in host memory, while another one uses the parameters."""
+        device = next(iter(self._parameters.values())).device
+        weights = {name: p.detach().to("cpu", copy=True) for name, p in self._parameters.items()}
+        gradients = {name: p.grad for name, p in self._parameters.items() if p.grad is not None}
+        for parameter in self._parameters.values():
+            parameter.grad = None
+        _move_all((gradients, self._momentum, self.descent), torch.device("cpu"))
+        yield
+        for name, parameter in self._parameters.items():
+            parameter.grad = None
+            parameter.detach().copy_(weights[name])
+        _move_all((gradients, self._momentum, self.descent), device)
+        for name, gradient in gradients.items():
+            self._parameters[name].grad = gradient
 
     @torch.no_grad()
     def store(self, weights: Tensors) -> None:
@@ -132,6 +154,12 @@ class HelperCopy(WorkingCopy):
             return part
         shape = (*part.shape[:dimension], self._full_width, *part.shape[dimension + 1 :])
         return part.new_zeros(shape).index_copy_(dimension, self._neurons_f, part)
+
+
+def _move_all(tables: Iterable[dict[str, Tensor]], device: torch.device) -> None:
+    for table in tables:
+        for name in table:
+            table[name] = table[name].to(device)
 
 
 def _without_idle_experts(gradients: Tensors) -> Tensors:

@@ -5,22 +5,23 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from psyche_p2p.blobs import BlobStore, read_layout
 from psyche_p2p.blobs.folders import StoreFolders
 from psyche_p2p.config import RunConfig, canonical_bytes
 from psyche_p2p.errors import ModelError, StorageError
+from psyche_p2p.events import AuditOutcome
 from psyche_p2p.ids import PeerId, RoundIndex, short_id
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.sync.catch_up import replay_own
-from psyche_p2p.node.training.audit_runner import find_base_round, make_work
+from psyche_p2p.node.training.auditor import is_start, make_work
 from psyche_p2p.node.training.snapshots import find_parameters_fault, read_offers
 from psyche_p2p.runs.progress import SILENT, Progress
-from psyche_p2p.train.audit import replay
+from psyche_p2p.train.audits.replay import Replay
 from psyche_p2p.train.ipc.messages import Reexecuted, Setup, Work
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.wire.requests import ParameterOffer
@@ -35,13 +36,9 @@ class PeerAudit:
     """None if its round cannot be re-executed."""
 
     @property
-    def verdict(self) -> Literal["pass", "fail", "inconclusive", "unauditable"]:
-        """The verdict. It is inconclusive if rounding errors would hide a cheat."""
-        if self.result is None:
-            return "unauditable"
-        if not self.result.is_same:
-            return "fail"
-        return "pass" if self.result.is_conclusive else "inconclusive"
+    def verdict(self) -> AuditOutcome:
+        """The verdict. It abstains without a result, or if rounding errors would hide a cheat."""
+        return "abstain" if self.result is None else self.result.outcome
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,9 +123,8 @@ def _find_snapshot(
 ) -> ParameterOffer:
     """Find the newest valid snapshot from which a round can be re-executed."""
     store = BlobStore(StoreFolders(folder.store), max_bytes=0)
-    base_round = find_base_round(history, index, config.optimizer.pipeline_depth)
     for offer in read_offers(folder.snapshots):
-        is_early = history.first_round <= offer.param_round <= base_round
+        is_early = is_start(history, offer, index, config.optimizer.pipeline_depth)
         if is_early and not find_parameters_fault(store, config, offer, history.agreed_roots):
             return offer
     raise StorageError(
@@ -154,7 +150,7 @@ def _reexecute(setup: Setup, work: Work, progress: Progress) -> Reexecuted | Non
             helper=header.helper,
             base_precision=stated,
         )
-        return replay(open_training_state(theirs), work)
+        return Replay(open_training_state(theirs), work).check()
     except (ModelError, StorageError) as error:
         progress.on_message(f"{name} cannot be audited: {error}")
         return None

@@ -14,7 +14,7 @@ from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.hf_decoder import read_hf_config
 from psyche_p2p.model.spec.hf_names import has_other_names
 from psyche_p2p.model.spec.lora import BasePrecision
-from psyche_p2p.model.spec.memory import estimate_audit_bytes
+from psyche_p2p.model.spec.memory import estimate_replay_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.footprint import estimate_peer_bytes
@@ -28,7 +28,9 @@ from psyche_p2p.text import round_off, show_duration
 
 _HELPFUL = 1.15
 """A speedup below this is within the error of the prediction."""
-_FASTER_LINK, _LARGER = 10, 4
+_FASTER_LINK, _SHARP_STEPS, _CALM_STEPS = 32, 128
+"""The most local steps that audits can follow; the latter if rate times width is at most 1."""
+_LARGER = 10, 4
 _LORA_SAMPLE_COST = 2 / 3  # the frozen weights get no gradient
 _SHORTER_MINUTES = (60, 10)
 _STEP_BYTES, _WORTHWHILE = 50_000_000, 0.9
@@ -55,6 +57,7 @@ def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -
         *_describe_plan(config, planner.samples, before),
         ("time", _describe_time(config, planner.measured, duration_s)),
         *_describe_speedup(config, planner, predicted),
+        *_describe_audits(config),
         *_describe_memory(config),
         ("disk", _describe_disk(config)),
     ]
@@ -137,9 +140,20 @@ def _list_remedies(config: RunConfig, planner: Planner) -> Iterator[tuple[str, P
         yield f"--lora-rank {rank}", lighter.predict(adapted)
 
 
+def _describe_audits(config: RunConfig) -> Iterator[tuple[str, str]]:
+    """Warn if local steps amplify rounding until honest replays diverge."""
+    rules, width = rules_of(config), config.model.hidden_size
+    most = rules.local_steps * rules.max_growth if rules.has_local_steps else 1
+    sharp = _CALM_STEPS if config.schedule.learning_rate * width <= 1 else _SHARP_STEPS
+    if rules.audit_permille and most > sharp:
+        when = "" if rules.local_steps > sharp else " if a slow link makes rounds grow so far"
+        remedy = f"--set optimizer.max_local_steps={sharp} keeps them sharp"
+        yield "audits", f"blind beyond about {sharp} local steps{when}; {remedy}"
+
+
 def _describe_memory(config: RunConfig) -> Iterator[tuple[str, str]]:
     model, usual = config.model, estimate_peer_bytes(config, UNIVERSAL)
-    audit = estimate_audit_bytes(config, UNIVERSAL, BasePrecision.FLOAT32)
+    audit = estimate_replay_bytes(config)
     audits = f"; {_show_gb(audit)} GB more to audit other trainers, if it is free"
     has_audits = rules_of(config).audit_permille > 0
     yield "memory", f"{_show_gb(usual)} GB for each peer on a CPU{audits * has_audits}"

@@ -23,7 +23,7 @@ from typing import NoReturn
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.log import configure_logging
 from psyche_p2p.model.nn.custom import Trainable
-from psyche_p2p.train.audit import AuditExecutor
+from psyche_p2p.train.audits.replay import AuditExecutor
 from psyche_p2p.train.devices.memory import share_one_heap, unmap_freed_tensors
 from psyche_p2p.train.devices.select import find_unused_gpu
 from psyche_p2p.train.dispatcher import CommandDispatcher

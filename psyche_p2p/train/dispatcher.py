@@ -17,8 +17,8 @@ from typing import Any
 import torch
 
 from psyche_p2p.errors import LocalError, PsycheError
-from psyche_p2p.member.effects import CompareTargets, MakeTargets
-from psyche_p2p.train.audit import AuditExecutor
+from psyche_p2p.member.effects import MakeTargets
+from psyche_p2p.train.audits.replay import AuditExecutor
 from psyche_p2p.train.ipc.messages import (
     Apply,
     Evaluate,
@@ -77,13 +77,11 @@ def execute_command(trainer: Trainer, audits: AuditExecutor, command: object) ->
             return trainer.train(command)
         case MakeTargets():
             return trainer.make_targets(command)
-        case CompareTargets():
-            return trainer.compare_targets(command)
         case Apply():
             return trainer.apply(command)
         case Reexecute():
-            trainer.has_begun.set()  # an auditor has parameters of its own
-            return audits.run_slice(command)
+            trainer.has_begun.set()  # a replay does not read the master weights
+            return audits.run(command, trainer.gradients.precision)
         case Measure():
             return trainer.measure()
         case Evaluate():

@@ -50,7 +50,7 @@ class GradientAccumulator:
         self._backoff_rounds, self._grows_from = _FIRST_BACKOFF_ROUNDS, 0
         self._config = config
         self._model = model
-        self._precision = precision or best_precision(model)
+        self.precision = precision or best_precision(model)
         self._emit = emit
         self._sums = sums
         self._pause = pause
@@ -104,7 +104,7 @@ class GradientAccumulator:
                 self._model,
                 tokens_bt,
                 micro_batch=self.micro_batch,
-                precision=self._precision,
+                precision=self.precision,
                 batch_loss=loss,
                 pause=self._pause,
             )

@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
-from random import Random
 from typing import NamedTuple
 
 import numpy as np
@@ -21,7 +20,6 @@ from psyche_p2p.blobs import (
     seal_dense,
     validate_blob,
 )
-from psyche_p2p.clock import SYSTEM_ENTROPY
 from psyche_p2p.config import RunConfig, decode_run_config, run_id
 from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.manifest import require_manifest
@@ -134,8 +132,6 @@ class TrainingState:
     """True with activation checkpointing."""
     helper: Helper | None = None
     """A helper's `tier` is 0, as are its master weights; its model is narrower."""
-    entropy: Random = SYSTEM_ENTROPY
-    """Chooses the parts of other peers' work to check."""
 
     @property
     def device(self) -> torch.device:
@@ -209,7 +205,6 @@ def open_training_state(
     trainable: Trainable | None = None,
     launch: Launch | None = None,
     samples: SampleSource | None = None,
-    entropy: Random = SYSTEM_ENTROPY,
 ) -> TrainingState:
     """Load the model, optimizer, data and blob store that a setup describes.
 
@@ -255,7 +250,6 @@ def open_training_state(
         base=plan.base,
         teacher=None if setup.only_applies else open_run_teacher(config, setup, device, plan.base),
         helper=setup.helper,
-        entropy=entropy,
     )
 
 
@@ -359,7 +353,7 @@ def settle_offload(setup: Setup) -> Setup:
 
 
 def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> TrainingState:
-    """Build a second model and replica for audits, sharing the device, data and store.
+    """Build a second model for an audit, sharing the device, data and store.
 
     `precision` is that of the base model in a LoRA run. A helper's is that of `state.peer`.
     """
@@ -374,9 +368,8 @@ def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> T
         working = WorkingCopy(parameters, config.optimizer.max_grad_norm)
     else:
         model, working = _make_helper(config, model, state.helper, state.peer, state.device)
-    replica = Replica(config.optimizer, config.model, tier)
     alone = replace(state, devices=(state.device,), sums=None, base=base)
-    return replace(alone, tier=tier, model=model, working=working, replica=replica)
+    return replace(alone, tier=tier, model=model, working=working)
 
 
 def seal_parameters(state: TrainingState, param_round: RoundIndex, tier: Tier) -> SealedBlob:
@@ -388,8 +381,8 @@ def seal_parameters(state: TrainingState, param_round: RoundIndex, tier: Tier) -
     return seal_dense(BlobKind.PARAMETERS, origin, arrays)
 
 
-def load_parameters(state: TrainingState, blob: BlobHash) -> None:
-    """Overwrite the replicated state with a blob's.
+def load_parameters(state: TrainingState, blob: BlobHash, rounds: int | None = None) -> None:
+    """Overwrite the replicated state with a blob's; a rewind gives it another count of `rounds`.
 
     Raises:
         ModelError: The blob does not hold exactly this trainer's tensors. Nothing is changed.
@@ -403,7 +396,7 @@ def load_parameters(state: TrainingState, blob: BlobHash) -> None:
     arrays, files = split_tokenizer_files(read_dense(view))
     require_sanitized(files)
     state.tokenizer_files.update(files)
-    state.replica.load(arrays, state.tier, view.header.round)
+    state.replica.load(arrays, state.tier, view.header.round if rounds is None else rounds)
 
 
 def _load_samples(config: RunConfig, setup: Setup, trainable: Trainable | None) -> SampleSource:

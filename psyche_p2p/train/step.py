@@ -2,7 +2,7 @@
 
     trainer:   `load_start`, `compute_update`, `quantize_update`
     everyone:  `apply_round`
-    auditor:   the trainer's part again, and its distance from the published update (`audit.py`)
+    auditor:   the trainer's part again, and its distance from the published update (`audits/`)
 
 With overlap, round r trains while round r - 1 is exchanged. The trainer then predicts that round's
 step from its own published gradient, which the log must hold for the new update to count.

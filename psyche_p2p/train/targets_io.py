@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import torch
 from torch import Tensor
 
@@ -19,32 +21,23 @@ from psyche_p2p.blobs import (
 from psyche_p2p.codec import TopLogits
 from psyche_p2p.coordinator.state.schedule import is_on_policy_round, needs_targets
 from psyche_p2p.distill.loss import StudentLoss, plan_round
-from psyche_p2p.distill.on_policy import (
-    RolloutCheck,
-    derive_uniforms,
-    join_rollouts,
-    prepare_prompts,
-)
+from psyche_p2p.distill.on_policy import join_rollouts, prepare_prompts
 from psyche_p2p.distill.targets import TeacherTargets
 from psyche_p2p.errors import ExitCode, RemoteError, StorageError, Unavailable
 from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, Tier
 from psyche_p2p.member.effects import MakeTargets
-from psyche_p2p.model.nn.loss import IGNORED, split_tokens
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.train.ipc.messages import Train
 from psyche_p2p.train.state import TrainingState
-from psyche_p2p.wire import Commitment
-
-_MAX_CHECKED_TOKENS, _POSITIONS_AT_ONCE = 1024, 128
 
 
 class MissingTargets(Unavailable):
-    """A teacher's targets did not come in time. The round goes on without this student."""
+    """A teacher's targets are not here. The round goes on without this student."""
 
     def __init__(self, batch: BatchInterval, teacher: PeerId | None, detail: str) -> None:
         super().__init__(
             f"no targets for batch {batch} from teacher {teacher or '(none)'}: {detail}",
-            "the next round has another teacher; raise distillation.targets_wait_s if this recurs",
+            "see the teacher's log",
         )
         self.batch = batch
         self.teacher = teacher
@@ -66,13 +59,14 @@ class InvalidTargets(RemoteError):
 def seal_targets(
     state: TrainingState,
     command: MakeTargets,
+    param_round: int,
     targets: TeacherTargets,
     rollouts_bt: Tensor | None = None,
 ) -> SealedBlob:
     """Serialize this trainer's targets for a student's batch as a blob."""
     top = TopLogits(*targets.to_arrays())
     rollouts = None if rollouts_bt is None else rollouts_bt.cpu().numpy()
-    origin = make_origin(state, command, state.peer, UNIVERSAL)
+    origin = replace(make_origin(state, command, state.peer, UNIVERSAL), param_round=param_round)
     return seal_run_targets(state.config, origin, top, rollouts)
 
 
@@ -81,29 +75,27 @@ def load_student_batch(
 ) -> tuple[Tensor, StudentLoss | None]:
     """Return the round's training tokens and distillation loss; None for plain cross-entropy.
 
-    With named teachers, a student without targets falls back to the plain data.
-
     Raises:
         MissingTargets: Required targets have not arrived; the student skips the round.
         InvalidTargets: The targets fail validation.
     """
     config, teacher, signed = state.config.distillation, command.teacher, command.targets_commitment
-    is_student = signed is not None if config.teachers else state.tier != UNIVERSAL
+    is_student = teacher is not None if config.teachers else state.tier != UNIVERSAL
     if not is_student or not needs_targets(config, command.round):
         return tokens_bt, None
     if teacher is None:
         raise MissingTargets(command.batch, None, "no tier 0 peer trains in this round")
     if signed is None:
-        raise MissingTargets(command.batch, teacher, "they did not come in time")
+        raise MissingTargets(command.batch, teacher, "they did not come")
     blob = signed.commitment.blob_hash
-    tokens_bt, targets = read_scored_batch(state, command, teacher, blob, tokens_bt)
+    tokens_bt, targets = _read_scored_batch(state, command, teacher, blob, tokens_bt)
     plan = plan_round(config, command.round, targets.mean_top_mass())
     return tokens_bt, StudentLoss(plan, targets)
 
 
-def read_scored_batch(
+def _read_scored_batch(
     state: TrainingState,
-    work: Train | Commitment,
+    work: Train,
     teacher: PeerId,
     blob: BlobHash,
     tokens_bt: Tensor,
@@ -120,29 +112,8 @@ def read_scored_batch(
     return tokens_bt, TeacherTargets.from_arrays(*arrays, tokens_bt.device)
 
 
-@torch.no_grad()
-def check_rollouts(state: TrainingState, command: Train, tokens_bt: Tensor) -> float:
-    """Check that one random rollout of the batch was sampled from the run's model as prescribed.
-
-    The model must hold the master weights. Returns `RolloutCheck.mismatch`.
-    """
-    row = state.entropy.randrange(len(tokens_bt))
-    inputs_bt, labels_bt = split_tokens(tokens_bt[row : row + 1])
-    mask_t = labels_bt[0] != IGNORED
-    sample = BatchInterval(command.batch.start + row, command.batch.start + row + 1)
-    count = min(_MAX_CHECKED_TOKENS, int(mask_t.sum()))
-    uniforms_t = torch.from_numpy(derive_uniforms(state.run_id, command.round, sample, count)[0])
-    hidden_td = state.model.hidden(inputs_bt)[0, mask_t][:count]
-    labels_t, check = labels_bt[0, mask_t][:count], RolloutCheck()
-    for first in range(0, count, _POSITIONS_AT_ONCE):
-        part = slice(first, first + _POSITIONS_AT_ONCE)
-        logits_tv = state.model.project(hidden_td[part])
-        check.observe(logits_tv.float().log_softmax(dim=1), labels_t[part], uniforms_t[part])
-    return check.mismatch
-
-
 def make_origin(
-    state: TrainingState, work: Train | MakeTargets | Commitment, producer: PeerId, tier: Tier
+    state: TrainingState, work: Train | MakeTargets, producer: PeerId, tier: Tier
 ) -> Origin:
     """Return the origin that a blob for this batch must state."""
     return Origin(
@@ -156,9 +127,7 @@ def make_origin(
     )
 
 
-def _read_targets(
-    state: TrainingState, work: Train | Commitment, teacher: PeerId, blob: BlobHash
-) -> BlobView:
+def _read_targets(state: TrainingState, work: Train, teacher: PeerId, blob: BlobHash) -> BlobView:
     try:
         data = state.store.read(blob)
     except StorageError as error:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
-from random import Random
 from typing import Any
 
 import numpy as np
@@ -128,17 +127,6 @@ class RunTeacher:
         prompts_bt, config = self._prompts(round_index, batch, samples), self._config.distillation
         joined_bt = join_rollouts(prompts_bt, rollouts_bt, config.on_policy)
         return self._score(joined_bt), rollouts_bt, measure_rollouts(joined_bt, config.on_policy)
-
-    def compare(self, tokens_bt: Tensor, theirs: TeacherTargets, entropy: Random) -> float:
-        """Return the mean distance between our targets and another teacher's on a random sample.
-
-        The distance is 0 if all of the sample's tokens are masked.
-        """
-        row = entropy.randrange(len(tokens_bt))
-        sample = slice(row, row + 1)
-        mask_bt = tokens_bt[sample, 1:] >= 0
-        distance_bt = self._score(tokens_bt[sample]).distance_to(theirs.samples(sample))
-        return float(distance_bt[mask_bt].sum() / mask_bt.sum().clamp(min=1))
 
     def _prompts(
         self, round_index: RoundIndex, batch: BatchInterval, samples: SampleSource

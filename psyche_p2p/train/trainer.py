@@ -24,16 +24,18 @@ from psyche_p2p.distill.loss import compute_gate
 from psyche_p2p.distill.targets import make_targets
 from psyche_p2p.errors import LossDiverged, ModelError
 from psyche_p2p.ids import BlobHash, RoundIndex, Tier
-from psyche_p2p.member.effects import CompareTargets, MakeTargets
+from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import SuffixGate
+from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.model.nn.inference import evaluate
 from psyche_p2p.model.nn.moe import measure_loads
 from psyche_p2p.model.spec.memory import estimate_adapter_bytes, estimate_bytes
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.model.spec.tiers import UNIVERSAL, as_tier
+from psyche_p2p.model.spec.tiers import as_tier
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import split_samples
+from psyche_p2p.train.audits.precision import MAX_ROUNDING, TEST_ROUNDS, measure_rounding
 from psyche_p2p.train.devices.memory import available_bytes, estimate_offloaded_bytes
 from psyche_p2p.train.devices.select import describe_devices
 from psyche_p2p.train.forgetting import measure_general_loss
@@ -41,7 +43,6 @@ from psyche_p2p.train.gradients import Emit, GradientAccumulator
 from psyche_p2p.train.ipc.messages import (
     Applied,
     Apply,
-    Compared,
     Evaluate,
     Evaluated,
     Generate,
@@ -58,6 +59,7 @@ from psyche_p2p.train.ipc.messages import (
     TargetsMade,
     Train,
     Trained,
+    Warned,
 )
 from psyche_p2p.train.ipc.rounds import list_shards, make_commitment
 from psyche_p2p.train.lora_base import save_adapters
@@ -73,10 +75,8 @@ from psyche_p2p.train.step import (
     quantize_update,
 )
 from psyche_p2p.train.targets_io import (
-    check_rollouts,
     load_student_batch,
     make_origin,
-    read_scored_batch,
     seal_targets,
 )
 from psyche_p2p.wire import BlobKind
@@ -103,7 +103,8 @@ class Trainer:
         )
         self._milestones: Iterator[Progress] = iter(())
         """The progress after each micro-batch of the current round."""
-        self._precision = state.precision
+        self._next_self_test = 0
+        """The round from which the precision is tested again."""
         self._roots, self._optimizer_roots = state.replica.compute_roots(torch.get_num_threads())
         self._measured_at, self._measured_busy_s = time.perf_counter(), 0.0
         self.has_begun = threading.Event()
@@ -114,7 +115,7 @@ class Trainer:
         state = self._state
         return Ready(
             device=describe_devices(state.devices),
-            precision=self._precision.value,
+            precision=self.gradients.precision.value,
             parameters=sum(master.numel() for master in state.masters.values()),
             schema_hash=state.schema_hash,
             data_manifest=BlobHash(state.samples.manifest.digest),
@@ -143,11 +144,7 @@ class Trainer:
             command = replace(command, previous=None)
         data_bt = self._tensor(state.samples.train_samples(command.batch))
         tokens_bt, student_loss = load_student_batch(state, command, data_bt)
-        is_on_policy = student_loss is not None and student_loss.plan.is_on_policy
-        rollout_mismatch: float | None = None
-        if is_on_policy and state.tier == UNIVERSAL:  # a smaller tier has another distribution
-            state.model.load_weights(state.masters)
-            rollout_mismatch = check_rollouts(state, command, tokens_bt)
+        self._test_precision(command.round, data_bt[:1])
         steps_began, earlier_s, gradients.loss_sum = time.monotonic(), gradients.seconds, 0.0
         load_start(state, command)
         self.has_begun.set()
@@ -171,23 +168,35 @@ class Trainer:
                 planned_tokens / gradient_s, (time.monotonic() - steps_began - gradient_s) / steps
             ),
             metrics=self.measure_steps() | ({} if stats is None else stats.as_metrics()),
-            rollout_mismatch=rollout_mismatch,
         )
+
+    def _test_precision(self, round_index: int, tokens_1t: Tensor) -> None:
+        """Change to fp32 for good if bf16 is too far from it. Ranks and offload have no fp32."""
+        state, gradients = self._state, self.gradients
+        can_change = state.sums is None and not isinstance(state.model, ShardedModel)
+        is_due = round_index >= self._next_self_test and count_tokens(tokens_1t) > 0
+        if gradients.precision is Precision.FLOAT32 or not can_change or not is_due:
+            return
+        self._next_self_test = round_index + TEST_ROUNDS
+        if (distance := measure_rounding(state, round_index, tokens_1t)) > MAX_ROUNDING:
+            gradients.precision, state.working.dtype = Precision.FLOAT32, torch.float32
+            found = f"this model's bf16 gradient is at distance {distance:.2f} from the exact one"
+            self._emit(Warned(f"{found}: training in float32 from now on, which is slower"))
 
     def store_update(
         self, command: Train, parts: Sequence[Quantized], tokens: int, loss: float, param_round: int
     ) -> SealedBlob:
         """Put the quantized stripes of an update into the store, and return its blob."""
         state, model = self._state, self._state.config.model
+        origin = make_origin(state, command, state.peer, state.tier)
         draft = draft_header(
             BlobKind.UPDATE,
-            replace(make_origin(state, command, state.peer, state.tier), helper=state.helper),
+            replace(origin, helper=state.helper, param_round=param_round),
             list_tensors(parameter_shapes(model, state.tier)),
             tokens=tokens,
             loss=loss,
             targets_commitment=command.targets_commitment,
             base_precision="" if state.base is None else state.base.form.precision.value,
-            param_round=param_round,
             previous=None if command.previous is None else command.previous.blob,
             max_tier=model.max_tier,
         )
@@ -199,6 +208,7 @@ class Trainer:
     def make_targets(self, command: MakeTargets) -> TargetsMade:
         """Compute teacher targets for a student's batch, and put them into the store."""
         began, state = time.monotonic(), self._state
+        param_round = state.replica.rounds
         if state.teacher is None:
             tokens_bt = self._tensor(state.samples.train_samples(command.batch))
             state.model.load_weights(state.masters)
@@ -209,7 +219,7 @@ class Trainer:
                 tokens_bt,
                 state.config.distillation,
                 micro_batch=self.gradients.micro_batch,
-                precision=self._precision,
+                precision=self.gradients.precision,
             )
             rollouts_bt, metrics = None, dict[str, float]()
         else:
@@ -218,7 +228,7 @@ class Trainer:
             targets, rollouts_bt, metrics = state.teacher.make_targets(
                 command.round, command.batch, command.student_batches, state.samples
             )
-        sealed = seal_targets(state, command, targets, rollouts_bt)
+        sealed = seal_targets(state, command, param_round, targets, rollouts_bt)
         state.store.add(sealed)
         return TargetsMade(
             commitment=make_commitment(sealed),
@@ -226,15 +236,6 @@ class Trainer:
             seconds=time.monotonic() - began,
             metrics=metrics,
         )
-
-    def compare_targets(self, command: CompareTargets) -> Compared:
-        """Measure how far another teacher's targets are from those of our teacher model."""
-        self.has_begun.set()
-        state, named = self._state, command.commitment
-        assert state.teacher is not None, "only teachers compare"
-        data_bt = torch.from_numpy(state.samples.train_samples(named.batch))
-        scored = read_scored_batch(state, named, command.teacher, named.blob_hash, data_bt)
-        return Compared(state.teacher.compare(*scored, state.entropy))
 
     def apply(self, command: Apply) -> Applied:
         """Take a closed round's step."""
@@ -250,7 +251,9 @@ class Trainer:
         if not len(rows_bt):
             raise ModelError("there is nothing to evaluate on", "hold out more of the data")
         self._load_masters()
-        rows = [evaluate(state.model, [row[None]], self._precision, tiers) for row in rows_bt]
+        rows = [
+            evaluate(state.model, [row[None]], self.gradients.precision, tiers) for row in rows_bt
+        ]
         tokens = sum(row[0].token_count for row in rows)
         losses = tuple(
             sum(result.loss * result.token_count for result in column) / tokens
@@ -294,7 +297,7 @@ class Trainer:
 
     def load(self, command: Load) -> Loaded:
         """Load the replicated state from a blob."""
-        load_parameters(self._state, command.blob)
+        load_parameters(self._state, command.blob, command.rounds)
         self._hash_state()
         return Loaded(RoundIndex(self._state.replica.rounds), self._roots)
 

@@ -43,7 +43,7 @@ class CommandKind(IntEnum):
     CLOSE_EPOCH = 7
     EJECT_FOR_VOTES = 8
     EJECT_FOR_COMMITMENTS = 9
-    JURY_VERDICT = 10
+    REWIND = 10
     ENTER = 11
     RECORD_VERDICT = 12
     REVOKE = 13
@@ -93,7 +93,7 @@ class Release:
 
 @dataclass(frozen=True, slots=True)
 class OwnerCommand:
-    """Execute an order of the run's owner: pause, resume, ban or invite."""
+    """Execute an order of the run's owner: pause, resume, ban, invite or rewind."""
 
     order: OwnerOrder
     signature: Signature
@@ -167,22 +167,6 @@ class Witnessing:
 
 
 @dataclass(frozen=True, slots=True)
-class WitnessSignature:
-    """The signature of a committee's member over a Refusal."""
-
-    witness: int
-    signature: Signature
-
-
-@dataclass(frozen=True, slots=True)
-class RefusedTargets:
-    """Targets that a slot's teacher committed to, and a quorum of the committee refuses."""
-
-    targets: Contribution
-    witnesses: tuple[WitnessSignature, ...]
-
-
-@dataclass(frozen=True, slots=True)
 class CloseRound:
     """Close the oldest open round or, if it has groups, seal it."""
 
@@ -190,7 +174,6 @@ class CloseRound:
     round: RoundIndex
     contributions: tuple[Contribution, ...]
     witnessings: tuple[Witnessing, ...]
-    refused: tuple[RefusedTargets, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,22 +230,18 @@ class EjectForCommitments:
 
 
 @dataclass(frozen=True, slots=True)
-class JuryVerdict:
-    """Settle a failed audit by its jury's verdict: convict or acquit the trainer."""
+class Rewind:
+    """Return to a rewind point, or to an older one if the last rewind found no snapshot."""
 
-    peer: PeerId
-    first_round: RoundIndex
-    accusation: Signature
-    """The auditor's signature over its failing Verdict."""
-    is_failed: bool
-    judges: tuple[PeerSignature, ...]
-    """The other judges' signatures over a failing Verdict, or else a passing one."""
+    epoch: EpochIndex
+    lacking: tuple[PeerSignature, ...] = ()
+    """For an older one: the holders that cannot get the snapshot."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecordVerdict:
-    """An auditor closes its audit, or it or a judge could not re-execute the work."""
+    """Log a passed audit, an accusation, or its confirmation."""
 
-    judge: PeerId
+    auditor: PeerId
     verdict: Verdict
     signature: Signature

@@ -44,7 +44,6 @@ class Kind(IntEnum):
     VOTE = 7
     WARM = 10
     OWNER_ORDER = 11
-    REFUSAL = 12
     RECOUNT = 13
     VERDICT = 14
     REVOCATION = 15
@@ -64,7 +63,6 @@ _MESSAGE_TYPES: dict[Kind, type[Any]] = {
     Kind.VOTE: messages.Vote,
     Kind.WARM: messages.WarmupDone,
     Kind.OWNER_ORDER: messages.OwnerOrder,
-    Kind.REFUSAL: messages.Refusal,
     Kind.RECOUNT: messages.Recount,
     Kind.VERDICT: messages.Verdict,
     Kind.REVOCATION: messages.Revocation,

@@ -55,6 +55,7 @@ class OwnerAction(IntEnum):
     RESUME = 2
     BAN = 3
     INVITE = 4
+    REWIND = 5
     AMEND = 25
     MARK_PAID = 26
 
@@ -211,17 +212,6 @@ class SumAttestation:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
-    """A witness's statement that a teacher's targets are invalid for their slot."""
-
-    epoch: EpochIndex
-    round: RoundIndex
-    batch: BatchInterval
-    teacher: PeerId
-    blob_hash: BlobHash
-
-
-@dataclass(frozen=True, slots=True)
 class HeldoutLoss:
     """A trainer's share of an evaluation: the mean loss over some held-out samples' tokens."""
 
@@ -232,26 +222,16 @@ class HeldoutLoss:
     tokens: int
 
 
-class AuditOutcome(IntEnum):
-    """How a re-execution ended."""
-
-    PASS = 1
-    FAIL = 2
-    UNAUDITABLE = 3
-    """The work lacks an input that its trainer must keep, or does not run."""
-    ABSTAIN = 4
-    """The judge lacks the memory, the history or an input."""
-    INCONCLUSIVE = 5
-    """The auditor found no work to replay, or rounding errors that would hide a cheat."""
-
-
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """An auditor's or judge's result of re-executing a trainer's audited rounds."""
+    """A peer's finding, by a replay, about one round of another trainer's work."""
 
     peer: PeerId
-    first_round: RoundIndex
-    outcome: AuditOutcome
+    round: RoundIndex
+    tier: Tier
+    student: PeerId | None = None
+    """If set, the work is the targets that `peer` made for this trainer, and else its update."""
+    is_failed: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -377,6 +357,8 @@ class OwnerOrder:
     peer: PeerId | None = None
     amendment: Amendment | None = None
     payout: Payout | None = None
+    round: RoundIndex | None = None
+    """The round to rewind to; with a ban, a round in which the peer cheated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -565,7 +547,7 @@ class BlobHeader:
     base_precision: str = ""
     """The precision of the frozen base model, for an update of LoRA adapters."""
     param_round: int = 0
-    """The number of rounds applied to the weights that an update was trained from."""
+    """The number of rounds applied to the weights that an update or targets were made from."""
     previous: BlobHash | None = None
     """The trainer's update of the round before, if it looked ahead from those weights with it."""
     shard_count: int = 0
@@ -592,7 +574,6 @@ class RoundDigest:
     round: RoundIndex
     commitments: BlobHash
     attestations: BlobHash
-    refusals: BlobHash
 
 
 @dataclass(frozen=True, slots=True)

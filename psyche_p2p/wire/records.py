@@ -27,6 +27,7 @@ from psyche_p2p.wire.messages import (
     Payout,
     Phase,
     ShardSum,
+    Verdict,
 )
 
 WHOLE_PERMILLE = 1000
@@ -77,16 +78,8 @@ class Member:
     """Earned by work first. With `committee.authorities`, every member's roots count at once."""
     turn_end_round: int = 0
     """For an untrusted trainer: the round before which it keeps its slot; 0 if it never had one."""
-    trial_rounds: int = 0
-    """Updates that it delivered on trial in the current audit interval."""
-    paused_until_round: int = 0
-    """It gets no slot before this round, because it is busy with an audit."""
-    trial_permille: int = 0
-    """The sum of its trial updates' shares of their rounds, in the current audit interval."""
     max_permille: int | None = None
     """Its largest share of a round in this epoch, set once it was slower than it claimed."""
-    largest_batch: int = 0
-    """The samples of its largest update in the current interval, by which its auditor is chosen."""
     strikes: int = 0
     """The rounds of this epoch in which it failed as a reducer."""
 
@@ -102,8 +95,9 @@ class Account:
     epoch_points: int
     is_banned: bool
     failed_round: RoundIndex | None = None
-    """The round from which a second failed audit ejects it; None if none has failed."""
-    false_accusations: int = 0
+    """The round for which it, or another key of its principal, was convicted."""
+    next_accusation_round: int = 0
+    """Its accusations are not heard until so many rounds have closed."""
     is_invited: bool = False
     """True for a full member that the owner invited, by an invitation or by an order."""
     pardon_height: int = 0
@@ -113,13 +107,15 @@ class Account:
     principal: PeerId | None = None
     """Of a delegate, the full member whose vote, slot, points and faults it shares."""
     delegate_count: int = 0
-    has_passed_probation: bool = False
-    """True for the founder as well; a conviction takes it back."""
+    is_proven: bool = False
+    """True once enough members have passed its work; that ends a stranger's probation."""
     is_founder: bool = False
-    proven_permille: int = 0
-    """The largest share of a round for which it passed a trial audit; a conviction resets it."""
-    is_suspect: bool = False
-    """True from a conviction or unauditable work to the next clean audit: it is always drawn."""
+    passed_by: tuple[PeerId, ...] = ()
+    """The members that have passed its work, until it is proven."""
+    passed_rounds: tuple[RoundIndex, ...] = ()
+    """The last of its rounds that passed an audit, ascending."""
+    first_round: RoundIndex | None = None
+    """The first round in which its work entered the weights."""
     vesting: tuple[int, ...] = ()
     """The points of closed epochs that have not vested yet, oldest first."""
     name: str = ""
@@ -154,8 +150,6 @@ class Slot:
     tier: Tier
     teacher: PeerId | None
     trust: Trust = Trust.TRUSTED
-    is_trial: bool = False
-    """True if its trainer is on probation or held back, so that its interval will be audited."""
     is_spare: bool = False
     """True if its samples are outside the token budget: they are neither counted nor returned."""
     helper: Helper | None = None
@@ -285,29 +279,34 @@ class SealedRound:
 
 
 @dataclass(frozen=True, slots=True)
-class Audit:
-    """An order to re-execute some of a trainer's rounds, kept until it is settled or expires."""
+class Accusation:
+    """A failed audit that waits for confirmations."""
 
-    peer: PeerId
-    auditor: PeerId
-    first_round: RoundIndex
-    rounds: int
-    """The length of the audited interval."""
-    replays: int
-    """How many of the trainer's rounds in it are re-executed."""
-    seed: BlobHash
-    """The seed of the block that sampled it, which selects those rounds and the jury."""
-    tier: Tier
-    samples: int
-    """The samples of the trainer's largest update in the interval."""
-    is_trial: bool = False
-    """If True, the auditor's passing verdict ends a probation, and proves `share_permille`."""
-    share_permille: int = 0
-    """The share of a round that a passing verdict proves."""
-    declined: tuple[PeerId, ...] = ()
-    """The auditors and judges that could not re-execute the work."""
-    unauditable_count: int = 0
-    """How many of those blame the work."""
+    verdict: Verdict
+    signers: tuple[PeerId, ...]
+    """The members that found the same, the accuser first; a delegate signs for its principal."""
+
+
+@dataclass(frozen=True, slots=True)
+class RewindPoint:
+    """A position of the run whose snapshot every trainer keeps."""
+
+    round: RoundIndex
+    """The number of rounds applied."""
+    trained_samples: int
+    data_index: int
+    returned_batches: tuple[BatchInterval, ...]
+    """These include the samples of the rounds that were open."""
+    param_roots: tuple[ParamRoot, ...] = ()
+    """Empty until they are agreed."""
+
+
+@dataclass(frozen=True, slots=True)
+class RewindRound:
+    """A round without updates, after which the replicated state is that of a rewind point."""
+
+    round: RoundIndex
+    to_round: RoundIndex
 
 
 @dataclass(frozen=True, slots=True)
@@ -345,7 +344,7 @@ class StateRecord:
     points_forfeited: int
     genesis: BlockHash
     epoch_since_round: RoundIndex
-    audits: tuple[Audit, ...]
+    accusations: tuple[Accusation, ...]
     invitations: tuple[InvitationRecord, ...]
     trained_samples: int
     """The samples of the token budget whose updates were accepted."""
@@ -356,3 +355,9 @@ class StateRecord:
     payouts: tuple[Payout, ...]
     sealed: SealedRound | None
     sizing: Sizing
+    rewind_points: tuple[RewindPoint, ...]
+    """Oldest first, beginning with the initial state."""
+    rewinds: tuple[RewindRound, ...]
+    """The last rewinds, oldest first."""
+    rewind_target: RoundIndex | None
+    """If set, the epoch ends with a rewind to this round or an earlier one."""

@@ -19,7 +19,6 @@ class Topic(IntEnum):
 
     COMMITMENTS = 1
     ATTESTATIONS = 2
-    REFUSALS = 3
     VOTES = 4
 
 

@@ -190,10 +190,7 @@ def _name_command(command: AnyCommand | None) -> str:
         return f"{name} {command.order.action.name.lower()}"
     if not isinstance(command, CloseRound):
         return name
-    refused = "".join(
-        f", targets of slot {refusal.targets.slot} refused" for refusal in command.refused
-    )
-    return f"{name} {command.round}{refused}"
+    return f"{name} {command.round}"
 
 
 def _line(values: dict[str, Any]) -> str:

@@ -1,4 +1,4 @@
-"""`psyche-peer run status|pause|resume|ban|invite|revoke|withdraw`: administer a run."""
+"""`psyche-peer run status|pause|resume|ban|rewind|invite|revoke|withdraw`: administer a run."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from psyche_p2p.clock import SystemClock
 from psyche_p2p.coordinator.state.invitations import MAX_USES
 from psyche_p2p.errors import ConfigError, IdentityError, Rejected, ResourceError, Unavailable
 from psyche_p2p.identity import Identity, load_key
-from psyche_p2p.ids import PeerId, public_key_from_peer_id
+from psyche_p2p.ids import PeerId, RoundIndex, public_key_from_peer_id
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.network.invite_code import (
@@ -161,8 +161,14 @@ def resume(**args: Any) -> None:
     epilog="Example: psyche-peer run ban 12D3KooW... --key owner.key --bootstrap /ip4/..."
 )
 @click.argument("peer")
+@click.option(
+    "--failed-round",
+    type=click.IntRange(0),
+    metavar="ROUND",
+    help="A round in which it cheated. The run is then rewound, as after a conviction.",
+)
 @_owners_options
-def ban(peer: str, **args: Any) -> None:
+def ban(peer: str, failed_round: RoundIndex | None, **args: Any) -> None:
     """Ban PEER from a run permanently, as the run's owner. PEER need not have joined yet.
 
     The peer loses its voting rights, its delegates and its unvested points, and the
@@ -170,7 +176,22 @@ def ban(peer: str, **args: Any) -> None:
 
     Exit codes: as for `psyche-peer run pause`.
     """
-    _submit_command(OwnerAction.BAN, _parse_peer(peer), **args)
+    _submit_command(OwnerAction.BAN, _parse_peer(peer), failed_round, **args)
+
+
+@click.command(epilog="Example: psyche-peer run rewind 200 --key my-run/owner.key")
+@click.argument("to_round", metavar="ROUND", type=click.IntRange(0))
+@_owners_options
+def rewind(to_round: RoundIndex, **args: Any) -> None:
+    """Return a run to its last rewind point at or before ROUND, as its owner.
+
+    The weights, the optimizer's state, the data position, the schedule and the budget return, and
+    later checkpoints are deleted. Round numbers, points and bans go on. `psyche-peer run status`
+    lists the rewind points. A paused run is rewound once it resumes.
+
+    Exit codes: as for `psyche-peer run pause`.
+    """
+    _submit_command(OwnerAction.REWIND, None, to_round, **args)
 
 
 @click.command(epilog="Example: psyche-peer run invite --key my-run/owner.key --uses 3")
@@ -350,6 +371,7 @@ def _read_local_report(run_folder: RunFolder, events: Path) -> dict[str, Any]:
 def _submit_command(
     action: OwnerAction,
     peer: PeerId | None = None,
+    round_index: RoundIndex | None = None,
     *,
     bootstrap: tuple[str, ...],
     run: str | None,
@@ -360,7 +382,7 @@ def _submit_command(
 ) -> None:
     """Submit an owner command, wait until it is committed, and print the result."""
     key, (addresses, run) = load_owner_key(key_path), find_live_run(bootstrap, run, home)
-    order = OwnerOrder(action, SystemClock().time_ms(), peer)
+    order = OwnerOrder(action, SystemClock().time_ms(), peer, round=round_index)
     result = ask_run(addresses, run, home, lambda client: give_order(client, key, order, wait_s))
     values = {
         "run_id": result.state.run_id.hex(),
@@ -369,6 +391,7 @@ def _submit_command(
         "height": result.height,
         "phase": result.state.phase.name,
         "is_pause_pending": result.state.is_pause_pending,
+        "rewind_target": result.state.rewind_target,
     }
     click.echo(json.dumps(values) if as_json else _format_result(values))
 
@@ -419,6 +442,8 @@ def _parse_peer(text: str) -> PeerId:
 def _format_result(values: Mapping[str, Any]) -> str:
     target = f" {values['peer']}" if values["peer"] else ""
     line = f"{values['order'].replace('_', ' ')}{target}: in the log at height {values['height']}; "
+    if values["rewind_target"] is not None:
+        return line + f"this epoch ends with a rewind to round {values['rewind_target']} or before"
     if values["is_pause_pending"]:
         return line + f"the run is in {values['phase']} and pauses when this epoch is settled"
     return line + f"the run is in {values['phase']}"

@@ -37,6 +37,9 @@ _LAZY = {
         "psyche_p2p.cli.run.payout:payout", "Divide an amount among members by their points."
     ),
     "ban": LazyCommand("psyche_p2p.cli.run.control:ban", "Ban a peer from a run (owner)."),
+    "rewind": LazyCommand(
+        "psyche_p2p.cli.run.control:rewind", "Return a run to an earlier state (owner)."
+    ),
     "invite": LazyCommand(
         "psyche_p2p.cli.run.control:invite", "Create an invite code for a member or a delegate."
     ),

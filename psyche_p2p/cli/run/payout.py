@@ -17,6 +17,7 @@ from psyche_p2p.cli.run.target import RunTarget, run_target_options
 from psyche_p2p.cli.terminal import Sheet, print_sheets
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.audits import list_unaudited
 from psyche_p2p.coordinator.log_format import BrokenLog
 from psyche_p2p.coordinator.state.payouts import Statement, VestingHistory, get_paid_epoch
 from psyche_p2p.errors import ConfigError, ExitCode, Rejected, RemoteError, WireError
@@ -76,8 +77,10 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
     if paid is not None:
         signed, status = _mark_paid(target, statement)
         _write(paid, asdict(statement) | {_RECEIPT: signed.raw.hex()})
+    unaudited = list_unaudited(state)
     if args["as_json"]:
-        click.echo(json.dumps({"statement": asdict(statement), "status": status}))
+        values = {"statement": asdict(statement), "status": status, "unaudited": unaudited}
+        click.echo(json.dumps(values))
         return
     names = {account.peer: account.name for account in state.accounts}
     rows = ((s.peer, names.get(s.peer, ""), f"{s.points:,}", s.amount) for s in statement.shares)
@@ -87,6 +90,8 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
         f"for the points that vested from epoch {statement.since_epoch} to "
         f"{statement.until_epoch}, by the verified log up to block {statement.height}: {status}"
     )
+    if unaudited:
+        click.echo(f"no other member has audited the work of {', '.join(unaudited)}")
 
 
 def _mark_paid(target: RunTarget, statement: Statement) -> tuple[Envelope, str]:
@@ -119,7 +124,7 @@ def _verify(path: Path, state: State, history: VestingHistory) -> tuple[Statemen
     """Recompute the statement in a file, and return it with its payment status."""
     try:
         with path.open("rb") as file:
-            stated = json.loads(file.read(_MAX_BYTES))
+            stated = json.loads(file.read(_MAX_BYTES), object_pairs_hook=_require_unique_keys)
         receipt = bytes.fromhex(stated.pop(_RECEIPT, ""))
         since, until = (EpochIndex(int(stated[key])) for key in ("since_epoch", "until_epoch"))
         if (stated["run_id"], stated["genesis"]) != (state.run_id.hex(), state.genesis.hex()):
@@ -152,6 +157,13 @@ def _verify(path: Path, state: State, history: VestingHistory) -> tuple[Statemen
     if receipt and not _is_owners_receipt(receipt, statement, state):
         raise InvalidStatement(f"the receipt in {path} is not the owner's for it", _ASK_AGAIN)
     return statement, "PAID ALREADY, says the owner's receipt" if receipt else "not paid yet"
+
+
+def _require_unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Refuse a repeated key: a reader, or another parser, may take the value that we ignore."""
+    if len(values := dict(pairs)) < len(pairs):
+        raise InvalidStatement("the statement repeats a key", _ASK_AGAIN)
+    return values
 
 
 def _is_owners_receipt(receipt: bytes, statement: Statement, state: State) -> bool:

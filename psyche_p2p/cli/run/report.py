@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from dataclasses import asdict, fields
 from typing import Any
 
 from psyche_p2p.cli.terminal import Sheet
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.audits import list_unaudited
 from psyche_p2p.coordinator.state.payouts import count_points, get_paid_epoch
 from psyche_p2p.events import RunFound
 from psyche_p2p.ids import Height, PeerId, short_id
@@ -63,16 +64,13 @@ def _report_state(state: State) -> dict[str, Any]:
         "param_root": state.param_root.hex(),
         "paid_until_epoch": get_paid_epoch(state),
         "points_issued": state.points_issued,
-        "audits": [
-            {
-                "peer": audit.peer,
-                "auditor": audit.auditor,
-                "first_round": audit.first_round,
-                "rounds": audit.rounds,
-                "replays": audit.replays,
-            }
-            for audit in state.audits
+        "accusations": [
+            {"peer": a.verdict.peer, "round": a.verdict.round, "signers": a.signers}
+            for a in state.accusations
         ],
+        "rewind_points": [point.round for point in state.rewind_points if point.param_roots],
+        "rewinds": [asdict(rewind) for rewind in state.rewinds],
+        "rewind_target": state.rewind_target,
         "members": _members(state),
     }
 
@@ -87,7 +85,7 @@ def _members(state: State) -> list[dict[str, Any]]:
             joins[member.peer] = (member.join, member.status.name.lower())
     accounts = {account.peer: account for account in state.accounts}
     voters = frozenset(state.rules.authorities or (voter.peer for voter in state.voters))
-    rows, points = [], count_points(state)
+    rows, points, unaudited = [], count_points(state), list_unaudited(state)
     for peer in joins.keys() | accounts.keys() | points.keys():
         join, status = joins.get(peer, (None, "gone"))
         account = accounts.get(peer)
@@ -103,11 +101,21 @@ def _members(state: State) -> list[dict[str, Any]]:
                 "roles": [] if join is None else [role.name.lower() for role in join.roles],
                 "points": points[peer],
                 "vested_points": points[peer] - (account.unvested_points if account else 0),
-                "failed_audit": account is not None and account.failed_round is not None,
-                "false_accusations": 0 if account is None else account.false_accusations,
+                "audit": _describe_audit(state, peer, unaudited),
             }
         )
     return sorted(rows, key=lambda row: (-row["points"], row["peer"]))
+
+
+def _describe_audit(state: State, peer: PeerId, unaudited: Container[PeerId]) -> str:
+    account = state.find_account(peer)
+    if peer in state.rules.teachers:
+        return "trusted teacher"
+    if account is not None and account.failed_round is not None:
+        return "fail"
+    if account is not None and account.is_proven:
+        return "pass"
+    return "not audited" if peer in unaudited else ""
 
 
 def run_sheets(report: Mapping[str, Any]) -> list[Sheet]:
@@ -137,8 +145,7 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
     facts += [("amended", describe_amendment(entry)) for entry in report.get("amendments", ())]
     if report.get("paid_until_epoch"):
         facts.append(("paid", f"up to epoch {report['paid_until_epoch']}, says the owner"))
-    if report.get("audits"):
-        facts.append(("audits", f"{len(report['audits'])} trainers are being audited"))
+    facts += _describe_rewinds(report)
     if report.get("growth", 1) > 1:
         facts.append(("round size", f"{report['growth']} times the configured size, to wait less"))
     for figure in describe_figures(seen):  # consensus does not verify these
@@ -147,6 +154,18 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
     facts.append(("answered (height)", answered or "none"))
     facts.append(("owner", report["owner"] or "none"))
     return facts
+
+
+def _describe_rewinds(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    for accusation in report.get("accusations", ()):
+        whom, count = short_id(accusation["peer"]), len(accusation["signers"])
+        yield "accused", f"{whom}, of round {accusation['round']}, by {count} so far"
+    for rewind in report.get("rewinds", ()):
+        yield "rewound", f"in round {rewind['round']}, to round {rewind['to_round']}"
+    if report.get("rewind_target") is not None:
+        yield "to be rewound", f"to round {report['rewind_target']} or before, as this epoch ends"
+    if points := report.get("rewind_points"):
+        yield "rewind points", ", ".join(map(str, points))
 
 
 def describe_amendment(amendment: Mapping[str, Any]) -> str:
@@ -185,7 +204,7 @@ def _member_sheet(report: Mapping[str, Any]) -> Sheet:
             "+".join(row["roles"]),
             str(row["points"]),
             str(row["vested_points"]),
-            _describe_fault(row),
+            row["audit"],
         )
         for row in report["members"]
     ]
@@ -206,9 +225,3 @@ def _member_sheet(report: Mapping[str, Any]) -> Sheet:
 def _describe_status(row: Mapping[str, Any]) -> str:
     principal = row["delegate_of"]
     return f"{row['status']}, delegate of {short_id(principal)}" if principal else row["status"]
-
-
-def _describe_fault(row: Mapping[str, Any]) -> str:
-    if row["failed_audit"]:
-        return "fail"
-    return f"{row['false_accusations']} false accusations" if row["false_accusations"] else ""

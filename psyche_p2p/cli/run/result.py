@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from psyche_p2p.cli.activity import show_activity
-from psyche_p2p.errors import PsycheError
+from psyche_p2p.errors import LossDiverged, PsycheError
 from psyche_p2p.log import get_logger, is_json
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER
 from psyche_p2p.node.reporting import format_generate_command
@@ -42,9 +42,15 @@ def conclude(
     out, written, is_founder = run_folder or trained.home, dict[str, Path](), run_folder is not None
     if not is_json():
         state = "Done" if trained.is_finished else "Stopped"
-        state = "Diverged. The result is the best checkpoint," if trained.divergence else state
+        if isinstance(trained.failure, LossDiverged):
+            state = "Diverged. The result is the best checkpoint,"
+        elif trained.failure is not None:
+            state = "A trainer failed its audit. The result is from before its cheat,"
         click.echo(f"{state} after {trained.rounds:,} rounds and {trained.tokens:,} tokens.")
     _print(_describe_losses(trained.history))
+    if trained.unaudited:
+        names = ", ".join(map(trained.history.name_of, trained.unaudited))
+        _print([("Not audited", f"{names}: no other member has checked this work")])
     try:
         for path in _write(trained, events, out, merges=merges and is_founder):
             written[path.name] = path
@@ -56,7 +62,8 @@ def conclude(
     _print(_advise(trained, written, out, is_founder=is_founder))
     if is_json():
         paths = {name: str(path) for name, path in written.items()}
-        click.echo(json.dumps({"rounds": trained.rounds, "tokens": trained.tokens, **paths}))
+        counts = {"rounds": trained.rounds, "tokens": trained.tokens}
+        click.echo(json.dumps({**counts, "unaudited": trained.unaudited, **paths}))
 
 
 def _write(trained: TrainedModel, events: Path, out: Path, *, merges: bool) -> Iterator[Path]:
@@ -100,7 +107,7 @@ def _advise(
         yield "Try it", format_generate_command(model, out)
     if MODELFILE in written:
         yield "Ollama", f"ollama create {name} -f {_quote(written[MODELFILE])} && ollama run {name}"
-    if trained.divergence is not None:
+    if trained.failure is not None:
         return
     if not trained.is_finished:
         yield "Resume", "repeat the same command"

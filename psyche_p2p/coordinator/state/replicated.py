@@ -45,6 +45,7 @@ from psyche_p2p.wire.records import (
     Member,
     MemberStatus,
     OpenRound,
+    RewindPoint,
     Sizing,
     StateRecord,
     Trust,
@@ -181,6 +182,10 @@ class State(StateRecord):
         """Return True if this join is from a trainer of the largest model still known."""
         return Role.TRAINER in join.roles and join.tier <= self.largest_known_tier
 
+    def has_teacher(self, peers: Iterable[Member | Applicant]) -> bool:
+        """Return False if the run names teachers, and none of them is among these peers."""
+        return not self.rules.teachers or any(entry.peer in self.rules.teachers for entry in peers)
+
     def root_count_of(self, peer: PeerId) -> int:
         """Return the number of param roots in this peer's attestations; 0 for a non-member."""
         member = self.find_member(peer)
@@ -237,12 +242,8 @@ class State(StateRecord):
         return (member is not None and member.has_voting_rights) or self.is_invited(peer)
 
     def is_granted(self, peer: PeerId) -> bool:
-        """Return True if this peer's share of a round has no limit.
-
-        That holds for the founder and the owner's invitees, unless they are convicted or suspect.
-        """
-        account = self.find_account(peer)
-        if account is None or account.failed_round is not None or account.is_suspect:
+        """Return True for the founder and the owner's invitees, whose shares have no limit."""
+        if (account := self.find_account(peer)) is None:
             return False
         return self.roster.is_full_member(peer) or (account.is_founder and self.is_trusted(peer))
 
@@ -251,7 +252,8 @@ class State(StateRecord):
         if self.is_trusted(peer):
             return Trust.TRUSTED
         account = self.find_account(peer)
-        return Trust.UNPROVEN if account and account.has_passed_probation else Trust.PROBATION
+        has_passed = account is not None and (account.is_proven or account.is_founder)
+        return Trust.UNPROVEN if has_passed else Trust.PROBATION
 
     def is_on_probation(self, peer: PeerId) -> bool:
         return self.trust_of(peer) is Trust.PROBATION
@@ -296,6 +298,9 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
     _require_resume_root(rules, genesis)
     block_hash = genesis_hash(genesis)
     joins = tuple((admit.peer, admit.join) for admit in genesis.members)
+    initial = RewindPoint(
+        rules.first_round, rules.first_trained_samples, rules.first_sample, (), genesis.param_roots
+    )
     state = State(
         run_id=rules.run_id,
         schema_hash=genesis.schema_hash,
@@ -319,7 +324,6 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
                 roster.accounts.find(peer) or new_account(peer),
                 nonce=join.nonce,
                 name=join.name,
-                has_passed_probation=True,
                 is_founder=True,
             )
             for peer, join in joins
@@ -337,7 +341,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         points_forfeited=0,
         genesis=block_hash,
         epoch_since_round=rules.first_round,
-        audits=(),
+        accusations=(),
         invitations=roster.invitations,
         trained_samples=rules.first_trained_samples,
         returned_batches=(),
@@ -345,6 +349,9 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         payouts=(),
         sealed=None,
         sizing=Sizing(rules.max_bits),
+        rewind_points=(initial,),
+        rewinds=(),
+        rewind_target=None,
         rules=rules,
     )
     return note_enough(state)
@@ -364,12 +371,14 @@ def new_member(peer: PeerId, join: Join) -> Member:
 def note_enough(state: State) -> State:
     """Update `enough_since_ms`, the time since which an epoch has had enough applicants.
 
-    They must include a trainer of the largest known model, and a trainer that is not on probation.
+    They must include a trainer of the largest known model, a trainer that is not on probation, and
+    a teacher if the run names any.
     """
     is_enough = (
         state.phase is Phase.WAITING_FOR_MEMBERS
         and state.count_ready(state.applicants) >= state.fewest_applicants
         and any(state.is_keeper(applicant.join) for applicant in state.applicants)
+        and state.has_teacher(state.applicants)
         and any(
             Role.TRAINER in applicant.join.roles and not state.is_on_probation(applicant.peer)
             for applicant in state.applicants

@@ -77,12 +77,13 @@ class Rules:
     """The largest multiplier on a round's samples."""
     has_local_steps: bool
     """True if the local steps grow and shrink with the samples."""
-    audit_interval_rounds: int
     local_steps: int
     sequence_length: int
     witness_nodes: int
     authorities: tuple[PeerId, ...]
     audit_permille: int
+    has_ejections: bool
+    """False if a conviction is only reported."""
     group_size: int
     has_teachers: bool
     teachers: frozenset[PeerId]
@@ -109,11 +110,6 @@ class Rules:
     @property
     def max_tier(self) -> Tier:
         return Tier(len(self.active_parameters) - 1)
-
-    @property
-    def min_trial_rounds(self) -> int:
-        """The fewest updates in one audit interval that make up a trial."""
-        return (self.audit_interval_rounds + 1) // 2
 
     def names(self, peer: PeerId) -> bool:
         """Return True if this peer is the owner, allowlisted, an authority or a teacher."""
@@ -156,12 +152,12 @@ def rules_of(config: RunConfig) -> Rules:
         min_bits=optimizer.bits or (2 if has_local_steps else 1),  # local steps suffer from signs
         max_growth=_max_growth(config),
         has_local_steps=has_local_steps,
-        audit_interval_rounds=config.committee.audit_interval_rounds,
         local_steps=optimizer.steps_per_round,
         sequence_length=config.data.sequence_length,
         witness_nodes=config.committee.witness_nodes,
         authorities=tuple(map(PeerId, config.committee.authorities)),
         audit_permille=_audit_permille(config),
+        has_ejections=config.committee.audit_action == "eject",
         group_size=config.committee.group_size or (8 if members.open else 4),
         has_teachers=config.distillation.enabled,
         teachers=frozenset(map(PeerId, config.distillation.teachers)),

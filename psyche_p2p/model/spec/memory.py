@@ -130,10 +130,16 @@ def _count_rank_bytes(config: RunConfig, tier: Tier, ranks: int) -> int:
     return (owned * copies + 2 * (rest + 2 * layer)) * FLOAT_BYTES
 
 
+def estimate_replay_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
+    """Estimate an audit's host memory: a second replica or a parked round, and its first result."""
+    largest = max(estimate_host_bytes(config, tier), count_working_bytes(config, tier))
+    return largest + count_parameters(config.model, tier) * FLOAT_BYTES
+
+
 def estimate_audit_bytes(
     config: RunConfig, tier: Tier, precision: BasePrecision, device: Device = CPU
 ) -> int:
-    """Estimate an audit's second model and replica; `precision` is that of a LoRA base model."""
+    """Estimate the second model for work of another kind; `precision` is that of a LoRA base."""
     if config.model.lora.rank:
         return estimate_adapter_bytes(config, 1, BaseForm(precision, recomputes=True), device)
     return estimate_bytes(config, tier, 1, device)

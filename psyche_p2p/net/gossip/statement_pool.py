@@ -19,7 +19,6 @@ from psyche_p2p.wire import (
     Commitment,
     Envelope,
     Proposal,
-    Refusal,
     RoundDigest,
     Vote,
     open_envelope,
@@ -31,12 +30,11 @@ _MAX_IDS = 7000  # capacity of a PullRequest
 _MAX_PER_SENDER = {
     Topic.COMMITMENTS: 16,
     Topic.ATTESTATIONS: 64,
-    Topic.REFUSALS: 64,
     Topic.VOTES: 128,
 }
 MAX_BYTES_PER_SENDER = 256 << 10
 """Quota per set: four of the largest statements. Honest members send far less."""
-_ROUND_TOPICS = (Topic.COMMITMENTS, Topic.ATTESTATIONS, Topic.REFUSALS)
+_ROUND_TOPICS = (Topic.COMMITMENTS, Topic.ATTESTATIONS)
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -225,8 +223,6 @@ def _key_of(opened: Envelope) -> SetKey | None:
             return SetKey(Topic.COMMITMENTS, epoch, index)
         case Attestation() | Receipt() | Reduction() | Dispute() | SumAttestation() as said:
             return SetKey(Topic.ATTESTATIONS, said.epoch, said.round)
-        case Refusal(epoch=epoch, round=index):
-            return SetKey(Topic.REFUSALS, epoch, index)
         case Vote(height=height) | Proposal(height=height):
             return _votes_for(height)
         case _:
@@ -237,7 +233,6 @@ def _differing_keys(our: RoundDigest, their: RoundDigest) -> list[SetKey]:
     pairs = (
         (Topic.COMMITMENTS, our.commitments, their.commitments),
         (Topic.ATTESTATIONS, our.attestations, their.attestations),
-        (Topic.REFUSALS, our.refusals, their.refusals),
     )
     return [
         SetKey(topic, our.epoch, our.round) for topic, digest, other in pairs if digest != other

@@ -8,9 +8,9 @@ from pathlib import Path
 from psyche_p2p.blobs import BlobStore
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
+from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS, MAX_POINTS
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import Tier
-from psyche_p2p.member.history import KEPT_ROUNDS
 from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.text import round_off
@@ -52,7 +52,9 @@ def choose_store_bytes(config: RunConfig) -> int:
     """
     per_round = min(_PEERS, config.members.max_members, 2 * rules_of(config).group_size + 1)
     updates = KEPT_ROUNDS * per_round * estimate_update_bytes(config)
-    return max(_USUAL_BYTES, (KEPT_SNAPSHOTS + 2) * count_state_bytes(config) + updates)
+    return max(
+        _USUAL_BYTES, (KEPT_SNAPSHOTS + MAX_POINTS + 2) * count_state_bytes(config) + updates
+    )
 
 
 def limit_to_disk(store_bytes: int, folder: Path, reserved_bytes: int = 0) -> int:

@@ -5,8 +5,8 @@
     checkpoints/.stopped/                   the weights at Ctrl-C, for the peer's result only
 
 A published checkpoint always has the root that the log agreed on. One whose root the log
-contradicts or skips is deleted. One is pruned late if it has the lowest held-out loss, and last
-if none is better on the samples that this peer measured itself.
+contradicts, skips or rewinds is deleted. One is pruned late if it has the lowest held-out loss,
+and last if none is better on the samples that this peer measured itself.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from psyche_p2p.config import ResumeConfig, RunConfig
-from psyche_p2p.errors import LossDiverged, PsycheError, StorageError
+from psyche_p2p.errors import PsycheError, StorageError, TrainingSpoiled
 from psyche_p2p.files import storage_error, sync_folder, write_atomically
-from psyche_p2p.ids import BlobHash, RoundIndex, Tier
+from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Tier
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.history import AgreedRoots, RoundHistory
 from psyche_p2p.model.checkpoint.manifest import (
@@ -102,8 +102,10 @@ class TrainedModel:
     is_finished: bool
     max_memory_bytes: int = 0
     """The memory that an export may take; 0 for all that is free."""
-    divergence: LossDiverged | None = None
-    """The reason to stop, if training diverged; `newest` is then the best checkpoint."""
+    unaudited: tuple[PeerId, ...] = ()
+    """The trainers of a finished run whose work no member could audit."""
+    failure: TrainingSpoiled | None = None
+    """The reason to stop, if training was spoiled; `newest` is then an earlier checkpoint."""
 
 
 class Checkpoints:
@@ -251,13 +253,18 @@ class Checkpoints:
         return None
 
     def published(self) -> list[Path]:
-        """List the verified checkpoints, oldest first."""
+        """List the verified checkpoints that no rewind has undone, oldest first."""
+        return [path for path in self._list_all() if not self._history.is_undone(_round_of(path))]
+
+    def _list_all(self) -> list[Path]:
         matches = ((_PUBLISHED.fullmatch(path.name), path) for path in self._folder.iterdir())
         return [path for _, path in sorted((int(name[1]), path) for name, path in matches if name)]
 
     def _find_fault(self, decision: Decision) -> str | None:
         if decision.agreed is None:
             return "the members agreed on a later one instead"
+        if self._history.is_undone(decision.param_round):
+            return "the run was rewound"
         weights_root = _require_manifest(decision.folder).param_root
         (ours,) = bind_roots([weights_root], decision.optimizer_roots[-1:])
         theirs = decision.agreed.roots[self._config.model.max_tier - self._tier]
@@ -296,9 +303,10 @@ class Checkpoints:
     def _list_surplus(self) -> list[Path]:
         """List the checkpoints to prune: never the newest, and periodic ones and the best last."""
         every, ranks = self._config.checkpoint.every_rounds or 1, _rank(self._read_losses())
-        *older, _ = self.published()
+        older = self.published()[:-1]
         older.sort(key=lambda path: (ranks.get(path, (False, False)), _round_of(path) % every == 0))
-        return older[: max(0, len(older) + 1 - self._config.checkpoint.keep)]
+        undone = [path for path in self._list_all() if self._history.is_undone(_round_of(path))]
+        return undone + older[: max(0, len(older) + 1 - self._config.checkpoint.keep)]
 
     def _place(self, applied: RoundIndex) -> Path:
         return _place(self._folder, applied)

@@ -94,14 +94,14 @@ class Contributions:
         entropy: Random,
         dispatch: Callable[[Input | Event], None],
     ) -> None:
-        self._config = config
+        self.config = config
         self._run_id = run_id(config)
         self._schema_hash = schema_hash
-        self._store = store
+        self.store = store
         self._swarm = swarm
         self._directory = directory
         self.entropy = entropy
-        """Chooses the sources of blobs, and which blobs to check."""
+        """Chooses the sources of blobs, and the work to check."""
         self._dispatch = dispatch
         self.genesis = BlockHash(bytes(DIGEST_BYTES))
         """The hash of the log's genesis, which every member's signature covers."""
@@ -149,7 +149,7 @@ class Contributions:
             await self._fetch(commitment.blob_hash, (signed.sender,), commitment.size_bytes)
             fetched_s = clock()
             reasons, received = await self._check(request, expected)
-            if not reasons and (isinstance(request, FetchUpdate) or request.is_needed):
+            if not reasons:
                 await self._keep_valid(commitment.blob_hash, commitment.round)
         except (Unavailable, StorageError) as error:
             _log.warning(
@@ -186,7 +186,7 @@ class Contributions:
     ) -> None:
         """Fetch an untrusted blob, and pin it unless `check`, in a thread, raises BlobError."""
         await self._fetch(blob, likely, size_bytes)
-        data = self._store.read(blob)
+        data = self.store.read(blob)
         if size_bytes not in (None, len(data)):  # already stored, or fetched for another claim
             raise BlobError(str(Reason(Flaw.SIZE, f"{len(data)} bytes, not {size_bytes}")))
         await asyncio.to_thread(check, data)
@@ -206,7 +206,7 @@ class Contributions:
 
         is_new = (key := (blob.blob_hash, index)) not in self._kept
         await self.fetch_valid(blob.blob_hash, size_bytes, index, request.holders, check)
-        view = read_layout(self._store.read(blob.blob_hash))
+        view = read_layout(self.store.read(blob.blob_hash))
         if is_new and key not in self._reported:  # its pieces may be fetched side by side
             self._reported.add(key)
             self._dispatch(self._describe_received(view.header, request.slot))
@@ -219,9 +219,9 @@ class Contributions:
         holders: Iterable[PeerId],
     ) -> None:
         """Fetch, validate and pin one piece of an update whose valid index is here."""
-        view = read_layout(self._store.read(index))
+        view = read_layout(self.store.read(index))
         header, entry = view.header, read_index(view)[shard_index]
-        shard = list_shards(self._config.model, header.shard_count)[shard_index]
+        shard = list_shards(self.config.model, header.shard_count)[shard_index]
         origin = Origin(self._run_id, header.epoch, header.round, header.tier, self._schema_hash)
 
         def check(data: memoryview) -> None:
@@ -244,7 +244,7 @@ class Contributions:
         await asyncio.gather(
             *(self.fetch_piece(blob.blob_hash, i, closed, peers) for i, peers in enumerate(holders))
         )
-        signed = read_layout(self._store.read(blob.blob_hash)).header.targets_commitment
+        signed = read_layout(self.store.read(blob.blob_hash)).header.targets_commitment
         if signed is not None:
             await self.fetch(signed.commitment.blob_hash, closed.round)
 
@@ -271,7 +271,7 @@ class Contributions:
         Returns the reasons to refuse it, and for a valid update the event that reports it.
         """
         commitment: Commitment = request.signed.message
-        data = self._store.read(commitment.blob_hash)
+        data = self.store.read(commitment.blob_hash)
         size_bytes = len(data)
         if size_bytes != commitment.size_bytes:  # already stored, or fetched for another commitment
             cause = f"{size_bytes} bytes, its commitment says {commitment.size_bytes}"
@@ -283,7 +283,11 @@ class Contributions:
                 header, request.slot
             )
         async with self._targets_lock:
-            return await asyncio.to_thread(validate_blob, data, expected), None
+            reasons = await asyncio.to_thread(validate_blob, data, expected)
+        lag = 0 if reasons else commitment.round - read_layout(data).header.param_round
+        if not 0 <= lag <= self.config.optimizer.pipeline_depth:
+            reasons = [Reason(Flaw.UNEXPECTED, "param_round: not the weights of its round")]
+        return reasons, None
 
     async def _keep_valid(self, blob: BlobHash, round_index: RoundIndex) -> None:
         """Pin a validated blob. Pinning before validation would let commitments fill the store."""
@@ -294,24 +298,24 @@ class Contributions:
     def keep_own(self, commitment: Commitment) -> None:
         """Pin a blob that this peer has made, and its pieces."""
         if self.keep(commitment.blob_hash, commitment.round):
-            for entry in _list_pieces(self._store.read(commitment.blob_hash)):
+            for entry in _list_pieces(self.store.read(commitment.blob_hash)):
                 self.keep(entry.blob_hash, commitment.round)
 
     def keep(self, blob: BlobHash, round_index: RoundIndex) -> bool:
         """Pin a blob until its round is forgotten, and return whether it is in the store."""
-        is_here = self._store.pin(blob, round_index)
+        is_here = self.store.pin(blob, round_index)
         self._kept.add((blob, round_index))
         return is_here
 
     async def keep_in_thread(self, blob: BlobHash, round_index: RoundIndex) -> bool:
         """Run `keep`'s pin in a thread: the store's lock may be held during an fsync."""
-        is_here = await asyncio.to_thread(self._store.pin, blob, round_index)
+        is_here = await asyncio.to_thread(self.store.pin, blob, round_index)
         self._kept.add((blob, round_index))
         return is_here
 
     def forget_before(self, round_index: RoundIndex) -> None:
         """Unpin the blobs of earlier rounds."""
-        self._store.release_rounds(round_index)
+        self.store.release_rounds(round_index)
         self._kept = {pin for pin in self._kept if pin[1] >= round_index}
         self._reported &= self._kept
 
@@ -328,7 +332,7 @@ class Contributions:
         if commitment is not None and commitment.needs_previous != (header.previous is not None):
             return [Reason(Flaw.UNEXPECTED, "previous: it contradicts the commitment")]
         try:
-            check_update(self._config, request.opened, view)
+            check_update(self.config, request.opened, view)
         except BlobError as error:
             return [Reason(Flaw.CONTENT, str(error))]
         fault = self._find_targets_fault(header, request)
@@ -342,10 +346,8 @@ class Contributions:
         Without that reference a student's update could not be audited.
         """
         targets_commitment, slot = header.targets_commitment, request.slot
-        if not is_student(self._config.distillation, request.opened, slot):
+        if not is_student(self.config.distillation, request.opened, slot):
             return None if targets_commitment is None else "this trainer has no teacher"
-        if targets_commitment is None and self._config.distillation.teachers:
-            return None  # the teacher was late, so the student trained on the data alone
         if targets_commitment is None or slot.teacher is None:
             return "a student's update names its teacher's targets"
         targets = targets_commitment.commitment
@@ -381,7 +383,7 @@ class Contributions:
             producer=teacher,
         )
         return expect_run_targets(
-            self._config,
+            self.config,
             origin,
             max_bytes=commitment.size_bytes,
             payload_hash=commitment.payload_hash,
@@ -416,7 +418,7 @@ class Contributions:
 
     def _tensors(self, tier: Tier) -> tuple[TensorEntry, ...]:
         if tier not in self._entries:
-            self._entries[tier] = list_tensors(parameter_shapes(self._config.model, tier))
+            self._entries[tier] = list_tensors(parameter_shapes(self.config.model, tier))
         return self._entries[tier]
 
     def _bound_bytes(
@@ -425,11 +427,11 @@ class Contributions:
         if isinstance(request, FetchTargets):
             return expected.most_bytes
         opened = request.opened
-        (whole,) = list_shards(self._config.model, 1)
+        (whole,) = list_shards(self.config.model, 1)
         return expected.most_header_bytes + whole.bound_bytes(opened.bits)
 
     def _describe_received(self, header: BlobHeader, slot: Slot) -> Received:
-        batch, tokens = slot.batch, slot.batch.size * self._config.data.sequence_length
+        batch, tokens = slot.batch, slot.batch.size * self.config.data.sequence_length
         return Received(header.round, slot.trainer, batch.start, batch.end, header.loss, tokens)
 
 

@@ -32,6 +32,8 @@ from psyche_p2p.wire.records import Slot, Trust
 _MAX_LOSS = 1e30  # so that sums stay finite
 _LAST_WAIT_S = 2.0
 """The wait for the others' shares of the last evaluation, beyond twice the time of our own."""
+_JUMP = 0.05
+"""A rise of the held-out loss, in nats, that is worth an audit."""
 _DIVERGED_STREAK = 2
 """Evaluations in a row with a loss far above its minimum, or commands with a non-finite one."""
 Measure: TypeAlias = Callable[[messages.Evaluate], Awaitable[messages.Evaluated]]
@@ -91,7 +93,9 @@ class Evaluator:
         self._latest: _Evaluation | None = None
         self._claims: dict[RoundIndex, dict[tuple[Tier, PeerId], HeldoutLoss]] = {}
         self._is_complete = asyncio.Event()
-        self._lowest = math.inf
+        self.has_jumped = False
+        """Set if the loss has risen since the evaluation before; the caller resets it."""
+        self._lowest = self._last = math.inf
         self._own_lowest: dict[int, float] = {}
         self._high_streak = self._non_finite_streak = 0
         self._divergence = ""
@@ -221,8 +225,15 @@ class Evaluator:
         self._high_streak = self._high_streak + 1 if is_high else 0
         if self._high_streak >= _DIVERGED_STREAK:
             self._divergence = f"the held-out loss has risen from {self._lowest:.3f} to {loss:.3f}"
-        self._lowest = min(self._lowest, loss)
+        self.has_jumped |= loss > self._last + _JUMP
+        self._lowest, self._last = min(self._lowest, loss), loss
         lowest |= {sample: min(value, lowest.get(sample, value)) for sample, value in own.items()}
+
+    def on_rewound(self) -> None:
+        """Forget the losses so far: earlier weights may be far worse, or no longer diverged."""
+        self._lowest = self._last = math.inf
+        self._own_lowest, self._latest, self._divergence = {}, None, ""
+        self._high_streak = self._non_finite_streak = 0
 
     def on_trained(self) -> None:
         """Record that a batch had a finite loss."""

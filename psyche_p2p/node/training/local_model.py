@@ -16,10 +16,10 @@ from typing import TypeAlias
 
 from psyche_p2p import events
 from psyche_p2p.config import ModelConfig, RunConfig, canonical_bytes, run_id
-from psyche_p2p.coordinator.audits import count_past_rounds
+from psyche_p2p.coordinator.audits import list_unaudited
 from psyche_p2p.data.manifest import decode_manifest
 from psyche_p2p.data.serving import BaseModelServer, DataServer
-from psyche_p2p.errors import ConfigError, LossDiverged, ModelError
+from psyche_p2p.errors import ConfigError, LossDiverged, ModelError, TrainingSpoiled
 from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.effects import ApplyRounds, RecountParameters
@@ -248,7 +248,6 @@ class ModelWorker:
         tier = model.options.tier
         if model.trainer is None or tier is None or self._checkpoints is None:
             return WitnessedRounds(member.history, self._contributions)
-        past_rounds = count_past_rounds(member.state.rules)
         assert model.trainer.ready is not None, "the model is loaded"
         evaluator = Evaluator(
             model.config,
@@ -263,7 +262,7 @@ class ModelWorker:
             model.trainer,
             member,
             self._contributions,
-            Snapshots(model.folder.snapshots, served.store, tier, served.offers, past_rounds),
+            Snapshots(model.folder.snapshots, served.store, tier, served.offers),
             self._open_source(tier, self._dispatch),
             self._checkpoints,
             evaluator,
@@ -334,12 +333,14 @@ class ModelWorker:
         found = saved or checkpoints.find_newest()
         return None if found is None else self._describe(*found, checkpoints.find_best())
 
-    def find_result_before(self, divergence: LossDiverged) -> TrainedModel | None:
-        """Describe the best checkpoint of a run that has diverged; None if there is none."""
+    def find_result_before(self, failure: TrainingSpoiled) -> TrainedModel | None:
+        """Describe the best checkpoint before a divergence or a cheat; None if there is none."""
         assert self._checkpoints is not None, "only a trainer measures losses"
+        assert isinstance(self._scheduler, TrainerScheduler), "or audits"
         self._checkpoints.write_losses()
-        found = self._checkpoints.find_safest()
-        return None if found is None else replace(self._describe(*found), divergence=divergence)
+        is_diverged = isinstance(failure, LossDiverged)
+        found = self._checkpoints.find_safest() if is_diverged else self._scheduler.clean_weights
+        return None if found is None else replace(self._describe(*found), failure=failure)
 
     def _describe(self, rounds: RoundIndex, folder: Path, best: Path | None = None) -> TrainedModel:
         model, history = self._model, self._member.history
@@ -355,6 +356,7 @@ class ModelWorker:
             base=Path(ready.base) if ready is not None and ready.base else None,
             is_finished=self._member.is_finished and rounds == history.closed_count,
             max_memory_bytes=model.setup.max_memory_bytes,
+            unaudited=tuple(list_unaudited(self._member.state)) if self._member.is_finished else (),
         )
 
     async def finish_upload(self, stop: asyncio.Event) -> None:

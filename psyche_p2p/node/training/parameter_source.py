@@ -97,7 +97,8 @@ class ParameterSource:
         return fetched.offer
 
     def _find_wanted(self) -> Wanted:
-        first = self._history.first_round
+        history = self._history
+        first = max(history.first_round, history.find_branch_start(history.closed_count))
         agreed = frozenset(index for index in self._history.agreed_roots if index >= first)
         expected = expect_parameters(self._config, self._tier, param_round=None, size_bytes=0)
         return Wanted(self._tier, agreed, expected.most_bytes)

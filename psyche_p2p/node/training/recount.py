@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from psyche_p2p.errors import PsycheError, Unavailable
-from psyche_p2p.ids import EpochIndex, RoundIndex, Tier
+from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import RecountParameters
 from psyche_p2p.member.history import RoundHistory
@@ -48,13 +48,12 @@ class Recounter:
         self._contributions = contributions
         self._dispatch = dispatch
         self._requests: asyncio.Queue[RecountParameters] = asyncio.Queue()
-        self._epoch: EpochIndex | None = None
-        """The epoch of the current or last recount."""
+        self._last: RecountParameters | None = None
 
     def perform(self, effect: RecountParameters) -> None:
-        """Queue a recount, unless that epoch's is already queued or done."""
-        if effect.epoch != self._epoch:
-            self._epoch = effect.epoch
+        """Queue a recount, unless it is already queued or done."""
+        if effect != self._last:
+            self._last = effect
             self._requests.put_nowait(effect)
 
     async def run(self) -> None:
@@ -66,12 +65,12 @@ class Recounter:
                 roots = await self._recount(request)
             except PsycheError as error:
                 _log.warning("recomputing the weights failed", cause=str(error))
-                self._epoch = None  # it may be possible later
+                self._last = None  # it may be possible later
             else:
-                self._dispatch(ParametersRecounted(request.epoch, roots))
+                self._dispatch(ParametersRecounted(request.epoch, request.rounds, roots))
 
     async def _recount(self, request: RecountParameters) -> Roots:
-        offer = await self._find_parameters(request.tier)
+        offer = await self._find_parameters(request)
         setup = replace(self._setup, tier=request.tier)
         async with TrainerClient(self._make_trainer, setup) as trainer:
             await trainer.started()
@@ -85,10 +84,14 @@ class Recounter:
         assert isinstance(done, messages.Loaded | messages.Applied), f"{done} has no roots"
         return done.roots
 
-    async def _find_parameters(self, tier: Tier) -> ParameterOffer:
+    async def _find_parameters(self, request: RecountParameters) -> ParameterOffer:
         """Return the newest snapshot with an agreed root: a local one, else a peer's."""
-        source = self._open_source(tier)
+        source, first = (
+            self._open_source(request.tier),
+            self._history.find_branch_start(request.rounds),
+        )
         for offer in self._list_own():
-            if offer.tier == tier and await asyncio.to_thread(source.find_fault, offer) is None:
+            is_usable = offer.tier == request.tier and offer.param_round >= first
+            if is_usable and await asyncio.to_thread(source.find_fault, offer) is None:
                 return offer
         return await source.fetch()

@@ -11,33 +11,28 @@ snapshot, local or from peers, and apply every round closed since.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from statistics import fmean
-from typing import Protocol, TypeAlias, TypeVar
+from typing import NoReturn, Protocol, TypeAlias, TypeVar
 
 from psyche_p2p import events
 from psyche_p2p.blobs import BlobError
-from psyche_p2p.coordinator.audits import find_audit
+from psyche_p2p.coordinator.audits import find_clean_round
+from psyche_p2p.coordinator.rewinds import find_point
 from psyche_p2p.coordinator.state.budget import is_spent
-from psyche_p2p.errors import ExitCode, StorageError, Unavailable
-from psyche_p2p.ids import (
-    PeerId,
-    RoundIndex,
-    Tier,
-)
+from psyche_p2p.errors import AuditFailed, ExitCode, StorageError, Unavailable
+from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.divergence import DivergenceStreak
 from psyche_p2p.member.effects import (
     ApplyRounds,
-    CompareTargets,
+    AuditAtOnce,
     CountHeldout,
     Evaluate,
     MakeTargets,
-    RepeatWork,
     ReplaceParameters,
     StoreParameters,
     Train,
@@ -45,6 +40,7 @@ from psyche_p2p.member.effects import (
 from psyche_p2p.member.inputs import (
     Input,
     ParametersChanged,
+    ParametersMissing,
     Roots,
     TargetsMade,
     UpdateTrained,
@@ -52,8 +48,7 @@ from psyche_p2p.member.inputs import (
 from psyche_p2p.member.member import Member
 from psyche_p2p.node.storage.capacity import SNAPSHOT_ROUNDS
 from psyche_p2p.node.tasks import TaskTree
-from psyche_p2p.node.training.audit_runner import AuditRunner
-from psyche_p2p.node.training.audit_turns import AuditTurns
+from psyche_p2p.node.training.auditor import Auditor, is_start
 from psyche_p2p.node.training.checkpoints import MAX_LAG_ROUNDS, Checkpoints
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.evaluation import Evaluator
@@ -64,9 +59,10 @@ from psyche_p2p.node.training.trainer_client import (
     TrainerFailed,
     TrainerLost,
 )
+from psyche_p2p.observe.run_history import advise_ban
 from psyche_p2p.train.ipc import messages
-from psyche_p2p.wire import Commitment
-from psyche_p2p.wire.records import Audit, ClosedRound
+from psyche_p2p.wire import Commitment, Verdict
+from psyche_p2p.wire.records import ClosedRound, RewindRound
 from psyche_p2p.wire.requests import ParameterOffer
 
 MAX_REPLAYED_ROUNDS = 2 * SNAPSHOT_ROUNDS  # from genesis, by a peer without a snapshot
@@ -76,13 +72,6 @@ _DEMAND_SHARE = 20  # at most 1/N into requested ones, however many peers ask
 _GENERATE_S = 3.0
 _KEPT_ROOTS = 64
 _RETRY_S = 1.0
-_ROLLOUT_CHECKS = 3
-_MAX_ROLLOUT_MISMATCH = 0.5
-"""Honest teachers score up to 0.3, dishonest ones 0.8 or more (docs/concepts/threat-model.md)."""
-_COMPARED = 8  # 1 in N of other teachers' targets is compared with our teacher model's
-_COMPARISONS = 16
-_MAX_TARGET_DISTANCE = 0.1
-"""One model in two precisions scores up to 0.04, two different models 0.11 or more."""
 _RECOVERABLE = (Unavailable, StorageError, BlobError)
 
 EventT = TypeVar("EventT")
@@ -93,8 +82,7 @@ ParameterWork: TypeAlias = (
     ApplyRounds
     | Train
     | MakeTargets
-    | CompareTargets
-    | RepeatWork
+    | AuditAtOnce
     | ReplaceParameters
     | StoreParameters
     | Evaluate
@@ -152,21 +140,14 @@ class TrainerScheduler:
         self._in_sync = False
         """True if the weights are loaded and, as far as this peer knows, match the log."""
         self._last_logged_error = ""
-        self._teacher_scores: dict[PeerId, deque[float]] = {}
         self._training: tuple[Job, asyncio.Task[bool]] | None = None
         self._restarts = self._reported_restarts = 0
         """The trainer's restart count at the last restore, and at the last `Restarted` event."""
-        self._turns = AuditTurns(lambda: member.audit_allowance_s)
-        self._audits = AuditRunner(
-            trainer,
-            self._history,
-            member.state.rules.pipeline_depth,
-            self._find_past,
-            contributions,
-            self._is_audited,
-            self._turns,
-            dispatch,
+        self._auditor = Auditor(
+            trainer, member, self._tier, self._find_past, contributions, dispatch
         )
+        self.clean_weights: tuple[RoundIndex, Path] | None = None
+        """After `AuditFailed`, a checkpoint from before the cheat, if there are trained weights."""
 
     def perform(self, effect: ParameterWork) -> None:
         """Queue the jobs for an effect."""
@@ -175,14 +156,12 @@ class TrainerScheduler:
         match effect:
             case ApplyRounds():
                 self._jobs.put_nowait(self._apply_settled)
+                self._offer_idle_turn()
             case Train():
                 self._queue_round(partial(self._train, effect), effect.opened.round)
             case MakeTargets():
                 self._queue_round(partial(self._make_targets, effect), effect.round)
-            case CompareTargets():
-                if self._contributions.entropy.randrange(_COMPARED) == 0:
-                    self._queue_training(partial(self._compare, effect))
-            case RepeatWork():
+            case AuditAtOnce():
                 self._jobs.put_nowait(partial(self._queue_audit, effect))
             case ReplaceParameters():
                 self._in_sync, self._diverged = False, True
@@ -218,15 +197,6 @@ class TrainerScheduler:
                 opened.round, batch.start, batch.end, made.loss, made.tokens, made.seconds
             )
         )
-        if made.rollout_mismatch is not None and command.teacher is not None:
-            fault = f"round {opened.round}: its rollouts were not sampled from the run's model"
-            self._score_teacher(
-                command.teacher,
-                made.rollout_mismatch,
-                _ROLLOUT_CHECKS,
-                _MAX_ROLLOUT_MISMATCH,
-                fault,
-            )
         speed = self._speed.on_round(made.speed)
         self._dispatch(speed)
         commitment = replace(made.commitment, tokens_per_s=speed.tokens_per_s)
@@ -259,56 +229,59 @@ class TrainerScheduler:
         measured = await self._ask(messages.Measure(), messages.Measured)
         self._dispatch(self._speed.on_benchmark(measured))
 
-    def _score_teacher(
-        self, teacher: PeerId, score: float, window: int, limit: float, fault: str
-    ) -> None:
-        """Report a teacher if the mean of its last `window` scores exceeds `limit`.
-
-        One score proves nothing, since an honest teacher may lag some rounds. A report clears the
-        window.
-        """
-        scores = self._teacher_scores.setdefault(teacher, deque(maxlen=window))
-        scores.append(score)
-        if len(scores) == window and fmean(scores) > limit:
-            self._dispatch(events.PeerFaulted(teacher, fault))
-            scores.clear()
-
     async def _make_targets(self, request: MakeTargets) -> None:
-        """Compute a student's targets, if the round is still open."""
-        if not self._member.is_open(request.round):
+        """Compute a student's targets, if the round is still open and we have its weights."""
+        is_behind = self._applied < request.round - self._member.state.rules.pipeline_depth
+        if is_behind or not self._member.is_open(request.round):
             return
         made = await self._ask(request, messages.TargetsMade)
         self._report(request.round, made)
         self._contributions.keep_own(made.commitment)
         self._dispatch(TargetsMade(made.commitment))
 
-    async def _compare(self, compare: CompareTargets) -> None:
-        """Compare another teacher's targets with our teacher model's, if they are still stored."""
-        teacher, commitment = compare.teacher, compare.commitment
-        blob, index = commitment.blob_hash, commitment.round
-        if not self._member.is_open(index) or not self._contributions.keep(blob, index):
-            return
-        compared = await self._ask(compare, messages.Compared)
-        fault = f"round {index}: its targets differ from another teacher's"
-        self._score_teacher(teacher, compared.distance, _COMPARISONS, _MAX_TARGET_DISTANCE, fault)
-
-    async def _queue_audit(self, request: RepeatWork) -> None:
-        """Queue an audit once its rounds are applied, because then their updates are here."""
+    async def _queue_audit(self, request: AuditAtOnce) -> None:
+        """Queue an audit once its round is applied, because then its inputs are here."""
         await self._apply_settled()
-        self._audits.add(request)
+        self._auditor.add(request)
 
-    def _is_audited(self, audit: Audit) -> bool:
-        """Return whether the log still awaits the audit's result."""
-        return find_audit(self._member.state, audit.peer, audit.first_round) is not None
+    def _offer_idle_turn(self) -> None:
+        """Let a peer without samples audit too; the others do so after their own rounds."""
+        me, rounds = self._member.peer, self._member.state.open_rounds
+        if rounds and all(slot.trainer != me for opened in rounds for slot in opened.slots):
+            self._auditor.on_round(rounds[-1].round)
 
     async def _find_past(self, index: RoundIndex) -> ParameterOffer | None:
-        """Return the newest valid local snapshot with at most `index` rounds applied."""
-        first = self._history.first_round
-        for offer in self._snapshots.own:
-            is_known = first <= offer.param_round <= index
-            if is_known and await asyncio.to_thread(self._source.find_fault, offer) is None:
+        """Return the newest valid local snapshot from which a round can be replayed."""
+        depth = self._member.state.rules.pipeline_depth
+        return await self._find_own(lambda offer: is_start(self._history, offer, index, depth))
+
+    async def _find_own(self, fits: Callable[[ParameterOffer], bool]) -> ParameterOffer | None:
+        for offer in filter(fits, self._snapshots.own):
+            fault = await asyncio.to_thread(self._source.find_fault, offer)
+            if fault is None:
                 return offer
+            _log.debug("snapshot skipped", rounds=offer.param_round, cause=fault)
         return None
+
+    async def _give_up(self, verdict: Verdict) -> NoReturn:
+        """Save the weights to which a conviction would have rewound, and raise AuditFailed."""
+        state, self._in_sync = self._member.state, False
+        self._report_roots()
+        clean = find_clean_round(state, state.principal_of(verdict.peer), verdict.round) or 0
+        rounds = find_point(state, clean).round
+        offer = await self._find_own(
+            lambda offer: (
+                offer.param_round <= rounds and not self._history.is_undone(offer.param_round)
+            )
+        )
+        if offer is not None and offer.param_round > self._history.start_round:
+            with suppress(TrainerFailed, *_RECOVERABLE):
+                await self._ask(messages.Load(offer.blob_hash), messages.Loaded)
+                await self._ask(messages.Save(str(self._checkpoints.stopped_place)), messages.Saved)
+                self.clean_weights = offer.param_round, self._checkpoints.stopped_place
+        cause = f"round {verdict.round} of {verdict.peer} failed its audit, and too few can confirm"
+        order = advise_ban(verdict.peer, verdict.round)
+        raise AuditFailed(cause, f"do not trust the run's weights until its owner orders: {order}")
 
     async def _store_for(self, tiers: frozenset[Tier]) -> None:
         """Snapshot this peer's tier and the requested smaller ones, while no round is open."""
@@ -390,8 +363,11 @@ class TrainerScheduler:
         """Restore the weights, then run jobs and audits until cancelled."""
         async with TaskTree() as tasks:
             tasks.start("jobs", self._run_jobs())
-            tasks.start("audits", self._audits.run())
+            tasks.start("audits", self._run_audits())
             await tasks.wait(asyncio.Event())
+
+    async def _run_audits(self) -> None:
+        self._jobs.put_nowait(partial(self._give_up, await self._auditor.run()))
 
     async def _run_jobs(self) -> None:
         try:
@@ -402,29 +378,31 @@ class TrainerScheduler:
                     await self._restore()
                 if not await self._try_job(job):
                     await self._try_again(job)
-                if not self._member.is_finished:
-                    self._evaluator.require_converging(
-                        self._member.state.rules.schedule.learning_rate
-                    )
+                self._require_converging()
         finally:
             if self._training is not None:
                 self._training[1].cancel()
 
+    def _require_converging(self) -> None:
+        """Raise LossDiverged for a divergence, unless a rewind may be about to cure it."""
+        state = self._member.state
+        me, is_behind = state.principal_of(self._member.peer), self._find_rewind() is not None
+        is_accusing = any(me in accusation.signers for accusation in state.accusations)
+        may_rewind = self._auditor.is_hurried or is_accusing or state.rewind_target is not None
+        if not (self._member.is_finished or may_rewind or is_behind):
+            self._evaluator.require_converging(state.rules.schedule.learning_rate)
+
     def _queue_round(self, job: Job, round_index: RoundIndex) -> None:
-        """Queue work for a round, which has priority over audits and may give them a turn."""
+        """Queue work for a round, after which an audit may get a turn."""
         if round_index == self._history.start_round:
             self._jobs.put_nowait(self._evaluate_initial)
-        self._turns.on_queued(job, round_index)
-        self._queue_training(partial(self._work_on_round, job))
 
-    async def _work_on_round(self, job: Job) -> None:
-        clock = asyncio.get_running_loop().time
-        began_s = clock()
-        try:
-            await job()
-        finally:
-            self._turns.on_ended(job, clock() - began_s)
-        await self._turns.give_turn()
+        async def work() -> None:
+            async with self._auditor.device:
+                self._auditor.on_round(round_index)  # it queues for the device meanwhile
+                await job()
+
+        self._queue_training(work)
 
     def _queue_training(self, job: Job) -> None:
         """Queue a job that runs concurrently with the non-training jobs after it."""
@@ -511,6 +489,7 @@ class TrainerScheduler:
                 except (*_RECOVERABLE, TrainerFailed) as error:
                     self._on_failure(error)
             else:
+                self._dispatch(ParametersMissing(self._history.closed_count))
                 await asyncio.sleep(_RETRY_S)
         self._report_roots()
 
@@ -521,12 +500,14 @@ class TrainerScheduler:
 
     async def _restore_locally(self) -> bool:
         """Load the newest valid snapshot or keep the initial weights; False if neither works."""
-        for offer in self._snapshots.own:
-            fault = await asyncio.to_thread(self._source.find_fault, offer)
-            if fault is None:
-                await self._load(offer)
-                return True
-            _log.warning("invalid snapshot skipped", rounds=offer.param_round, cause=fault)
+        first = self._history.find_branch_start(self._history.closed_count)
+        rewound_to = [rewind.to_round for rewind in self._history.rewinds[-1:]]
+        offer = await self._find_own(
+            lambda o: o.param_round >= first or o.param_round in rewound_to
+        )
+        if offer is not None:
+            await self._load(offer)
+            return True
         if self._is_fresh and self._trainer.ready is not None and self._has_all_rounds():
             roots = self._trainer.ready.roots
             first = self._history.start_round
@@ -545,22 +526,52 @@ class TrainerScheduler:
         await self._load(await self._source.fetch())
         return True
 
-    async def _load(self, offer: ParameterOffer) -> None:
+    async def _load(self, offer: ParameterOffer, rounds: RoundIndex | None = None) -> None:
         self._is_fresh = False
-        loaded = await self._ask(messages.Load(offer.blob_hash), messages.Loaded)
+        if self._history.is_undone(self._applied):
+            self._evaluator.on_rewound()
+        loaded = await self._ask(messages.Load(offer.blob_hash, rounds), messages.Loaded)
         self._applied = loaded.param_round
         self._roots = {self._applied: loaded.roots}
 
     async def _apply_settled(self) -> None:
-        if self._applied < self._history.known_round:
-            raise Unavailable(f"the log no longer has round {self._applied}: newer weights are due")
-        while (closed := self._history.round(self._applied)) is not None:
-            await self._apply(closed)
-            await self._snapshot_if_due()
-            is_last = is_spent(self._member.state) and self._applied == self._history.closed_count
-            if self._checkpoints.is_scheduled(self._applied) and not is_last:
-                await self._save_checkpoint()  # first: evaluating waits for the round in training
-                await self._evaluate()
+        while True:
+            await self._snapshot_if_point()
+            if (rewind := self._find_rewind()) is not None:
+                await self._rewind(rewind)
+            if self._applied < self._history.known_round:
+                cause = f"the log no longer has round {self._applied}: newer weights are due"
+                raise Unavailable(cause)
+            if (closed := self._history.round(self._applied)) is None:
+                return
+            if self._find_rewind() is None:  # one may have come meanwhile
+                await self._apply_and_keep(closed)
+
+    def _find_rewind(self) -> RewindRound | None:
+        """Return the last rewind, unless the weights have it; it skips all rounds before it."""
+        return next((r for r in self._history.rewinds[-1:] if r.round >= self._applied), None)
+
+    async def _rewind(self, rewind: RewindRound) -> None:
+        """Load a rewind point's snapshot, and offer it to the members that lack theirs."""
+        offer = await self._find_own(lambda offer: offer.param_round == rewind.to_round)
+        if offer is None:
+            raise Unavailable(f"the run is rewound to round {rewind.to_round}, which is not here")
+        await self._load(offer, RoundIndex(rewind.round + 1))
+        self._report_applied(0.0)
+        await self._store_for(frozenset(m.join.tier for m in self._member.state.active_members))
+
+    async def _apply_and_keep(self, closed: ClosedRound) -> None:
+        """Apply a round, and take the snapshot and the checkpoint that are due after it."""
+        await self._apply(closed)
+        await self._snapshot_if_due()
+        if self._evaluator.has_jumped:
+            self._evaluator.has_jumped = False
+            self._auditor.suspicion.on_loss_jump()
+        await self._auditor.watch(closed)
+        is_last = is_spent(self._member.state) and self._applied == self._history.closed_count
+        if self._checkpoints.is_scheduled(self._applied) and not is_last:
+            await self._save_checkpoint()  # first: evaluating waits for the round in training
+            await self._evaluate()
 
     async def _apply(self, closed: ClosedRound) -> None:
         """Fetch and apply all accepted updates of a round."""
@@ -572,9 +583,19 @@ class TrainerScheduler:
         self._roots[self._applied] = applied.roots
         while len(self._roots) > _KEPT_ROOTS:
             del self._roots[next(iter(self._roots))]
-        roots = tuple(root.hex() for root in applied.roots)
-        self._dispatch(events.Applied(self._applied, roots, applied.seconds))
+        self._report_applied(applied.seconds)
+
+    def _report_applied(self, seconds: float) -> None:
+        roots = tuple(root.hex() for root in self._roots[self._applied])
+        self._dispatch(events.Applied(self._applied, roots, seconds))
         self._report_roots()
+
+    async def _snapshot_if_point(self) -> None:
+        if self._applied in self._list_points():
+            await self._take_snapshot(self._tier)
+
+    def _list_points(self) -> list[RoundIndex]:
+        return [point.round for point in self._history.rewind_points]
 
     async def _snapshot_if_due(self) -> None:
         now = asyncio.get_running_loop().time()
@@ -615,10 +636,13 @@ class TrainerScheduler:
 
     async def _take_snapshot(self, tier: Tier) -> float:
         """Take a snapshot if one is needed, and return the seconds that it took."""
-        if self._snapshots.has(self._applied, tier) or not self._may_replace_last(tier):
+        points = self._list_points()
+        if self._snapshots.has(self._applied, tier):
+            return 0.0
+        if self._applied not in points and not self._may_replace_last(tier):
             return 0.0
         made = await self._ask(messages.Snapshot(self._applied, tier), messages.Snapshotted)
-        self._snapshots.add(made.offer)
+        self._snapshots.add(made.offer, points)
         now = asyncio.get_running_loop().time()
         self._next_snapshot_at = now + _SNAPSHOT_SHARE * made.seconds
         oldest = self._snapshots.oldest_round

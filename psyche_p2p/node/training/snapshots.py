@@ -1,13 +1,14 @@
 """Weight snapshots in the blob store, from which this peer restarts and others sync.
 
 The newest of the peer's own tier are listed on disk and pinned together with every later update, so
-after a crash it replays those rounds instead of downloading the model.
+after a crash it replays those rounds instead of downloading the model. Those of the log's
+rewind points are kept too, for audits and rewinds.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from pathlib import Path
 
 import numpy as np
@@ -26,13 +27,13 @@ from psyche_p2p.model.spec.tokenizer_files import (
     split_tokenizer_files,
 )
 from psyche_p2p.net.sync.parameters import ParameterOffers
-from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS, SNAPSHOT_ROUNDS
+from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS
 from psyche_p2p.optim.replica import STATE_PREFIX, compute_optimizer_roots
 from psyche_p2p.train.ipc.formats import expect_parameters
 from psyche_p2p.wire.requests import ParameterOffer
 
-_AUDIT_SHARE = 4
-"""Up to 1/N of the store holds older snapshots for audits."""
+_POINTS_SHARE = 2
+"""Up to 1/N of the store holds the snapshots of rewind points."""
 _log = get_logger(__name__)
 
 
@@ -45,14 +46,11 @@ class Snapshots:
         store: BlobStore,
         tier: Tier,
         offers: ParameterOffers,
-        past_rounds: int,
     ) -> None:
-        """For audits, one per `SNAPSHOT_ROUNDS` of the last `past_rounds` is kept."""
         self._path = path
         self._store = store
         self.tier = tier
         self._offers = offers
-        self._past_rounds = past_rounds
         self._own = [
             offer
             for offer in read_offers(path)
@@ -67,8 +65,8 @@ class Snapshots:
 
     @property
     def oldest_round(self) -> RoundIndex | None:
-        """The round of the oldest snapshot; earlier updates are no longer needed."""
-        return self._own[-1].param_round if self._own else None
+        """The round of the oldest snapshot from which this peer may restart."""
+        return self._own[:KEPT_SNAPSHOTS][-1].param_round if self._own else None
 
     def wanted_tiers(self) -> frozenset[Tier]:
         """Return the tiers that peers have requested recently."""
@@ -81,42 +79,36 @@ class Snapshots:
     def has(self, param_round: RoundIndex, tier: Tier) -> bool:
         return any(
             (offer.param_round, offer.tier) == (param_round, tier)
-            for offer in self._offers.current()
+            for offer in (*self._offers.current(), *self._own)
         )
 
-    def add(self, offer: ParameterOffer) -> None:
-        """Offer a new snapshot, and record it for restarts if it is of this peer's tier."""
+    def add(self, offer: ParameterOffer, points: Container[RoundIndex]) -> None:
+        """Offer a new snapshot. Of this peer's tier, keep the newest and those of these rounds."""
         self._store.pin(offer.blob_hash, offer.param_round)
         replaced = list(self._offers.offer(offer))
         if offer.tier == self.tier:
-            before = self._own
-            self._own = self._choose([offer, *(old for old in before if old != offer)])
-            replaced += [old for old in before if old not in self._own]
+            known = sorted({offer, *self._own}, key=lambda own: (-own.param_round, own != offer))
+            lasting = self._choose_lasting(known, points)
+            self._own = [old for old in known if old in lasting or old in known[:KEPT_SNAPSHOTS]]
+            replaced += [old for old in known if old not in self._own]
             _write(self._path, self._own)
-            self._hold_newest(before)
+            for old in known:
+                (self._store.pin if old in lasting else self._store.unpin)(old.blob_hash, ALWAYS)
         for old in replaced:
             if old not in self._own and not self._offers.is_public(old.blob_hash):
                 self._store.unpin(old.blob_hash, old.param_round)
 
-    def _hold_newest(self, before: list[ParameterOffer]) -> None:
-        """Pin the newest permanently: restarts need it, and other peers may have evicted theirs."""
-        newest = self._own[0].blob_hash
-        self._store.pin(newest, ALWAYS)
-        for old in before:
-            if old.blob_hash != newest:
-                self._store.unpin(old.blob_hash, ALWAYS)
+    def _choose_lasting(
+        self, newest_first: list[ParameterOffer], points: Container[RoundIndex]
+    ) -> list[ParameterOffer]:
+        """Select the snapshots that are never evicted: the newest, and the points that fit.
 
-    def _choose(self, newest_first: list[ParameterOffer]) -> list[ParameterOffer]:
-        """Select the snapshots to keep: the newest, and the first of each auditable interval.
-
-        For a large model only the latest intervals fit.
+        The oldest point comes first, because every rewind can end there.
         """
-        newest, older = newest_first[:KEPT_SNAPSHOTS], newest_first[KEPT_SNAPSHOTS:]
-        since = newest[0].param_round - self._past_rounds - SNAPSHOT_ROUNDS
-        firsts = {offer.param_round // SNAPSHOT_ROUNDS: offer for offer in older}
-        room = self._store.max_bytes // _AUDIT_SHARE // newest[0].size_bytes
-        most = room if self._past_rounds > 0 else 0
-        return newest + [offer for offer in firsts.values() if offer.param_round > since][:most]
+        newest, *older = newest_first
+        kept = [old for old in older if old.param_round in points]
+        room = self._store.max_bytes // _POINTS_SHARE // newest.size_bytes
+        return [newest, *(*kept[-1:], *kept[:-1])[: max(0, room - 1)]]
 
     def forget(self, offer: ParameterOffer) -> None:
         """Withdraw and delete an unusable snapshot."""

@@ -34,6 +34,7 @@ from psyche_p2p.model.spec.memory import (
     estimate_host_bytes,
     estimate_logits_bytes,
     estimate_process_bytes,
+    estimate_replay_bytes,
     estimate_sample_bytes,
     limit_cpu_micro_batch,
 )
@@ -267,20 +268,26 @@ def choose_base_form(config: RunConfig, wanted: str, device: torch.device) -> Ba
     )
 
 
-def require_audit_memory(
+def require_replay_memory(config: RunConfig, tier: Tier) -> None:
+    """Raise ResourceError if the host cannot hold the replicated state of an audited round."""
+    if (need := estimate_replay_bytes(config, tier)) > (have := available_bytes(_CPU)):
+        cause = f"an audit needs about {_gigabytes(need)}, the host has {_show_free(have)}"
+        raise ResourceError(cause, "audit on a machine with more memory")
+
+
+def choose_audit_device(
     config: RunConfig, tier: Tier, device: torch.device, precision: BasePrecision
-) -> None:
-    """Raise ResourceError if an audit's model does not fit beside our own.
+) -> torch.device:
+    """Return where a second model fits: on our device, or else on the host; or raise ResourceError.
 
     `precision` is that of the base model in a LoRA run.
     """
-    needs = {_CPU: estimate_host_bytes(config, tier)}  # on a CPU, part of the device's need
-    needs[device] = estimate_audit_bytes(config, tier, precision, device)
-    for place, need in needs.items():
-        if need > (have := available_bytes(place)):
-            what = f"an audit at tier {tier} needs about {_gigabytes(need)}"
-            cause = f"{what}, {place} has {_show_free(have)}"
-            raise ResourceError(cause, "audit on a machine with more memory")
+    for place in (device, _CPU):
+        need, have = estimate_audit_bytes(config, tier, precision, place), available_bytes(place)
+        if need <= have:
+            return place
+    cause = f"a second model needs about {_gigabytes(need)}, the host has {_show_free(have)}"
+    raise ResourceError(cause, "audit on a machine with more memory")
 
 
 def largest_micro_batch(

@@ -1,8 +1,8 @@
 """The messages between the node, its trainer process and that trainer's ranks. Imports no torch.
 
 Bulk data never travels here. Updates and weights are blobs in the store that node and trainer
-share, and messages carry their hashes, mostly within the log's own records. `MakeTargets` and
-`CompareTargets` are the member's effects, which the node passes on as they are.
+share, and messages carry their hashes, mostly within the log's own records. `MakeTargets` is the
+member's effect, which the node passes on as it is.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from typing import TypeAlias
 from typing_extensions import Self
 
 from psyche_p2p.errors import PsycheError
+from psyche_p2p.events import AuditOutcome
 from psyche_p2p.ids import (
     BatchInterval,
     BlobHash,
@@ -25,7 +26,7 @@ from psyche_p2p.ids import (
     RoundIndex,
     SchemaHash,
 )
-from psyche_p2p.member.effects import CompareTargets, MakeTargets
+from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.train.options import TrainingOptions
 from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
@@ -109,6 +110,8 @@ class Work:
     """In the store, and no newer than the earliest state that the round could train from."""
     earlier: tuple[ClosedRound, ...] = ()
     """The rounds from the snapshot up to this one."""
+    is_targets: bool = False
+    """Audit the teacher targets that the update was trained on, instead of the update."""
 
     @property
     def round(self) -> RoundIndex:
@@ -117,18 +120,14 @@ class Work:
 
 @dataclass(frozen=True, slots=True)
 class Reexecute:
-    """Re-execute a round of another trainer.
-
-    The trainer runs one slice of it, and answers `Suspended` unless that was the last.
-    """
+    """Replay a round of another trainer for about `seconds`; `Suspended` if it needs longer."""
 
     work: Work
-    is_last: bool = False
-    """Free the second model afterwards."""
-    micro_batch: int = 0
-    """The most samples between two points of suspension; 0 for the trainer's micro-batch size."""
+    seconds: float
+    micro_batch: int
+    """The most samples between two points of suspension."""
     is_resumed: bool = False
-    """Continue the suspended re-execution of this round."""
+    """Continue the suspended replay of this work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,6 +177,8 @@ class Load:
     """Load the replicated state from a blob in the store, which must be of this trainer's tier."""
 
     blob: BlobHash
+    rounds: int | None = None
+    """For a rewind, the number of applied rounds from now on; None for the blob's own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,8 +247,6 @@ class Trained(WithMetrics):
     seconds: float
     speed: Measured
     """`step_s` includes a step's share of the time that encoding the update took."""
-    rollout_mismatch: float | None = None
-    """0 if the teacher's rollouts came from the run's model, about 1 if not; None if unchecked."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,13 +256,6 @@ class TargetsMade(WithMetrics):
     commitment: Commitment
     top_mass: float
     seconds: float
-
-
-@dataclass(frozen=True, slots=True)
-class Compared:
-    """The mean `TeacherTargets.distance_to` between another teacher's targets and ours."""
-
-    distance: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,28 +269,30 @@ class Applied(WithMetrics):
 
 @dataclass(frozen=True, slots=True)
 class Suspended:
-    """A slice of a re-execution has ended, and more remain."""
+    """A replay has used its time, and waits."""
+
+    seconds: float
+    is_confirming: bool
+    """True once its first result was too far from the published one."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reexecuted:
-    """The result of re-executing a round."""
+    """The result of a replay."""
 
     round: int
     distance: float
     """The update's error beyond its rounding, relative to the replay's length."""
     limit: float
     """The largest distance that an honest trainer's arithmetic explains."""
-    seconds: float
+    seconds: float = 0.0
 
     @property
-    def is_same(self) -> bool:
-        return self.distance <= self.limit
-
-    @property
-    def is_conclusive(self) -> bool:
-        """False for a pass at a limit that an update of zeros, about 0.7 away, comes close to."""
-        return self.limit < 0.5 or not self.is_same
+    def outcome(self) -> AuditOutcome:
+        """The finding. Zeros are about 0.7 away, so a limit near that would hide a cheat."""
+        if self.distance > self.limit:
+            return "fail"
+        return "pass" if self.limit < 0.5 else "abstain"
 
 
 @dataclass(frozen=True, slots=True)
@@ -401,7 +395,6 @@ Command: TypeAlias = (
     Setup
     | Train
     | MakeTargets
-    | CompareTargets
     | Apply
     | Reexecute
     | Measure
@@ -416,7 +409,6 @@ Event: TypeAlias = (
     | Progress
     | Trained
     | TargetsMade
-    | Compared
     | Applied
     | Suspended
     | Reexecuted
@@ -432,7 +424,6 @@ Event: TypeAlias = (
 COMMAND_OF_RESPONSE: Mapping[type[Event], str] = {
     Trained: "Train",
     TargetsMade: "MakeTargets",
-    Compared: "CompareTargets",
     Applied: "Apply",
     Suspended: "Reexecute",
     Reexecuted: "Reexecute",

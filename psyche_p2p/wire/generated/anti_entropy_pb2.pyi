@@ -7,18 +7,16 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class RoundDigest(_message.Message):
-    __slots__ = ("epoch", "round", "commitments", "attestations", "refusals")
+    __slots__ = ("epoch", "round", "commitments", "attestations")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     COMMITMENTS_FIELD_NUMBER: _ClassVar[int]
     ATTESTATIONS_FIELD_NUMBER: _ClassVar[int]
-    REFUSALS_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     round: int
     commitments: bytes
     attestations: bytes
-    refusals: bytes
-    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., commitments: _Optional[bytes] = ..., attestations: _Optional[bytes] = ..., refusals: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., commitments: _Optional[bytes] = ..., attestations: _Optional[bytes] = ...) -> None: ...
 
 class AntiEntropyDigest(_message.Message):
     __slots__ = ("height", "block_hash", "view", "votes", "rounds")

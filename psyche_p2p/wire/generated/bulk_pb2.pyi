@@ -13,12 +13,10 @@ class Topic(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     TOPIC_UNSPECIFIED: _ClassVar[Topic]
     TOPIC_COMMITMENTS: _ClassVar[Topic]
     TOPIC_ATTESTATIONS: _ClassVar[Topic]
-    TOPIC_REFUSALS: _ClassVar[Topic]
     TOPIC_VOTES: _ClassVar[Topic]
 TOPIC_UNSPECIFIED: Topic
 TOPIC_COMMITMENTS: Topic
 TOPIC_ATTESTATIONS: Topic
-TOPIC_REFUSALS: Topic
 TOPIC_VOTES: Topic
 
 class BlobRequest(_message.Message):

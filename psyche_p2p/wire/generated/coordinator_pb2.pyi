@@ -23,7 +23,7 @@ class CommandKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     COMMAND_KIND_CLOSE_EPOCH: _ClassVar[CommandKind]
     COMMAND_KIND_EJECT_FOR_VOTES: _ClassVar[CommandKind]
     COMMAND_KIND_EJECT_FOR_COMMITMENTS: _ClassVar[CommandKind]
-    COMMAND_KIND_JURY_VERDICT: _ClassVar[CommandKind]
+    COMMAND_KIND_REWIND: _ClassVar[CommandKind]
     COMMAND_KIND_ENTER: _ClassVar[CommandKind]
     COMMAND_KIND_RECORD_VERDICT: _ClassVar[CommandKind]
     COMMAND_KIND_REVOKE: _ClassVar[CommandKind]
@@ -54,7 +54,7 @@ COMMAND_KIND_CLOSE_ROUND: CommandKind
 COMMAND_KIND_CLOSE_EPOCH: CommandKind
 COMMAND_KIND_EJECT_FOR_VOTES: CommandKind
 COMMAND_KIND_EJECT_FOR_COMMITMENTS: CommandKind
-COMMAND_KIND_JURY_VERDICT: CommandKind
+COMMAND_KIND_REWIND: CommandKind
 COMMAND_KIND_ENTER: CommandKind
 COMMAND_KIND_RECORD_VERDICT: CommandKind
 COMMAND_KIND_REVOKE: CommandKind
@@ -200,35 +200,17 @@ class Witnessing(_message.Message):
     overdue_slot: int
     def __init__(self, witness: _Optional[int] = ..., held: _Optional[bytes] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., signature: _Optional[bytes] = ..., overdue_slot: _Optional[int] = ...) -> None: ...
 
-class WitnessSignature(_message.Message):
-    __slots__ = ("witness", "signature")
-    WITNESS_FIELD_NUMBER: _ClassVar[int]
-    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
-    witness: int
-    signature: bytes
-    def __init__(self, witness: _Optional[int] = ..., signature: _Optional[bytes] = ...) -> None: ...
-
-class RefusedTargets(_message.Message):
-    __slots__ = ("targets", "witnesses")
-    TARGETS_FIELD_NUMBER: _ClassVar[int]
-    WITNESSES_FIELD_NUMBER: _ClassVar[int]
-    targets: Contribution
-    witnesses: _containers.RepeatedCompositeFieldContainer[WitnessSignature]
-    def __init__(self, targets: _Optional[_Union[Contribution, _Mapping]] = ..., witnesses: _Optional[_Iterable[_Union[WitnessSignature, _Mapping]]] = ...) -> None: ...
-
 class CloseRound(_message.Message):
-    __slots__ = ("epoch", "round", "contributions", "witnessings", "refused")
+    __slots__ = ("epoch", "round", "contributions", "witnessings")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     CONTRIBUTIONS_FIELD_NUMBER: _ClassVar[int]
     WITNESSINGS_FIELD_NUMBER: _ClassVar[int]
-    REFUSED_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     round: int
     contributions: _containers.RepeatedCompositeFieldContainer[Contribution]
     witnessings: _containers.RepeatedCompositeFieldContainer[Witnessing]
-    refused: _containers.RepeatedCompositeFieldContainer[RefusedTargets]
-    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., contributions: _Optional[_Iterable[_Union[Contribution, _Mapping]]] = ..., witnessings: _Optional[_Iterable[_Union[Witnessing, _Mapping]]] = ..., refused: _Optional[_Iterable[_Union[RefusedTargets, _Mapping]]] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., contributions: _Optional[_Iterable[_Union[Contribution, _Mapping]]] = ..., witnessings: _Optional[_Iterable[_Union[Witnessing, _Mapping]]] = ...) -> None: ...
 
 class SumWitnessing(_message.Message):
     __slots__ = ("witness", "held", "faulty", "time_ms", "signature")
@@ -296,29 +278,23 @@ class EjectForCommitments(_message.Message):
     second_signature: bytes
     def __init__(self, peer: _Optional[bytes] = ..., first: _Optional[_Union[_round_pb2.Commitment, _Mapping]] = ..., first_signature: _Optional[bytes] = ..., second: _Optional[_Union[_round_pb2.Commitment, _Mapping]] = ..., second_signature: _Optional[bytes] = ...) -> None: ...
 
-class JuryVerdict(_message.Message):
-    __slots__ = ("peer", "first_round", "accusation", "is_failed", "judges")
-    PEER_FIELD_NUMBER: _ClassVar[int]
-    FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
-    ACCUSATION_FIELD_NUMBER: _ClassVar[int]
-    IS_FAILED_FIELD_NUMBER: _ClassVar[int]
-    JUDGES_FIELD_NUMBER: _ClassVar[int]
-    peer: bytes
-    first_round: int
-    accusation: bytes
-    is_failed: bool
-    judges: _containers.RepeatedCompositeFieldContainer[PeerSignature]
-    def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., accusation: _Optional[bytes] = ..., is_failed: _Optional[bool] = ..., judges: _Optional[_Iterable[_Union[PeerSignature, _Mapping]]] = ...) -> None: ...
+class Rewind(_message.Message):
+    __slots__ = ("epoch", "lacking")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    LACKING_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    lacking: _containers.RepeatedCompositeFieldContainer[PeerSignature]
+    def __init__(self, epoch: _Optional[int] = ..., lacking: _Optional[_Iterable[_Union[PeerSignature, _Mapping]]] = ...) -> None: ...
 
 class RecordVerdict(_message.Message):
-    __slots__ = ("judge", "verdict", "signature")
-    JUDGE_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("auditor", "verdict", "signature")
+    AUDITOR_FIELD_NUMBER: _ClassVar[int]
     VERDICT_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
-    judge: bytes
+    auditor: bytes
     verdict: _round_pb2.Verdict
     signature: bytes
-    def __init__(self, judge: _Optional[bytes] = ..., verdict: _Optional[_Union[_round_pb2.Verdict, _Mapping]] = ..., signature: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, auditor: _Optional[bytes] = ..., verdict: _Optional[_Union[_round_pb2.Verdict, _Mapping]] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class Applicant(_message.Message):
     __slots__ = ("peer", "join")
@@ -329,7 +305,7 @@ class Applicant(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "is_late", "tokens_per_s", "has_voting_rights", "turn_end_round", "trial_rounds", "paused_until_round", "trial_permille", "max_permille", "largest_batch", "strikes")
+    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "is_late", "tokens_per_s", "has_voting_rights", "turn_end_round", "max_permille", "strikes")
     PEER_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
@@ -339,11 +315,7 @@ class Member(_message.Message):
     TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     HAS_VOTING_RIGHTS_FIELD_NUMBER: _ClassVar[int]
     TURN_END_ROUND_FIELD_NUMBER: _ClassVar[int]
-    TRIAL_ROUNDS_FIELD_NUMBER: _ClassVar[int]
-    PAUSED_UNTIL_ROUND_FIELD_NUMBER: _ClassVar[int]
-    TRIAL_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     MAX_PERMILLE_FIELD_NUMBER: _ClassVar[int]
-    LARGEST_BATCH_FIELD_NUMBER: _ClassVar[int]
     STRIKES_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     join: _membership_pb2.Join
@@ -354,32 +326,29 @@ class Member(_message.Message):
     tokens_per_s: int
     has_voting_rights: bool
     turn_end_round: int
-    trial_rounds: int
-    paused_until_round: int
-    trial_permille: int
     max_permille: int
-    largest_batch: int
     strikes: int
-    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., turn_end_round: _Optional[int] = ..., trial_rounds: _Optional[int] = ..., paused_until_round: _Optional[int] = ..., trial_permille: _Optional[int] = ..., max_permille: _Optional[int] = ..., largest_batch: _Optional[int] = ..., strikes: _Optional[int] = ...) -> None: ...
+    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., turn_end_round: _Optional[int] = ..., max_permille: _Optional[int] = ..., strikes: _Optional[int] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "false_accusations", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count", "has_passed_probation", "is_founder", "proven_permille", "is_suspect", "vesting", "name")
+    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count", "is_proven", "is_founder", "passed_by", "passed_rounds", "first_round", "vesting", "name")
     PEER_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     POINTS_FIELD_NUMBER: _ClassVar[int]
     EPOCH_POINTS_FIELD_NUMBER: _ClassVar[int]
     IS_BANNED_FIELD_NUMBER: _ClassVar[int]
     FAILED_ROUND_FIELD_NUMBER: _ClassVar[int]
-    FALSE_ACCUSATIONS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_ACCUSATION_ROUND_FIELD_NUMBER: _ClassVar[int]
     IS_INVITED_FIELD_NUMBER: _ClassVar[int]
     PARDON_HEIGHT_FIELD_NUMBER: _ClassVar[int]
     PARDON_ROUND_FIELD_NUMBER: _ClassVar[int]
     PRINCIPAL_FIELD_NUMBER: _ClassVar[int]
     DELEGATE_COUNT_FIELD_NUMBER: _ClassVar[int]
-    HAS_PASSED_PROBATION_FIELD_NUMBER: _ClassVar[int]
+    IS_PROVEN_FIELD_NUMBER: _ClassVar[int]
     IS_FOUNDER_FIELD_NUMBER: _ClassVar[int]
-    PROVEN_PERMILLE_FIELD_NUMBER: _ClassVar[int]
-    IS_SUSPECT_FIELD_NUMBER: _ClassVar[int]
+    PASSED_BY_FIELD_NUMBER: _ClassVar[int]
+    PASSED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
+    FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
     VESTING_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
@@ -388,19 +357,20 @@ class Account(_message.Message):
     epoch_points: int
     is_banned: bool
     failed_round: int
-    false_accusations: int
+    next_accusation_round: int
     is_invited: bool
     pardon_height: int
     pardon_round: int
     principal: bytes
     delegate_count: int
-    has_passed_probation: bool
+    is_proven: bool
     is_founder: bool
-    proven_permille: int
-    is_suspect: bool
+    passed_by: _containers.RepeatedScalarFieldContainer[bytes]
+    passed_rounds: _containers.RepeatedScalarFieldContainer[int]
+    first_round: int
     vesting: _containers.RepeatedScalarFieldContainer[int]
     name: str
-    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., false_accusations: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., principal: _Optional[bytes] = ..., delegate_count: _Optional[int] = ..., has_passed_probation: _Optional[bool] = ..., is_founder: _Optional[bool] = ..., proven_permille: _Optional[int] = ..., is_suspect: _Optional[bool] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ...) -> None: ...
+    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., principal: _Optional[bytes] = ..., delegate_count: _Optional[int] = ..., is_proven: _Optional[bool] = ..., is_founder: _Optional[bool] = ..., passed_by: _Optional[_Iterable[bytes]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ...) -> None: ...
 
 class InvitationRecord(_message.Message):
     __slots__ = ("id", "inviter", "expires_ms", "admitted", "is_revoked")
@@ -417,13 +387,12 @@ class InvitationRecord(_message.Message):
     def __init__(self, id: _Optional[bytes] = ..., inviter: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., admitted: _Optional[_Iterable[bytes]] = ..., is_revoked: _Optional[bool] = ...) -> None: ...
 
 class Slot(_message.Message):
-    __slots__ = ("batch", "trainer", "tier", "teacher", "trust", "is_trial", "is_spare", "helper")
+    __slots__ = ("batch", "trainer", "tier", "teacher", "trust", "is_spare", "helper")
     BATCH_FIELD_NUMBER: _ClassVar[int]
     TRAINER_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     TEACHER_FIELD_NUMBER: _ClassVar[int]
     TRUST_FIELD_NUMBER: _ClassVar[int]
-    IS_TRIAL_FIELD_NUMBER: _ClassVar[int]
     IS_SPARE_FIELD_NUMBER: _ClassVar[int]
     HELPER_FIELD_NUMBER: _ClassVar[int]
     batch: _common_pb2.BatchInterval
@@ -431,10 +400,9 @@ class Slot(_message.Message):
     tier: int
     teacher: bytes
     trust: Trust
-    is_trial: bool
     is_spare: bool
     helper: _common_pb2.Helper
-    def __init__(self, batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., trainer: _Optional[bytes] = ..., tier: _Optional[int] = ..., teacher: _Optional[bytes] = ..., trust: _Optional[_Union[Trust, str]] = ..., is_trial: _Optional[bool] = ..., is_spare: _Optional[bool] = ..., helper: _Optional[_Union[_common_pb2.Helper, _Mapping]] = ...) -> None: ...
+    def __init__(self, batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., trainer: _Optional[bytes] = ..., tier: _Optional[int] = ..., teacher: _Optional[bytes] = ..., trust: _Optional[_Union[Trust, str]] = ..., is_spare: _Optional[bool] = ..., helper: _Optional[_Union[_common_pb2.Helper, _Mapping]] = ...) -> None: ...
 
 class Group(_message.Message):
     __slots__ = ("seats",)
@@ -536,36 +504,38 @@ class Delegation(_message.Message):
     principal: bytes
     def __init__(self, delegate: _Optional[bytes] = ..., principal: _Optional[bytes] = ...) -> None: ...
 
-class Audit(_message.Message):
-    __slots__ = ("peer", "auditor", "first_round", "rounds", "replays", "seed", "tier", "samples", "is_trial", "share_permille", "declined", "unauditable_count")
-    PEER_FIELD_NUMBER: _ClassVar[int]
-    AUDITOR_FIELD_NUMBER: _ClassVar[int]
-    FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
-    ROUNDS_FIELD_NUMBER: _ClassVar[int]
-    REPLAYS_FIELD_NUMBER: _ClassVar[int]
-    SEED_FIELD_NUMBER: _ClassVar[int]
-    TIER_FIELD_NUMBER: _ClassVar[int]
-    SAMPLES_FIELD_NUMBER: _ClassVar[int]
-    IS_TRIAL_FIELD_NUMBER: _ClassVar[int]
-    SHARE_PERMILLE_FIELD_NUMBER: _ClassVar[int]
-    DECLINED_FIELD_NUMBER: _ClassVar[int]
-    UNAUDITABLE_COUNT_FIELD_NUMBER: _ClassVar[int]
-    peer: bytes
-    auditor: bytes
-    first_round: int
-    rounds: int
-    replays: int
-    seed: bytes
-    tier: int
-    samples: int
-    is_trial: bool
-    share_permille: int
-    declined: _containers.RepeatedScalarFieldContainer[bytes]
-    unauditable_count: int
-    def __init__(self, peer: _Optional[bytes] = ..., auditor: _Optional[bytes] = ..., first_round: _Optional[int] = ..., rounds: _Optional[int] = ..., replays: _Optional[int] = ..., seed: _Optional[bytes] = ..., tier: _Optional[int] = ..., samples: _Optional[int] = ..., is_trial: _Optional[bool] = ..., share_permille: _Optional[int] = ..., declined: _Optional[_Iterable[bytes]] = ..., unauditable_count: _Optional[int] = ...) -> None: ...
+class Accusation(_message.Message):
+    __slots__ = ("verdict", "signers")
+    VERDICT_FIELD_NUMBER: _ClassVar[int]
+    SIGNERS_FIELD_NUMBER: _ClassVar[int]
+    verdict: _round_pb2.Verdict
+    signers: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, verdict: _Optional[_Union[_round_pb2.Verdict, _Mapping]] = ..., signers: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class RewindPoint(_message.Message):
+    __slots__ = ("round", "trained_samples", "data_index", "returned_batches", "param_roots")
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    TRAINED_SAMPLES_FIELD_NUMBER: _ClassVar[int]
+    DATA_INDEX_FIELD_NUMBER: _ClassVar[int]
+    RETURNED_BATCHES_FIELD_NUMBER: _ClassVar[int]
+    PARAM_ROOTS_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    trained_samples: int
+    data_index: int
+    returned_batches: _containers.RepeatedCompositeFieldContainer[_common_pb2.BatchInterval]
+    param_roots: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, round: _Optional[int] = ..., trained_samples: _Optional[int] = ..., data_index: _Optional[int] = ..., returned_batches: _Optional[_Iterable[_Union[_common_pb2.BatchInterval, _Mapping]]] = ..., param_roots: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class RewindRound(_message.Message):
+    __slots__ = ("round", "to_round")
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    TO_ROUND_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    to_round: int
+    def __init__(self, round: _Optional[int] = ..., to_round: _Optional[int] = ...) -> None: ...
 
 class StateRecord(_message.Message):
-    __slots__ = ("run_id", "schema_hash", "height", "block_hash", "time_ms", "seed", "phase", "phase_since_ms", "enough_since_ms", "epoch", "epoch_since_ms", "is_ending", "is_pause_pending", "owner_nonce", "members", "applicants", "entrants", "accounts", "next_round", "data_index", "open_rounds", "closed_rounds", "head_since_ms", "usual_round_ms", "param_round", "param_roots", "closing_committee", "points_issued", "points_forfeited", "genesis", "epoch_since_round", "audits", "invitations", "trained_samples", "returned_batches", "amendments", "payouts", "sealed", "sizing")
+    __slots__ = ("run_id", "schema_hash", "height", "block_hash", "time_ms", "seed", "phase", "phase_since_ms", "enough_since_ms", "epoch", "epoch_since_ms", "is_ending", "is_pause_pending", "owner_nonce", "members", "applicants", "entrants", "accounts", "next_round", "data_index", "open_rounds", "closed_rounds", "head_since_ms", "usual_round_ms", "param_round", "param_roots", "closing_committee", "points_issued", "points_forfeited", "genesis", "epoch_since_round", "accusations", "invitations", "trained_samples", "returned_batches", "amendments", "payouts", "sealed", "sizing", "rewind_points", "rewinds", "rewind_target")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_HASH_FIELD_NUMBER: _ClassVar[int]
     HEIGHT_FIELD_NUMBER: _ClassVar[int]
@@ -597,7 +567,7 @@ class StateRecord(_message.Message):
     POINTS_FORFEITED_FIELD_NUMBER: _ClassVar[int]
     GENESIS_FIELD_NUMBER: _ClassVar[int]
     EPOCH_SINCE_ROUND_FIELD_NUMBER: _ClassVar[int]
-    AUDITS_FIELD_NUMBER: _ClassVar[int]
+    ACCUSATIONS_FIELD_NUMBER: _ClassVar[int]
     INVITATIONS_FIELD_NUMBER: _ClassVar[int]
     TRAINED_SAMPLES_FIELD_NUMBER: _ClassVar[int]
     RETURNED_BATCHES_FIELD_NUMBER: _ClassVar[int]
@@ -605,6 +575,9 @@ class StateRecord(_message.Message):
     PAYOUTS_FIELD_NUMBER: _ClassVar[int]
     SEALED_FIELD_NUMBER: _ClassVar[int]
     SIZING_FIELD_NUMBER: _ClassVar[int]
+    REWIND_POINTS_FIELD_NUMBER: _ClassVar[int]
+    REWINDS_FIELD_NUMBER: _ClassVar[int]
+    REWIND_TARGET_FIELD_NUMBER: _ClassVar[int]
     run_id: bytes
     schema_hash: bytes
     height: int
@@ -636,7 +609,7 @@ class StateRecord(_message.Message):
     points_forfeited: int
     genesis: bytes
     epoch_since_round: int
-    audits: _containers.RepeatedCompositeFieldContainer[Audit]
+    accusations: _containers.RepeatedCompositeFieldContainer[Accusation]
     invitations: _containers.RepeatedCompositeFieldContainer[InvitationRecord]
     trained_samples: int
     returned_batches: _containers.RepeatedCompositeFieldContainer[_common_pb2.BatchInterval]
@@ -644,4 +617,7 @@ class StateRecord(_message.Message):
     payouts: _containers.RepeatedCompositeFieldContainer[_membership_pb2.Payout]
     sealed: SealedRound
     sizing: Sizing
-    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., usual_round_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., epoch_since_round: _Optional[int] = ..., audits: _Optional[_Iterable[_Union[Audit, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., returned_batches: _Optional[_Iterable[_Union[_common_pb2.BatchInterval, _Mapping]]] = ..., amendments: _Optional[_Iterable[_Union[_membership_pb2.Amendment, _Mapping]]] = ..., payouts: _Optional[_Iterable[_Union[_membership_pb2.Payout, _Mapping]]] = ..., sealed: _Optional[_Union[SealedRound, _Mapping]] = ..., sizing: _Optional[_Union[Sizing, _Mapping]] = ...) -> None: ...
+    rewind_points: _containers.RepeatedCompositeFieldContainer[RewindPoint]
+    rewinds: _containers.RepeatedCompositeFieldContainer[RewindRound]
+    rewind_target: int
+    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., usual_round_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., epoch_since_round: _Optional[int] = ..., accusations: _Optional[_Iterable[_Union[Accusation, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., returned_batches: _Optional[_Iterable[_Union[_common_pb2.BatchInterval, _Mapping]]] = ..., amendments: _Optional[_Iterable[_Union[_membership_pb2.Amendment, _Mapping]]] = ..., payouts: _Optional[_Iterable[_Union[_membership_pb2.Payout, _Mapping]]] = ..., sealed: _Optional[_Union[SealedRound, _Mapping]] = ..., sizing: _Optional[_Union[Sizing, _Mapping]] = ..., rewind_points: _Optional[_Iterable[_Union[RewindPoint, _Mapping]]] = ..., rewinds: _Optional[_Iterable[_Union[RewindRound, _Mapping]]] = ..., rewind_target: _Optional[int] = ...) -> None: ...

@@ -16,7 +16,6 @@ class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     KIND_VOTE: _ClassVar[Kind]
     KIND_WARM: _ClassVar[Kind]
     KIND_OWNER_ORDER: _ClassVar[Kind]
-    KIND_REFUSAL: _ClassVar[Kind]
     KIND_RECOUNT: _ClassVar[Kind]
     KIND_VERDICT: _ClassVar[Kind]
     KIND_REVOCATION: _ClassVar[Kind]
@@ -34,7 +33,6 @@ KIND_PROPOSAL: Kind
 KIND_VOTE: Kind
 KIND_WARM: Kind
 KIND_OWNER_ORDER: Kind
-KIND_REFUSAL: Kind
 KIND_RECOUNT: Kind
 KIND_VERDICT: Kind
 KIND_REVOCATION: Kind

@@ -35,6 +35,7 @@ class OwnerAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     OWNER_ACTION_RESUME: _ClassVar[OwnerAction]
     OWNER_ACTION_BAN: _ClassVar[OwnerAction]
     OWNER_ACTION_INVITE: _ClassVar[OwnerAction]
+    OWNER_ACTION_REWIND: _ClassVar[OwnerAction]
     OWNER_ACTION_AMEND: _ClassVar[OwnerAction]
     OWNER_ACTION_MARK_PAID: _ClassVar[OwnerAction]
 
@@ -66,6 +67,7 @@ OWNER_ACTION_PAUSE: OwnerAction
 OWNER_ACTION_RESUME: OwnerAction
 OWNER_ACTION_BAN: OwnerAction
 OWNER_ACTION_INVITE: OwnerAction
+OWNER_ACTION_REWIND: OwnerAction
 OWNER_ACTION_AMEND: OwnerAction
 OWNER_ACTION_MARK_PAID: OwnerAction
 PHASE_UNSPECIFIED: Phase
@@ -205,15 +207,17 @@ class Payout(_message.Message):
     def __init__(self, since_epoch: _Optional[int] = ..., until_epoch: _Optional[int] = ..., statement_hash: _Optional[bytes] = ...) -> None: ...
 
 class OwnerOrder(_message.Message):
-    __slots__ = ("action", "nonce", "peer", "amendment", "payout")
+    __slots__ = ("action", "nonce", "peer", "round", "amendment", "payout")
     ACTION_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
     AMENDMENT_FIELD_NUMBER: _ClassVar[int]
     PAYOUT_FIELD_NUMBER: _ClassVar[int]
     action: OwnerAction
     nonce: int
     peer: bytes
+    round: int
     amendment: Amendment
     payout: Payout
-    def __init__(self, action: _Optional[_Union[OwnerAction, str]] = ..., nonce: _Optional[int] = ..., peer: _Optional[bytes] = ..., amendment: _Optional[_Union[Amendment, _Mapping]] = ..., payout: _Optional[_Union[Payout, _Mapping]] = ...) -> None: ...
+    def __init__(self, action: _Optional[_Union[OwnerAction, str]] = ..., nonce: _Optional[int] = ..., peer: _Optional[bytes] = ..., round: _Optional[int] = ..., amendment: _Optional[_Union[Amendment, _Mapping]] = ..., payout: _Optional[_Union[Payout, _Mapping]] = ...) -> None: ...

@@ -1,27 +1,11 @@
 from psyche_p2p.wire.generated import common_pb2 as _common_pb2
 from google.protobuf.internal import containers as _containers
-from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from collections.abc import Iterable as _Iterable, Mapping as _Mapping
 from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
-
-class AuditOutcome(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    AUDIT_OUTCOME_UNSPECIFIED: _ClassVar[AuditOutcome]
-    AUDIT_OUTCOME_PASS: _ClassVar[AuditOutcome]
-    AUDIT_OUTCOME_FAIL: _ClassVar[AuditOutcome]
-    AUDIT_OUTCOME_UNAUDITABLE: _ClassVar[AuditOutcome]
-    AUDIT_OUTCOME_ABSTAIN: _ClassVar[AuditOutcome]
-    AUDIT_OUTCOME_INCONCLUSIVE: _ClassVar[AuditOutcome]
-AUDIT_OUTCOME_UNSPECIFIED: AuditOutcome
-AUDIT_OUTCOME_PASS: AuditOutcome
-AUDIT_OUTCOME_FAIL: AuditOutcome
-AUDIT_OUTCOME_UNAUDITABLE: AuditOutcome
-AUDIT_OUTCOME_ABSTAIN: AuditOutcome
-AUDIT_OUTCOME_INCONCLUSIVE: AuditOutcome
 
 class Commitment(_message.Message):
     __slots__ = ("epoch", "round", "batch", "blob_hash", "size_bytes", "payload_hash", "tokens_per_s", "needs_previous")
@@ -143,29 +127,19 @@ class SumAttestation(_message.Message):
     time_ms: int
     def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., sums: _Optional[_Iterable[_Union[ShardSum, _Mapping]]] = ..., faulty: _Optional[bytes] = ..., time_ms: _Optional[int] = ...) -> None: ...
 
-class Refusal(_message.Message):
-    __slots__ = ("epoch", "round", "batch", "teacher", "blob_hash")
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
-    ROUND_FIELD_NUMBER: _ClassVar[int]
-    BATCH_FIELD_NUMBER: _ClassVar[int]
-    TEACHER_FIELD_NUMBER: _ClassVar[int]
-    BLOB_HASH_FIELD_NUMBER: _ClassVar[int]
-    epoch: int
-    round: int
-    batch: _common_pb2.BatchInterval
-    teacher: bytes
-    blob_hash: bytes
-    def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., teacher: _Optional[bytes] = ..., blob_hash: _Optional[bytes] = ...) -> None: ...
-
 class Verdict(_message.Message):
-    __slots__ = ("peer", "first_round", "outcome")
+    __slots__ = ("peer", "round", "tier", "student", "is_failed")
     PEER_FIELD_NUMBER: _ClassVar[int]
-    FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
-    OUTCOME_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    TIER_FIELD_NUMBER: _ClassVar[int]
+    STUDENT_FIELD_NUMBER: _ClassVar[int]
+    IS_FAILED_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
-    first_round: int
-    outcome: AuditOutcome
-    def __init__(self, peer: _Optional[bytes] = ..., first_round: _Optional[int] = ..., outcome: _Optional[_Union[AuditOutcome, str]] = ...) -> None: ...
+    round: int
+    tier: int
+    student: bytes
+    is_failed: bool
+    def __init__(self, peer: _Optional[bytes] = ..., round: _Optional[int] = ..., tier: _Optional[int] = ..., student: _Optional[bytes] = ..., is_failed: _Optional[bool] = ...) -> None: ...
 
 class HeldoutLoss(_message.Message):
     __slots__ = ("param_round", "tier", "samples", "loss", "tokens")

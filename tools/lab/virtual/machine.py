@@ -174,7 +174,7 @@ class Machine:
         return VirtualNetwork(self._internet, guest.peer_id, self.port, self.entropy)
 
     def make_trainer(self, _command: Sequence[str] = ()) -> VirtualTrainer:
-        self._trainer = VirtualTrainer(self.device, self.options.home, self.entropy)
+        self._trainer = VirtualTrainer(self.device, self.options.home)
         return self._trainer
 
     async def _run_peer(self) -> TrainedModel | None:

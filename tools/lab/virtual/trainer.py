@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, replace
 from pathlib import Path
-from random import Random
 from typing import Any
 
 import torch
@@ -16,7 +15,7 @@ from psyche_p2p.errors import PsycheError, Unavailable
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.node.training.trainer_client import TrainerFailed
 from psyche_p2p.optim.replica import Replica
-from psyche_p2p.train.audit import AuditExecutor
+from psyche_p2p.train.audits.replay import AuditExecutor
 from psyche_p2p.train.dispatcher import MASTER_WEIGHT_COMMANDS, execute_command
 from psyche_p2p.train.ipc import messages
 from psyche_p2p.train.ipc.pipe import decode_message, encode_message
@@ -47,12 +46,16 @@ class Device:
 class _Engine:
     """A trainer's state, which runs commands and says how long they take."""
 
-    def __init__(self, setup: messages.Setup, device: Device, home: Path, entropy: Random) -> None:
+    def __init__(self, setup: messages.Setup, device: Device, home: Path) -> None:
         self._device = device
-        state = self.state = open_training_state(settle_offload(setup), entropy=entropy)
+        state = self.state = open_training_state(settle_offload(setup))
         samples = TamperedSamples(state.samples, home, state.config.model.vocab_size)
         self.trainer = Trainer(replace(state, samples=samples), lambda _: None)
-        self._audits = AuditExecutor(state)
+        self._audits = AuditExecutor(state, lambda: self._audits.samples * self._sample_s)
+
+    @property
+    def _sample_s(self) -> float:
+        return self.state.config.data.sequence_length / self._device.tokens_per_s
 
     def execute(self, command: messages.Command) -> Any:
         """Return the command's response, without anything that depends on the real clock."""
@@ -62,8 +65,6 @@ class _Engine:
                 return speed
             case messages.Train():
                 return replace(self.trainer.train(command), speed=speed)
-            case messages.Reexecute():
-                return self._audits.reexecute(command)
             case messages.Evaluate():
                 self._device.evaluated_samples += command.samples
         response = execute_command(self.trainer, self._audits, command)
@@ -74,14 +75,10 @@ class _Engine:
         return response
 
     def compute_cost_s(self, command: messages.Command) -> float:
-        device, config = self._device, self.state.config
-        sample_s = config.data.sequence_length / device.tokens_per_s
+        device, sample_s = self._device, self._sample_s
         match command:
             case messages.Train(batch=batch, local_steps=steps):
                 return batch.size * sample_s + min(steps, batch.size) * device.step_s
-            case messages.Reexecute(work=work):
-                size = work.update.batch.size
-                return size * sample_s + min(work.closed.local_steps, size) * device.step_s
             case MakeTargets(batch=batch):
                 return batch.size * sample_s * _FORWARD_SHARE
             case messages.Evaluate(samples=samples):
@@ -97,10 +94,9 @@ class VirtualTrainer:
 
     pid = 0
 
-    def __init__(self, device: Device, home: Path, entropy: Random) -> None:
+    def __init__(self, device: Device, home: Path) -> None:
         self._device = device
         self._home = home
-        self._entropy = entropy
         self._commands = asyncio.Queue[messages.Command]()
         self._responses = asyncio.Queue[messages.Event | BaseException]()
         self._serving: asyncio.Task[None] | None = None
@@ -138,7 +134,7 @@ class VirtualTrainer:
         assert isinstance(setup, messages.Setup), "the first command"
         await asyncio.sleep(self._device.start_s)
         try:
-            engine = _Engine(setup, self._device, self._home, self._entropy)
+            engine = _Engine(setup, self._device, self._home)
         except PsycheError as error:
             raise TrainerFailed(messages.Failed.by("Setup", error)) from error
         self.replica = engine.state.replica
@@ -148,8 +144,8 @@ class VirtualTrainer:
             command = await self._commands.get()
             is_on_masters = isinstance(command, MASTER_WEIGHT_COMMANDS)
             await asyncio.sleep((masters_free_s if is_on_masters else both_free_s) - loop.time())
-            done_s = loop.time() + (seconds := engine.compute_cost_s(command))
-            loop.call_at(done_s, self._responses.put_nowait, _respond(engine, command, seconds))
+            response, seconds = _respond(engine, command)
+            loop.call_at(done_s := loop.time() + seconds, self._responses.put_nowait, response)
             both_free_s = max(both_free_s, done_s)
             if is_on_masters:
                 masters_free_s = done_s
@@ -160,9 +156,12 @@ class VirtualTrainer:
         self._responses.put_nowait(error or Unavailable("the trainer process is gone"))
 
 
-def _respond(engine: _Engine, command: messages.Command, seconds: float) -> Any:
+def _respond(engine: _Engine, command: messages.Command) -> tuple[Any, float]:
+    """Return a command's response and its duration. A replay's clock counts its samples."""
+    seconds = engine.compute_cost_s(command)
     try:
         response = engine.execute(command)
     except PsycheError as error:
-        return TrainerFailed(messages.Failed.by(type(command).__name__, error))
-    return replace(response, seconds=seconds) if hasattr(response, "seconds") else response
+        return TrainerFailed(messages.Failed.by(type(command).__name__, error)), seconds
+    seconds += response.seconds if isinstance(command, messages.Reexecute) else 0
+    return replace(response, seconds=seconds) if hasattr(response, "seconds") else response, seconds

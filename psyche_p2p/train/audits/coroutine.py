@@ -1,10 +1,9 @@
-"""Cooperative time slicing, which lets a long computation give way to the peer's own training."""
+"""A coroutine on a thread, so that a replay can wait inside the unchanged training step."""
 
 from __future__ import annotations
 
 import math
 import threading
-import time
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from typing import Generic, TypeVar
@@ -14,15 +13,16 @@ import torch
 ResultT = TypeVar("ResultT")
 
 
-class SlicedCall(Generic[ResultT]):
+class Coroutine(Generic[ResultT]):
     """Runs a function as a coroutine: on its own thread, but only while `resume` waits for it.
 
-    The function calls `pause` wherever it may be suspended. Its thread preserves its stack and
-    torch's thread-local modes, so slicing does not change what it computes.
+    The function calls `suspend` when it `is_due`. Its thread preserves its stack and torch's
+    thread-local modes, so suspending does not change what it computes.
     """
 
-    def __init__(self, device: torch.device) -> None:
+    def __init__(self, device: torch.device, clock: Callable[[], float]) -> None:
         self._device = device
+        self._clock = clock
         self._resumed, self._suspended = threading.Semaphore(0), threading.Semaphore(0)
         self._call: Future[ResultT] | None = None
         self._deadline_s = math.inf
@@ -38,28 +38,30 @@ class SlicedCall(Generic[ResultT]):
             self._run_until(math.inf)
         self._call = Future()
         arguments = (function, self._call, torch.get_num_threads())
-        threading.Thread(target=self._run, args=arguments, name="slices", daemon=True).start()
+        threading.Thread(target=self._run, args=arguments, name="replay", daemon=True).start()
 
     def resume(self, seconds: float) -> ResultT | None:
-        """Run the call until its first pause after `seconds`; return its result once it ends."""
+        """Run the call for about `seconds`; return its result once it ends."""
         call = self._call
         assert call is not None, "started"
-        self._run_until(time.monotonic() + seconds)
+        self._run_until(self._clock() + seconds)
         if not call.done():
             return None
         self._call = None
         return call.result()
 
-    def pause(self) -> None:
-        """Suspend the call if its slice is over; outside of a call, do nothing."""
-        if self._call is None:
-            return
-        if self._device.type != "cpu":  # queued kernels belong to this slice
+    @property
+    def is_due(self) -> bool:
+        """True if the time that `resume` gave the call is up."""
+        if self._device.type != "cpu":  # queued kernels count too
             torch.accelerator.synchronize(self._device)
-        if time.monotonic() >= self._deadline_s:
-            self._suspended.release()
-            self._resumed.acquire()
-        if self._call.cancelled():
+        return self._clock() >= self._deadline_s
+
+    def suspend(self) -> None:
+        """From within the call: wait for the next `resume`, or raise CancelledError."""
+        self._suspended.release()
+        self._resumed.acquire()
+        if self._call is None or self._call.cancelled():
             raise CancelledError
 
     def _run_until(self, deadline_s: float) -> None:

@@ -1,0 +1,144 @@
+"""Rewinds: the run returns to an earlier state, and trains the samples since then again.
+
+The log fixes the *rewind points*, whose snapshots every trainer keeps. An order ends the epoch, and
+in its cooldown `Rewind` appends one round without updates, whose result is the point's state. So
+round numbers go on, each has one root, and a peer without the snapshot resyncs as it always does.
+The epoch closes once a quorum has reached that root. If most holders cannot get it from any peer,
+another `Rewind` goes to the point before.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import replace
+from fractions import Fraction
+
+from psyche_p2p.coordinator.final_roots import final_attestation, list_holders
+from psyche_p2p.coordinator.state.budget import settle_samples, trim_returned
+from psyche_p2p.coordinator.state.replicated import State, count_known
+from psyche_p2p.coordinator.state.require import require_epoch, require_phase, require_rising
+from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
+from psyche_p2p.errors import Rejected
+from psyche_p2p.ids import PeerId, RoundIndex
+from psyche_p2p.wire.commands import PeerSignature, Rewind
+from psyche_p2p.wire.messages import Phase
+from psyche_p2p.wire.records import ClosedRound, RewindPoint, RewindRound
+
+POINT_ROUNDS = 32
+"""Rounds between two new rewind points."""
+AUDIT_ROUNDS = 96
+"""The age up to which a round can be audited: no point since then is thinned out."""
+KEPT_ROUNDS = AUDIT_ROUNDS + POINT_ROUNDS
+"""The past rounds whose updates a peer keeps, for audits, recounts and returning peers."""
+MAX_POINTS = 8
+_NEWEST_POINTS = KEPT_ROUNDS // POINT_ROUNDS
+_KEPT_REWINDS = 32
+
+
+def note_points(state: State) -> State:
+    """Give a rewind point its agreed roots, or drop it if the log went past; add one if due."""
+    points = [
+        replace(point, param_roots=state.param_roots)
+        if point.round == state.param_round and not point.param_roots
+        else point
+        for point in state.rewind_points
+        if point.param_roots or point.round >= state.param_round
+    ]
+    if state.closed_count % POINT_ROUNDS == 0 and state.closed_count > points[-1].round:
+        idle = state
+        for opened in state.open_rounds:
+            idle = settle_samples(idle, opened, accepted=())
+        position = idle.trained_samples, idle.data_index, idle.returned_batches
+        points.append(RewindPoint(state.closed_count, *position))
+    return replace(state, rewind_points=_thin(points))
+
+
+def _thin(points: list[RewindPoint]) -> tuple[RewindPoint, ...]:
+    """Drop the point that leaves the shortest gap for its age, if there are too many."""
+
+    def measure_gap(index: int) -> Fraction:
+        older, newer = points[index - 1].round, points[index + 1].round
+        return Fraction(newer - older, points[-1].round - newer)
+
+    if len(points) > MAX_POINTS:
+        del points[min(range(1, len(points) - _NEWEST_POINTS), key=measure_gap)]
+    return tuple(points)
+
+
+def find_point(state: State, target: int) -> RewindPoint:
+    """Return the newest rewind point with at most `target` rounds, or else the initial state."""
+    known = (p for p in reversed(state.rewind_points) if p.param_roots and p.round <= target)
+    return next(known, state.rewind_points[0])
+
+
+def order_rewind(state: State, target: RoundIndex) -> State:
+    """Have the current epoch, or else the next, end with a rewind to `target` or before it."""
+    if state.phase is Phase.FINISHED:
+        cure = "train on from an earlier checkpoint: psyche-peer run continue"
+        raise Rejected("the run is finished", cure)
+    pending = target if state.rewind_target is None else state.rewind_target
+    return replace(state, rewind_target=min(target, pending))
+
+
+def is_rewinding(state: State) -> bool:
+    """Return True from a `Rewind` to the end of its epoch."""
+    is_last = bool(state.rewinds) and state.rewinds[-1].round + 1 == state.closed_count
+    return is_last and state.phase is Phase.COOLDOWN
+
+
+def apply_rewind(state: State, command: Rewind, verify: Verify) -> State:
+    """COOLDOWN: append the round that restores a point's weights, data position and budget."""
+    require_phase(state, Phase.COOLDOWN)
+    require_epoch(state, command.epoch)
+    target = state.rewind_target
+    if target is None or command.lacking:
+        older = _require_lacking(state, command, verify)
+        target = older if target is None else min(target, older)
+    point, index = find_point(state, target), state.next_round
+    after = RoundIndex(index + 1)
+    kept = [old for old in state.rewind_points if old.round <= point.round]
+    rewound = replace(
+        state,
+        phase_since_ms=state.time_ms,
+        next_round=after,
+        closed_rounds=(ClosedRound(index, 0, 1, state.sizing.bits, ()),),
+        param_round=after,
+        param_roots=point.param_roots,
+        trained_samples=point.trained_samples,
+        data_index=point.data_index,
+        returned_batches=point.returned_batches,
+        rewind_points=_thin([*kept, replace(point, round=after)]),
+        rewinds=(*state.rewinds, RewindRound(index, point.round))[-_KEPT_REWINDS:],
+        rewind_target=None,
+    )
+    return trim_returned(rewound)
+
+
+def make_rewind(state: State, attestations: Iterable[Signed]) -> Rewind:
+    """Build the `Rewind` of a cooldown, which is valid only if one is due."""
+    if state.rewind_target is not None or not is_rewinding(state):
+        return Rewind(state.epoch)
+    holders, statement = _list_keepers(state), final_attestation(state, ())
+    lacking = {s.sender: s.signature for s in attestations if s.message == statement}
+    signers = sorted(holders.intersection(lacking))
+    return Rewind(state.epoch, tuple(PeerSignature(peer, lacking[peer]) for peer in signers))
+
+
+def _require_lacking(state: State, command: Rewind, verify: Verify) -> RoundIndex:
+    """Return the target of a further rewind; Rejected unless most holders lack the last one's."""
+    if not is_rewinding(state) or state.rewinds[-1].to_round == state.rewind_points[0].round:
+        raise Rejected("no rewind is due")
+    signers, holders = [signer.peer for signer in command.lacking], _list_keepers(state)
+    require_rising(signers, "holders")
+    if not holders.issuperset(signers) or 2 * len(signers) <= len(holders):
+        raise Rejected(f"not a majority of the {len(holders)} holders lacks the snapshot")
+    statement = final_attestation(state, ())
+    for signer in command.lacking:
+        require_signed(verify, state.genesis, signer.peer, statement, signer.signature)
+    return RoundIndex(state.rewinds[-1].to_round - 1)
+
+
+def _list_keepers(state: State) -> frozenset[PeerId]:
+    """Return the holders of the largest model that is held; they can serve every other peer."""
+    holders = list_holders(state)[: count_known(state.param_roots)]
+    return next(filter(None, reversed(holders)), frozenset())

@@ -1,0 +1,90 @@
+"""Suspicion: whom to audit next, and at full speed. It never excludes anybody.
+
+A false alarm costs one replay, and doubles the time until the next alarm is heeded. So the signals
+need no calibration: an update that keeps pointing against the others', or a held-out loss that has
+jumped, which makes the least agreeing trainer the suspect.
+
+Shape suffixes: p update, n parameter.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from statistics import fmean
+
+import numpy as np
+from numpy.typing import NDArray
+
+from psyche_p2p.blobs import BlobStore
+from psyche_p2p.config import RunConfig
+from psyche_p2p.ids import PeerId, RoundIndex, Tier
+from psyche_p2p.optim.aggregation import list_stripes
+from psyche_p2p.train.ipc.rounds import open_contributions
+from psyche_p2p.wire.records import ClosedRound
+
+_STREAK = 5
+_FIRST_REST_ROUNDS, _MAX_REST_ROUNDS = 8, 256
+_MAX_VALUES = 1 << 16
+
+
+def measure_cosines(
+    config: RunConfig, store: BlobStore, closed: ClosedRound, me: PeerId
+) -> dict[PeerId, float]:
+    """Return each accepted update's cosine with the sum of the others, on one of our stripes."""
+    ours = (
+        [i for i, group in enumerate(closed.groups) if me in group.seats] if closed.groups else [0]
+    )
+    stripes = list_stripes(config.model, closed.shard_count)
+    held = stripes[ours[0] :: closed.shard_count] if ours else ()
+    if len(closed.accepted) < 2 or not held:
+        return {}
+    stripe = held[closed.round % len(held)]
+    blocks = stripe.count_blocks(Tier(config.model.max_tier))  # which every update has
+    rows = []
+    for update in open_contributions(config, store, closed, ours):
+        values_n = update.decode(stripe).expand()[:blocks].ravel()
+        rows.append(values_n[:: 1 + len(values_n) // _MAX_VALUES].astype(np.float64))
+    units_pn = _normalize(np.stack(rows))
+    cosines_p = (units_pn * _normalize(units_pn.sum(0) - units_pn)).sum(1)
+    return {
+        b.trainer: cosine for b, cosine in zip(closed.accepted, cosines_p.tolist(), strict=True)
+    }
+
+
+def _normalize(rows_pn: NDArray[np.float64]) -> NDArray[np.float64]:
+    norms_p1 = np.sqrt(np.square(rows_pn).sum(1, keepdims=True))
+    units_pn: NDArray[np.float64] = rows_pn / np.where(norms_p1 > 0, norms_p1, 1)
+    return units_pn
+
+
+class Suspicion:
+    """Watches the rounds for a trainer that harms the run."""
+
+    def __init__(self) -> None:
+        self._cosines: dict[PeerId, deque[float]] = {}
+        self._has_loss_jumped = False
+        self._rest_rounds, self._rests_until = _FIRST_REST_ROUNDS, 0
+
+    def on_loss_jump(self) -> None:
+        self._has_loss_jumped = True
+
+    def on_round(self, index: RoundIndex, cosines: Mapping[PeerId, float]) -> PeerId | None:
+        """Add the cosines of the trainers that this peer can audit; return a suspect, if any."""
+        self._cosines = {peer: self._cosines.get(peer, deque(maxlen=_STREAK)) for peer in cosines}
+        for peer, cosine in cosines.items():
+            self._cosines[peer].append(cosine)
+        suspects = [
+            peer
+            for peer, recent in self._cosines.items()
+            if self._has_loss_jumped or (len(recent) == _STREAK and max(recent) < 0)
+        ]
+        if not suspects or index < self._rests_until:
+            return None
+        self._has_loss_jumped, self._rests_until = False, index + self._rest_rounds
+        self._rest_rounds = min(2 * self._rest_rounds, _MAX_REST_ROUNDS)
+        return min(suspects, key=lambda peer: fmean(self._cosines[peer]))
+
+    def on_confirmed(self) -> None:
+        """Record that an audit has failed: a cheater may have company."""
+        self._rest_rounds = _FIRST_REST_ROUNDS

@@ -1,0 +1,1 @@
+"""Audits in the trainer process: replaying a round, its distance, and the precision self-test."""

@@ -1,0 +1,63 @@
+"""The distance between a published update p and its replay x.
+
+p is rounded, so the distance is the error that rounding does not explain:
+
+    distance^2 = sum_b w_b * (|p_b - x_b|^2 - |round(x_b) - x_b|^2) / sum_b w_b * |x_b|^2
+
+For a trainer that rounded x + e this is about |e| / |x|, whatever the bits. `round` takes the
+published grid of block b, unless that is much coarser than ours: a huge grid would explain
+anything. w_b = 1 / (|x_b|^2 + a floor), since the optimizers move small and large blocks alike.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+
+import numpy as np
+from numpy.typing import NDArray
+
+from psyche_p2p.codec import Quantized, Stripe, quantize
+from psyche_p2p.codec.grid import STEPS
+from psyche_p2p.ids import Tier
+from psyche_p2p.optim.optimizer import Tensors
+from psyche_p2p.train.step import pack_stripe
+
+FAR = 10.0
+"""The largest distance reported, which is also that of a header that contradicts the log."""
+_BLOCK_FLOOR = 0.1  # of the mean squared norm of a block
+
+
+def measure_distance(
+    published: Iterable[tuple[Stripe, Quantized]], replayed: Tensors, tier: Tier
+) -> float:
+    """Return how far a published update is from a replay in host memory, beyond its rounding."""
+    columns = [
+        _compare_blocks(
+            part, pack_stripe(replayed, stripe, tier).numpy(), stripe.count_values(tier)
+        )
+        for stripe, part in published
+    ]
+    excess_b, squares_b = np.concatenate(columns, axis=1)
+    if not squares_b.any():
+        return FAR if excess_b.any() else 0.0
+    weights_b = 1 / (squares_b + _BLOCK_FLOOR * squares_b.mean())
+    return min(FAR, math.sqrt((excess_b @ weights_b) / (squares_b @ weights_b)))
+
+
+def _compare_blocks(
+    theirs: Quantized, values_bk: NDArray[np.float32], counts_b: NDArray[np.float32]
+) -> NDArray[np.float64]:
+    """Return each block's unexplained squared error, and its squared norm."""
+    ours_b = quantize(values_bk, counts_b, theirs.bits).codes_b.astype(int)
+    codes_b = np.minimum(theirs.codes_b, ours_b + 1)  # an honest scale may be rounded the other way
+    if theirs.bits == 1:
+        rounded_bk = np.sign(values_bk) * STEPS[np.maximum(codes_b, ours_b - 1)][:, None]
+    else:
+        rounded_bk = np.round(values_bk / STEPS[codes_b][:, None]) * STEPS[codes_b][:, None]
+    error_bk, rounding_bk, squares_bk = (
+        np.square(part_bk, dtype=np.float64)
+        for part_bk in (theirs.expand() - values_bk, rounded_bk - values_bk, values_bk)
+    )
+    # a value that is closer than its rounding must not make up for another's error
+    return np.stack((np.maximum(error_bk - rounding_bk, 0).sum(1), squares_bk.sum(1)))

@@ -1,0 +1,296 @@
+"""Replaying a round of another trainer: its update, or its targets, must follow from the log.
+
+The auditor rebuilds the replicated state of that round, and runs the training step (`step.py`) in
+its own precision. If the result is further than `MIN_LIMIT` from the published one, it confirms:
+
+    distance = published against the fp32 replay
+    limit    = max(MIN_LIMIT, 4 * the bf16 replay against the fp32 one)
+
+A replay runs a few micro-batches at a time, between the peer's own rounds. Work of the peer's own
+kind uses its own model, and waits in host memory meanwhile; other work needs a second model.
+"""
+
+from __future__ import annotations
+
+import gc
+import time
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from functools import partial
+from typing import TypeVar
+
+import torch
+
+from psyche_p2p.blobs import read_dense, read_layout
+from psyche_p2p.codec import Quantized, Stripe
+from psyche_p2p.distill.loss import compute_gate
+from psyche_p2p.distill.targets import TeacherTargets, make_targets
+from psyche_p2p.errors import LocalError, ResourceError, StorageError
+from psyche_p2p.ids import PeerId
+from psyche_p2p.model.nn.gradients import Precision
+from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.model.spec.tiers import as_tier
+from psyche_p2p.optim.aggregation import list_stripes
+from psyche_p2p.optim.optimizer import Tensors
+from psyche_p2p.optim.replica import Replica
+from psyche_p2p.optim.working import WorkingCopy
+from psyche_p2p.train.audits.coroutine import Coroutine
+from psyche_p2p.train.audits.distance import FAR, measure_distance
+from psyche_p2p.train.devices.memory import (
+    choose_audit_device,
+    require_replay_memory,
+    return_freed_memory,
+)
+from psyche_p2p.train.gradients import GradientAccumulator
+from psyche_p2p.train.ipc.messages import Previous, Reexecute, Reexecuted, Suspended, Train, Work
+from psyche_p2p.train.ipc.rounds import read_update
+from psyche_p2p.train.state import TrainingState, open_beside
+from psyche_p2p.train.step import (
+    apply_round,
+    compute_update,
+    count_tokens,
+    load_start,
+    quantize_update,
+)
+from psyche_p2p.train.targets_io import load_student_batch
+from psyche_p2p.wire import BlobHeader
+
+MIN_LIMIT = 0.2
+"""A distance that always passes. Honest bf16 lies at about 0.04, and other data at 1.3."""
+_ROUTED_LIMIT = 0.75
+"""The least limit with experts: a trainer's rounding may flip routes where ours flips none."""
+_MARGIN, _LOCAL_STEPS_MARGIN = 4, 8
+"""The limit in units of our own bf16 error, which local steps amplify unevenly."""
+ResultT = TypeVar("ResultT")
+
+
+class AuditExecutor:
+    """The trainer process's side of audits, which holds at most one suspended replay."""
+
+    def __init__(self, state: TrainingState, clock: Callable[[], float] = time.monotonic) -> None:
+        self._state = state
+        self._clock = clock
+        self._call = Coroutine[Reexecuted](state.device, clock)
+        self._replay: Replay | None = None
+        self._earlier_samples = 0
+
+    @property
+    def samples(self) -> int:
+        """The samples replayed so far, from which a simulation computes the time."""
+        return self._earlier_samples + (self._replay.samples if self._replay else 0)
+
+    def run(self, command: Reexecute, precision: Precision) -> Reexecuted | Suspended:
+        """Run a replay for about the given time; a command that is not resumed begins another."""
+        if not command.is_resumed:
+            self._call.start(partial(self._run_whole, command, precision))
+        elif not self._call.is_suspended:
+            raise LocalError(f"no replay of round {command.work.round} is suspended")
+        self._state.working.release()
+        began_s = self._clock()
+        result = self._call.resume(command.seconds)
+        seconds = self._clock() - began_s
+        if result is not None:
+            return replace(result, seconds=seconds)
+        return Suspended(seconds, self._replay is not None and self._replay.is_confirming)
+
+    def _run_whole(self, command: Reexecute, precision: Precision) -> Reexecuted:
+        state = self._open(read_header(self._state, command.work))
+        state = replace(state, micro_batch=min(state.micro_batch, command.micro_batch))
+        self._replay = Replay(state, command.work, partial(self._pause, state))
+        try:
+            return self._replay.check(precision)
+        finally:
+            self._earlier_samples, self._replay = self.samples, None
+
+    def _open(self, header: BlobHeader) -> TrainingState:
+        """Return a model like that of the work's producer; another base gives other gradients."""
+        own, tier, helper = self._state, header.tier, header.helper
+        base = BasePrecision(header.base_precision or BasePrecision.FLOAT32)
+        if tier < own.tier:
+            raise ResourceError(f"work at tier {tier} takes more of the model than we hold")
+        require_replay_memory(own.config, tier)
+        is_like_ours = (tier, helper) == (own.tier, None) and type(own.working) is WorkingCopy
+        if is_like_ours and (own.base is None or own.base.form.precision is base):
+            parameters = dict(own.model.named_parameters())
+            return replace(own, working=WorkingCopy(parameters, own.config.optimizer.max_grad_norm))
+        gc.collect()
+        return_freed_memory(own.device)
+        device = choose_audit_device(*as_tier(own.config, tier, helper), own.device, base)
+        producer = PeerId(header.producer or "")
+        return open_beside(
+            replace(own, peer=producer, helper=helper, devices=(device,)), tier, base
+        )
+
+    def _pause(self, state: TrainingState) -> None:
+        """Give way if the time is up. The peer's own round overwrites its model meanwhile."""
+        if not self._call.is_due:
+            return
+        if state.model is not self._state.model:
+            self._call.suspend()
+            return
+        gate = state.model.suffix_gate
+        with state.working.parked():
+            self._call.suspend()
+        state.model.suffix_gate = gate
+
+
+def read_header(state: TrainingState, work: Work) -> BlobHeader:
+    """Return the header of the update to replay, or of its targets."""
+    header = read_layout(state.store.read(work.update.blob_hash)).header
+    if not work.is_targets:
+        return header
+    if header.targets_commitment is None:
+        raise StorageError(f"the update of round {work.round} had no targets")
+    return read_layout(state.store.read(header.targets_commitment.commitment.blob_hash)).header
+
+
+class Replay:
+    """One round's replay on a model like its producer's, which is overwritten.
+
+    `pause` is called between micro-batches and between applied rounds.
+    """
+
+    def __init__(
+        self, state: TrainingState, work: Work, pause: Callable[[], None] = lambda: None
+    ) -> None:
+        self._state = state
+        self._work = work
+        self._pause = pause
+        self.samples = 0
+        """The samples computed so far."""
+        self.is_confirming = False
+        """True once the first result was too far."""
+
+    def check(self, precision: Precision = Precision.FLOAT32) -> Reexecuted:
+        """Replay the work in this precision, and in the other as well if it is too far."""
+        header = read_header(self._state, self._work)
+        if self._work.is_targets:
+            return self._check_targets(header, precision)
+        return self._check_update(header, precision)
+
+    def _check_update(self, header: BlobHeader, precision: Precision) -> Reexecuted:
+        state, work = self._state, self._work
+        command = _recall_command(state, work, header)
+        data_bt = torch.as_tensor(state.samples.train_samples(command.batch)).to(state.device)
+        tokens_bt, loss = load_student_batch(state, command, data_bt)
+        named = None if command.previous is None else command.previous.blob
+        if (header.previous, header.tokens) != (named, count_tokens(tokens_bt)):
+            return Reexecuted(work.round, FAR, MIN_LIMIT)
+        stripes = list_stripes(state.config.model, work.closed.shard_count)
+        bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
+
+        def compute(precision: Precision) -> Tensors:
+            gradients = GradientAccumulator(
+                state.config,
+                state.model,
+                state.micro_batch,
+                lambda _: None,
+                precision,
+                pause=self._on_micro_batch,
+            )
+            state.working.dtype = precision.dtype
+            load_start(self._rebuild(header.param_round), command)
+            update = compute_update(state, command, gradients, tokens_bt, loss)
+            return {name: tensor.cpu() for name, tensor in update.items()}
+
+        def measure(theirs: Tensors | None, ours: Tensors) -> float:
+            parts: Iterable[tuple[Stripe, Quantized]]
+            if theirs is None:
+                parts = read_update(state.config, state.store, work.update.blob_hash)
+            else:
+                rounded = quantize_update(theirs, stripes, state.tier, command.bits, bound)
+                parts = zip(stripes, rounded, strict=True)
+            return measure_distance(parts, ours, state.tier)
+
+        margin = _LOCAL_STEPS_MARGIN if command.local_steps > 1 else _MARGIN
+        return self._judge(compute, measure, precision, margin)
+
+    def _check_targets(self, header: BlobHeader, precision: Precision) -> Reexecuted:
+        state, work, config = self._state, self._work, self._state.config
+        if not 0 <= work.round - header.param_round <= config.optimizer.pipeline_depth:
+            return Reexecuted(work.round, FAR, MIN_LIMIT)
+        command = _recall_command(state, work, read_header(state, replace(work, is_targets=False)))
+        data_bt = torch.as_tensor(state.samples.train_samples(command.batch)).to(state.device)
+        _, loss = load_student_batch(state, command, data_bt)
+        if loss is None:
+            raise StorageError(f"round {work.round} had no targets")
+        published = loss.targets
+
+        def compute(precision: Precision) -> TeacherTargets:
+            state.working.load(self._rebuild(header.param_round).masters)
+            state.model.suffix_gate = compute_gate(config.distillation, config.model, work.round)
+            return make_targets(
+                state.model,
+                data_bt,
+                config.distillation,
+                micro_batch=state.micro_batch,
+                precision=precision,
+                pause=self._on_micro_batch,
+            )
+
+        def measure(theirs: TeacherTargets | None, ours: TeacherTargets) -> float:
+            return min(FAR, (theirs or published).measure_distance(ours))
+
+        return self._judge(compute, measure, precision, _MARGIN)
+
+    def _judge(
+        self,
+        compute: Callable[[Precision], ResultT],
+        measure: Callable[[ResultT | None, ResultT], float],
+        precision: Precision,
+        margin: int,
+    ) -> Reexecuted:
+        """Apply the limit; `measure` takes None for the published result."""
+        results = {precision: compute(precision)}
+        if (distance := measure(None, results[precision])) <= MIN_LIMIT:
+            return Reexecuted(self._work.round, distance, MIN_LIMIT)
+        self.is_confirming = True
+        # bf16 even for a float32 model: ill-conditioning amplifies any rounding
+        results |= {other: compute(other) for other in Precision if other is not precision}
+        exact = results[Precision.FLOAT32]
+        has_experts = any("experts" in name for name, _ in self._state.model.named_modules())
+        rounding = measure(results[Precision.BFLOAT16], exact)
+        limit = max(_ROUTED_LIMIT if has_experts else MIN_LIMIT, margin * rounding)
+        return Reexecuted(self._work.round, measure(None, exact), min(limit, FAR))
+
+    def _rebuild(self, rounds: int) -> TrainingState:
+        """Return the state with a replica of its own, as it was after so many rounds."""
+        config, view = self._state.config, read_layout(self._state.store.read(self._work.snapshot))
+        replica = Replica(config.optimizer, config.model, self._state.tier)
+        replica.load(read_dense(view), view.header.tier, view.header.round)
+        state = replace(self._state, replica=replica)
+        for closed in self._work.earlier:
+            if replica.rounds == closed.round < rounds:
+                self._pause()
+                apply_round(state, closed)
+        if replica.rounds != rounds:
+            raise StorageError(f"the state after {rounds} rounds cannot be rebuilt here")
+        return state
+
+    def _on_micro_batch(self) -> None:
+        self.samples += self._state.micro_batch
+        self._pause()
+
+
+def _recall_command(state: TrainingState, work: Work, header: BlobHeader) -> Train:
+    """Return the command that the trainer had, with the teacher targets that witnesses verified."""
+    closed, signed, teacher, previous = work.closed, header.targets_commitment, None, None
+    if signed is not None:
+        teacher = read_layout(state.store.read(signed.commitment.blob_hash)).header.producer
+    if header.previous is not None:
+        before = next((past for past in work.earlier if past.round == closed.round - 1), None)
+        if before is None:
+            raise StorageError(f"round {closed.round - 1} is no longer in the local history")
+        own = (blob.blob_hash for blob in before.work if blob.trainer == header.producer)
+        previous = next((Previous(blob, before.learning_rate_bits) for blob in own), None)
+    return Train(
+        work.epoch,
+        closed.round,
+        work.update.batch,
+        closed.learning_rate_bits,
+        teacher,
+        signed,
+        local_steps=closed.local_steps,
+        bits=closed.bits,
+        previous=previous,
+    )
