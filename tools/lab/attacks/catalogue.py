@@ -51,8 +51,6 @@ class Attack(Enum):
     """Attests to false parameter roots."""
     BAD_TEACHER = "bad-teacher"
     """Publishes invalid teacher targets."""
-    FRAMING_WITNESS = "framing-witness"
-    """Refuses valid targets and accepts invalid ones."""
     FALSE_SIZE = "false-size"
     """Commits to a size that its blob does not have."""
     LATE_FREE_RIDER = "late-free-rider"
@@ -63,18 +61,12 @@ class Attack(Enum):
     """Joins epochs, then sends nothing."""
     FALSE_WORK = "false-work"
     """Submits well-formed updates that fail an audit."""
-    LATE_FALSE_WORK = "late-false-work"
-    """Like `FALSE_WORK`, but only in the second half of each audit interval."""
-    UNAUDITABLE_WORK = "unauditable-work"
-    """Submits updates that no peer can re-execute."""
     RUNAWAY = "runaway"
-    """Like `FALSE_WORK`, but withdraws and goes silent as soon as it is accused."""
+    """Like `FALSE_WORK`, but withdraws or equivocates once accused, and goes silent."""
     FALSE_ACCUSER = "false-accuser"
-    """Accuses every peer that it audits."""
-    OBSTRUCTING_JUDGE = "obstructing-judge"
-    """Withholds its verdicts, passes anything, abstains, or calls the work unauditable."""
-    FALSE_JUDGE = "false-judge"
-    """Inverts its verdicts as a juror."""
+    """Accuses every peer that it audits, and signs every accusation."""
+    FALSE_PASS = "false-pass"
+    """Passes all work that it audits, and signs no accusation."""
     WITHHELD_PIECES = "withheld-pieces"
     """Serves pieces of its update to no peer, to one reducer, or to all but their reducers."""
     FALSE_RECEIPT = "false-receipt"
@@ -129,8 +121,12 @@ class Attack(Enum):
     """Predicts none of its batch's tokens, which gives the zero update of an honest trainer."""
     NEGATED = "negated"
     """Negates its update, which stays valid."""
-    RESAMPLED_ROLLOUTS = "resampled-rollouts"
-    """Samples a teacher's on-policy rollouts with another round's seed."""
+    CONSTANT_PUSH = "constant-push"
+    """Submits the same direction in every round, as large as the norm bound allows."""
+    BACKDOOR = "backdoor"
+    """Trains on samples that teach the model to answer a trigger with a fixed text."""
+    FALSE_TARGETS = "false-targets"
+    """Teaches with well-formed targets that are not its model's."""
 
 
 def _span(first: Attack, last: Attack) -> tuple[Attack, ...]:
@@ -145,8 +141,8 @@ ON_REAL_PEERS = (
     Attack.STRAGGLER,
     Attack.FALSE_SIZE,
     Attack.SILENT_ONCE_WARM,
-    Attack.LATE_FALSE_WORK,
-    *_span(Attack.JOIN_FLOOD, Attack.RESAMPLED_ROLLOUTS),
+    Attack.FALSE_ACCUSER,
+    *_span(Attack.JOIN_FLOOD, Attack.FALSE_TARGETS),
     Attack.EQUIVOCATING_TRAINER,
     Attack.BAD_TEACHER,
     Attack.FALSE_PARAMETERS,
