@@ -12,14 +12,16 @@ from typing import Any
 from psyche_p2p.config import canonical_bytes
 from psyche_p2p.coordinator import compute_quorum, encode_state, proposer_order, state_root
 from psyche_p2p.coordinator.assignment import open_rounds
+from psyche_p2p.coordinator.audits import list_judges
 from psyche_p2p.coordinator.shares import Cost, divide
 from psyche_p2p.coordinator.state.committee import score
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.coordinator.state.schedule import compute_batch_size, compute_learning_rate_bits
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, public_key_from_peer_id
-from psyche_p2p.wire import Role, encode
+from psyche_p2p.wire import Phase, Role, encode
 from psyche_p2p.wire.records import Slot
+from tests.support.coordinator.audits import make_verdict, record
 from tests.support.coordinator.world import World, identity, make_config, make_genesis, make_join
 
 PATH = Path(__file__).with_name("vectors.json")
@@ -56,7 +58,7 @@ def compute_vectors() -> dict[str, Any]:
         "schedules": [_schedule(**schedule) for schedule in _SCHEDULES],
         "batch_ramp": {str(index): compute_batch_size(rules, index) for index in range(0, 100, 9)},
         "run": _run(World.start(CONFIG, JOINS)),
-        "run_with_bad_targets": _run(_world_with_bad_targets()),
+        "run_with_a_rewind": _run(World.start(CONFIG, JOINS), cheat=identity(2).peer_id),
     }
 
 
@@ -136,18 +138,17 @@ def _schedule(**schedule: Any) -> dict[str, Any]:
     }
 
 
-def _world_with_bad_targets() -> World:
-    """Start a run with one teacher whose targets are always refused, until it is dropped."""
-    world = World.start(CONFIG, JOINS)
-    world.bad_teachers = {identity(3).peer_id}
-    return world
-
-
-def _run(world: World) -> dict[str, Any]:
+def _run(world: World, cheat: PeerId | None = None) -> dict[str, Any]:
     """A whole run, block by block: each block's bytes and the state root it must reach."""
     genesis_state = encode_state(world.state)
     blocks: list[dict[str, Any]] = []
-    while world.step() or world.state.phase.name != "FINISHED":
+    while world.state.phase is not Phase.FINISHED:
+        if cheat and world.state.closed_count == 3:
+            verdict = make_verdict(cheat, 2, tier=2, is_failed=True)
+            record(world, sorted(list_judges(world.state, cheat, verdict.tier))[:3], verdict)
+            cheat = None
+        else:
+            world.step()
         world.wait(1)
         if len(blocks) < len(world.blocks):
             block = world.blocks[-1]

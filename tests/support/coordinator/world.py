@@ -34,7 +34,6 @@ from psyche_p2p.coordinator import (
     warm_statement,
 )
 from psyche_p2p.coordinator.log_format import LogHead, sign_genesis
-from psyche_p2p.coordinator.refusals import refusal_of
 from psyche_p2p.coordinator.rounds import count_awaited
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
@@ -52,7 +51,6 @@ from psyche_p2p.ids import (
 from psyche_p2p.wire import (
     Attestation,
     AttestedBlob,
-    AuditOutcome,
     Block,
     Capabilities,
     Commitment,
@@ -223,9 +221,9 @@ class World:
     busy: set[PeerId] = field(default_factory=set)
     """Trainers that are not done with their batch yet, but witness."""
     bad_teachers: set[PeerId] = field(default_factory=set)
-    """Tier-0 trainers that produce invalid targets, and are otherwise honest."""
+    """Teachers whose students get no valid targets, and so deliver nothing."""
     cheats: set[PeerId] = field(default_factory=set)
-    """Trainers whose updates are delivered, but pass no probation audit."""
+    """Trainers whose updates are delivered, but pass no audit on probation."""
     pool: Statements = field(default_factory=Statements)
     most_held_ms: dict[RoundIndex, int] = field(default_factory=dict)
     """By round, the time at which all but f of its updates were first seen."""
@@ -290,7 +288,6 @@ class World:
             warm=self.pool.warm + self._warm(),
             commitments=self.pool.commitments + self._commitments(),
             attestations=self.pool.attestations + self._attestations(),
-            refusals=self.pool.refusals + self._refusals(),
             verdicts=self.pool.verdicts + self._passing_verdicts(),
         )
 
@@ -314,11 +311,14 @@ class World:
         return [peer for peer in peers if peer not in self.dead]
 
     def _passing_verdicts(self) -> tuple[Signed, ...]:
+        """Return every live voter's pass of the last round's honest work on probation."""
         return tuple(
-            self.sign(audit.auditor, Verdict(audit.peer, audit.first_round, AuditOutcome.PASS))
-            for audit in self.state.audits
-            if audit.is_trial and audit.auditor not in self.dead
-            if audit.peer not in self.cheats
+            self.sign(voter.peer, Verdict(blob.trainer, closed.round, member.join.tier))
+            for closed in self.state.closed_rounds[-1:]
+            for blob in closed.probation
+            if blob.trainer not in self.cheats and (member := self.state.find_member(blob.trainer))
+            for voter in self.state.voters
+            if voter.peer not in self.dead
         )
 
     def _warm(self) -> tuple[Signed, ...]:
@@ -332,9 +332,7 @@ class World:
 
     def _commitments(self) -> tuple[Signed, ...]:
         opened = self.state.head_round
-        if opened is None:
-            return ()
-        return (*self._contributions(opened), *self._bad_targets(opened))
+        return () if opened is None else self._contributions(opened)
 
     def _contributions(self, opened: OpenRound) -> tuple[Signed, ...]:
         """Return the live trainers' commitments; students of bad teachers have none."""
@@ -348,26 +346,6 @@ class World:
     def _commitment(self, opened: OpenRound, slot: Slot) -> Commitment:
         made = make_commitment(self.state, opened, slot)
         return replace(made, tokens_per_s=self.speeds.get(slot.trainer, made.tokens_per_s))
-
-    def _bad_targets(self, opened: OpenRound) -> tuple[Signed, ...]:
-        """Return the bad teachers' commitments."""
-        return tuple(
-            self.sign(slot.teacher, make_targets_commitment(self.state, opened, slot))
-            for slot in opened.slots
-            if slot.teacher in self.bad_teachers and slot.teacher not in self.dead
-        )
-
-    def _refusals(self) -> tuple[Signed, ...]:
-        """Return the refusals of bad targets by every live witness except the bad teachers."""
-        opened = self.state.head_round
-        if opened is None:
-            return ()
-        return tuple(
-            self.sign(witness, refusal_of(targets.message, targets.sender))
-            for targets in self._bad_targets(opened)
-            for witness in self._alive(opened.committee)
-            if witness not in self.bad_teachers
-        )
 
     def _attestations(self) -> tuple[Signed, ...]:
         opened = self.state.head_round

@@ -83,6 +83,7 @@ def _hashes() -> dict[str, str]:
 
 def _messages() -> list[Any]:
     block_hash = BlockHash(b"\x22" * 32)
+    trainer, student = (Identity.from_seed(bytes([number]) * 32).peer_id for number in (2, 3))
     return [
         wire.Commitment(
             epoch=EpochIndex(1),
@@ -105,16 +106,8 @@ def _messages() -> list[Any]:
         wire.Vote(Height(9), View(0), wire.VoteStep.PRECOMMIT, block_hash),
         wire.Vote(Height(9), View(1), wire.VoteStep.PREVOTE, None),
         wire.Withdraw(EpochIndex(2), "going home", 1_700_000_000_000),
-        wire.Refusal(
-            epoch=EpochIndex(1),
-            round=RoundIndex(300),
-            batch=BatchInterval(4096, 4100),
-            teacher=Identity.from_seed(b"\x02" * 32).peer_id,
-            blob_hash=BlobHash(b"\x33" * 32),
-        ),
-        wire.Verdict(
-            Identity.from_seed(b"\x02" * 32).peer_id, RoundIndex(288), wire.AuditOutcome.FAIL
-        ),
+        wire.Verdict(trainer, RoundIndex(288), Tier(0)),
+        wire.Verdict(trainer, RoundIndex(288), Tier(1), student, is_failed=True),
     ]
 
 
