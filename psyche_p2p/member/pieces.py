@@ -68,7 +68,7 @@ class Pieces:
         self._actions = actions
         self._weak = list_weak(state)
         self._places = {(slot.batch, slot.trainer): i for i, slot in enumerate(opened.slots)}
-        self._expected = _to_bits(list_expected(state, opened, ())[1])
+        self._expected = _to_bits(list_expected(state, opened)[1])
         self._related: dict[PeerId, int] = {}
         """The slots of each principal's machines, for which its own receipt counts for nothing."""
         for place, slot in enumerate(opened.slots):
