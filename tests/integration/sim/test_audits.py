@@ -1,88 +1,138 @@
-"""False work, false accusations and false verdicts against the production member."""
+"""False work, false verdicts and rewinds against the production member.
+
+In every run the monitor checks that the surviving rounds train each sample once, without a
+convict's failed round, and that all peers have one root.
+"""
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 from lab.attacks.catalogue import Attack
-from lab.sim.schedule import Schedule
+from lab.sim.byzantine import ByzantinePeer
+from lab.sim.duties import stub_param_roots
+from lab.sim.network import LinkModel
+from lab.sim.schedule import Fault, FaultKind, OrderKind, Schedule
 from lab.sim.world import World
 
-from psyche_p2p.coordinator.audits import MAX_FALSE_ACCUSATIONS
-from psyche_p2p.wire.records import Account
+from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.audits import list_unaudited
+from psyche_p2p.coordinator.state.payouts import count_points
 
-ATTACKERS = (1, 4)
-
-
-def play(
-    *attacks: Attack, interval: int = 1, abstainers: tuple[int, ...] = ()
-) -> tuple[World, list[Account]]:
-    """Run with every round audited; return the world and the attackers' accounts."""
-    byzantine = tuple((index, attacks) for index in ATTACKERS)
-    world = World(
-        Schedule(
-            seed=3,
-            peers=7,
-            rounds=20,
-            byzantine=byzantine,
-            audit_interval_rounds=interval,
-            abstainers=abstainers,
-        )
-    )
-    result = world.run(200_000)
-    assert result.violations == ()
-    assert result.is_finished
-    accounts = [world.peers[0].state.find_account(world.peer_id(index)) for index in ATTACKERS]
-    return world, [account for account in accounts if account is not None]
+LINKS = LinkModel(latency_ms=20, jitter_ms=5)
+BATCH_MS = 500
+ORDER_MS = 38_000
+"""After the rewind points of rounds 32 and 64, at `BATCH_MS` a round."""
 
 
-@pytest.mark.parametrize(
-    "others", [(), (Attack.FALSE_JUDGE,), (Attack.FALSE_ACCUSER,), (Attack.OBSTRUCTING_JUDGE,)]
-)
-def test_false_work_is_ejected_despite_colluders(
-    others: tuple[Attack, ...],
+def finish(world: World) -> State:
+    """Run to the end, and return the first peer's state."""
+    result = world.run(600_000)
+    assert (result.violations, result.is_finished) == ((), True)
+    return world.peers[0].state
+
+
+def make_world(peers: int, rounds: int, *attacks: Attack, count: int = 1, seed: int = 0) -> World:
+    """Set up a run whose last `count` peers attack, and in which audits get half of the time."""
+    byzantine = tuple((index, attacks) for index in range(peers - count, peers))
+    return World(Schedule(seed, peers, rounds, LINKS, byzantine, audit_fraction=0.5))
+
+
+def list_workers(world: World) -> set[int]:
+    """Return the peers with an update in the final weights."""
+    closed = {each for state in world.peers[0].disk.states for each in state.closed_rounds}
+    kept = (each for each in closed if each.round in world.monitor.surviving)
+    return {world.index_of(update.trainer) for each in kept for update in each.accepted}
+
+
+@pytest.mark.parametrize("others", [(), (Attack.FALSE_PASS,), (Attack.FALSE_ACCUSER,)], ids=str)
+def test_false_work_is_ejected_and_undone_despite_a_colluder(others: tuple[Attack, ...]) -> None:
+    world = make_world(7, 10, Attack.FALSE_WORK, *others, count=2)
+    assert len(+count_points(finish(world))) == 5
+    assert list_workers(world) == set(range(5))
+
+
+@pytest.mark.parametrize("seed", [0, 1], ids=["equivocates", "withdraws"])
+def test_cheater_that_runs_away_when_accused_keeps_no_update_and_no_point(seed: int) -> None:
+    world = make_world(4, 10, Attack.RUNAWAY, seed=seed)
+    assert count_points(finish(world))[world.peer_id(3)] == 0
+    assert list_workers(world) == {0, 1, 2}
+
+
+def test_two_colluders_among_six_voters_eject_no_honest_peer() -> None:
+    world = make_world(6, 20, Attack.FALSE_ACCUSER, Attack.FALSE_PASS, count=2)
+    state = finish(world)
+    assert [len(accusation.signers) for accusation in state.accusations] == [2, 2]
+    assert (len(state.voters), state.rewinds, world.monitor.convicts) == (6, (), {})
+
+
+def test_founder_of_an_owned_run_convicts_the_only_other_trainer_alone() -> None:
+    cheating = Schedule(0, 2, 10, LINKS, ((1, (Attack.FALSE_WORK,)),), audit_fraction=0.5)
+    world = World(replace(cheating, orders=((1, OrderKind.REPEAT),)))
+    finish(world)
+    assert list_workers(world) == {0}
+
+
+@pytest.mark.parametrize("peers", [2, 4])
+def test_equivocating_in_the_last_round_changes_nothing_in_the_model(peers: int) -> None:
+    world = make_world(peers, 24)
+
+    def watch() -> None:
+        attacker = world.peers[-1]
+        assert isinstance(attacker, ByzantinePeer)
+        if attacker.state.closed_count < 23:
+            world.loop.call_at(world.loop.now_ms + 10, watch)
+        else:
+            attacker.equivocate()
+
+    world.loop.call_at(0, watch)
+    state = finish(world)
+    assert [account.peer for account in state.accounts if account.is_banned] == [
+        world.peer_id(peers - 1)
+    ]
+    assert (state.rewinds, state.param_roots) == ((), stub_param_roots(state.closed_count))
+    assert all(len(world.monitor.surviving[index]) == peers for index in range(23))
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_free_rider_that_claims_a_hundredfold_speed_is_paid_nothing(seed: int) -> None:
+    """Its batches are so large that few routine audits end before the budget is spent."""
+    speeds, byzantine = (4000,) * 4 + (400_000,), ((4, (Attack.FALSE_WORK,)),)
+    world = World(Schedule(seed, 5, 96, LINKS, byzantine, speeds=speeds, samples=64))
+    assert set(+count_points(finish(world))) == set(map(world.peer_id, range(4)))
+    assert list_workers(world) == set(range(4))
+
+
+@pytest.mark.parametrize("tiers", [(0,), (0, 1, 1)], ids=str)
+def test_founder_that_no_member_can_audit_finishes_is_named_and_is_paid(
+    tiers: tuple[int, ...],
 ) -> None:
-    world, byzantine = play(Attack.FALSE_WORK, *others)
-    assert [account.is_banned for account in byzantine] == [True, True]
-    assert world.monitor.judged == {account.peer for account in byzantine}
+    world = World(Schedule(0, len(tiers), 12, LINKS, tiers=tiers))
+    state = finish(world)
+    assert list_unaudited(state) == [world.peer_id(0)]
+    assert sum(account.points > 0 for account in state.accounts) == len(tiers)
 
 
-def test_late_false_work_is_convicted_despite_a_colluder_and_a_judge_without_memory() -> None:
-    _, byzantine = play(Attack.LATE_FALSE_WORK, Attack.FALSE_JUDGE, interval=4, abstainers=(2,))
-    assert all(account.failed_round is not None for account in byzantine)
+@pytest.mark.parametrize(("forgetful", "points"), [((1, 2), [64]), ((0, 1, 2), [64, 32, 0])])
+def test_rewind_goes_further_back_only_if_no_peer_has_the_snapshot(
+    forgetful: tuple[int, ...], points: list[int]
+) -> None:
+    loss = Fault(FaultKind.LOSE_SNAPSHOTS, ORDER_MS, 0, forgetful)
+    schedule = Schedule(0, 3, 80, LINKS, faults=(loss,), batch_ms=BATCH_MS)
+    state = finish(World(replace(schedule, orders=((ORDER_MS, OrderKind.REWIND),))))
+    assert [rewind.to_round for rewind in state.rewinds] == points
 
 
-def test_unauditable_work_counts_against_its_trainer_without_a_conviction() -> None:
-    world, byzantine = play(Attack.UNAUDITABLE_WORK)
-    assert [account.is_suspect for account in byzantine] == [True, True]
-    assert world.monitor.judged == set()
-
-
-def test_withdrawing_after_a_failed_audit_forfeits_points() -> None:
-    _, byzantine = play(Attack.RUNAWAY)
-    assert all(
-        account.failed_round is not None and account.epoch_points == 0 for account in byzantine
+def test_sharded_run_rewinds_while_one_peer_restarts_and_another_joins() -> None:
+    order_ms = ORDER_MS - 32 * BATCH_MS
+    faults = (
+        Fault(FaultKind.CRASH, order_ms + 1000, 1500, (1,), after_effects=3),
+        Fault(FaultKind.LOSE_DISK, 0, order_ms + 1500, (8,)),
     )
-
-
-def test_false_accusers_convict_no_peer_and_lose_their_audits() -> None:
-    world, byzantine = play(Attack.FALSE_ACCUSER, Attack.FALSE_JUDGE)
-    assert all(account.false_accusations >= MAX_FALSE_ACCUSATIONS for account in byzantine)
-    assert world.monitor.judged == {account.peer for account in byzantine}
-    last = world.peers[0].disk.states[-3].audits
-    assert last
-    assert {audit.auditor for audit in last}.isdisjoint(account.peer for account in byzantine)
-
-
-def test_four_peers_are_too_few_to_convict() -> None:
-    """Three jurors cannot tell which of them is Byzantine."""
-    world = World(
-        Schedule(
-            seed=3,
-            peers=4,
-            rounds=8,
-            byzantine=((1, (Attack.FALSE_WORK,)),),
-            audit_interval_rounds=1,
-        )
-    )
-    assert world.run(100_000).is_finished
-    assert world.monitor.judged == set()
+    schedule = Schedule(0, 9, 48, LINKS, faults=faults, newcomers=1, has_delegates=True)
+    orders = ((order_ms, OrderKind.REWIND),)
+    world = World(replace(schedule, orders=orders, group_size=4, batch_ms=BATCH_MS))
+    assert [rewind.to_round for rewind in finish(world).rewinds] == [32]
+    assert world.shards.counts["true sums settled"]
+    assert (list_workers(world), world.monitor.diverged) == (set(range(9)), [])

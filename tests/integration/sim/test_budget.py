@@ -18,7 +18,6 @@ PAIR = Schedule(
     links=LinkModel(latency_ms=20, jitter_ms=5),
     speeds=(SPEED,) * 2,
     samples=BATCH,
-    audit_interval_rounds=4,
 )
 
 

@@ -23,7 +23,7 @@ from psyche_p2p.coordinator import (
     epochs,
     membership,
     proposal,
-    refusals,
+    rewinds,
     rounds,
     transition,
 )
@@ -32,7 +32,7 @@ from psyche_p2p.coordinator.state import payouts
 from psyche_p2p.coordinator.state import replicated as state
 from psyche_p2p.coordinator.state.signed import require_signed
 from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import View
+from psyche_p2p.ids import RoundIndex, View
 from psyche_p2p.wire import Attestation
 from tests.unit.consensus import test_agreement, test_chain, test_recovery
 
@@ -126,7 +126,16 @@ def _pay() -> None:
     _simulate(seeds=1, rounds=12, orders=orders)
 
 
-def _vest_at_once(state: State) -> State:
+def _rewind() -> None:
+    _simulate(seeds=1, peers=1, rounds=48, orders=((20_000, OrderKind.REWIND),))
+
+
+def _rewind_once(settled: State) -> State:
+    is_due = settled.closed_count == 2 and not settled.rewinds
+    return state.note_enough(rewinds.order_rewind(settled, RoundIndex(0)) if is_due else settled)
+
+
+def _vest_at_once(state: State, _held: object) -> State:
     hasty = replace(state, rules=replace(state.rules, vesting_epochs=0))
     return replace(membership.vest_points(hasty), rules=state.rules)
 
@@ -196,25 +205,24 @@ DEFECTS = (
         _simulate_attacker(Attack.FALSE_PARAMETERS),
     ),
     Defect(
-        "a teacher named without a quorum",
-        ((refusals, "compute_quorum", lambda _size: 1),),
-        lambda: _simulate(
-            seeds=3,
-            tiers=(0, 0, 1, 1),
-            is_distilling=True,
-            byzantine=((1, (Attack.FRAMING_WITNESS,)),),
-        ),
+        "an accusation taken for a proof",
+        ((audits, "is_convicting", lambda _state, _verdict, _signers: True),),
+        lambda: _simulate(seeds=1, byzantine=((1, (Attack.FALSE_ACCUSER,)),)),
     ),
     Defect(
-        "an accusation taken for a proof",
-        ((audits, "compute_quorum", lambda _size: 1),),
-        lambda: _simulate(
-            seeds=2,
-            peers=5,
-            rounds=6,
-            audit_interval_rounds=1,
-            byzantine=((1, (Attack.FALSE_ACCUSER,)),),
-        ),
+        "a conviction undoes nothing",
+        ((audits, "order_rewind", lambda state, _target: state),),
+        lambda: _simulate(seeds=1, byzantine=((1, (Attack.FALSE_WORK,)),)),
+    ),
+    Defect(
+        "a rewind without a cause",
+        ((transition, "note_enough", _rewind_once),),
+        _rewind,
+    ),
+    Defect(
+        "a rewind skips the samples that were in flight",
+        ((rewinds, "trim_returned", lambda state: replace(state, returned_batches=())),),
+        _rewind,
     ),
     Defect(
         "certificates not checked",

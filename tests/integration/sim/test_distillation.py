@@ -1,4 +1,4 @@
-"""Distillation: a teacher of invalid targets is blamed, and false refusals are ignored."""
+"""Distillation: students train on valid targets only, and are not blamed for a bad teacher."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from lab.sim.network import LinkModel
 from lab.sim.schedule import Schedule, random_schedule
 from lab.sim.world import World
 
-from psyche_p2p.coordinator import State, apply
+from psyche_p2p.coordinator import State
 from psyche_p2p.wire.records import MemberStatus
 
 ROUNDS = 8
@@ -34,18 +34,13 @@ def run(
 
 
 def states_of(world: World) -> list[State]:
-    """Replay all states of the first honest peer."""
-    honest = next(peer for peer in world.peers if peer.is_honest)
-    states = [world.genesis]
-    for decided in honest.disk.decided:
-        states.append(apply(states[-1], decided.block, world.notary.verify))
-    return states
+    """Return all states of the first honest peer."""
+    return next(peer for peer in world.peers if peer.is_honest).disk.states
 
 
 @pytest.mark.parametrize("tiers", [(0, 1), (0, 0, 1, 1), (0, 0, 1, 2, 2, 1, 0)], ids=str)
 def test_all_students_contribute_in_every_round(tiers: tuple[int, ...]) -> None:
     world = run(tiers)
-    assert world.monitor.named == set()
     closed = {
         settled.round: settled for state in states_of(world) for settled in state.closed_rounds
     }
@@ -59,17 +54,17 @@ def test_all_students_contribute_in_every_round(tiers: tuple[int, ...]) -> None:
     [
         ((0, 0, 1, 1), (0,)),
         ((0, 0, 0, 1, 1, 1, 2), (0, 2)),
-        ((0, 1, 1, 1), (0,)),  # the only teacher: it is blamed in every round, and stays
+        ((0, 1, 1, 1), (0,)),  # the only teacher: its students give up
     ],
 )
-def test_bad_teacher_is_blamed_and_its_students_are_not(
+def test_students_report_a_bad_teacher_and_are_not_blamed(
     tiers: tuple[int, ...], byzantine: tuple[int, ...], links: LinkModel
 ) -> None:
     world = run(tiers, tuple((index, (Attack.BAD_TEACHER,)) for index in byzantine), links)
     culprits = {world.peer_id(index) for index in byzantine}
-    assert world.monitor.named
-    assert world.monitor.named <= culprits
+    assert world.accused == culprits
     if links is SLOW:
+        assert bool(world.untaught) == (tiers.count(0) == 1)
         blamed = {
             member.peer
             for state in states_of(world)
@@ -77,28 +72,6 @@ def test_bad_teacher_is_blamed_and_its_students_are_not(
             if member.missed_rounds or member.status is not MemberStatus.ACTIVE
         }
         assert blamed <= culprits
-
-
-@pytest.mark.parametrize("links", [SLOW, LOSSY], ids=["slow", "lossy"])
-@pytest.mark.parametrize(
-    ("tiers", "byzantine"),
-    [
-        ((0, 0, 1, 1), (2,)),  # the student itself
-        ((0, 0, 0, 1, 1, 1, 2), (4, 6)),  # two students, or two witnesses
-        ((0, 0, 0, 1, 1, 1, 2), (0, 5)),  # another teacher and a student
-    ],
-)
-def test_false_refusals_blame_no_teacher(
-    tiers: tuple[int, ...], byzantine: tuple[int, ...], links: LinkModel
-) -> None:
-    world = run(tiers, tuple((index, (Attack.FRAMING_WITNESS,)) for index in byzantine), links)
-    assert world.monitor.named == set()
-
-
-def test_bad_teacher_is_blamed_despite_a_colluding_witness() -> None:
-    byzantine = ((0, (Attack.BAD_TEACHER,)), (3, (Attack.FRAMING_WITNESS,)))
-    world = run((0, 0, 0, 1, 1, 1, 2), byzantine)
-    assert world.monitor.named == {world.peer_id(0)}
 
 
 def test_random_schedules_distil_too() -> None:
@@ -111,4 +84,3 @@ def test_random_schedules_distil_too() -> None:
         for attack in several
     ]
     assert attacks.count(Attack.BAD_TEACHER) > 5
-    assert attacks.count(Attack.FRAMING_WITNESS) > 5

@@ -36,7 +36,7 @@ def play(
         byzantine=tuple((index, attacks) for index in range(founders, peers) if attacks),
         tiers=tiers,
         newcomers=newcomers,
-        audit_interval_rounds=4,
+        audit_fraction=0.25,
         epoch_s=10.0 if epochs > 1 else 1000.0,
     )
     world = World(schedule)

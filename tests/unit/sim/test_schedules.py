@@ -40,11 +40,14 @@ def test_invariants_hold_in_small_networks(batch: int) -> None:
         require_no_violation(seed, None, None, LIMIT_MS)
 
 
-def test_invariants_hold_through_convictions() -> None:
-    worlds = [World(conviction_schedule(seed)) for seed in range(max(3, COUNT // BATCHES))]
+@pytest.mark.parametrize(("rounds", "count"), [(4, max(6, COUNT // 10)), (40, max(1, COUNT // 25))])
+def test_runs_keep_the_invariants_and_finish_through_rewinds(rounds: int, count: int) -> None:
+    worlds = [World(conviction_schedule(seed, rounds)) for seed in range(count)]
     for world in worlds:
-        assert world.run(LIMIT_MS).violations == (), f"--convictions --seed {world.schedule.seed}"
-    assert any(world.monitor.convictions for world in worlds)
+        result = world.run(5 * LIMIT_MS)
+        again = f"tools/sim --random --convictions --rounds {rounds} --seed {world.schedule.seed}"
+        assert (result.violations, result.is_finished) == ((), True), again
+    assert any(world.peers[0].state.rewinds for world in worlds)
 
 
 @pytest.mark.slow

@@ -9,6 +9,7 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -76,7 +77,7 @@ def _indices(_context: click.Context, _option: click.Parameter, value: str) -> t
     "--convictions",
     "kind",
     flag_value="convictions",
-    help="With --random: short runs of 4 to 7 peers, aimed at convictions.",
+    help="With --random: runs of 4 to 9 peers, aimed at convictions and rewinds.",
 )
 @click.option(
     "--shards",
@@ -174,11 +175,14 @@ def _search(seeds: range, draw: Callable[[int], Schedule], kind: str) -> int:
 
 def _find_features(world: World, result: Result) -> dict[str, int]:
     """Return 1 for each thing that really happened in a run, and 0 for the others."""
-    monitor = world.monitor
+    monitor, rewinds = world.monitor, max((peer.state.rewinds for peer in world.peers), key=len)
     features = {
         "finished": result.is_finished,
-        "with a conviction": monitor.convictions,
-        "with several convictions": monitor.convictions.total() > 1,
+        "with a conviction": monitor.convicts,
+        "with several convictions": len(monitor.convicts) > 1,
+        "with a rewind": rewinds,
+        "with a rewind to a later point": any(rewind.to_round for rewind in rewinds),
+        "with a second rewind at once": any(b.round == a.round + 1 for a, b in pairwise(rewinds)),
         "with an order of the owner": any(peer.state.owner_nonce for peer in world.peers),
         "with a restart": any(peer.incarnation > 1 for peer in world.peers),
         "with a payout": any(peer.state.payouts for peer in world.peers),

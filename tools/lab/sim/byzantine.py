@@ -29,7 +29,6 @@ from psyche_p2p.member.inputs import BlobHeld, LeaveRequested
 from psyche_p2p.member.member import Keys
 from psyche_p2p.wire import (
     Attestation,
-    AuditOutcome,
     Block,
     Commitment,
     Envelope,
@@ -41,7 +40,7 @@ from psyche_p2p.wire import (
 )
 from psyche_p2p.wire.commands import CloseRound, Contribution
 from psyche_p2p.wire.messages import Recount, WarmupDone
-from psyche_p2p.wire.records import Audit, OpenRound, Slot
+from psyche_p2p.wire.records import OpenRound, Slot
 
 FLOOD_INTERVAL_MS = 400
 LAST_MS = 700
@@ -97,22 +96,11 @@ class ByzantinePeer(SimPeer):
         else:
             super().perform(effect)
 
-    def accepts_targets(self, blob: BlobHash) -> bool:
-        is_good = super().accepts_targets(blob)
-        return not is_good if Attack.FRAMING_WITNESS in self._attacks else is_good
-
     def make_commitment(self, train: Train) -> Commitment:
         """Return the commitment as the active attacks alter it."""
         honest = super().make_commitment(train)
-        work, interval = (
-            (self.keys.peer, train.opened.round),
-            self.state.rules.audit_interval_rounds,
-        )
-        is_late = Attack.LATE_FALSE_WORK in self._attacks and work[1] % interval >= interval // 2
-        if is_late or self._attacks.intersection((Attack.FALSE_WORK, Attack.RUNAWAY)):
-            self.world.false_work.add(work)
-        if Attack.UNAUDITABLE_WORK in self._attacks:
-            self.world.unauditable_work.add(work)
+        if self._attacks.intersection((Attack.FALSE_WORK, Attack.RUNAWAY)):
+            self.world.false_work.add((self.keys.peer, train.opened.round))
         if Attack.WITHHELD_PIECES in self._attacks:
             self._data.withhold(honest.blob_hash, self.state, train.opened.round)
         if Attack.COPYING_TRAINER in self._attacks:
@@ -135,16 +123,13 @@ class ByzantinePeer(SimPeer):
             self.world.bad_targets.add(commitment.blob_hash)
         return commitment
 
-    def judge(self, audit: Audit) -> AuditOutcome | None:
-        outcome, is_auditor = super().judge(audit), audit.auditor == self.keys.peer
-        if Attack.OBSTRUCTING_JUDGE in self._attacks:
-            choices = (None, *(said for said in AuditOutcome if said is not AuditOutcome.FAIL))
-            return choices[(audit.seed[0] + self.index) % len(choices)]
-        if is_auditor and Attack.FALSE_ACCUSER in self._attacks:
-            return AuditOutcome.FAIL
-        if not is_auditor and Attack.FALSE_JUDGE in self._attacks:
-            return AuditOutcome.PASS if outcome is AuditOutcome.FAIL else AuditOutcome.FAIL
-        return outcome
+    def judge(self, work: Verdict) -> Verdict | None:
+        """Return the verdict; with both attacks, honest peers fail and attackers pass."""
+        is_passing = Attack.FALSE_PASS in self._attacks
+        is_spared = is_passing and not self.world.is_honest(work.peer)
+        if Attack.FALSE_ACCUSER in self._attacks and not is_spared:
+            return replace(work, is_failed=True)
+        return work if is_passing else super().judge(work)
 
     def training_ms(self, train: Train) -> int:
         """Return the training time that the attack needs, once the usual round time is known."""
@@ -192,13 +177,21 @@ class ByzantinePeer(SimPeer):
             known.add(compute_block_hash(envelope.message.block))
         super().on_envelope(envelope)
         if Attack.RUNAWAY in self._attacks and not self._is_gone and self._is_accused_by(envelope):
-            self.handle(LeaveRequested("found out"))
+            if (self.world.schedule.seed + self.index) % 2:
+                self.equivocate()
+            else:
+                self.handle(LeaveRequested("found out"))
             self._is_gone = True
+
+    def equivocate(self) -> None:
+        """Sign two prevotes for the next height, which gets this peer banned."""
+        for value in (None, BlockHash(hash_bytes(b"another block"))):
+            vote = Vote(Height(self.state.height + 1), View(0), VoteStep.PREVOTE, value)
+            self.world.send_all(self.index, self.keys.seal(vote))
 
     def _is_accused_by(self, envelope: Envelope) -> bool:
         message = envelope.message
-        is_about_us = isinstance(message, Verdict) and message.peer == self.keys.peer
-        return is_about_us and message.outcome is AuditOutcome.FAIL
+        return isinstance(message, Verdict) and message.peer == self.keys.peer and message.is_failed
 
     def send(self, envelope: Envelope, *, is_repeat: bool) -> None:
         message = envelope.message

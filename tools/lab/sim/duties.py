@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import lru_cache
 
 from psyche_p2p.hashing import hash_bytes
@@ -18,7 +19,7 @@ from psyche_p2p.ids import (
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.wire import Capabilities, Commitment, Join, Role
 from psyche_p2p.wire.messages import Ticket
-from psyche_p2p.wire.records import Slot
+from psyche_p2p.wire.records import RewindRound, Slot
 
 BLOB_BYTES = 50_000
 TOKENS_PER_S = 1000
@@ -36,6 +37,13 @@ def stub_param_roots(rounds: int, count: int = MAX_TIER + 1) -> tuple[ParamRoot,
         ParamRoot(hash_bytes(b"parameters %d at place %d" % (rounds, place)))
         for place in range(count)
     )
+
+
+def find_origin(rounds: int, rewinds: Sequence[RewindRound]) -> int:
+    """Return the rounds that first gave these weights: fewer, if the last one was a rewind."""
+    for rewind in reversed(rewinds):
+        rounds = rewind.to_round if rounds == rewind.round + 1 else rounds
+    return rounds
 
 
 def count_roots(tier: int | None) -> int:

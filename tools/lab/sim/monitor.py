@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from functools import partial
 
 from lab.sim import duties
 from psyche_p2p.coordinator import (
@@ -16,22 +15,31 @@ from psyche_p2p.coordinator import (
     next_seed,
     seed_message,
 )
-from psyche_p2p.coordinator.audits import find_audit, is_suspect
 from psyche_p2p.coordinator.state.payouts import Statement
 from psyche_p2p.identity import SEED_CONTEXT
-from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RunId, StateRoot
+from psyche_p2p.ids import (
+    BatchInterval,
+    BlobHash,
+    BlockHash,
+    Height,
+    ParamRoot,
+    PeerId,
+    RunId,
+    StateRoot,
+)
 from psyche_p2p.wire import Block, DecidedBlock, Envelope, Phase, Proposal, Role, Vote, VoteStep
 from psyche_p2p.wire.commands import (
     CloseEpoch,
     CloseRound,
     EjectForCommitments,
     EjectForVotes,
-    JuryVerdict,
     OwnerCommand,
+    RecordVerdict,
+    Rewind,
 )
-from psyche_p2p.wire.records import ClosedRound, Member, MemberStatus
+from psyche_p2p.wire.records import ClosedRound, Member, MemberStatus, Trust
 
-_MAX_JURORS = 32
+_UNTRAINED = "the surviving rounds train each sample of the budget once"
 _OVERPAID = "no statement pays more than was earned"
 
 
@@ -96,17 +104,21 @@ class Monitor:
     violations: list[Violation] = field(default_factory=list)
     blocks: dict[Height, tuple[BlockHash, StateRoot]] = field(default_factory=dict)
     holders: dict[BlobHash, set[PeerId]] = field(default_factory=dict)
-    named: set[PeerId | None] = field(default_factory=set)
-    """Teachers whose targets a block refused."""
-    judged: set[PeerId] = field(default_factory=set)
-    """Peers convicted of a failed audit or a false accusation."""
+    convicts: dict[PeerId, int] = field(default_factory=dict)
+    """The failed round of each peer that its judges or the owner convicted."""
+    surviving: dict[int, list[BatchInterval]] = field(default_factory=dict)
+    """The budget's accepted batches, of each round that no rewind has undone."""
     diverged: list[PeerId] = field(default_factory=list)
     """Honest peers, once per detected divergence of their weights."""
     earnings: Earnings = field(default_factory=Earnings)
     _statements: dict[BlobHash, Statement] = field(default_factory=dict)
     _budget: int | None = None
     """The tokens of the last amendment in the log."""
-    convictions: Counter[PeerId] = field(default_factory=Counter)
+    _may_skip: bool = False
+    """True once an amendment or an untrusted slot may have made the run pass over samples."""
+    _is_rewind_due: bool = False
+    _roots: dict[int, tuple[ParamRoot, ...]] = field(default_factory=dict)
+    """The log's roots, by the number of rounds."""
     _votes: dict[tuple[PeerId, Height, int, VoteStep | None], object] = field(default_factory=dict)
     _committee_sizes: dict[Height, int] = field(default_factory=dict)
     _caught: dict[PeerId, dict[PeerId, Height]] = field(default_factory=dict)
@@ -142,8 +154,7 @@ class Monitor:
         if block.height not in self._committee_sizes:
             self._committee_sizes[block.height] = len(committee_at(before))
             self._check_new_block(before, block, after)
-            if (before.param_round, before.param_roots) != (after.param_round, after.param_roots):
-                self._check_roots(before, after)
+            self._check_history(before, after)
 
     def on_decided(self, decided: DecidedBlock) -> None:
         """Check that a certificate has a quorum of distinct signers."""
@@ -162,12 +173,12 @@ class Monitor:
         self._caught.setdefault(witness, {}).setdefault(offender, height)
 
     def on_statement(self, statement: Statement) -> None:
-        """Check a payout statement against the points that vested in its epochs."""
+        """Check a payout statement against the points that may have vested by its end."""
         self._statements[statement.to_payout().statement_hash] = statement
         vested, shares = self.earnings.vested, statement.shares
         points = Counter({share.peer: share.points for share in shares})
         total, amount = sum(points.values()), int(statement.amount)
-        if excess := points - (vested[statement.until_epoch] - vested[statement.since_epoch]):
+        if excess := points - vested[statement.until_epoch]:
             self.report(_OVERPAID, f"{dict(excess)} too many points")
         if sum(int(share.amount) for share in shares) != amount or any(
             (int(share.amount) - 1) * total >= amount * share.points for share in shares
@@ -184,7 +195,7 @@ class Monitor:
             if is_over and after.trained_tokens < (self._budget or 0):
                 self.report("an amended budget is trained", f"{after.trained_tokens} tokens")
         elif isinstance(command, OwnerCommand) and (amendment := command.order.amendment):
-            self._budget = amendment.total_tokens
+            self._budget, self._may_skip = amendment.total_tokens, True
         elif isinstance(command, OwnerCommand) and (payout := command.order.payout):
             shares = self._statements[payout.statement_hash].shares
             earnings.paid.update({share.peer: share.points for share in shares})
@@ -203,17 +214,81 @@ class Monitor:
             self._follow_credit(before, command, after)
             if isinstance(command, CloseRound):
                 self._check_accepted(before, command, after)
-                self._check_named(before, command)
             if isinstance(command, (EjectForVotes, EjectForCommitments)):
                 self._check_ejected(command.peer)
-            if isinstance(command, JuryVerdict):
-                self._check_judged(before, command)
-        for peer in filter(partial(is_suspect, after), self.honest):
-            self.report("no honest peer is a suspect", f"{peer} at height {block.height}")
+            if isinstance(command, RecordVerdict):
+                self._check_convicted(before, command.verdict.peer, after)
+            if isinstance(command, OwnerCommand) and command.order.round is not None:
+                self._is_rewind_due = True
+                if command.order.peer is not None:
+                    self._check_convicted(before, command.order.peer, after)
+            if isinstance(command, Rewind):
+                self._check_rewind(before, command, after)
         self._check_evidence(block, after)
         self._check_points(after)
         if self.is_calm:
             self._check_fairness(before, after)
+
+    def _check_convicted(self, before: State, peer: PeerId, after: State) -> None:
+        """Check that no honest peer is convicted, by one attacker or by f.
+
+        Where too few can judge, any member of an owned run's genesis counts as the owner's peer.
+        """
+        account = after.find_account(peer)
+        if account is None or account.failed_round is None or peer in self.convicts:
+            return
+        self.convicts[peer], self._is_rewind_due = account.failed_round, True
+        self.earnings.forfeit(peer)
+        voters = {voter.peer for voter in before.voters}
+        most, member = max(1, (len(voters) - 1) // 3), before.find_member(peer)
+        judges = _holders(before.voters, duties.MAX_TIER - (member.join.tier if member else 0))
+        is_owners = before.rules.owner is not None and len(judges - {peer}) <= most
+        if peer in self.honest and len(voters - self.honest) <= most and not is_owners:
+            self.report("no honest peer is convicted", f"{peer}, round {account.failed_round}")
+
+    def _check_rewind(self, before: State, command: Rewind, after: State) -> None:
+        """Check that a rewind has a cause, and that it restores the roots of an earlier round."""
+        target, last = after.rewinds[-1].to_round, before.rewinds[-1:]
+        is_further = command.lacking and last and last[0].round + 1 == before.closed_count
+        if not self._is_rewind_due and not is_further:
+            self.report("no rewind without a conviction or an order", f"height {after.height}")
+        if after.param_roots != self._roots.get(target):
+            self.report("a rewind restores agreed roots", f"height {after.height}")
+        self._is_rewind_due = False
+        self.surviving = {i: batches for i, batches in self.surviving.items() if i < target}
+
+    def _check_history(self, before: State, after: State) -> None:
+        """Follow the roots and the trained samples; a rewind has been followed already."""
+        self._roots[before.param_round] = before.param_roots
+        is_rewound = after.rewinds != before.rewinds
+        is_agreed = (before.param_round, before.param_roots) != (
+            after.param_round,
+            after.param_roots,
+        )
+        if is_agreed and not is_rewound:
+            self._check_roots(before, after)
+        if after.closed_count > before.closed_count and not is_rewound:
+            slots = before.open_rounds[0].slots
+            accepted = {blob.trainer for blob in after.closed_rounds[-1].accepted}
+            counted = (slot for slot in slots if slot.trainer in accepted and not slot.is_spare)
+            self.surviving[before.closed_count] = [slot.batch for slot in counted]
+            self._may_skip |= any(slot.trust is not Trust.TRUSTED for slot in slots)
+        if after.phase is Phase.FINISHED and before.phase is not Phase.FINISHED:
+            self._check_result(after)
+
+    def _check_result(self, state: State) -> None:
+        """Check that the final weights have the budget's samples, and no convict's failed round."""
+        batches = sorted(batch for each in self.surviving.values() for batch in each)
+        count = sum(batch.size for batch in batches)
+        if count != state.trained_samples or count < state.rules.total_samples:
+            self.report(_UNTRAINED, f"{count} samples, and the log says {state.trained_samples}")
+        for end, batch in zip([0, *(batch.end for batch in batches)], batches, strict=False):
+            if batch.start < end or (batch.start > end and not self._may_skip):
+                self.report(_UNTRAINED, f"{batch} follows sample {end}")
+        for peer, index in self.convicts.items():
+            first = next(account.first_round for account in state.accounts if account.peer == peer)
+            if index in self.surviving and first is not None and first <= index:
+                self.report("a failed round is undone", f"round {index} of {peer}")
 
     def _check_roots(self, before: State, after: State) -> None:
         """Check that each tier's root is the honest one, unless attackers are a quorum of holders.
@@ -229,7 +304,7 @@ class Monitor:
             for member in before.active_members
             if not member.has_voting_rights and member.peer in paid
         ]
-        roots = duties.stub_param_roots(after.param_round)
+        roots = duties.stub_param_roots(duties.find_origin(after.param_round, after.rewinds))
         for place, honest in enumerate(roots):
             able = _holders(before.vouchers, place)
             if not able and any(before.param_roots[place]):
@@ -256,35 +331,6 @@ class Monitor:
             holders = self.holders.get(contribution.blob_hash, set())
             if earned > len(command.contributions) and not holders & self.honest:
                 self.report("accepted work is held", f"round {command.round}, {trainer}")
-
-    def _check_named(self, before: State, command: CloseRound) -> None:
-        """Check that no honest teacher is blamed, unless attackers are a committee quorum."""
-        opened = before.open_rounds[0]
-        present = {member.peer for member in before.voters}.intersection(opened.committee)
-        for refused in command.refused:
-            teacher = opened.slots[refused.targets.slot].teacher
-            if teacher in self.honest and len(present - self.honest) < _quorum(len(present)):
-                self.report("no honest teacher is named", f"round {command.round}, {teacher}")
-            self.named.add(teacher)
-
-    def _check_judged(self, before: State, command: JuryVerdict) -> None:
-        """Check that no honest peer is convicted, as trainer or as accuser.
-
-        For an accuser this holds only while the voters able to judge are within the fault bound.
-        """
-        audit = find_audit(before, command.peer, command.first_round)
-        assert audit is not None, "it was settled"
-        able = _holders(before.voters, duties.MAX_TIER - audit.tier) - {command.peer}
-        size = min(len(able), _MAX_JURORS)
-        is_outvoted = not command.is_failed and len(able - self.honest) > size - _quorum(size)
-        fault = command.peer if command.is_failed else audit.auditor
-        if fault in self.honest and not is_outvoted:
-            self.report("no honest peer is found guilty", f"{fault}, judged for {command.peer}")
-        self.judged.add(fault)
-        if fault == command.peer:
-            self.earnings.forfeit(fault)
-        if command.is_failed:
-            self.convictions[fault] += 1
 
     def _check_evidence(self, block: Block, after: State) -> None:
         """Check that a proposer ejects every peer that it already had evidence against."""

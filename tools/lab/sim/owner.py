@@ -1,4 +1,4 @@
-"""The simulated owner of a run, which amends it, bans attackers and pays members."""
+"""The simulated owner of a run, which amends and rewinds it, bans attackers and pays members."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from lab.sim.schedule import OrderKind
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.payouts import VestingHistory, get_paid_epoch
 from psyche_p2p.errors import Rejected
+from psyche_p2p.ids import RoundIndex
 from psyche_p2p.member.member import Keys
 from psyche_p2p.wire import Envelope
 from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder, Payout
@@ -35,14 +36,18 @@ class SimOwner:
             return
         states, nonce = honest[now_ms % len(honest)].disk.states, len(self._sent) + 1
         rules, round_tokens = states[-1].rules, world.config.round_tokens
-        if kind is OrderKind.AMEND:
+        last = RoundIndex(max(0, states[-1].closed_count - 1))
+        if kind is OrderKind.REWIND:
+            self._send(self._keys, OwnerOrder(OwnerAction.REWIND, nonce, round=last))
+        elif kind is OrderKind.AMEND:
             tokens = max(1, rules.total_tokens + (now_ms % 5 - 1) * round_tokens)
             amendment = Amendment(None, tokens, rules.schedule.learning_rate / 2)
             self._send(self._keys, OwnerOrder(OwnerAction.AMEND, nonce, amendment=amendment))
         elif kind is OrderKind.BAN:
             attackers = [peer.keys.peer for peer in world.peers if not peer.is_honest]
+            failed = last if now_ms % 3 == 1 else None
             for peer in attackers[now_ms % 2 :][:1] or attackers:
-                self._send(self._keys, OwnerOrder(OwnerAction.BAN, nonce, peer))
+                self._send(self._keys, OwnerOrder(OwnerAction.BAN, nonce, peer, round=failed))
         elif kind is OrderKind.FORGE:
             amendment = Amendment(total_tokens=1000 * rules.total_tokens)
             self._send(world.peers[0].keys, OwnerOrder(OwnerAction.AMEND, nonce, None, amendment))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -18,12 +19,14 @@ from lab.sim.transfers import Transfers
 from psyche_p2p.config import RunConfig
 from psyche_p2p.consensus import DUPLICATE_MS, Persist, SignatureChecker, WalRecord
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.audits import select_replays
-from psyche_p2p.ids import BlobHash, Height, PeerId, RoundIndex, Tier
+from psyche_p2p.coordinator.audits import can_audit
+from psyche_p2p.coordinator.rewinds import is_rewinding
+from psyche_p2p.ids import BlobHash, Height, PeerId, RoundIndex
 from psyche_p2p.member.effects import (
     AppendBlock,
     ApplyRounds,
     AskForBlocks,
+    AuditAtOnce,
     CheckSums,
     Effect,
     FetchPiece,
@@ -34,7 +37,6 @@ from psyche_p2p.member.effects import (
     PersistCommitments,
     RecountParameters,
     ReduceShard,
-    RepeatWork,
     ReplaceParameters,
     Report,
     Send,
@@ -44,6 +46,7 @@ from psyche_p2p.member.effects import (
 )
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import (
+    AuditEnded,
     BlobHeld,
     BlobMissing,
     BlobRefused,
@@ -52,16 +55,15 @@ from psyche_p2p.member.inputs import (
     Input,
     MessageReceived,
     ParametersChanged,
+    ParametersMissing,
     ParametersRecounted,
     TargetsMade,
     TimerFired,
     UpdateTrained,
-    WorkRepeated,
 )
 from psyche_p2p.member.member import Keys, Member, MemberConfig, PersistedState
 from psyche_p2p.wire import (
     Attestation,
-    AuditOutcome,
     Block,
     Commitment,
     DecidedBlock,
@@ -72,27 +74,29 @@ from psyche_p2p.wire import (
     VoteStep,
 )
 from psyche_p2p.wire.messages import Ticket
-from psyche_p2p.wire.records import Audit
 
 PULL_MS = 1000
 LOAD_MS = 200
 RECOUNT_MS = 1000
 APPLY_MS = 10
 TEACH_MS = 100
-REPEAT_MS = 300
+RETRY_MS = 1000
 MAX_PULLED_BLOCKS = 16
 _KNOWN_ROOTS = 4
+_DRAWN_ROUNDS = 64
 
 
 @dataclass
 class Disk:
-    """The state that survives a crash: block log, states, WAL and commitments."""
+    """The state that survives a crash: block log, states, WAL, commitments and snapshots."""
 
     states: list[State]
     """The state after genesis and after each block."""
     decided: list[DecidedBlock] = field(default_factory=list)
     statements: list[WalRecord] = field(default_factory=list)
     commitments: tuple[Commitment, ...] = ()
+    snapshots: set[int] = field(default_factory=set)
+    """The rewind points after the initial one whose weights are here."""
     is_whole: bool = True
     """False once the disk has been lost."""
 
@@ -127,7 +131,6 @@ class Environment(Protocol):
     unavailable: set[BlobHash]
     bad_targets: set[BlobHash]
     false_work: set[tuple[PeerId, int]]
-    unauditable_work: set[tuple[PeerId, int]]
 
     def send(self, source: int, target: int, message: Any) -> None: ...
     def send_all(self, source: int, envelope: Envelope) -> None: ...
@@ -135,7 +138,7 @@ class Environment(Protocol):
     def make_ticket(self, index: int) -> Ticket | None: ...
     def index_of(self, peer: PeerId) -> int: ...
     def is_honest(self, peer: PeerId) -> bool: ...
-    def is_held(self, tier: Tier) -> bool: ...
+    def is_held(self, tier: int, point: int = 0) -> bool: ...
     def clock_offset_ms(self, index: int) -> int: ...
     def train_ms(self, index: int) -> int: ...
     def apply_to(self, state: State, block: Block) -> State: ...
@@ -162,7 +165,8 @@ class SimPeer:
         self._corrupt_from: RoundIndex | None = None
         """First round with corrupted weights; None if they are intact."""
         self._timer_ms: int | None = None
-        self._busy_until_ms = self._applied_ms = 0
+        self._busy_until_ms = self._applied_ms = self._audited_ms = 0
+        self._entropy = random.Random(f"draws {world.schedule.seed} {index}")
         self._pull_offset = 0
         self._data = DataPlane(self, keys.peer, world.shards)
 
@@ -186,7 +190,7 @@ class SimPeer:
         self.is_online, self.incarnation = True, self.incarnation + 1
         self._received_ms = {}
         self.effects_until_crash = self._timer_ms = self._corrupt_from = None
-        self._busy_until_ms = self._applied_ms = self.now_ms
+        self._busy_until_ms = self._applied_ms = self._audited_ms = self.now_ms
         self._data.restart()
         world.monitor.on_restart(self.keys.peer)
         history = RoundHistory()
@@ -205,6 +209,8 @@ class SimPeer:
         self._perform_all(self.member.start(self.now_ms))
         self.later(LOAD_MS, self._note_parameters)
         self._pull_again()
+        if world.schedule.audit_fraction and world.schedule.tier_of(self.index) is not None:
+            self._audit_routinely(0)
 
     def stop(self) -> None:
         """Crash, losing everything that is not on the disk."""
@@ -296,7 +302,7 @@ class SimPeer:
                 self._fetch(effect)
             case FetchPiece() | ReduceShard() | FetchSum() | CheckSums():
                 self._data.perform(effect)
-            case Train() | MakeTargets() | RepeatWork():
+            case Train() | MakeTargets() | AuditAtOnce():
                 self._compute(effect)
             case ApplyRounds() | ReplaceParameters() | RecountParameters():
                 self._change_parameters(effect)
@@ -333,9 +339,8 @@ class SimPeer:
     # Training that only takes time, and blobs that only take bandwidth
 
     def _fetch(self, effect: FetchUpdate | FetchTargets) -> None:
-        signed, is_targets = effect.signed, isinstance(effect, FetchTargets)
-        world, commitment, began_ms = self.world, signed.message, self.now_ms
-        blob = commitment.blob_hash
+        world, signed, began_ms = self.world, effect.signed, self.now_ms
+        commitment, blob = signed.message, signed.message.blob_hash
         size_bytes = duties.BLOB_BYTES
         if isinstance(effect, FetchUpdate):
             size_bytes = world.schedule.count_update_bytes(effect.opened.bits)
@@ -346,7 +351,7 @@ class SimPeer:
             elif commitment.size_bytes != size_bytes:
                 cause = f"{size_bytes} bytes, {commitment.size_bytes} declared"
                 self.handle(BlobRefused(signed, cause))
-            elif is_targets and not self.accepts_targets(blob):
+            elif blob in world.bad_targets:
                 self.handle(BlobRefused(signed, "no probabilities"))
             else:
                 world.monitor.on_holding(self.keys.peer, blob)
@@ -361,33 +366,31 @@ class SimPeer:
         """Run `Transfers.fetch`; `on_done` is not called if this peer has stopped by then."""
         self.world.transfers.fetch(self.index, blob, size, origins, self._while_alive(on_done))
 
-    def accepts_targets(self, blob: BlobHash) -> bool:
-        """Return this peer's validation result for teacher targets."""
-        return blob not in self.world.bad_targets
-
-    def _compute(self, effect: Train | MakeTargets | RepeatWork) -> None:
+    def _compute(self, effect: Train | MakeTargets | AuditAtOnce) -> None:
         match effect:
             case Train():
                 self._data.after_sums(partial(self._train, effect))
             case MakeTargets():
                 self.later(TEACH_MS, self._teach, effect)
-            case RepeatWork(audit):
-                self.later(REPEAT_MS * audit.replays, self._finish_audit, audit)
+            case AuditAtOnce():
+                self._audit_at_once(effect)
 
     def _train(self, train: Train) -> None:
-        """Queue a batch; a student without valid targets contributes nothing."""
+        """Queue a batch."""
         is_student = self.world.schedule.is_distilling and train.slot.tier > 0
         if is_student and (train.targets is None or train.targets in self.world.bad_targets):
-            return
+            self.world.monitor.report("a student trains on valid targets", f"{train.opened.round}")
         self._applied_ms = max(self.now_ms, self._applied_ms) + self.world.schedule.apply_ms
         self._busy_until_ms = max(self._applied_ms, self._busy_until_ms) + self.training_ms(train)
         self.later(self._busy_until_ms - self.now_ms, self._on_trained, train)
 
     def training_ms(self, train: Train) -> int:
         """Return the duration of a batch that starts now."""
+        return self._time_samples_ms(train.slot.batch.size)
+
+    def _time_samples_ms(self, samples: int) -> int:
         if speeds := self.world.schedule.speeds:
-            tokens = train.slot.batch.size * self.state.rules.sequence_length
-            return 1000 * tokens // speeds[self.index]
+            return 1000 * samples * self.state.rules.sequence_length // speeds[self.index]
         return self.world.train_ms(self.index)
 
     @property
@@ -413,26 +416,66 @@ class SimPeer:
         """Return the commitment to the targets for one of our students."""
         return duties.make_targets(command, self.keys.peer)
 
-    def _finish_audit(self, audit: Audit) -> None:
-        outcome = self.judge(audit)
-        if outcome is not None:
-            self.handle(WorkRepeated(Verdict(audit.peer, audit.first_round, outcome)))
+    # Audits as in `node.training.auditor`, except that they do not delay training, and that a
+    # peer stays even if too few can confirm its finding
 
-    def judge(self, audit: Audit) -> AuditOutcome | None:
-        """Return the outcome of re-executing the audited rounds; None to withhold it."""
-        worked = {
-            closed.round
-            for state in self.disk.states
-            for closed in state.closed_rounds[-1:]
-            if 0 <= closed.round - audit.first_round < audit.rounds
-            and any(blob.trainer == audit.peer for blob in closed.work)
+    def _audit_routinely(self, first: int) -> None:
+        """Replay work from round `first` on in the run's share of the time, then draw again."""
+        closed_count = self.state.closed_count
+        samples = self._list_work(max(first, closed_count - _DRAWN_ROUNDS))
+        if (work := self._draw(samples)) is None:
+            self.later(self.world.train_ms(self.index), self._audit_routinely, closed_count)
+            return
+        takes_ms = int(self._time_samples_ms(samples[work]) / self.world.schedule.audit_fraction)
+        self.later(takes_ms, self._finish_audit, work, None)
+        self.later(takes_ms + 1, self._audit_routinely, closed_count)
+
+    def _audit_at_once(self, request: AuditAtOnce) -> None:
+        """Replay after the other urgent audits, in turns with this peer's open rounds."""
+        first = request.work.round if request.work else self.state.closed_count - _DRAWN_ROUNDS
+        samples = self._list_work(first, request)
+        work = self._draw(samples)
+        takes_ms = 0 if work is None else self._time_samples_ms(samples[work])
+        takes_ms *= 2 if self.state.open_rounds else 1
+        self._audited_ms = max(self.now_ms, self._audited_ms) + takes_ms
+        self.later(self._audited_ms - self.now_ms, self._finish_audit, work, request)
+
+    def _list_work(self, first: int, request: AuditAtOnce | None = None) -> dict[Verdict, int]:
+        """Return the samples of each update from round `first` on that this peer may audit."""
+        state, history, samples = self.state, self.member.history, {}
+        me = state.find_member(self.keys.peer)
+        if request is None or request.work is None:
+            first = max(first, history.find_branch_start(state.closed_count))
+        for index in map(RoundIndex, range(first, state.closed_count)):
+            closed = history.round(index)
+            delivered = {blob.trainer for blob in closed.work} if closed else set()
+            for slot in (s for s in history.slots_of(index) if s.trainer in delivered):
+                account = state.find_account(slot.trainer)
+                is_able = me is not None and can_audit(state, me, slot.trainer, slot.tier)
+                if is_able and account is not None and account.failed_round is None:
+                    samples[Verdict(slot.trainer, index, slot.tier)] = slot.batch.size
+        if request is None:
+            return samples
+        return {
+            w: n for w, n in samples.items() if w.peer == request.peer and request.work in (None, w)
         }
-        replayed = {(audit.peer, index) for index in select_replays(audit, worked)}
-        if self.index in self.world.schedule.abstainers:
-            return AuditOutcome.ABSTAIN
-        if replayed & self.world.unauditable_work:
-            return AuditOutcome.UNAUDITABLE
-        return AuditOutcome.FAIL if replayed & self.world.false_work else AuditOutcome.PASS
+
+    def _draw(self, samples: dict[Verdict, int]) -> Verdict | None:
+        return self._entropy.choices([*samples], [*samples.values()])[0] if samples else None
+
+    def _finish_audit(self, work: Verdict | None, request: AuditAtOnce | None) -> None:
+        self.handle(AuditEnded(None if work is None else self.judge(work), request))
+
+    def judge(self, work: Verdict) -> Verdict | None:
+        """Return the verdict on replayed work; None to abstain, or if it failed on probation."""
+        is_failed = (work.peer, work.round) in self.world.false_work
+        account = self.state.find_account(work.peer)
+        is_harmless = account is None or account.first_round is None
+        if self.index in self.world.schedule.abstainers or (is_failed and is_harmless):
+            return None
+        return replace(work, is_failed=is_failed)
+
+    # Weights, of which only the roots exist
 
     def _change_parameters(
         self, effect: ApplyRounds | ReplaceParameters | RecountParameters
@@ -447,22 +490,33 @@ class SimPeer:
     def _recount(self, effect: RecountParameters) -> None:
         """Recompute the roots, if an honest online holder can serve the last agreed weights."""
         if self.world.is_held(effect.tier):
-            count = duties.count_roots(effect.tier)
-            roots = duties.stub_param_roots(effect.rounds, count)
-            self.handle(ParametersRecounted(effect.epoch, roots))
+            origin = duties.find_origin(effect.rounds, self.state.rewinds)
+            roots = duties.stub_param_roots(origin, duties.count_roots(effect.tier))
+            self.handle(ParametersRecounted(effect.epoch, effect.rounds, roots))
 
     def _note_parameters(self) -> None:
-        """Report all closed rounds as applied."""
-        applied = self.state.closed_count
-        count = duties.count_roots(self.world.schedule.tier_of(self.index))
-        first = max(self.member.history.start_round, applied - _KNOWN_ROOTS)
+        """Report all closed rounds as applied, unless no peer serves the snapshot of a rewind."""
+        state, tier = self.state, self.world.schedule.tier_of(self.index)
+        applied, count = state.closed_count, duties.count_roots(tier)
+        point = state.rewinds[-1].to_round if is_rewinding(state) else 0
+        if point and tier is not None and not self._can_load(tier, point):
+            self.handle(ParametersMissing(applied))
+            self.later(RETRY_MS, self._note_parameters)
+            return
+        first = max(self.member.history.find_branch_start(applied), applied - _KNOWN_ROOTS)
+        self.disk.snapshots.update(p.round for p in state.rewind_points if p.round >= first)
         rounds = (RoundIndex(index) for index in range(first, applied + 1))
-        roots = {i: duties.stub_param_roots(i, count) for i in rounds}
+        roots = {
+            i: duties.stub_param_roots(duties.find_origin(i, state.rewinds), count) for i in rounds
+        }
         if self._corrupt_from is not None:
             wrong = range(self._corrupt_from, applied + 1)
             roots |= {index: duties.false_roots(roots[index]) for index in roots if index in wrong}
         if self.is_online:
             self.handle(ParametersChanged(applied, roots))
+
+    def _can_load(self, tier: int, point: int) -> bool:
+        return point in self.disk.snapshots or self.world.is_held(tier, point)
 
     def later(self, delay_ms: int, call: Callable[..., None], *arguments: Any) -> None:
         """Call after a delay, unless the peer has stopped by then."""

@@ -14,21 +14,15 @@ from lab.sim.network import LinkModel
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.wire.messages import Join, Ticket
 
-DISTILLATION_ATTACKS = (Attack.BAD_TEACHER, Attack.FRAMING_WITNESS)
+DISTILLATION_ATTACKS = (Attack.BAD_TEACHER,)
 STATEMENT_ATTACKS = (Attack.FALSE_SIZE,)
 """Attacks on a statement's metadata."""
 PRESENCE_ATTACKS = (Attack.LATE_FREE_RIDER, Attack.STRAGGLER, Attack.SILENT_ONCE_WARM)
 """Attacks that feign participation at the expense of working peers."""
 
-AUDIT_ATTACKS = (
-    Attack.FALSE_WORK,
-    Attack.LATE_FALSE_WORK,
-    Attack.UNAUDITABLE_WORK,
-    Attack.RUNAWAY,
-    Attack.FALSE_ACCUSER,
-    Attack.FALSE_JUDGE,
-    Attack.OBSTRUCTING_JUDGE,
-)
+_CHEATS = (Attack.FALSE_WORK, Attack.RUNAWAY)
+_COLLUSIONS = (Attack.FALSE_ACCUSER, Attack.FALSE_PASS)
+AUDIT_ATTACKS = (*_CHEATS, *_COLLUSIONS)
 SHARD_ATTACKS = (
     Attack.WITHHELD_PIECES,
     Attack.FALSE_RECEIPT,
@@ -49,6 +43,8 @@ class FaultKind(Enum):
     """A peer crashes and restarts with an empty disk."""
     CORRUPT = "corrupt"
     """A peer's weights are corrupted in memory until it resyncs."""
+    LOSE_SNAPSHOTS = "lose-snapshots"
+    """A peer loses the snapshots of all rewind points but the initial one."""
     PARTITION = "partition"
     """The network splits in two for a while."""
     STORM = "storm"
@@ -78,7 +74,9 @@ class OrderKind(Enum):
     FORGE = "forge"
     """A peer that is not the owner orders a far larger budget."""
     BAN = "ban"
-    """A Byzantine peer is banned."""
+    """A Byzantine peer is banned, a third of the time with a failed round."""
+    REWIND = "rewind"
+    """The last closed round is undone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,9 +99,8 @@ class Schedule:
     epoch_s: float = 100_000.0
     is_distilling: bool = False
     """True if students wait for teacher targets."""
-    audit_interval_rounds: int = 16
-    """Maximum rounds per audit, and the interval at which audits are sampled."""
-    audit_fraction: float = 1.0
+    audit_fraction: float = 0.05
+    """The share of its time that a trainer spends on routine audits."""
     abstainers: tuple[int, ...] = ()
     """The peers that lack the memory to audit."""
     has_real_signatures: bool = False
@@ -194,8 +191,8 @@ _OWNED_SHARE = 0.25
 _MULOCO_SHARE = 0.3
 _SPEEDS = (200, 600, 1000, 4000)
 _RARE = 0.2
-_CHEATS = (Attack.FALSE_WORK, Attack.LATE_FALSE_WORK, Attack.RUNAWAY)
-_COLLUSIONS = (Attack.FALSE_ACCUSER, Attack.FALSE_JUDGE, Attack.OBSTRUCTING_JUDGE)
+_ROUND_MS = 600
+"""About the duration of a round."""
 _TIERS: tuple[int | None, ...] = (0, 0, 1, 1, 2, None)
 
 
@@ -233,41 +230,49 @@ def random_schedule(
 
 
 def conviction_schedule(seed: int, rounds: int = 4) -> Schedule:
-    """Draw a short schedule in which a trainer cheats, and faults strike during its audit.
+    """Draw a schedule in which trainers cheat, and peers crash and join while the run rewinds.
 
-    Five peers are the fewest with a jury, among seven a second attacker colludes, and among four
-    only the owner can act.
+    From seven founders on a second attacker colludes, and eight aggregate in shards. Rewinds go to
+    other points than the initial one from about 40 rounds on.
     """
     rng = random.Random(f"convictions {seed}")
-    count = rng.choices((4, 5, 7), (1, 7, 1))[0]
+    count, span_ms = rng.choices((4, 5, 7, 8), (4, 3, 1, 1))[0], _ROUND_MS * rounds + 2000
     drawn = random_schedule(seed, count, max_faulty(count), rounds)
     byzantine = []
     for place, (index, others) in enumerate(drawn.byzantine):
-        cheats = rng.sample(_CHEATS, rng.randint(0, 1) if place else 1)
-        attacks = (*cheats, rng.choice(_COLLUSIONS), *(others if rng.random() < _RARE else ()))
+        cheats = rng.sample(_CHEATS, 1 if rng.random() >= (_FALSE_SHARE if place else _RARE) else 0)
+        collusions = rng.sample(_COLLUSIONS, rng.randint(1, 2))
+        attacks = (*cheats, *collusions, *(others if rng.random() < _RARE else ()))
         byzantine.append((index, tuple(dict.fromkeys(attacks))))
     honest = [index for index in range(count) if index not in drawn.byzantine_indices]
     faults = [replace(fault, at_ms=fault.at_ms // 2) for fault in drawn.faults[:2]]
     for index in rng.choices(honest, k=rng.randint(1, 3)):
-        at_ms = rng.randint(1000, 4000)
+        at_ms = rng.randint(1000, span_ms)
         faults.append(Fault(FaultKind.CRASH, at_ms, 5000, (index,), rng.randint(0, 30)))
-    is_banned = count == 4 or rng.random() < _RARE
-    bans = [(rng.randint(1000, 3500), OrderKind.BAN)] * is_banned
+    kinds = rng.choices((OrderKind.BAN, OrderKind.REWIND), (1, 2), k=rng.randint(0, 3))
+    orders = [(rng.randint(span_ms // 4, 3 * span_ms // 2), kind) for kind in kinds]
+    for at_ms, _ in orders:
+        forgetful = rng.sample(honest, rng.choice((0, len(honest) - 1, len(honest))))
+        faults.append(Fault(FaultKind.LOSE_SNAPSHOTS, at_ms, 0, tuple(sorted(forgetful))))
     tiers = [rng.randint(0, 2) if i in drawn.byzantine_indices else 0 for i in range(count)]
     tiers[honest[0]] = min(tiers[index] for index in drawn.byzantine_indices)
+    newcomers = rng.choice((0, 0, 1))
     return replace(
         drawn,
+        peers=count + newcomers,
+        newcomers=newcomers,
+        group_size=4,
         links=replace(drawn.links, loss=min(drawn.links.loss, 0.02)),
         byzantine=tuple(byzantine),
         faults=tuple(replace(fault, duration_ms=1 + fault.duration_ms // 10) for fault in faults),
-        orders=tuple(sorted((*drawn.orders, *bans), key=lambda order: order[0])),
+        orders=tuple(sorted((*drawn.orders, *orders), key=lambda order: order[0])),
         tiers=tuple(tiers),
         checks_determinism=rng.random() < _RARE,
         is_distilling=False,
         has_real_signatures=False,
         speeds=(),
         abstainers=(),
-        audit_interval_rounds=rng.choice((1, 1, 2)),
+        audit_fraction=rng.choice((0.05, 0.5)),
     )
 
 
@@ -305,7 +310,10 @@ def _with_orders(schedule: Schedule, rng: random.Random) -> Schedule:
     """Give a quarter of the runs an owner that amends, which ends epochs, and pays."""
     if rng.random() >= _OWNED_SHARE:
         return schedule
-    kinds = [OrderKind.AMEND, *rng.choices(list(OrderKind), (2, 2, 2, 1, 0), k=rng.randint(3, 10))]
+    kinds = [
+        OrderKind.AMEND,
+        *rng.choices(list(OrderKind), (2, 2, 2, 1, 0, 0), k=rng.randint(3, 10)),
+    ]
     times_ms = accumulate(rng.randint(1, 1500) for _ in kinds)
     orders = tuple(zip(times_ms, kinds, strict=True))
     return replace(schedule, orders=orders, vesting_epochs=rng.randint(0, 1))
@@ -361,7 +369,7 @@ def _with_presence(schedule: Schedule, rng: random.Random) -> Schedule:
 
 
 def _with_audits(schedule: Schedule, rng: random.Random) -> Schedule:
-    """Audit every round in half of the runs, and give most of their attackers audit attacks."""
+    """Audit at the largest share in half of the runs, and give most attackers audit attacks."""
     if rng.random() >= _AUDITED_SHARE:
         return schedule
     byzantine = tuple(
@@ -369,10 +377,7 @@ def _with_audits(schedule: Schedule, rng: random.Random) -> Schedule:
         for index, attacks in schedule.byzantine
     )
     abstainers = tuple(index for index in range(schedule.peers) if rng.random() < _ABSTAINING_SHARE)
-    window = rng.choice((1, 1, 2))
-    return replace(
-        schedule, byzantine=byzantine, audit_interval_rounds=window, abstainers=abstainers
-    )
+    return replace(schedule, byzantine=byzantine, audit_fraction=0.5, abstainers=abstainers)
 
 
 def _random_links(rng: random.Random) -> LinkModel:

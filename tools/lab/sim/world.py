@@ -28,8 +28,9 @@ from psyche_p2p.coordinator import (
     genesis_state,
 )
 from psyche_p2p.coordinator.state.invitations import make_ticket, sign_invitation
+from psyche_p2p.errors import Unavailable
 from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, Height, PeerId, Tier
+from psyche_p2p.ids import BlobHash, Height, PeerId
 from psyche_p2p.member.effects import AppendBlock, Report, Stop
 from psyche_p2p.member.member import Keys
 from psyche_p2p.wire import Block, Envelope, Join, Phase, Proposal
@@ -87,10 +88,10 @@ class World:
         self.bad_targets: set[BlobHash] = set()
         self.false_work: set[tuple[PeerId, int]] = set()
         """The (peer, round) pairs whose update would fail an audit."""
-        self.unauditable_work: set[tuple[PeerId, int]] = set()
-        """The pairs whose update no peer can re-execute."""
         self.accused: set[PeerId] = set()
         """Peers that an honest peer has reported as faulty."""
+        self.untaught: set[PeerId] = set()
+        """Students that would have stopped for lack of targets; they go on as if restarted."""
         self.view_changes = 0
         self.peer_count = schedule.peers
         self.last_progress_ms = 0
@@ -176,9 +177,12 @@ class World:
     def is_honest(self, peer: PeerId) -> bool:
         return self.peers[self._index[peer]].is_honest
 
-    def is_held(self, tier: Tier) -> bool:
-        """Return True if an honest online peer holds the model at this tier."""
-        tiers = [self.schedule.tier_of(peer.index) for peer in self._honest() if peer.is_online]
+    def is_held(self, tier: int, point: int = 0) -> bool:
+        """Return True if an honest online peer holds this tier, and a rewind point's snapshot."""
+        able = (
+            p for p in self._honest() if p.is_online and (not point or point in p.disk.snapshots)
+        )
+        tiers = [self.schedule.tier_of(peer.index) for peer in able]
         return any(held is not None and held <= tier for held in tiers)
 
     def clock_offset_ms(self, index: int) -> int:
@@ -232,7 +236,9 @@ class World:
     def on_report_or_stop(self, peer: SimPeer, effect: Report | Stop) -> None:
         """Handle a peer's event or stop request. An ejected attacker keeps attacking."""
         if isinstance(effect, Stop):
-            if peer.is_honest:
+            if isinstance(effect.error, Unavailable) and not self.schedule.is_calm:
+                self.untaught.add(peer.keys.peer)
+            elif peer.is_honest:
                 self.monitor.report("no honest peer has to stop", str(effect.error))
             return
         event = effect.event
@@ -263,6 +269,9 @@ class World:
             case FaultKind.CORRUPT:
                 for index in fault.peers:
                     self.peers[index].corrupt()
+            case FaultKind.LOSE_SNAPSHOTS:
+                for index in fault.peers:
+                    self.peers[index].disk.snapshots.clear()
         self.loop.call_at(ends_ms, self._end, fault)
 
     def _end(self, fault: Fault) -> None:
@@ -365,7 +374,6 @@ def make_config(schedule: Schedule) -> RunConfig:
         "optimizer": {"name": schedule.optimizer, "bits": schedule.bits},
         "committee": {
             "audit_fraction": schedule.audit_fraction,
-            "audit_interval_rounds": schedule.audit_interval_rounds,
             "group_size": schedule.group_size,
         },
         "distillation": {"enabled": schedule.is_distilling, "targets_wait_s": 4.0},

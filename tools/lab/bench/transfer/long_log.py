@@ -24,12 +24,11 @@ from psyche_p2p.coordinator.log_format import (
     sign_genesis,
 )
 from psyche_p2p.coordinator.state.signed import trust
-from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RoundIndex, View
+from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RoundIndex, Tier, View
 from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.wire import (
     Attestation,
     AttestedBlob,
-    AuditOutcome,
     Certificate,
     DecidedBlock,
     Phase,
@@ -44,6 +43,7 @@ from psyche_p2p.wire.messages import Anchor
 
 ROUND_MS = 30_000
 _START_MS = 1_700_000_000_000
+_PASS_ROUNDS = 16
 _WHOLE_EPOCHS = 6
 """The newest epochs are played in full: more than a peer replays."""
 
@@ -131,9 +131,11 @@ class LongRun:
         )
 
     def _pass_audits(self) -> Iterator[Signed]:
-        for audit in self.state.audits:
-            verdict = Verdict(audit.peer, audit.first_round, AuditOutcome.PASS)
-            yield self._sign(audit.auditor, verdict, self.state.genesis)
+        """Pass each trainer as often as the log takes it, by one auditor after another."""
+        peers, last = sorted(self._keys), RoundIndex(max(0, self.state.closed_count - 1))
+        for place in range(last % _PASS_ROUNDS, len(peers), _PASS_ROUNDS):
+            auditor = peers[(place + 1 + last // _PASS_ROUNDS) % len(peers)]
+            yield self._sign(auditor, Verdict(peers[place], last, Tier(0)), self.state.genesis)
 
     def _certify(
         self, height: Height, digest: BlockHash, voters: list[PeerId], scope: Any
