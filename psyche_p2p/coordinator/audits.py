@@ -21,7 +21,7 @@ from psyche_p2p.coordinator.state.budget import is_spent
 from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE
 from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import State
-from psyche_p2p.coordinator.state.require import require_account
+from psyche_p2p.coordinator.state.require import require_account, require_other_voter
 from psyche_p2p.coordinator.state.signed import Verify, require_signed, trust
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId, RoundIndex, Signature, Tier, short_id
@@ -95,10 +95,11 @@ def apply_record_verdict(state: State, command: RecordVerdict, verify: Verify) -
     is_able = auditor is not None and can_audit(state, auditor, verdict.peer, verdict.tier)
     if not is_able or not state.is_trusted(command.auditor):
         raise Rejected(f"{short_id(command.auditor)} cannot audit this work")
-    if account is None or account.failed_round is not None:
-        raise Rejected(f"{short_id(verdict.peer)} is unknown, or convicted already")
+    if account is None or account.lowest_tier is None or account.failed_round is not None:
+        raise Rejected(f"{short_id(verdict.peer)} has no work, or is convicted already")
     oldest = max(state.closed_count - AUDIT_ROUNDS, state.rules.first_round, account.pardon_round)
-    if not oldest <= verdict.round < state.closed_count or verdict.tier > state.rules.max_tier:
+    is_its_tier = account.lowest_tier <= verdict.tier <= state.rules.max_tier
+    if not oldest <= verdict.round < state.closed_count or not is_its_tier:
         raise Rejected(f"no peer keeps work of round {verdict.round} at tier {verdict.tier}")
     require_account(state, command.auditor)
     signer = require_account(state, state.principal_of(command.auditor))
@@ -152,8 +153,11 @@ def _accuse(state: State, signer: Account, verdict: Verdict) -> State:
     principal = state.principal_of(verdict.peer)
     if not state.rules.has_ejections:
         return _record_conviction(state, principal, verdict.round)
+    keys = list_keys(state, principal)
+    for key in keys:  # a convict that stayed would never be audited again
+        require_other_voter(state, key)
     # a trainer that got itself banned first must not keep its updates
-    return undo_work(ban_keys(state, list_keys(state, principal)), principal, verdict.round)
+    return undo_work(ban_keys(state, keys), principal, verdict.round)
 
 
 def forget_accusations(state: State) -> State:

@@ -46,10 +46,11 @@ from psyche_p2p.coordinator.state.require import (
 from psyche_p2p.coordinator.state.rules import find_size_fault
 from psyche_p2p.coordinator.state.signed import Verify, require_signed, trust
 from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, short_id
+from psyche_p2p.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, Tier, short_id
 from psyche_p2p.wire.commands import CloseRound, Contribution, Witnessing
 from psyche_p2p.wire.messages import Attestation, AttestedBlob, Commitment, Phase
 from psyche_p2p.wire.records import (
+    Account,
     ClosedRound,
     Delegation,
     Member,
@@ -465,16 +466,23 @@ def _credit(state: State, opened: OpenRound, result: RoundResult) -> State:
         earned[slot.trainer] += contribution_points(state.rules, slot.batch.size, slot.paid_tier)
     for witness, count in result.attested.items():
         earned[witness] += count * POINTS_PER_ATTESTED_BATCH
-    return credit(_note_first_work(state, opened, result), earned)
+    return credit(_note_work(state, opened, result), earned)
 
 
-def _note_first_work(state: State, opened: OpenRound, result: RoundResult) -> State:
-    """Record the first round in which a trainer's update or targets enter the weights."""
-    slots = [opened.slots[index] for index in result.accepted]
-    teachers = (slot.teacher for slot in slots if slot.teacher and not state.rules.teachers)
-    accounts = map(state.find_account, (*(slot.trainer for slot in slots), *teachers))
-    new = (account for account in accounts if account is not None and account.first_round is None)
-    return with_accounts(state, (replace(account, first_round=opened.round) for account in new))
+def _note_work(state: State, opened: OpenRound, result: RoundResult) -> State:
+    """Record the lowest tier of each trainer's work, and its first round in the weights."""
+    noted: dict[PeerId, Account] = {}
+    for index in (*result.accepted, *result.copies, *result.probation):
+        slot = opened.slots[index]
+        teachers = [(slot.teacher, Tier(0))] if slot.teacher and not state.rules.teachers else []
+        for peer, tier in ((slot.trainer, slot.tier), *teachers):
+            if (account := noted.get(peer) or state.find_account(peer)) is None:
+                continue
+            if account.lowest_tier is None or tier < account.lowest_tier:
+                noted[peer] = account = replace(account, lowest_tier=tier)
+            if account.first_round is None and index in result.accepted:
+                noted[peer] = replace(account, first_round=opened.round)
+    return with_accounts(state, noted.values())
 
 
 def _note_presence(state: State, opened: OpenRound, result: RoundResult) -> State:

@@ -190,7 +190,8 @@ class Membership:
         """
         now_ms, end = self._actions.now_ms, (state.epoch, state.closed_count)
         if self._recount_at is None or self._recount_at[0] != end:
-            audits_ms = compute_closing_ms(state) if list_unaudited(state) else 0
+            has_audits = state.accusations or list_unaudited(state)
+            audits_ms = compute_closing_ms(state) if has_audits else 0
             self._recount_at = end, now_ms + state.rules.cooldown_ms + audits_ms + RECOUNT_AFTER_MS
         elif now_ms >= self._recount_at[1] and self._me in list_closers(state):
             self._recount_at = end, now_ms + RECOUNT_AFTER_MS

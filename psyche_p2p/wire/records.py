@@ -116,6 +116,8 @@ class Account:
     """The last of its rounds that passed an audit, ascending."""
     first_round: RoundIndex | None = None
     """The first round in which its work entered the weights."""
+    lowest_tier: Tier | None = None
+    """The lowest tier of its work. An accuser that named a lower one could choose the judges."""
     vesting: tuple[int, ...] = ()
     """The points of closed epochs that have not vested yet, oldest first."""
     name: str = ""

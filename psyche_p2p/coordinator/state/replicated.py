@@ -183,8 +183,10 @@ class State(StateRecord):
         return Role.TRAINER in join.roles and join.tier <= self.largest_known_tier
 
     def has_teacher(self, peers: Iterable[Member | Applicant]) -> bool:
-        """Return False if the run names teachers, and none of them is among these peers."""
-        return not self.rules.teachers or any(entry.peer in self.rules.teachers for entry in peers)
+        """Return False if the run names teachers, and none of them trains tier 0 here."""
+        joins = (entry.join for entry in peers if entry.peer in self.rules.teachers)
+        is_any = any(join.tier == 0 and Role.TRAINER in join.roles for join in joins)
+        return is_any or not self.rules.teachers
 
     def root_count_of(self, peer: PeerId) -> int:
         """Return the number of param roots in this peer's attestations; 0 for a non-member."""

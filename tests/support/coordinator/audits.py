@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import list_judges
@@ -53,3 +54,10 @@ def sign_order(
     assert world.state.rules.owner is not None
     order = OwnerOrder(action, world.state.owner_nonce + 1, peer, round=RoundIndex(index))
     return OwnerCommand(order, world.sign(world.state.rules.owner, order).signature)
+
+
+def skip_rounds(world: World, count: int) -> None:
+    """Raise the numbers of the open rounds, as if so many more had closed."""
+    state = world.state
+    later = tuple(replace(old, round=RoundIndex(old.round + count)) for old in state.open_rounds)
+    world.state = replace(state, open_rounds=later, next_round=RoundIndex(state.next_round + count))

@@ -217,6 +217,8 @@ class World:
     clock_ms: int
     people: dict[PeerId, Identity]
     blocks: list[Block] = field(default_factory=list)
+    past: list[State] = field(default_factory=list, repr=False)
+    """The state before each block."""
     dead: set[PeerId] = field(default_factory=set)
     busy: set[PeerId] = field(default_factory=set)
     """Trainers that are not done with their batch yet, but witness."""
@@ -272,7 +274,8 @@ class World:
 
     def decide(self, *commands: AnyCommand, view: int = 0) -> State:
         block = self.propose(commands, view)
-        self.state = apply(self.state, block)
+        before, self.state = self.state, apply(self.state, block)
+        self.past.append(before)
         self.blocks.append(block)
         return self.state
 
@@ -369,7 +372,10 @@ class World:
 
     def roots_of(self, peer: PeerId) -> tuple[ParamRoot, ...]:
         """Return the param roots that this member computes if it is honest."""
-        return param_roots(self.state.closed_count, self.state.root_count_of(peer))
+        state, count = self.state, self.state.root_count_of(peer)
+        if state.rewinds and state.rewinds[-1].round + 1 == state.closed_count:
+            return state.param_roots[:count]
+        return param_roots(state.closed_count, count)
 
     def attestation(
         self, opened: OpenRound, held: Iterable[tuple[PeerId, Commitment]], witness: PeerId

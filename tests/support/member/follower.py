@@ -49,7 +49,8 @@ class Follower:
         self.world = world
         self.me = me
         history = RoundHistory()
-        history.on_state(world.state)
+        for state in (*world.past, world.state):
+            history.on_state(state)
         member_config = MemberConfig(
             IdentitySigner(world.people[me], world.run_id, world.state.genesis),
             make_join(roles, nonce=0),

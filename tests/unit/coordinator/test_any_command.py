@@ -16,28 +16,28 @@ from psyche_p2p.coordinator import (
     decode_state,
     due_commands,
     encode_state,
+    final_attestation,
 )
-from psyche_p2p.coordinator.audits import list_judges
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.coordinator.state.rules import JOIN_AHEAD_MS, JOIN_LIFE_MS
 from psyche_p2p.coordinator.transition import apply_command
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import verify
-from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, View
-from psyche_p2p.wire import AuditOutcome, Block, Phase, Verdict, Vote, VoteStep, Withdraw, encode
+from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex, View
+from psyche_p2p.wire import Block, Phase, Vote, VoteStep, Withdraw, encode
 from psyche_p2p.wire.commands import (
     BeginTraining,
     CloseEpoch,
     EjectForVotes,
     Enter,
-    JuryVerdict,
     OpenEpoch,
     OwnerCommand,
     PeerSignature,
-    RecordVerdict,
     Release,
+    Rewind,
 )
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
+from tests.support.coordinator.audits import make_verdict, sign_verdict
 from tests.support.coordinator.mutation import mutate
 from tests.support.coordinator.world import (
     World,
@@ -54,7 +54,6 @@ CONFIG = make_config(
     members={"min_members": 2, "init_min_members": 2, "max_members": 7},
     rounds={"epoch_s": 300.0, "equal_batches": False},
     distillation={"enabled": True, "targets_wait_s": 30.0},
-    committee={"audit_fraction": 1.0, "audit_interval_rounds": 2},
 )
 ages = st.integers(-2, 2) | st.sampled_from([JOIN_LIFE_MS, JOIN_LIFE_MS + 1, -JOIN_AHEAD_MS - 1])
 people = st.integers(1, 9).map(lambda index: identity(index).peer_id)
@@ -109,7 +108,9 @@ class AnyCommandInAnyPhase(RuleBasedStateMachine):
     def order(self, peer: PeerId, data: st.DataObject) -> None:
         action = data.draw(st.sampled_from(list(OwnerAction)))
         nonce = self.world.state.owner_nonce + data.draw(st.integers(0, 1))
-        signed = self.world.sign(peer, OwnerOrder(action, nonce))
+        named, index = data.draw(st.none() | people), data.draw(st.none() | st.integers(0, 5))
+        about = None if index is None else RoundIndex(index)
+        signed = self.world.sign(peer, OwnerOrder(action, nonce, named, round=about))
         self.offer(OwnerCommand(signed.message, signed.signature))
 
     @rule(peer=people, is_true=st.booleans())
@@ -119,26 +120,26 @@ class AnyCommandInAnyPhase(RuleBasedStateMachine):
         signed, again = self.world.sign(peer, first), self.world.sign(peer, second)
         self.offer(EjectForVotes(peer, first, signed.signature, second, again.signature))
 
-    @precondition(lambda self: self.world.state.audits)
-    @rule(is_guilty=st.booleans(), count=st.integers(0, 4), data=st.data())
-    def judge(self, is_guilty: bool, count: int, data: st.DataObject) -> None:
-        audit = data.draw(st.sampled_from(self.world.state.audits))
-        about = Verdict(audit.peer, audit.first_round, AuditOutcome.FAIL)
-        others = sorted(list_judges(self.world.state, audit) - {audit.auditor})
-        said = about if is_guilty else replace(about, outcome=AuditOutcome.PASS)
-        verdicts = [self.world.sign(judge, said) for judge in others]
-        judges = tuple(
-            PeerSignature(signed.sender, signed.signature) for signed in verdicts[:count]
-        )
-        accusation = self.world.sign(audit.auditor, about).signature
-        self.offer(JuryVerdict(audit.peer, audit.first_round, accusation, is_guilty, judges))
+    @rule(peer=people, auditors=st.lists(people, max_size=4), data=st.data())
+    def audit(self, peer: PeerId, auditors: list[PeerId], data: st.DataObject) -> None:
+        index = max(0, self.world.state.closed_count - data.draw(st.integers(0, 2)))
+        tier, is_failed = data.draw(st.integers(0, 3)), data.draw(st.booleans())
+        verdict = make_verdict(peer, index, tier, is_failed=is_failed)
+        for auditor in auditors:
+            self.offer(sign_verdict(self.world, auditor, verdict))
 
-    @precondition(lambda self: self.world.state.audits)
-    @rule(judge=people, outcome=st.sampled_from(AuditOutcome), data=st.data())
-    def record(self, judge: PeerId, outcome: AuditOutcome, data: st.DataObject) -> None:
-        audit = data.draw(st.sampled_from(self.world.state.audits))
-        verdict = Verdict(audit.peer, audit.first_round, outcome)
-        self.offer(RecordVerdict(judge, verdict, self.world.sign(judge, verdict).signature))
+    @precondition(lambda self: self.world.state.closed_count > 0)
+    @rule(peer=st.integers(1, 4).map(lambda index: identity(index).peer_id))
+    def accuse_together(self, peer: PeerId) -> None:
+        verdict = make_verdict(peer, self.world.state.closed_count - 1, 2, is_failed=True)
+        for voter in self.world.state.voters:
+            self.offer(sign_verdict(self.world, voter.peer, verdict))
+
+    @rule(holders=st.sets(people))
+    def rewind(self, holders: set[PeerId]) -> None:
+        state = self.world.state
+        signed = (self.world.sign(peer, final_attestation(state, ())) for peer in sorted(holders))
+        self.offer(Rewind(state.epoch, tuple(PeerSignature(s.sender, s.signature) for s in signed)))
 
     @rule(epoch=st.integers(0, 3))
     def hurry(self, epoch: int) -> None:
@@ -201,6 +202,15 @@ class AnyCommandInAnyPhase(RuleBasedStateMachine):
     def points_are_conserved(self) -> None:
         totals = total_points(self.world.state)
         assert totals["issued"] == totals["settled"] + totals["pending"] + totals["forfeited"]
+
+    @invariant()
+    def rewinds_have_a_cause_and_precede_the_end(self) -> None:
+        state = self.world.state
+        is_convicted = any(account.failed_round is not None for account in state.accounts)
+        assert is_convicted or state.owner_nonce or not state.rewinds
+        assert state.rewind_target is None or state.phase is not Phase.FINISHED
+        rounds = [point.round for point in state.rewind_points]
+        assert rounds == sorted({0, *rounds})
 
     @invariant()
     def committee_is_not_empty(self) -> None:

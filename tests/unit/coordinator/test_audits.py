@@ -1,564 +1,331 @@
-"""Audit sampling and jury verdicts: cheaters are convicted, honest trainers never."""
+"""Verdicts in the log: cheaters are convicted, honest trainers never, and passes prove."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
 import pytest
 
-from psyche_p2p.coordinator import Mempool, apply, due_commands, max_faulty
-from psyche_p2p.coordinator.auditors import AUDIT_INTERVALS
-from psyche_p2p.coordinator.audits import (
-    MAX_FALSE_ACCUSATIONS,
-    THOROUGH_REPLAYS,
-    draw_audits,
-    find_audit,
-    has_jury,
-    is_suspect,
-    list_judges,
-    make_judgements,
-    select_replays,
-)
-from psyche_p2p.coordinator.epochs import ready_statement
-from psyche_p2p.coordinator.mempool import Statements
+from psyche_p2p.coordinator import Mempool, Statements, due_commands
+from psyche_p2p.coordinator.audits import ACCUSER_WAIT_ROUNDS, can_convict, list_unaudited
+from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.misconduct import find_misconduct
-from psyche_p2p.coordinator.state.replicated import new_member
-from psyche_p2p.coordinator.state.require import require_account
+from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS
 from psyche_p2p.errors import Rejected
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Tier
-from psyche_p2p.wire import AuditOutcome, Phase, Verdict, Withdraw
-from psyche_p2p.wire.commands import Enter, JuryVerdict, PeerSignature, RecordVerdict, Release
-from psyche_p2p.wire.records import Audit
-from tests.support.coordinator.world import (
-    World,
-    admit,
-    identity,
-    make_config,
-    make_join,
-    total_points,
+from psyche_p2p.ids import BlockHash, PeerId
+from psyche_p2p.wire import Phase, Verdict
+from psyche_p2p.wire.commands import CloseRound, RecordVerdict
+from psyche_p2p.wire.messages import OwnerAction
+from psyche_p2p.wire.records import MemberStatus
+from tests.support.coordinator.audits import (
+    account_of,
+    convict,
+    make_verdict,
+    record,
+    sign_verdict,
+    skip_rounds,
 )
+from tests.support.coordinator.invited import (
+    MEMBER,
+    OWNER,
+    begin_next_epoch,
+    close_rounds,
+    start_invited,
+)
+from tests.support.coordinator.world import World, admit, identity, make_config, make_join, sign
+from tests.unit.coordinator.test_delegates import LAPTOP, with_delegates, withdraw
+from tests.unit.coordinator.test_owner import order
 
-INTERVAL = 2
-DRAWS = 2000
+PEERS = [identity(number).peer_id for number in range(1, 11)]
+FOUNDER, CHEAT, JUDGE = PEERS[:3]
+OWNED = {"total_rounds": 4000, "owner": OWNER.peer_id}
 
 
-def audited(
-    peers: int = 5, share: float = 1.0, interval: int = INTERVAL, rounds: int = 100
-) -> World:
-    """Start a run in which, by default, every trainer is audited in every interval."""
-    config = make_config(
-        run={"total_rounds": rounds},
-        committee={"audit_fraction": share, "audit_interval_rounds": interval},
-        rounds={"epoch_s": 100_000.0},
-    )
-    world = World.start(config, peers)
-    world.run_until(Phase.TRAIN, rounds=interval + 1)
+def start(tiers: Sequence[int] = (0,) * 4, **sections: Any) -> World:
+    """Close three rounds of founders with these tiers, in the order of `PEERS`."""
+    config = make_config(**{"run": {"total_rounds": 4000}} | sections)
+    joins = {number: make_join(tier=tier) for number, tier in enumerate(tiers, 1)}
+    world = World.start(config, joins)
+    world.run_until(Phase.TRAIN, rounds=3)
     return world
 
 
-def audit_of(world: World, peer: PeerId | None = None) -> Audit:
-    """Return the newest audit, of `peer` if given."""
-    return next(audit for audit in reversed(world.state.audits) if peer in (None, audit.peer))
+def failure(peer: PeerId = CHEAT, index: int = 2, tier: int = 0) -> Verdict:
+    return make_verdict(peer, index, tier, is_failed=True)
 
 
-def verdict(audit: Audit, *, is_failed: bool = True) -> Verdict:
-    return Verdict(
-        audit.peer, audit.first_round, AuditOutcome.FAIL if is_failed else AuditOutcome.PASS
-    )
-
-
-def deliver_verdicts(
-    world: World, audit: Audit, accusers: Iterable[PeerId], acquitters: Iterable[PeerId] = ()
-) -> bool:
-    """Sign these judges' verdicts, and settle the audit if they suffice. Return True if so."""
-    verdicts = [world.sign(judge, verdict(audit)) for judge in accusers]
-    verdicts += [world.sign(judge, verdict(audit, is_failed=False)) for judge in acquitters]
-    commands = list(make_judgements(world.state, verdicts))
-    if commands:
-        world.decide(*commands)
-    return bool(commands)
-
-
-def others(world: World, audit: Audit) -> list[PeerId]:
-    return sorted(list_judges(world.state, audit) - {audit.auditor})
-
-
-def convict(world: World, peer: PeerId) -> None:
-    """Train until the peer is audited, and have all judges fail it."""
-    for _ in range(4 * INTERVAL):
-        drawn = [audit for audit in world.state.audits if audit.peer == peer]
-        if drawn:
-            assert deliver_verdicts(world, drawn[-1], list_judges(world.state, drawn[-1]))
-            return
-        world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 1)
-    raise AssertionError("its work was not sampled")
-
-
-def test_every_trainer_is_audited_and_none_by_itself() -> None:
-    world = audited()
-    assert [audit.peer for audit in world.state.audits] == [
-        member.peer for member in world.state.members
-    ]
-    assert all(audit.auditor != audit.peer for audit in world.state.audits)
-    assert {audit.first_round for audit in world.state.audits} == {0}
-    world.run_until(Phase.TRAIN, rounds=AUDIT_INTERVALS * INTERVAL + 3)
-    ages = {world.state.closed_count - audit.first_round for audit in world.state.audits}
-    assert max(ages) <= AUDIT_INTERVALS * INTERVAL + 2
-
-
-def test_trainer_that_left_before_sampling_is_still_audited() -> None:
-    """The sampling block is predictable: a cheater could leave for it, and return."""
-    world = audited()
-    leaver = world.state.members[0].peer
-    withdraw(world, leaver)
-    first = RoundIndex(INTERVAL)
-    world.run_until(Phase.TRAIN, rounds=2 * INTERVAL + 1)
-    audit = find_audit(world.state, leaver, first)
-    assert audit is not None
-    assert deliver_verdicts(world, audit, list_judges(world.state, audit))
-    account = world.state.find_account(leaver)
-    assert account is not None
-    assert account.failed_round is not None
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("peers", [3, 16])
-def test_busiest_auditor_stays_within_the_audit_fraction(peers: int) -> None:
-    world = audited(peers, share=0.05, interval=16)
-    waited, pairs = 0, Counter[tuple[PeerId, PeerId]]()
-    for number in range(DRAWS):
-        seed = BlobHash(hash_bytes(b"%d" % number))
-        drawn = draw_audits(replace(world.state, seed=seed, audits=())).audits
-        loads = Counter(audit.auditor for audit in drawn for _ in range(audit.replays))
-        waited += max(loads.values(), default=0)
-        pairs.update((audit.peer, audit.auditor) for audit in drawn)
-    assert 0.048 < waited / (DRAWS * 16) < 0.052
-    assert len(pairs) == peers * (peers - 1)
-    assert max(pairs.values()) < 3 * min(pairs.values()), "colluders could predict their auditor"
-
-
-def test_replayed_rounds_are_worked_ones_and_each_is_equally_likely() -> None:
-    audit, worked = replace(audit_of(audited()), replays=2), list(map(RoundIndex, (3, 4, 9, 15)))
-    drawn = Counter[RoundIndex]()
-    for number in range(DRAWS):
-        seeded = replace(audit, seed=BlobHash(hash_bytes(b"%d" % number)))
-        assert select_replays(seeded, worked) == select_replays(seeded, reversed(worked))
-        drawn.update(select_replays(seeded, worked))
-    assert all(0.45 < drawn[index] / DRAWS < 0.55 for index in worked)
-    assert select_replays(audit, worked[:1]) == worked[:1]
-
-
-def test_only_the_auditor_closes_an_audit_alone() -> None:
-    world = audited()
-    audit = audit_of(world)
-    for outcome in (AuditOutcome.PASS, AuditOutcome.INCONCLUSIVE):
-        with pytest.raises(Rejected, match="only as part of a jury's"):
-            record(world, audit, others(world, audit)[0], outcome)
-
-
-def test_zero_audit_fraction_samples_no_audits() -> None:
-    assert audited(share=0.0).state.audits == ()
-
-
-def test_first_failed_audit_forfeits_points_and_second_ejects() -> None:
-    world = audited()
-    cheater = world.state.members[0].peer
-    convict(world, cheater)
-    account = world.state.find_account(cheater)
-    assert account is not None
-    assert (account.epoch_points, account.is_banned) == (0, False)
-    assert account.failed_round == world.state.next_round
-    totals = total_points(world.state)
-    assert totals["forfeited"] > 0
-    assert totals["issued"] == totals["pending"] + totals["settled"] + totals["forfeited"]
-    assert all(audit.peer != cheater for audit in world.state.audits), (
-        "earlier intervals are exempt"
-    )
-    convict(world, cheater)
-    account = world.state.find_account(cheater)
-    assert account is not None
-    assert account.is_banned
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("count", range(5, 18))
-def test_f_byzantine_judges_can_neither_convict_nor_acquit(count: int) -> None:
-    """That holds while the honest judges are silent, and they decide without the Byzantine."""
-    world, most = audited(count), max_faulty(count)
-    audit = audit_of(world)
-    judges = others(world, audit)
-    assert len(judges) == count - 2
-    assert not deliver_verdicts(world, audit, [audit.auditor, *judges[: most - 1]]), (
-        "an honest trainer"
-    )
-    assert not deliver_verdicts(world, audit, [audit.auditor], judges[: most - 1]), (
-        "a cheater and its allies"
-    )
-    assert deliver_verdicts(world, audit, [audit.auditor, *judges[most - 1 :]], judges[: most - 1])
-    framed = audit_of(world)
-    judges = others(world, framed)
-    assert deliver_verdicts(
-        world, framed, [framed.auditor, *judges[: most - 1]], judges[most - 1 :]
-    )
-    account = world.state.find_account(framed.auditor)
-    assert account is not None
-    assert account.false_accusations == 1
-
-
-def test_auditor_with_two_false_accusations_audits_no_more() -> None:
-    world = audited()
-    accuser = world.state.members[0].peer
-    for count in range(MAX_FALSE_ACCUSATIONS):
-        while accuser not in {audit.auditor for audit in world.state.audits}:
-            world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 1)
-        audit = next(audit for audit in world.state.audits if audit.auditor == accuser)
-        assert deliver_verdicts(world, audit, [accuser], others(world, audit))
-        account = world.state.find_account(accuser)
-        assert account is not None
-        assert account.false_accusations == count + 1
-    for number in range(50):
-        state = replace(world.state, seed=BlobHash(hash_bytes(b"%d" % number)), audits=())
-        assert accuser not in {audit.auditor for audit in draw_audits(state).audits}
-
-
-def record(world: World, audit: Audit, judge: PeerId, outcome: AuditOutcome) -> Audit | None:
-    """Put a single verdict into the log, and return the audit if it is still open."""
-    said = Verdict(audit.peer, audit.first_round, outcome)
-    world.decide(RecordVerdict(judge, said, world.sign(judge, said).signature))
-    return find_audit(world.state, audit.peer, audit.first_round)
-
-
-def test_pass_closes_an_audit_with_the_next_block_and_gets_none_of_its_own() -> None:
-    world = audited()
-    audit = audit_of(world)
-    passing = (world.sign(audit.auditor, verdict(audit, is_failed=False)),)
-    assert due_commands(world.state, Statements(verdicts=passing), world.clock_ms) == ()
-    world.pool = replace(world.pool, verdicts=passing)
-    world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 1)
-    assert audit not in world.state.audits
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("outcome", [AuditOutcome.ABSTAIN, AuditOutcome.UNAUDITABLE])
-def test_declined_audit_goes_on_and_only_a_quorum_blames_the_work(outcome: AuditOutcome) -> None:
-    """Even then it convicts no trainer, however often: a crash can make honest work unauditable."""
-    world = audited(7)
-    peer, is_blamed = world.state.members[0].peer, outcome is AuditOutcome.UNAUDITABLE
-    for _ in range(3):
-        audit: Audit | None = audit_of(world, peer)
-        for _ in range(5):
-            assert audit is not None
-            assert audit.auditor not in audit.declined
-            before, audit = world.state, record(world, audit, audit.auditor, outcome)
-        assert (audit is None, is_suspect(world.state, peer)) == (is_blamed, is_blamed)
-        assert len(list(find_misconduct(before, world.state, world.blocks[-1]))) == is_blamed
-        account = require_account(world.state, peer)
-        assert (account.failed_round, account.epoch_points == 0) == (None, is_blamed)
-        assert world.state.is_granted(peer) is not is_blamed
-        world.run_until(Phase.TRAIN, rounds=world.state.closed_count + INTERVAL)
-
-
-def test_suspect_is_audited_in_every_interval_until_one_passes() -> None:
-    world = audited()
-    peer = world.state.members[0].peer
-    convict(world, peer)
-    world.state = replace(world.state, rules=replace(world.state.rules, audit_permille=1))
-    for outcome, stays in ((AuditOutcome.INCONCLUSIVE, True), (AuditOutcome.PASS, False)):
-        world.state = replace(world.state, audits=())
-        world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 3 * INTERVAL)
-        assert {audit.peer for audit in world.state.audits} == {peer}
-        audit = audit_of(world)
-        assert audit.replays == min(INTERVAL, THOROUGH_REPLAYS)
-        assert record(world, audit, audit.auditor, outcome) is None
-        assert is_suspect(world.state, peer) is stays
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("count", range(5, 14))
-def test_f_byzantine_judges_harm_no_trainer_however_many_honest_ones_abstain(count: int) -> None:
-    world, most = audited(count), max_faulty(count)
-    audit = audit_of(world)
-    byzantine, honest = (
-        [audit.auditor, *others(world, audit)[: most - 1]],
-        others(world, audit)[most - 1 :],
-    )
-    for judge in honest:
-        assert record(world, audit, judge, AuditOutcome.ABSTAIN) is not None
-        assert not deliver_verdicts(world, audit, byzantine)
-    for judge in reversed(byzantine):
-        assert record(world, audit, judge, AuditOutcome.UNAUDITABLE) is not None
-        with pytest.raises(Rejected, match="does not judge"):
-            record(world, audit, judge, AuditOutcome.UNAUDITABLE)
-    assert not is_suspect(world.state, audit.peer)
-
-
-def test_judge_that_abstains_does_not_save_a_cheater_with_a_colluder() -> None:
-    world = audited(7)
-    audit = audit_of(world)
-    _colluder, unable, *honest = others(world, audit)
-    assert not deliver_verdicts(world, audit, [audit.auditor, *honest])
-    record(world, audit, unable, AuditOutcome.ABSTAIN)
-    assert deliver_verdicts(world, audit, [audit.auditor, *honest])
-
-
-def withdraw(world: World, peer: PeerId) -> None:
-    gone = world.sign(peer, Withdraw(world.state.epoch, "", world.clock_ms))
-    world.decide(Release(peer, gone.message, gone.signature))
-
-
-def test_audit_of_an_auditor_that_left_is_handed_over() -> None:
-    world = audited(6)
-    audit = audit_of(world)
-    withdraw(world, audit.auditor)
-    world.run_until(Phase.TRAIN, rounds=2 * INTERVAL + 1)
-    handed = find_audit(world.state, audit.peer, audit.first_round)
-    assert handed is not None
-    assert deliver_verdicts(world, handed, list_judges(world.state, handed))
-
-
-def test_expired_audit_of_a_silent_auditor_is_replaced_by_one_of_another() -> None:
-    world = audited()
-    answered, *silent = world.state.audits
-    record(world, answered, answered.auditor, AuditOutcome.PASS)
-    world.state = replace(world.state, rules=replace(world.state.rules, audit_permille=0))
-    world.run_until(Phase.TRAIN, rounds=(AUDIT_INTERVALS + 1) * INTERVAL + 1)
-    assert len(world.state.audits) == len(silent)
-    for expired in silent:
-        audit = audit_of(world, expired.peer)
-        assert audit.first_round == AUDIT_INTERVALS * INTERVAL
-        assert audit.auditor != expired.auditor
-
-
-def end_with_audits(peers: int = 5) -> World:
-    """Return a run in its last cooldown, with the usual time of a cooldown over."""
-    world = audited(peers, interval=8, rounds=12)
-    world.run_until(Phase.COOLDOWN)
-    world.state = replace(world.state, usual_round_ms=10_000)
-    world.wait(world.state.rules.cooldown_ms / 1000 + 1)
-    return world
-
-
-def test_run_ends_with_the_last_verdict_and_its_last_interval_is_audited() -> None:
-    world = end_with_audits()
-    assert {audit.first_round for audit in world.state.audits} == {0, 8}
-    for audit in world.state.audits:
-        assert not world.step()
-        passing = verdict(audit, is_failed=False)
-        mempool = Mempool(world.state)
-        assert mempool.take(world.envelope(audit.auditor, passing))
-        assert mempool.has_urgent
-        world.pool = replace(world.pool, verdicts=mempool.statements().verdicts)
-        assert world.step()
-    assert world.state.phase is Phase.FINISHED
-
-
-def test_cheater_in_the_last_interval_is_convicted_before_the_run_ends() -> None:
-    world = end_with_audits()
-    audit = audit_of(world)
-    assert deliver_verdicts(world, audit, list_judges(world.state, audit))
-    world.wait(AUDIT_INTERVALS * 8 * 10)  # the other auditors are silent
-    world.run_until(Phase.FINISHED)
-    assert require_account(world.state, audit.peer).failed_round is not None
-
-
-def test_run_waits_eight_rounds_per_replay_for_a_silent_auditor() -> None:
-    world = end_with_audits()
-    audits = tuple(replace(audit, replays=1) for audit in world.state.audits)
-    world.state = replace(world.state, audits=audits)
-    world.wait(7 * 10)
-    assert not world.step()
-    world.wait(10)
-    assert world.step()
-    assert world.state.phase is Phase.FINISHED
-
-
-def test_run_without_a_jury_does_not_wait_for_audits() -> None:
-    world = end_with_audits(4)
-    assert world.step()
-    assert world.state.phase is Phase.FINISHED
-
-
-def test_last_rounds_of_an_epoch_are_audited_even_if_their_trainer_leaves() -> None:
-    world = audited(interval=8)
-    leaver = world.state.members[0].peer
-    world.wait(100_000)
-    world.run_until(Phase.COOLDOWN)
-    end = world.state.closed_count
-    withdraw(world, leaver)
-    world.run_until(Phase.TRAIN)
-    assert world.state.find_member(leaver) is None
-    audit = audit_of(world, leaver)
-    assert (audit.first_round, audit.rounds) == (8, end - 8)
-    assert deliver_verdicts(world, audit, list_judges(world.state, audit))
-    assert is_suspect(world.state, leaver)
-
-
-def test_trainer_cannot_change_its_tier_within_an_interval_and_is_convicted_for_it() -> None:
-    """It did true work at a small tier, and would return to fake the rest at the full one."""
-    interval, cheater = 8, identity(1)
-    config = make_config(
-        run={"total_rounds": 100},
-        committee={"audit_fraction": 1.0, "audit_interval_rounds": interval},
-    )
-    world = World.start(config, {n: make_join(tier=int(n == 1)) for n in range(1, 8)})
-    world.run_until(Phase.TRAIN, rounds=1)
-    withdraw(world, cheater.peer_id)
-    world.wait(1)
-    world.decide(admit(cheater, make_join(nonce=world.clock_ms), world.run_id))
-    ready = world.sign(cheater.peer_id, ready_statement(world.state))
-    with pytest.raises(Rejected, match="not a waiting trainer"):
-        world.decide(Enter(world.state.epoch, (PeerSignature(ready.sender, ready.signature),)))
-    tiers = set()
-    while (state := world.state).closed_count < 2 * interval:
-        slots = [(opened.round, slot) for opened in state.open_rounds for slot in opened.slots]
-        tiers |= {(index // interval, s.tier) for index, s in slots if s.trainer == cheater.peer_id}
-        world.run_until(Phase.TRAIN, rounds=state.closed_count + 1)
-    assert tiers - {(2, 0)} == {(0, 1), (1, 0)}
-    audit = audit_of(world, cheater.peer_id)
-    assert (audit.first_round, audit.rounds, audit.tier) == (0, interval, 1)
-    assert deliver_verdicts(world, audit, list_judges(world.state, audit))
-
-
-def test_passing_verdicts_without_an_accusation_settle_nothing() -> None:
-    world = audited()
-    audit = audit_of(world)
-    assert not deliver_verdicts(world, audit, [], others(world, audit))
-    assert not deliver_verdicts(world, audit, [], [audit.auditor, *others(world, audit)])
-
-
-def test_four_peers_judge_an_accusation_but_are_too_few_to_convict() -> None:
-    world = audited(4)
-    audit = audit_of(world)
-    everyone = [member.peer for member in world.state.members if member.peer != audit.peer]
-    assert not deliver_verdicts(world, audit, everyone)
-    assert Mempool(world.state).take(world.envelope(audit.auditor, verdict(audit)))
-    assert list_judges(world.state, audit) == set(everyone)
-    with pytest.raises(Rejected, match="too few voters can judge"):
-        world.decide(judgement(world, audit))
-
-
-def judgement(world: World, audit: Audit, *, is_failed: bool = True) -> JuryVerdict:
-    """Build a unanimous jury verdict against a trainer, or for it."""
-    judged = verdict(audit, is_failed=is_failed)
-    judges = (
-        PeerSignature(judge, world.sign(judge, judged).signature) for judge in others(world, audit)
-    )
-    accusation = world.sign(audit.auditor, verdict(audit)).signature
-    return JuryVerdict(audit.peer, audit.first_round, accusation, is_failed, tuple(judges))
-
-
-def with_judge(command: JuryVerdict, peer: PeerId) -> JuryVerdict:
-    judges = (*command.judges, PeerSignature(peer, command.accusation))
-    return replace(command, judges=tuple(sorted(judges, key=lambda judge: judge.peer)))
-
-
-def test_invalid_jury_verdict_is_rejected_with_its_reason() -> None:
-    world = audited()
-    audit = audit_of(world)
-    good = judgement(world, audit)
-    opened = RoundIndex(world.state.closed_count)
-    with pytest.raises(Rejected, match="has no open audit"):
-        world.decide(replace(good, first_round=opened))
-    with pytest.raises(Rejected, match="1 of 2 verdicts in addition to the accusation"):
-        world.decide(replace(good, judges=good.judges[:1]))
-    with pytest.raises(Rejected, match="ascending order"):
-        world.decide(replace(good, judges=good.judges[::-1]))
-    with pytest.raises(Rejected, match="did not sign this Verdict"):
-        world.decide(replace(good, is_failed=False))
-    with pytest.raises(Rejected, match="accuses, and cannot judge"):
-        world.decide(with_judge(good, audit.auditor))
-    with pytest.raises(Rejected, match="does not judge"):
-        world.decide(with_judge(good, identity(40).peer_id))
-    world.decide(good)
-    with pytest.raises(Rejected, match="has no open audit: it was not sampled, is settled"):
-        world.decide(good)
-
-
-def test_verdict_from_another_genesis_is_rejected() -> None:
-    world, other = audited(), audited()
-    other.state = replace(other.state, genesis=world.state.block_hash)
-    with pytest.raises(Rejected, match="did not sign this Verdict"):
-        world.decide(judgement(other, audit_of(world)))
-
-
-def test_mempool_keeps_only_verdicts_that_a_block_can_use() -> None:
-    world = audited()
-    mempool, audit = Mempool(world.state), audit_of(world)
-    judge, *rest = others(world, audit)
-
-    def take(peer: PeerId, about: Verdict) -> bool:
-        return mempool.take(world.envelope(peer, about))
-
-    assert not take(judge, replace(verdict(audit), first_round=world.state.next_round))
-    assert not take(audit.peer, verdict(audit, is_failed=False))
-    assert not take(identity(40).peer_id, verdict(audit))
-    assert take(judge, verdict(audit))
-    assert not take(judge, verdict(audit)), "a duplicate"
-    assert not take(judge, verdict(audit, is_failed=False)), "it has judged"
-    assert not mempool.is_accused(audit)
-    assert take(audit.auditor, verdict(audit))
-    assert mempool.is_accused(audit)
-    for peer in rest:
-        assert take(peer, verdict(audit))
-    assert mempool.has_urgent
-    world.pool = mempool.statements()
-    assert world.step()
-    mempool.forget_before(world.state)
-    assert mempool.statements().verdicts == ()
-    assert not mempool.has_urgent
-
-
-def test_a_trainer_is_judged_by_those_who_hold_its_tier() -> None:
-    tiers = {1: 0, 2: 0, 3: 0, 4: 1, 5: 1, 6: 2, 7: 2}
-    config = make_config(
-        run={"total_rounds": 100},
-        committee={"audit_fraction": 1.0, "audit_interval_rounds": 1},
-    )
-    world = World.start(config, {index: make_join(tier=tier) for index, tier in tiers.items()})
-    world.run_until(Phase.TRAIN, rounds=2)
-    state, audits = world.state, {tiers[i]: audit_of(world, identity(i).peer_id) for i in tiers}
-    juries = {k: (len(list_judges(state, v)), has_jury(state, v)) for k, v in audits.items()}
-    assert juries == {0: (2, False), 1: (4, True), 2: (6, True)}
+# Convictions
 
 
 @pytest.mark.parametrize(
-    ("voters", "holders", "judges"),
+    ("tiers", "needed"),
     [
-        (5, 5, 4),
-        (10, 5, 0),
-        (10, 6, 5),
-        (66, 32, 0),
-        (66, 33, 32),
-        (100, 83, 0),
-        (100, 84, 32),
-        (250, 250, 32),
+        ((0,) * 3, 2),
+        ((0,) * 4, 2),
+        ((0,) * 6, 3),
+        ((0,) * 9, 5),
+        ((0,) * 4 + (1,) * 3, 3),  # two are a majority of the judges, but f is two
+        ((0,) * 6 + (1,) * 4, 4),
     ],
 )
-def test_byzantine_majority_of_a_tier_cannot_convict(
-    voters: int, holders: int, judges: int
+def test_conviction_takes_most_judges_and_more_than_f_voters(tiers: list[int], needed: int) -> None:
+    world = start(tiers)
+    *first, last = [peer for peer in PEERS if peer != CHEAT][:needed]
+    state = record(world, first, failure())
+    assert (account_of(world, CHEAT).is_banned, state.rewind_target) == (False, None)
+    unvested = account_of(world, CHEAT).unvested_points
+    after = record(world, [last], failure())
+    assert (account_of(world, CHEAT).is_banned, after.rewind_target) == (True, 0)
+    assert (after.points_forfeited, after.accusations) == (unvested, ())
+    assert [fault.peer for fault in find_misconduct(state, after, world.blocks[-1])] == [CHEAT]
+
+
+def test_signatures_over_different_work_do_not_add_up() -> None:
+    world = start((0,) * 5)
+    verdicts = failure(), failure(index=1), failure(tier=1), replace(failure(), student=JUDGE)
+    for accuser, verdict in zip((FOUNDER, *PEERS[2:5]), verdicts, strict=True):
+        record(world, [accuser], verdict)
+    assert [len(accusation.signers) for accusation in world.state.accusations] == [1] * 4
+
+
+@pytest.mark.parametrize("tiers", [(0,) * 6, (1, 1, 1, 1, 0, 0)])
+def test_two_colluders_among_six_voters_eject_nobody(tiers: list[int]) -> None:
+    """Nor by naming a tier that only they hold."""
+    world, colluders = start(tiers), PEERS[4:6]
+    if tiers[1]:
+        with pytest.raises(Rejected, match="no peer keeps work"):
+            record(world, colluders, failure(tier=0))
+    record(world, colluders, failure(tier=tiers[1]))
+    close_rounds(world, 3)
+    assert (account_of(world, CHEAT).failed_round, world.state.rewind_target) == (None, None)
+
+
+def test_a_member_with_128_delegates_signs_once() -> None:
+    delegates = [identity(100 + number) for number in range(128)]
+    world = with_delegates(start_invited(), delegates)
+    begin_next_epoch(world)
+    assert len(world.state.active_members) == 132
+    first, *others = (key.peer_id for key in (*delegates, MEMBER))
+    record(world, [first], failure(index=1))
+    for verdict in (failure(index=1), failure(index=0)):
+        signed = tuple(world.sign(peer, verdict) for peer in others)
+        assert due_commands(world.state, Statements(verdicts=signed), world.clock_ms) == ()
+    assert [accusation.signers for accusation in world.state.accusations] == [(MEMBER.peer_id,)]
+
+
+def test_a_delegate_and_its_member_share_a_conviction_and_do_not_judge_each_other() -> None:
+    world = with_delegates(start_invited(), [LAPTOP])
+    begin_next_epoch(world)
+    close_rounds(world, 1)
+    for is_failed in (False, True):
+        with pytest.raises(Rejected, match="cannot audit"):
+            record(world, [MEMBER.peer_id], make_verdict(LAPTOP.peer_id, 2, is_failed=is_failed))
+    assert convict(world, LAPTOP.peer_id).rewind_target == 0
+    assert all(account_of(world, key.peer_id).is_banned for key in (LAPTOP, MEMBER))
+
+
+def grow(count: int, run: dict[str, Any]) -> World:
+    """Start a run whose only founder is joined by invited peers."""
+    world = World.start(make_config(run=run, members={"allowlist": PEERS[:count]}), 1)
+    keys = (identity(number) for number in range(2, count + 1))
+    world.decide(*(admit(key, make_join(), world.run_id) for key in keys))
+    world.run_until(Phase.TRAIN, rounds=3)
+    assert len(world.state.voters) == count
+    return world
+
+
+@pytest.mark.parametrize(
+    ("count", "run", "accuser", "accused", "is_convicted"),
+    [
+        (2, OWNED, FOUNDER, CHEAT, True),
+        (2, OWNED, CHEAT, FOUNDER, False),
+        (2, {}, FOUNDER, CHEAT, False),
+        (3, OWNED, FOUNDER, CHEAT, False),
+    ],
+)
+def test_only_an_owners_founder_convicts_alone_and_only_without_other_judges(
+    count: int, run: dict[str, Any], accuser: PeerId, accused: PeerId, is_convicted: bool
 ) -> None:
-    """All f Byzantine voters may be among the few holders of an honest trainer's tier."""
-    joins = [make_join(tier=0 if index < holders else 1) for index in range(voters)]
-    members = (new_member(identity(index).peer_id, join) for index, join in enumerate(joins))
-    state = replace(World.start(make_config()).state, members=tuple(members))
-    peer, auditor = identity(1).peer_id, identity(0).peer_id
-    audit = Audit(peer, auditor, RoundIndex(0), 1, 1, state.seed, Tier(0), 1)
-    assert (len(list_judges(state, audit)) if has_jury(state, audit) else 0) == judges
+    world = grow(count, run)
+    assert can_convict(world.state, failure(accused)) == (is_convicted or count == 3)
+    record(world, [accuser], failure(accused))
+    assert account_of(world, accused).is_banned == is_convicted
 
 
-def test_block_may_sample_and_settle_the_same_audit() -> None:
-    """A Byzantine proposer knows which audits its block samples, and may have verdicts ready."""
-    world = audited()
-    world.run_until(Phase.TRAIN, rounds=2 * INTERVAL)
-    while not (closing := due_commands(world.state, world.statements(), world.clock_ms)):
-        world.wait(0.5)
-    before = world.state
-    drawn = replace(world, state=apply(before, world.propose(closing)))
-    audit = audit_of(drawn)
-    assert audit not in before.audits
-    after = world.decide(*closing, judgement(drawn, audit))
-    assert audit not in after.audits
-    assert list(find_misconduct(before, after, world.blocks[-1])) == []
+def test_the_last_voter_is_convicted_only_once_it_can_be_ejected() -> None:
+    """A conviction ends all audits of a trainer, so it must not outlast one."""
+    world = grow(2, OWNED)
+    before, founder = world.state, world.state.find_member(FOUNDER)
+    assert founder is not None
+    world.state = with_members(before, {FOUNDER: replace(founder, status=MemberStatus.DROPPED)})
+    with pytest.raises(Rejected, match="last voter"):
+        record(world, [FOUNDER], failure())
+    world.state = before
+    assert record(world, [FOUNDER], failure()).rewind_target == 0
+
+
+@pytest.mark.parametrize("is_banned", [False, True])
+def test_leaving_or_getting_banned_first_does_not_keep_forged_work(is_banned: bool) -> None:
+    world = start(run=OWNED)
+    if is_banned:
+        order(world, OwnerAction.BAN, CHEAT)
+    else:
+        withdraw(world, identity(2))
+    begin_next_epoch(world)
+    assert (world.state.find_member(CHEAT), world.state.rewind_target) == (None, None)
+    assert convict(world, CHEAT, 2).rewind_target == 0
+    assert (account_of(world, CHEAT).is_banned, account_of(world, CHEAT).earned_points) == (True, 0)
+
+
+def test_in_report_mode_a_conviction_is_named_and_changes_nothing_else() -> None:
+    world = start(committee={"audit_action": "report"})
+    before, account = record(world, [FOUNDER], failure()), account_of(world, CHEAT)
+    after = record(world, [JUDGE], failure())
+    assert [fault.peer for fault in find_misconduct(before, after, world.blocks[-1])] == [CHEAT]
+    assert account_of(world, CHEAT) == replace(account, failed_round=failure().round)
+    assert (after.rewind_target, len(after.active_members)) == (None, 4)
+
+
+# Bad verdicts
+
+
+def test_an_accuser_is_heard_once_in_256_rounds_but_may_always_confirm() -> None:
+    world = start((0,) * 6)
+    record(world, [FOUNDER], failure())
+    skip_rounds(world, ACCUSER_WAIT_ROUNDS - 2)
+    close_rounds(world, 1)
+    assert world.state.accusations == ()
+    with pytest.raises(Rejected, match="heard again in round 259"):
+        record(world, [FOUNDER], failure(JUDGE, 250))
+    record(world, [JUDGE, FOUNDER], failure(CHEAT, 250))
+    close_rounds(world, 1)
+    assert len(record(world, [FOUNDER], failure(JUDGE, 250)).accusations) == 2
+
+
+def test_an_accuser_that_was_right_is_heard_again_at_once() -> None:
+    world = start((0,) * 5)
+    record(world, [FOUNDER, *PEERS[2:4]], failure())
+    assert record(world, [FOUNDER], failure(JUDGE)).accusations
+
+
+def test_repeated_old_and_forged_verdicts_are_rejected_with_their_reason() -> None:
+    world, stranger = start((0, 0, 0, 0, 0, 1)), identity(30)
+    world.decide(admit(stranger, make_join(), world.run_id))
+    skip_rounds(world, AUDIT_ROUNDS)
+    accusation, passed = failure(index=3), make_verdict(CHEAT, 3)
+    world.decide(sign_verdict(world, FOUNDER, accusation), sign_verdict(world, FOUNDER, passed))
+    true = sign_verdict(world, JUDGE, accusation)
+    elsewhere = sign(identity(3), accusation, BlockHash(bytes(32)))
+    for command, reason in (
+        (sign_verdict(world, FOUNDER, accusation), "signed this accusation already"),
+        (sign_verdict(world, FOUNDER, passed), "such a pass"),
+        (sign_verdict(world, JUDGE, failure(index=2)), "no peer keeps"),
+        (sign_verdict(world, JUDGE, failure(index=world.state.closed_count)), "no peer keeps"),
+        (sign_verdict(world, JUDGE, failure(index=3, tier=3)), "no peer keeps"),
+        (sign_verdict(world, JUDGE, make_verdict(stranger.peer_id, 3)), "has no work"),
+        (sign_verdict(world, JUDGE, failure(identity(31).peer_id, 3)), "has no work"),
+        (sign_verdict(world, CHEAT, passed), "cannot audit"),
+        (sign_verdict(world, PEERS[5], accusation), "cannot audit"),
+        (sign_verdict(world, stranger.peer_id, accusation), "cannot audit"),
+        (replace(true, auditor=PEERS[3]), "did not sign"),
+        (replace(sign_verdict(world, JUDGE, passed), verdict=accusation), "did not sign"),
+        (replace(true, signature=elsewhere.signature), "did not sign"),
+    ):
+        with pytest.raises(Rejected, match=reason):
+            world.decide(command)
+    world.decide(true)
+
+
+def test_the_verdicts_of_a_conviction_cannot_be_replayed_even_after_a_pardon() -> None:
+    world = start(run=OWNED)
+    record(world, [FOUNDER, JUDGE], failure())
+    with pytest.raises(Rejected, match="convicted already"):
+        record(world, [FOUNDER], failure())
+    order(world, OwnerAction.INVITE, CHEAT)
+    with pytest.raises(Rejected, match="no peer keeps"):
+        record(world, [FOUNDER], failure())
+
+
+def test_a_run_without_audits_takes_no_verdict() -> None:
+    with pytest.raises(Rejected, match="no audits"):
+        record(start(committee={"audit_fraction": 0.0}), [FOUNDER], failure())
+
+
+def test_mempool_keeps_one_pass_and_one_failure_of_an_auditor_until_they_are_logged() -> None:
+    world = start()
+    pool, last = Mempool(world.state), (make_verdict(CHEAT, 2), failure())
+    for verdict in (make_verdict(CHEAT, 1), failure(index=1), *last):
+        assert pool.take(world.envelope(FOUNDER, verdict))
+        assert not pool.take(world.envelope(FOUNDER, verdict))
+    assert not pool.take(world.envelope(FOUNDER, failure(index=3)))
+    assert tuple(signed.message for signed in pool.statements().verdicts) == last
+    pool.forget_before(world.decide(*due_commands(world.state, pool.statements(), world.clock_ms)))
+    assert (pool.statements().verdicts, pool.has_urgent) == ((), False)
+
+
+# Passes
+
+
+def test_a_pass_waits_for_the_next_block_except_at_the_runs_end() -> None:
+    world = start(run={"total_rounds": 6})
+    alone = Statements(verdicts=(world.sign(FOUNDER, make_verdict(CHEAT, 2)),))
+    assert due_commands(world.state, alone, world.clock_ms) == ()
+    joint = replace(world.statements(), verdicts=alone.verdicts)
+    due = due_commands(world.state, joint, world.clock_ms)
+    assert [type(command) for command in due] == [RecordVerdict, CloseRound]
+    world.run_until(Phase.COOLDOWN)
+    assert due_commands(world.state, alone, world.clock_ms) == due[:1]
+
+
+@pytest.mark.parametrize(
+    ("tiers", "needed"), [((0,) * 3, 1), ((0,) * 4, 2), ((0,) * 7, 3), ((0, 0, 1, 1), 1)]
+)
+def test_a_trainer_is_proven_by_more_than_f_members_or_all_its_judges(
+    tiers: list[int], needed: int
+) -> None:
+    world = start(tiers)
+    for auditor in [peer for peer in PEERS if peer != CHEAT][:needed]:
+        assert CHEAT in list_unaudited(world.state)
+        record(world, [auditor], make_verdict(CHEAT, 2))
+    assert CHEAT not in list_unaudited(world.state)
+
+
+def test_the_only_holder_of_the_full_model_does_not_prove_a_smaller_tier_alone() -> None:
+    world = start((0, 1, 1, 1))
+    with pytest.raises(Rejected, match="no peer keeps work"):
+        record(world, [FOUNDER], make_verdict(CHEAT, 2, tier=0))
+
+
+def test_the_log_keeps_eight_passes_that_are_16_rounds_apart() -> None:
+    world = start((0,) * 3)
+    for index in range(2, 160, 16):
+        record(world, [FOUNDER], make_verdict(CHEAT, index))
+        skip_rounds(world, 16)
+        with pytest.raises(Rejected, match="such a pass"):
+            record(world, [JUDGE], make_verdict(CHEAT, index + 15))
+    assert account_of(world, CHEAT).passed_rounds == tuple(range(34, 160, 16))
+
+
+@pytest.mark.parametrize(("tiers", "is_held"), [((0, 0, 0), True), ((1, 0, 1), False)])
+def test_points_wait_for_a_pass_only_if_a_voter_could_audit(
+    tiers: list[int], is_held: bool
+) -> None:
+    world = start(tiers, members={"vesting_epochs": 0})
+    for _ in range(2):
+        begin_next_epoch(world)
+    earned = account_of(world, CHEAT).earned_points
+    assert account_of(world, CHEAT).points == (0 if is_held else earned)
+    if is_held:
+        record(world, [FOUNDER], make_verdict(CHEAT, 2))
+    begin_next_epoch(world)
+    assert account_of(world, CHEAT).points == account_of(world, CHEAT).earned_points > earned
+
+
+def test_all_points_vest_at_the_runs_end() -> None:
+    world = start(run={"total_rounds": 6})
+    world.run_until(Phase.FINISHED)
+    assert account_of(world, CHEAT).points == account_of(world, CHEAT).earned_points > 0
+    with pytest.raises(Rejected, match="finished"):
+        record(world, [FOUNDER], failure())

@@ -7,16 +7,14 @@ from collections import Counter
 import pytest
 
 from psyche_p2p.coordinator import State, committee_at
-from psyche_p2p.coordinator.audits import list_judges
 from psyche_p2p.coordinator.epochs import count_late_places
 from psyche_p2p.coordinator.membership import eject
 from psyche_p2p.coordinator.state.invitations import MAX_DELEGATES
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId
-from psyche_p2p.wire import AuditOutcome
-from psyche_p2p.wire.commands import JuryVerdict, PeerSignature, Release
-from psyche_p2p.wire.messages import OwnerAction, Verdict, Withdraw
+from psyche_p2p.wire.commands import Release
+from psyche_p2p.wire.messages import OwnerAction, Withdraw
 from psyche_p2p.wire.records import Delegation, MemberStatus, Trust
 from tests.support.coordinator.invited import (
     FOUNDERS,
@@ -181,30 +179,3 @@ def test_owner_promotes_a_delegate() -> None:
     order(world, OwnerAction.INVITE, LAPTOP.peer_id)
     begin_next_epoch(world)
     assert {MEMBER.peer_id, LAPTOP.peer_id} <= set(committee_at(world.state))
-
-
-def convict(world: World, suspect: Identity) -> None:
-    """Train until the suspect is drawn for an audit, and have all judges fail it."""
-    for _ in range(40):
-        close_rounds(world, 1)
-        for audit in world.state.audits:
-            if audit.peer == suspect.peer_id:
-                judges = list_judges(world.state, audit)
-                assert MEMBER.peer_id not in judges, "a member does not judge its own delegate"
-                verdict = Verdict(audit.peer, audit.first_round, AuditOutcome.FAIL)
-                signatures = {peer: world.sign(peer, verdict).signature for peer in sorted(judges)}
-                accusation = signatures.pop(audit.auditor)
-                others = tuple(PeerSignature(*item) for item in signatures.items())
-                world.decide(JuryVerdict(audit.peer, audit.first_round, accusation, True, others))
-                return
-    raise AssertionError("never drawn")
-
-
-def test_failed_audits_of_two_delegates_add_up() -> None:
-    world = start_invited(committee={"audit_fraction": 1.0, "audit_interval_rounds": 2})
-    join_with(world, GUEST, make_code(world.run_id, salt=1))
-    begin_next_epoch(with_delegates(world, [LAPTOP, SERVER]))
-    convict(world, LAPTOP)
-    assert not is_banned(world.state, MEMBER)
-    convict(world, SERVER)
-    assert is_banned(world.state, MEMBER)

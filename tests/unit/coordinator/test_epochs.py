@@ -174,7 +174,7 @@ def test_censoring_one_warm_voter_gives_byzantine_voters_no_veto(peers: int) -> 
 
 
 def test_mid_epoch_joiner_trains_at_once_and_votes_from_the_next_epoch() -> None:
-    world = World.start(make_config(committee={"audit_interval_rounds": 2}), 4)
+    world = World.start(make_config(), 4)
     world.run_until(Phase.TRAIN, rounds=2)
     late = identity(5)
     world.decide(admit(late, make_join(), world.run_id))

@@ -1,4 +1,4 @@
-"""Helpers in the log: their slots, their points, and the window for which their mode is fixed."""
+"""Helpers in the log: their slots, their points, and when their mode may change."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from psyche_p2p.wire.commands import Enter, PeerSignature
 from psyche_p2p.wire.messages import Phase
 from tests.support.coordinator.closing import points_of
 from tests.support.coordinator.world import World, admit, identity, make_config, make_join
-from tests.unit.coordinator.test_audits import withdraw
+from tests.unit.coordinator.test_delegates import withdraw
 
 HELPER = Helper(Tier(1), 50)
 
@@ -35,9 +35,9 @@ def test_helper_gets_a_slot_of_tier_0_and_the_points_of_its_prefix() -> None:
 
 
 @pytest.mark.parametrize("helper", [HELPER, None, Helper(Tier(1), 51)])
-def test_helper_returns_within_a_window_only_in_the_same_mode(helper: Helper | None) -> None:
+def test_helper_returns_to_an_open_slot_only_in_the_same_mode(helper: Helper | None) -> None:
     world, peer = start_with_helper(), identity(1)
-    withdraw(world, peer.peer_id)
+    withdraw(world, peer)
     world.wait(1)
     join = replace(make_join(nonce=world.clock_ms), helper=helper)
     world.decide(admit(peer, join, world.run_id))

@@ -165,10 +165,10 @@ def test_block_cost_is_nearly_independent_of_ledger_size() -> None:
     assert many < 20 * few
 
 
-def test_suspect_without_points_cannot_clear_its_record_by_leaving() -> None:
+def test_an_accuser_without_points_is_not_heard_sooner_by_leaving() -> None:
     state, peer = World.start(make_config(), 1).state, identity(9).peer_id
     state = replace(state, time_ms=state.time_ms + 2 * JOIN_LIFE_MS)
-    for is_suspect in (False, True):
-        account = replace(new_account(peer), is_suspect=is_suspect)
+    for heard_round in (0, 256):
+        account = replace(new_account(peer), next_accusation_round=heard_round)
         pruned = prune_accounts(replace(state, accounts=state.accounts.updated({peer: account})))
-        assert pruned.find_account(peer) == (account if is_suspect else None)
+        assert pruned.find_account(peer) == (account if heard_round else None)

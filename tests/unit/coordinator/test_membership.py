@@ -249,7 +249,7 @@ def crowded(monkeypatch: pytest.MonkeyPatch, *waiting: Identity) -> World:
     """Room for two, and only the first is a trainer. It has passed probation, but has no points."""
     committee = {"authorities": [identity(50).peer_id]}
     world = World.start(make_config(committee=committee, members={"init_min_members": 2}), {})
-    passed = Account(waiting[0].peer_id, 0, 0, 0, False, has_passed_probation=True)
+    passed = Account(waiting[0].peer_id, 0, 0, 0, False, is_proven=True)
     world.state = replace(world.state, accounts=Ledger.of([passed]))
     monkeypatch.setattr(membership, "MAX_APPLICANTS", 2)
     for nonce, key in enumerate(waiting):

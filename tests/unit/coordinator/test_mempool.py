@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from psyche_p2p.coordinator import (
-    Signed,
     Statements,
     due_commands,
     mempool,
@@ -31,7 +30,6 @@ from psyche_p2p.wire import (
     AttestedBlob,
     Envelope,
     Phase,
-    Refusal,
     Withdraw,
     open_envelope,
     seal,
@@ -50,49 +48,9 @@ from tests.support.coordinator.world import (
     param_roots,
 )
 
-FLOOD = 300
-KEPT = 256
-
 
 def envelope(world: World, sender: PeerId, message: Any) -> Envelope:
     return world.envelope(sender, message)
-
-
-def refusal_at(world: World, round_index: int = 0, batch: int = 0) -> Refusal:
-    committee = head(world).committee
-    return Refusal(
-        world.state.epoch,
-        RoundIndex(round_index),
-        BatchInterval(batch, batch + 1),
-        committee[0],
-        BlobHash(bytes(32)),
-    )
-
-
-def list_refusals(pool: Mempool) -> list[Signed]:
-    return list(pool.statements().refusals)
-
-
-def test_duplicate_refusal_is_not_new() -> None:
-    world = in_training()
-    pool = Mempool(world.state)
-    sent = envelope(world, head(world).committee[1], refusal_at(world))
-    assert pool.take(sent)
-    assert not pool.take(sent)
-    assert list_refusals(pool) == [as_signed(sent)]
-
-
-def test_a_witness_that_floods_takes_no_room_from_the_others() -> None:
-    world = in_training()
-    pool = Mempool(world.state)
-    flooder, honest = head(world).committee[1:3]
-    taken = [
-        pool.take(envelope(world, flooder, refusal_at(world, batch=batch)))
-        for batch in range(FLOOD)
-    ]
-    assert sum(taken) == KEPT
-    assert pool.take(envelope(world, honest, refusal_at(world)))
-    assert len(list_refusals(pool)) == KEPT + 1
 
 
 def test_far_rounds_are_not_kept_and_closed_ones_are_forgotten() -> None:
@@ -100,13 +58,12 @@ def test_far_rounds_are_not_kept_and_closed_ones_are_forgotten() -> None:
     pool = Mempool(world.state)
     witness = head(world).committee[1]
     pool.forget_before(world.state)
-    far = world.state.next_round + 4
-    assert not pool.take(envelope(world, witness, refusal_at(world, far)))
+    now = holding(world, witness, commitments_of(world)).message
+    assert not pool.take(envelope(world, witness, replace(now, round=world.state.next_round + 4)))
     for index in range(2):
-        assert pool.take(envelope(world, witness, refusal_at(world, index)))
-    closed_one = replace(world.state, open_rounds=world.state.open_rounds[1:])
-    pool.forget_before(closed_one)
-    assert [signed.message.round for signed in list_refusals(pool)] == [1]
+        assert pool.take(envelope(world, witness, replace(now, round=index)))
+    pool.forget_before(replace(world.state, open_rounds=world.state.open_rounds[1:]))
+    assert [signed.message.round for signed in pool.statements().attestations] == [1]
 
 
 def test_withdrawal_is_pruned_once_the_log_has_a_newer_nonce() -> None:
@@ -170,9 +127,7 @@ def test_statements_about_closed_rounds_are_dropped() -> None:
     now = holding(world, witness, commitments_of(world)).message
     for index in range(2):
         assert not pool.take(envelope(world, witness, replace(now, round=RoundIndex(index))))
-        assert not pool.take(envelope(world, witness, refusal_at(world, index)))
     assert pool.take(envelope(world, witness, now))
-    assert pool.take(envelope(world, witness, refusal_at(world, now.round)))
 
 
 # Joins
@@ -450,8 +405,6 @@ def list_flood(world: World, peer: PeerId) -> Iterator[Any]:
         ]
         after, roots = state.next_round, param_roots(index)
         yield Attestation(state.epoch, RoundIndex(index), tuple(blobs), after, roots, 1, 1)
-    for number in range(FLOOD):
-        yield refusal_at(world, state.next_round, number)
     yield Withdraw(state.epoch, "x" * 1000, at + 1)
     yield warm_statement(state)
 
@@ -466,7 +419,7 @@ def test_one_members_statements_take_two_megabytes_at_most() -> None:
     ]
     held_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert 300 < sum(taken) < len(taken)
+    assert 100 < sum(taken) < len(taken)
     assert held_bytes < 2_000_000
 
 

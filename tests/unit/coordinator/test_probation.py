@@ -10,18 +10,18 @@ from typing import Any
 import pytest
 
 from psyche_p2p.coordinator import committee_at
+from psyche_p2p.coordinator.assignment import TURN_ROUNDS
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.errors import Rejected
 from psyche_p2p.events import MemberChanged
 from psyche_p2p.ids import PeerId
 from psyche_p2p.node.reporting import report_step
-from psyche_p2p.wire import AuditOutcome, Phase, Verdict
-from psyche_p2p.wire.commands import RecordVerdict
-from psyche_p2p.wire.records import Audit, ClosedRound, Trust
+from psyche_p2p.wire import Phase
+from psyche_p2p.wire.records import ClosedRound, Trust
+from tests.support.coordinator.audits import make_verdict, record
 from tests.support.coordinator.closing import commitments_of, head, holding, points_of
 from tests.support.coordinator.world import World, admit, identity, make_config, make_join
 
-INTERVAL = 4
 NEWCOMER = identity(100).peer_id
 
 
@@ -34,10 +34,7 @@ def join(world: World, indices: Iterable[int], **fields: Any) -> set[PeerId]:
 
 def start(founders: int = 4, keys: int = 1, speed: int = 1000, **sections: Any) -> World:
     """Begin training with founders and with uninvited keys, the first of which is NEWCOMER."""
-    sections = {
-        "run": {"total_rounds": 4000},
-        "committee": {"audit_interval_rounds": INTERVAL},
-    } | sections
+    sections = {"run": {"total_rounds": 4000}} | sections
     world = World.start(make_config(**sections), founders)
     join(world, range(100, 100 + keys), tokens_per_s=speed)
     world.run_until(Phase.TRAIN)
@@ -52,16 +49,6 @@ def train(world: World, rounds: int) -> list[ClosedRound]:
     return closed
 
 
-def list_trials(world: World) -> list[Audit]:
-    return [audit for audit in world.state.audits if audit.is_trial]
-
-
-def sign_pass(world: World, audit: Audit, signer: PeerId, *, passes: bool = True) -> RecordVerdict:
-    verdict = Verdict(audit.peer, audit.first_round, AuditOutcome.PASS)
-    signed = verdict if passes else replace(verdict, outcome=AuditOutcome.FAIL)
-    return RecordVerdict(audit.auditor, verdict, world.sign(signer, signed).signature)
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(("founders", "slots"), [(1, 1), (3, 1), (4, 1), (5, 2), (7, 3)])
 def test_a_hundred_keys_that_deliver_noise_get_no_update_no_points_and_no_vote(
@@ -71,7 +58,7 @@ def test_a_hundred_keys_that_deliver_noise_get_no_update_no_points_and_no_vote(
     honest = set(committee_at(world.state))
     world.cheats = {identity(index).peer_id for index in range(100, 200)}
     for _ in range(3):
-        for closed in train(world, INTERVAL + 1):
+        for closed in train(world, 5):
             assert {update.trainer for update in closed.accepted} == honest
             assert sum(update.batch.size for update in closed.accepted) == 24
             assert len(closed.probation) == slots
@@ -82,67 +69,37 @@ def test_a_hundred_keys_that_deliver_noise_get_no_update_no_points_and_no_vote(
     assert not any(map(world.state.has_worked, world.cheats))
 
 
-def test_a_passing_audit_of_an_interval_ends_probation() -> None:
-    world = start(committee={"audit_interval_rounds": INTERVAL, "audit_fraction": 0.001})
-    assert all(len(closed.accepted) == 4 for closed in train(world, INTERVAL))
-    (audit,) = list_trials(world)
-    assert (audit.peer, audit.first_round, audit.rounds) == (NEWCOMER, 0, INTERVAL)
-    assert points_of(world, NEWCOMER) == 0
-    last = train(world, 3)[-1]
-    assert NEWCOMER in {update.trainer for update in last.accepted}
-    assert last.unproven == (NEWCOMER,)
-    assert points_of(world, NEWCOMER) > 0
-    assert not list_trials(world)
+def test_passes_by_more_than_f_voters_end_probation() -> None:
+    world = start(keys=2)
+    world.cheats = {identity(100).peer_id, identity(101).peer_id}
+    (blob,) = train(world, 1)[0].probation
+    (accomplice,), verdict = world.cheats - {blob.trainer}, make_verdict(blob.trainer, 0)
+    with pytest.raises(Rejected, match="cannot audit"):
+        record(world, [accomplice], verdict)
+    record(world, [identity(1).peer_id], verdict)
+    assert all(len(closed.accepted) == 4 for closed in train(world, 3))
+    assert points_of(world, blob.trainer) == 0
+    assert record(world, [identity(2).peer_id], verdict).trust_of(blob.trainer) is Trust.UNPROVEN
+    assert train(world, 3)[-1].unproven == (blob.trainer,)
+    assert points_of(world, blob.trainer) > 0
 
 
-def test_only_the_drawn_auditors_passing_verdict_ends_probation() -> None:
-    world = start(committee={"audit_interval_rounds": INTERVAL, "audit_fraction": 1.0})
+def test_work_on_probation_can_pass_after_its_epoch_has_ended() -> None:
+    world = start()
     world.cheats = {NEWCOMER}
-    train(world, INTERVAL + 1)
-    (audit,) = list_trials(world)
-    other_voter = next(peer for peer in committee_at(world.state) if peer != audit.auditor)
-    by_other = replace(sign_pass(world, audit, other_voter), judge=other_voter)
-    for command, reason in (
-        (sign_pass(world, audit, NEWCOMER), "did not sign"),
-        (sign_pass(world, audit, other_voter), "did not sign"),
-        (sign_pass(world, audit, audit.auditor, passes=False), "did not sign"),
-        (sign_pass(world, replace(audit, first_round=head(world).round), audit.auditor), "no open"),
-        (by_other, "only as part of a jury"),
-    ):
-        with pytest.raises(Rejected, match=reason):
-            world.decide(command)
-    assert world.decide(sign_pass(world, audit, audit.auditor)).trust_of(NEWCOMER) is Trust.UNPROVEN
-
-
-def test_less_than_half_an_interval_of_work_is_not_audited() -> None:
-    world = start(members={"max_missed_rounds": 10})
-    for _ in range(2):
-        world.busy = set()
-        train(world, 1)
-        world.busy = {NEWCOMER}
-        train(world, INTERVAL - 1)
-        assert not list_trials(world)
-    assert world.state.is_on_probation(NEWCOMER)
-
-
-def test_a_probation_audit_outlives_the_epoch_that_cut_its_interval_short() -> None:
-    world = start(committee={"audit_interval_rounds": 6})
-    world.cheats = {NEWCOMER}
-    train(world, 1)
     world.wait(1000)
     world.run_until(Phase.WARMUP)
-    assert [audit.rounds for audit in list_trials(world)] == [3]
-    world.cheats = set()
+    record(world, [identity(1).peer_id, identity(2).peer_id], make_verdict(NEWCOMER, 0))
     world.run_until(Phase.TRAIN)
     assert NEWCOMER in committee_at(world.state)
 
 
-def test_keys_take_turns_of_a_window_each() -> None:
+def test_keys_take_turns_of_16_rounds_each() -> None:
     world = start(keys=3)
     world.cheats = {identity(index).peer_id for index in range(100, 103)}
-    holders = [closed.probation[0].trainer for closed in train(world, 4 * INTERVAL)]
+    holders = [closed.probation[0].trainer for closed in train(world, 4 * TURN_ROUNDS)]
     turns = [(peer, len(list(rounds))) for peer, rounds in groupby(holders)]
-    assert {length for _, length in turns} == {INTERVAL}
+    assert {length for _, length in turns} == {TURN_ROUNDS}
     assert {peer for peer, _ in turns[:3]} == world.cheats
     assert turns[3] == turns[0]
 
@@ -163,7 +120,7 @@ def test_an_untrusted_key_never_teaches() -> None:
 
 def test_an_untrusted_copy_does_not_displace_the_original() -> None:
     world = start()
-    train(world, 2 * INTERVAL)
+    train(world, 4)
     *originals, own = commitments_of(world)
     assert own.sender == NEWCOMER
     copy = world.sign(
@@ -195,7 +152,7 @@ def test_waiting_keys_do_not_keep_an_invited_trainer_out_of_the_epoch() -> None:
 @pytest.mark.parametrize(
     ("audit_fraction", "expected"),
     [
-        (0.06, [("on probation", "a turn of 2 or more rounds"), ("left probation", "passed")]),
+        (0.06, [("on probation", "the voters' audits"), ("left probation", "passed")]),
         (0.0, [("on probation", f"psyche-peer run invite {NEWCOMER}")]),
     ],
 )
@@ -204,12 +161,12 @@ def test_start_and_end_of_probation_are_reported(
 ) -> None:
     """Without audits it cannot end, and the event gives the remedy."""
     run = {"total_rounds": 100, "owner": identity(1).peer_id}
-    committee = {"audit_interval_rounds": INTERVAL, "audit_fraction": audit_fraction}
+    committee = {"audit_fraction": audit_fraction}
     world = World.start(make_config(run=run, committee=committee), 4)
     world.run_until(Phase.TRAIN)
     join(world, [100])
     changes: list[MemberChanged] = []
-    while (before := world.state).closed_count < 4 * INTERVAL:
+    while (before := world.state).closed_count < 8:
         assert world.step()
         events = report_step(before, world.state, world.blocks[-1])
         changes += (event for event in events if isinstance(event, MemberChanged))

@@ -8,11 +8,8 @@ import pytest
 
 from psyche_p2p.config.schema import MAX_BLOB_BYTES
 from psyche_p2p.coordinator import Statements, due_commands, due_times_ms, encode_command
-from psyche_p2p.coordinator.proposal import REFUSED_AS_CONTRIBUTIONS
-from psyche_p2p.coordinator.refusals import MAX_REFUSED
 from psyche_p2p.coordinator.rounds import encode_held
 from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE
-from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.rules import (
     MAX_ADDRESS_CHARACTERS,
     MAX_ADDRESSES,
@@ -27,10 +24,8 @@ from psyche_p2p.wire.commands import (
     Contribution,
     OpenEpoch,
     OwnerCommand,
-    RefusedTargets,
     Release,
     Witnessing,
-    WitnessSignature,
 )
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 from tests.support.coordinator.world import START_MS, World, identity, make_config, make_join
@@ -40,32 +35,19 @@ MOST_SIDE_BYTES = 2 * 4096
 HEADER_BYTES = 400
 
 
-@pytest.mark.parametrize("refused", range(MAX_REFUSED + 1))
-def test_the_largest_close_fits_into_a_block_beside_everything_else(refused: int) -> None:
+def test_the_largest_close_fits_into_a_block_beside_everything_else() -> None:
     roots = (ParamRoot(bytes(32)),) * (MAX_TIER + 1)
     digest, signature = BlobHash(bytes(32)), Signature(bytes(64))
-    count = MAX_CONTRIBUTIONS - refused * REFUSED_AS_CONTRIBUTIONS
     contributions = tuple(
         Contribution(index, digest, MAX_BLOB_BYTES, digest, HUGE, signature, needs_previous=True)
         for index in range(MAX_CONTRIBUTIONS)
     )
-    held = encode_held(range(count), count)
+    held = encode_held(range(MAX_CONTRIBUTIONS), MAX_CONTRIBUTIONS)
     witnessings = tuple(
         Witnessing(index, held, RoundIndex(HUGE), roots, (1 << 32) - 1, (1 << 32) - 1, signature)
         for index in range(MAX_COMMITTEE)
     )
-    quorum = range(MAX_COMMITTEE - compute_quorum(MAX_COMMITTEE), MAX_COMMITTEE)
-    signatures = tuple(WitnessSignature(index, signature) for index in quorum)
-    command = CloseRound(
-        EpochIndex(HUGE),
-        RoundIndex(HUGE),
-        contributions[:count],
-        witnessings,
-        tuple(
-            RefusedTargets(replace(contribution, size_bytes=HUGE), signatures)
-            for contribution in contributions[-refused:][:refused]
-        ),
-    )
+    command = CloseRound(EpochIndex(HUGE), RoundIndex(HUGE), contributions, witnessings)
     size_bytes = len(encode_command(command))
     assert size_bytes + MOST_SIDE_BYTES + HEADER_BYTES <= max_encoded_bytes(Block)
 

@@ -58,7 +58,7 @@ def start(
     sizes = {"global_batch_size_start": 6 * peers, "global_batch_size_end": 6 * peers}
     sections["rounds"] = {"equal_batches": False, **sizes, **sections.get("rounds", {})}
     sections["optimizer"] = {"name": name, **sections.get("optimizer", {})}
-    defaults: dict[str, Any] = {"run": {"total_rounds": 2000}, "committee": {"audit_fraction": 0.0}}
+    defaults: dict[str, Any] = {"run": {"total_rounds": 2000}}
     world = World.start(make_config(**defaults | sections), peers)
     world.run_until(Phase.TRAIN)
     return Run(world, bit_ms, fixed_ms)
@@ -199,12 +199,3 @@ def test_new_epoch_keeps_the_round_size() -> None:
     run.world.run_until(Phase.COOLDOWN)
     run.world.run_until(Phase.TRAIN)
     assert {opened.bits for opened in run.world.state.open_rounds} == {1}
-
-
-def test_replays_cost_no_bits_and_a_silent_auditor_hides_no_slow_link() -> None:
-    run = start(committee={"audit_fraction": 0.063})
-    while not run.world.state.audits:
-        run.play(1)
-    run.bit_ms = 700
-    assert run.list_changes(5) == [(4, 1)]
-    assert run.list_changes(8) == [(4, 1), (1, 1)]

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.coordinator.shares import Cost, divide
 from psyche_p2p.identity import Identity
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import OwnerAction
 from psyche_p2p.wire.records import Member, MemberStatus
+from tests.support.coordinator.audits import make_verdict, record, skip_rounds
 from tests.support.coordinator.invited import (
     MEMBER,
     begin_next_epoch,
@@ -25,10 +24,9 @@ from tests.support.coordinator.invited import (
     start_invited,
 )
 from tests.support.coordinator.world import World, admit, identity, make_config, make_join
-from tests.unit.coordinator.test_delegates import convict, withdraw
+from tests.unit.coordinator.test_delegates import withdraw
 from tests.unit.coordinator.test_owner import order
 
-WINDOW = 4
 DELEGATE, OTHER = identity(10), identity(11)
 FAST = 100_000
 costs = st.builds(Cost, st.integers(1, 500), st.integers(0, 500), st.integers(1, 8))
@@ -182,55 +180,35 @@ def test_slow_trainer_has_time_when_the_fast_one_leaves() -> None:
     assert grace_ms(world.state) == 2 * 62 * 128
 
 
-@pytest.mark.parametrize(("paused", "expected"), [([2], [12, 0]), ([1, 2], [6, 6])])
-def test_auditor_pauses_only_if_others_can_train(paused: list[int], expected: list[int]) -> None:
-    world = start([1000, 1000], 12)
-    members = (member_of(world, identity(index)) for index in paused)
-    updated = {member.peer: replace(member, paused_until_round=4) for member in members}
-    world.state = with_members(world.state, updated)
-    close_rounds(world, 2)
-    assert shares(world) == expected
-    close_rounds(world, 1)
-    assert shares(world) == [6, 6]
-
-
 def with_fast_delegates(*keys: Identity, **sections: Any) -> World:
     """Four founders share 24 samples; one has delegates that claim 100 times their speed."""
-    committee = {"audit_interval_rounds": WINDOW} | sections.pop("committee", {})
-    world = start_invited(rounds=by_speed(24), committee=committee, **sections)
+    world = start_invited(rounds=by_speed(24), **sections)
     for salt, key in enumerate(keys):
         join_with(world, key, make_code(world.run_id, MEMBER, salt=salt), tokens_per_s=FAST)
         world.speeds[key.peer_id] = FAST
-    world.cheats = {key.peer_id for key in keys}
     begin_next_epoch(world)
     return world
 
 
 def test_unproven_trainers_together_stay_below_a_third_until_audited() -> None:
     world = with_fast_delegates(DELEGATE, OTHER)
-    for _ in range(3 * WINDOW):
+    for _ in range(4):
         close_rounds(world, 1)
         assert samples_of(world, DELEGATE) + samples_of(world, OTHER) == 11
         assert samples_of(world, MEMBER) == 6
-    trials = {audit.peer for audit in world.state.audits if audit.is_trial}
-    assert trials == world.cheats
 
 
-@pytest.mark.slow
-def test_limit_grows_with_each_passed_audit_and_a_conviction_resets_it() -> None:
-    world = with_fast_delegates(DELEGATE, committee={"audit_fraction": 1.0})
-    join_with(world, identity(12), make_code(world.run_id, salt=5))  # a jury needs four others
-    begin_next_epoch(world)
-    world.cheats, seen = set(), [samples_of(world, DELEGATE)]
-    for _ in range(10 * WINDOW):  # every window is drawn, which keeps the slow auditors busy
+def test_each_pass_of_a_proven_trainer_adds_a_quarter_to_its_share() -> None:
+    """On top of it come unproven samples, as long as they fit."""
+    world, seen = with_fast_delegates(DELEGATE), []
+    for auditor in (2, 3, 2, 2):
+        close_rounds(world, 1)
+        verdict = make_verdict(DELEGATE.peer_id, world.state.closed_count - 1)
+        record(world, [identity(auditor).peer_id], verdict)
+        skip_rounds(world, 16)
         close_rounds(world, 1)
         seen.append(samples_of(world, DELEGATE))
-    assert (list(dict.fromkeys(seen))[:2], seen[-1]) == ([11, 22], 24)
-    assert samples_of(world, identity(2)) <= 1
-    world.cheats = {DELEGATE.peer_id}
-    convict(world, DELEGATE)
-    close_rounds(world, 1)
-    assert samples_of(world, DELEGATE) + samples_of(world, MEMBER) == 11
+    assert seen == [11, 12 + 11, 18 + 11, 24]
 
 
 def test_owner_grants_a_delegate_its_full_share() -> None:
@@ -251,12 +229,12 @@ def test_overdue_trainer_is_cut_back_for_the_epoch_if_most_witnesses_say_so(
     world.wait(1)
     close_rounds(world, 1)
     world.overdue = {}
-    close_rounds(world, 2 * WINDOW)
+    close_rounds(world, 8)
     assert samples_of(world, DELEGATE) == expected
 
 
 def test_one_disturbed_round_costs_an_honest_delegate_nothing() -> None:
-    world = start_invited(rounds=by_speed(24), committee={"audit_fraction": 0.0})  # no pauses
+    world = start_invited(rounds=by_speed(24))
     join_with(world, DELEGATE, make_code(world.run_id, MEMBER))
     begin_next_epoch(world)
     world.overdue = {member.peer: DELEGATE.peer_id for member in world.state.members}

@@ -27,7 +27,7 @@ def test_computed_vectors_match_the_stored_ones(name: str, computed: Any) -> Non
     assert computed[name] == STORED[name], CHANGED
 
 
-@pytest.mark.parametrize("name", ["run", "run_with_bad_targets"])
+@pytest.mark.parametrize("name", ["run", "run_with_a_rewind"])
 def test_the_stored_run_replays_from_its_bytes_alone(name: str) -> None:
     run = STORED[name]
     config = decode_run_config(bytes.fromhex(run["config"]), "vectors")

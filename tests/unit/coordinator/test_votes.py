@@ -24,8 +24,7 @@ from tests.support.coordinator.world import (
     param_roots,
 )
 
-SHORT_WINDOWS = {"audit_interval_rounds": 2}
-LONG = make_config(run={"total_rounds": 4000}, committee=SHORT_WINDOWS)
+LONG = make_config(run={"total_rounds": 4000})
 WITNESS = (Role.WITNESS,)
 
 
@@ -202,9 +201,7 @@ def test_non_voter_may_withdraw() -> None:
 
 
 def test_sybil_keys_do_not_displace_members_with_accepted_work() -> None:
-    config = make_config(
-        run={"total_rounds": 4000}, members={"max_members": 6}, committee=SHORT_WINDOWS
-    )
+    config = make_config(run={"total_rounds": 4000}, members={"max_members": 6})
     world = World.start(config, 4)
     join(world, [5, 6])
     begin_next_epoch(world)
@@ -233,7 +230,7 @@ def test_sybil_keys_delay_one_round_each_and_are_dropped() -> None:
 
 def founded_without_the_full_model(*allowed: int) -> World:
     members = {"open": True, "allowlist": sorted(peers((1, 2, 3, 4, *allowed)))}
-    config = make_config(run={"total_rounds": 4000}, committee=SHORT_WINDOWS, members=members)
+    config = make_config(run={"total_rounds": 4000}, members=members)
     return World.start(config, {index: make_join(tier=1) for index in range(1, 5)})
 
 
