@@ -264,7 +264,7 @@ def check_kind(header: BlobHeader) -> Iterator[str]:
     comes_from_batch = header.kind in _FROM_A_BATCH
     has_codec, has_targets = header.codec is not None, header.targets_commitment is not None
     has_base = bool(header.base_precision)
-    has_begun = header.param_round > 0 or header.previous is not None
+    has_begun, has_previous = header.param_round > 0, header.previous is not None
     is_striped, is_sharded = header.kind in STRIPED, header.shard_count > 0
     # targets have one in their compact form only
     may_have_codec = has_codec and header.kind is BlobKind.TEACHER_TARGETS
@@ -274,7 +274,8 @@ def check_kind(header: BlobHeader) -> Iterator[str]:
         ("codec", has_codec, may_have_codec),
         ("targets_commitment", has_targets, has_targets and header.kind is BlobKind.UPDATE),
         ("base_precision", has_base, has_base and header.kind is BlobKind.UPDATE),
-        ("param_round or previous", has_begun, has_begun and header.kind is BlobKind.UPDATE),
+        ("param_round", has_begun, has_begun and comes_from_batch),
+        ("previous", has_previous, has_previous and header.kind is BlobKind.UPDATE),
         ("shard_count", is_sharded, is_striped or (is_sharded and header.kind is BlobKind.UPDATE)),
     ):
         if is_there != should_be:

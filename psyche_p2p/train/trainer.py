@@ -22,7 +22,7 @@ from psyche_p2p.codec import Quantized
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.distill.loss import compute_gate
 from psyche_p2p.distill.targets import make_targets
-from psyche_p2p.errors import LossDiverged, ModelError
+from psyche_p2p.errors import LossDiverged, ModelError, ResourceError
 from psyche_p2p.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
@@ -178,7 +178,11 @@ class Trainer:
         if gradients.precision is Precision.FLOAT32 or not can_change or not is_due:
             return
         self._next_self_test = round_index + TEST_ROUNDS
-        if (distance := measure_rounding(state, round_index, tokens_1t)) > MAX_ROUNDING:
+        try:
+            distance = measure_rounding(state, round_index, tokens_1t)
+        except ResourceError:  # a sample fits only in bf16, so there is nothing to change to
+            return
+        if distance > MAX_ROUNDING:
             gradients.precision, state.working.dtype = Precision.FLOAT32, torch.float32
             found = f"this model's bf16 gradient is at distance {distance:.2f} from the exact one"
             self._emit(Warned(f"{found}: training in float32 from now on, which is slower"))

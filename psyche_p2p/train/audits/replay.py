@@ -117,9 +117,10 @@ class AuditExecutor:
         return_freed_memory(own.device)
         device = choose_audit_device(*as_tier(own.config, tier, helper), own.device, base)
         producer = PeerId(header.producer or "")
-        return open_beside(
-            replace(own, peer=producer, helper=helper, devices=(device,)), tier, base
-        )
+        theirs = replace(own, peer=producer, helper=helper, devices=(device,))
+        if device != own.device:  # the host would not survive a GPU's micro-batch
+            theirs = replace(theirs, micro_batch=1)
+        return open_beside(theirs, tier, base)
 
     def _pause(self, state: TrainingState) -> None:
         """Give way if the time is up. The peer's own round overwrites its model meanwhile."""
@@ -209,9 +210,10 @@ class Replay:
         state, work, config = self._state, self._work, self._state.config
         if not 0 <= work.round - header.param_round <= config.optimizer.pipeline_depth:
             return Reexecuted(work.round, FAR, MIN_LIMIT)
-        command = _recall_command(state, work, read_header(state, replace(work, is_targets=False)))
+        student = read_header(state, replace(work, is_targets=False))
+        command = _recall_command(state, work, student)
         data_bt = torch.as_tensor(state.samples.train_samples(command.batch)).to(state.device)
-        _, loss = load_student_batch(state, command, data_bt)
+        _, loss = load_student_batch(replace(state, tier=student.tier), command, data_bt)
         if loss is None:
             raise StorageError(f"round {work.round} had no targets")
         published = loss.targets

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 from lab.trainer import pacing
+from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_config
 from lab.trainer.patch import Wrapper
 
 from psyche_p2p.train.trainer import Trainer
-from tests.support.train.audited_run import SAMPLES, AuditedRun, Participant, make_config
 
 SAMPLE_S, STEP_S = 1.0, 0.25
 

@@ -3,19 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from lab.trainer.commands import make_apply, make_train
+from lab.trainer.commands import make_apply, make_train, make_work
 from lab.trainer.options import TrainerOptions
 from lab.trainer.stand_in import StandIn
 
 from psyche_p2p.blobs import BlobStore, read_layout
 from psyche_p2p.blobs.update import check_update_values
 from psyche_p2p.config import decode_run_config
+from psyche_p2p.ids import RoundIndex
 from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.node.training.trainer_client import TrainerProcess
-from psyche_p2p.train.ipc.messages import Applied, Trained
+from psyche_p2p.train.ipc.messages import (
+    Applied,
+    Load,
+    Loaded,
+    Reexecute,
+    Reexecuted,
+    Snapshot,
+    Snapshotted,
+    Suspended,
+    Trained,
+)
 from psyche_p2p.train.ipc.rounds import compute_norm_bound, list_shards
 from tests.unit.node.test_trainer_client import BITS, result_of, setup_in
 
@@ -56,3 +68,17 @@ def test_stand_in_publishes_valid_and_distinct_updates(tmp_path: Path, bits: int
         check_update_values(view, list_shards(config.model, 1)[0], bits, bound)
         payloads.add(view.header.payload_hash)
     assert len(payloads) == 2
+
+
+def test_stand_in_replays_in_turns_and_rewinds(tmp_path: Path) -> None:
+    stand_in = StandIn(setup_in(tmp_path, tier=1), 2**-10, 0.0)
+    first = stand_in.respond(Snapshot(0, 1))
+    assert isinstance(first, Snapshotted)
+    blob = first.offer.blob_hash
+    stand_in.respond(closed := make_apply(0, (blob,), BITS))
+    command = Reexecute(make_work(closed, 0, 2, blob, blob), 2**-10, 1)
+    assert isinstance(stand_in.respond(command), Suspended)
+    result = stand_in.respond(replace(command, is_resumed=True))
+    assert isinstance(result, Reexecuted)
+    assert result.outcome == "pass"
+    assert stand_in.respond(Load(blob, 2)) == Loaded(RoundIndex(2), stand_in.ready.roots)

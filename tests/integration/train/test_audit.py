@@ -6,12 +6,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
+from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_config
 
 from psyche_p2p.ids import Helper, Tier
 from psyche_p2p.model.nn import gradients
 from psyche_p2p.model.nn.gradients import Precision
 from tests.support.model.pretrained_models import make_pretrained_run
-from tests.support.train.audited_run import SAMPLES, AuditedRun, Participant, make_config
+from tests.unit.train.test_audit import check_interleaving
 
 FP32, BF16 = Participant(), Participant(Precision.BFLOAT16)
 MOE = {"num_experts": 16, "experts_per_token": 2, "intermediate_size": 64}
@@ -24,9 +25,9 @@ def check(run: AuditedRun, machines: Sequence[Participant], rounds: int = 3) -> 
         run.play()
         for number, machine in enumerate(machines):
             result = run.audit(number)
-            assert result.is_same, (machine, result)
+            assert result.outcome != "fail", (machine, result)
     last = len(machines) - 1
-    assert not run.audit(last, run.train_on_other_samples(last, SAMPLES)).is_same
+    assert run.audit(last, run.train_on_other_samples(last, SAMPLES)).outcome == "fail"
 
 
 @each_optimizer
@@ -60,12 +61,12 @@ def test_moe_whose_routing_flips_under_bf16(tmp_path: Path, name: str) -> None:
     check(AuditedRun(tmp_path, make_config(name, model=MOE), (BF16, FP32)), (BF16, FP32))
 
 
-def test_moe_work_that_flipped_routes_may_explain_is_inconclusive(tmp_path: Path) -> None:
+def test_auditor_abstains_on_moe_work_that_flipped_routes_may_explain(tmp_path: Path) -> None:
     """One replaced sample is as far from the replay as honest work with local steps has been."""
     run = AuditedRun(tmp_path, make_config("adamw", model=MOE))
     run.play(2)
     result = run.audit(0, run.train_on_other_samples(0, 1))
-    assert (result.is_same, result.is_conclusive) == (True, False)
+    assert result.outcome == "abstain"
 
 
 @each_optimizer
@@ -73,17 +74,25 @@ def test_lora_is_reexecuted_with_the_trainers_base_precision(tmp_path: Path, nam
     known = make_pretrained_run(tmp_path, "qwen3", lora=4)
     optimizer = known.optimizer.model_copy(update={"name": name, "local_steps": 2})
     machines = Participant(Precision.BFLOAT16, base="bfloat16"), Participant(base="nf4"), FP32
-    check(
-        AuditedRun(tmp_path, known.model_copy(update={"optimizer": optimizer}), machines), machines
-    )
+    config = known.model_copy(update={"optimizer": optimizer})
+    places = {"data_dir": tmp_path / "tokens", "base": str(tmp_path / "known")}
+    check(AuditedRun(tmp_path, config, machines, **places), machines)
 
 
-def test_ill_conditioned_model_is_inconclusive_and_convicts_no_honest_trainer(
+def test_auditor_abstains_on_an_ill_conditioned_model_and_convicts_no_honest_trainer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With huge weights a bf16 gradient is noise, and offload cannot change to fp32."""
+    monkeypatch.setattr(gradients, "FLOAT32_PARAMETERS", 0)
+    config = make_config("adamw", model={"init_std": 1.0, "num_layers": 8})
+    run = AuditedRun(tmp_path, config, (Participant(Precision.BFLOAT16, offload="on"),))
+    run.play()
+    assert [run.audit(precision=ours).outcome for ours in Precision] == ["abstain", "abstain"]
+
+
+def test_suspended_lora_replay_and_the_peers_own_work_do_not_disturb_each_other(
     tmp_path: Path,
 ) -> None:
-    """With huge weights a bf16 gradient has little to do with the true one."""
-    config = make_config("adamw", model={"init_std": 1.0, "num_layers": 8})
-    run = AuditedRun(tmp_path, config, (BF16,))
-    run.play()
-    result = run.audit()
-    assert (result.is_same, result.is_conclusive) == (True, False)
+    config = make_pretrained_run(tmp_path, "qwen3", lora=4)
+    places = {"data_dir": tmp_path / "tokens", "base": str(tmp_path / "known")}
+    check_interleaving(AuditedRun(tmp_path, config, (FP32, FP32), samples=4, **places))

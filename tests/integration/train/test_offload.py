@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 import torch
+from lab.trainer.audited_run import SMALLEST_BF16
 
 from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients
 from psyche_p2p.model.nn.transformer import initial_model
 from psyche_p2p.train.devices import offload
 from psyche_p2p.train.devices.offload import enable_offload
 from tests.support.model.configs import tiny_config
-from tests.support.train.audited_run import SMALLEST_BF16
 from tests.support.train.messages import close_round
 from tests.support.train.teams import measure_difference
 from tests.unit.train.test_distillation import OPTIMIZERS

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 import torch
+from lab.trainer.audited_run import SMALLEST_BF16, make_config
 from lab.trainer.commands import make_train
 
 from psyche_p2p.errors import ModelError
 from psyche_p2p.train import state
 from psyche_p2p.train.ipc.messages import Evaluate
 from psyche_p2p.train.ranks import leader, rank
-from tests.support.train.audited_run import SMALLEST_BF16, make_config
 from tests.support.train.messages import ask_targets, commit_targets
 from tests.support.train.teams import audit_round, compare_rounds, trainer_on
 from tests.unit.train.test_distillation import (
@@ -89,5 +89,4 @@ def test_bf16_ranks_with_local_steps_pass_an_audit(
         assert team.ready(0).precision == "bfloat16"
         command = make_train(0, 0, 8, BITS, local_steps=4)
         result = audit_round(auditor, command, team.train(command))
-    assert result.is_same
-    assert result.is_conclusive
+    assert result.outcome == "pass"

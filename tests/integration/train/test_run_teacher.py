@@ -11,20 +11,18 @@ import torch
 from lab.trainer.commands import make_train
 
 from psyche_p2p.blobs import read_layout, read_rollouts, read_teacher_targets
-from psyche_p2p.clock import SYSTEM_ENTROPY
 from psyche_p2p.config import RunConfig
-from psyche_p2p.distill.on_policy import RolloutCheck, derive_uniforms
+from psyche_p2p.distill.on_policy import choose_tokens, derive_uniforms
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BatchInterval, RoundIndex
-from psyche_p2p.member.effects import CompareTargets
 from psyche_p2p.model.nn.transformer import Transformer
-from psyche_p2p.train import teacher as teacher_module
 from psyche_p2p.train.ipc.messages import (
     Save,
     TargetsMade,
     Trained,
 )
-from psyche_p2p.train.teacher import RolloutModel, RunTeacher
+from psyche_p2p.train.targets_io import MissingTargets
+from psyche_p2p.train.teacher import RolloutModel
 from psyche_p2p.train.trainer import Trainer
 from tests.support.model.pretrained_models import make_pretrained_run
 from tests.support.train.messages import ask_targets, commit_targets
@@ -153,51 +151,12 @@ def test_rollout_model_matches_the_training_model(tmp_path: Path, kind: str) -> 
         torch.testing.assert_close(logits_btv, state.model(tokens_bt), atol=1e-4, rtol=1e-4)
 
 
-@pytest.mark.parametrize("forgery", ["another round's uniforms", "the data"])
-def test_student_detects_forged_rollouts(
-    tmp_path: Path, teacher_dir: Path, forgery: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(SYSTEM_ENTROPY, "randrange", lambda _: 0)
-    config = config_of()
-    teacher, student = open_trainer(tmp_path, config, teacher_dir), open_trainer(tmp_path, config)
-    assert learn(student, teach(teacher, ON_POLICY)).rollout_mismatch == 0
-    if forgery == "the data":
-        monkeypatch.setattr(RunTeacher, "_generate_rollouts", quote_data)
-    else:
-        monkeypatch.setattr(
-            teacher_module,
-            "derive_uniforms",
-            lambda run, _, *rest: derive_uniforms(run, RoundIndex(99), *rest),
-        )
-    assert (learn(student, teach(teacher, ON_POLICY + 1)).rollout_mismatch or 0) > 0.5
-
-
-def quote_data(_: RunTeacher, index: RoundIndex, batches: Any, samples: Any) -> dict[Any, Any]:
-    return {(index, batch): torch.from_numpy(samples.train_samples(batch)) for batch in batches}
-
-
-@pytest.mark.parametrize("index", [ON_DATA, ON_POLICY])
-def test_compare_distinguishes_the_same_teacher_model_from_another(
-    tmp_path: Path, teacher_dir: Path, index: int
-) -> None:
-    other = tmp_path / "other"
-    trainer_in(tmp_path, 0, config_with()).save(Save(str(other)))
-    made = teach(open_trainer(tmp_path, config_of(), teacher_dir), index)
-    command = CompareTargets(TEACHER, made.commitment)
-    same, another = (open_trainer(tmp_path, config_of(), model) for model in (teacher_dir, other))
-    assert isinstance(same._state.teacher, RunTeacher)
-    same._state.teacher._teacher._model.bfloat16()  # type: ignore[attr-defined]
-    assert same.compare_targets(command).distance < 0.05
-    assert another.compare_targets(command).distance > 0.3
-
-
 def mismatch_of(model: Transformer, tokens_bt: torch.Tensor, uniforms: Any) -> float:
     with torch.no_grad():
         logprobs_btv = model(tokens_bt[:, :-1]).log_softmax(dim=2)[:, 3:]
     wanted_bt = torch.from_numpy(uniforms)[:, : logprobs_btv.shape[1]]
-    check = RolloutCheck()
-    check.observe(logprobs_btv.flatten(0, 1), tokens_bt[:, 4:].flatten(), wanted_bt.flatten())
-    return check.mismatch
+    chosen_n = choose_tokens(logprobs_btv.flatten(0, 1), wanted_bt.flatten())[:, 0]
+    return float((chosen_n != tokens_bt[:, 4:].flatten()).float().mean())
 
 
 def test_anchor_round_trains_on_the_data_alone(tmp_path: Path) -> None:
@@ -206,12 +165,18 @@ def test_anchor_round_trains_on_the_data_alone(tmp_path: Path) -> None:
     assert "teacher_divergence" not in trained.metrics
 
 
-def test_student_without_a_teacher_trains_on_the_data(tmp_path: Path) -> None:
+def test_trainer_without_a_teacher_in_its_slot_trains_on_the_data(tmp_path: Path) -> None:
     student = open_trainer(tmp_path, config_of())
     assert (
         "teacher_divergence"
         not in student.train(make_train(ON_POLICY, BATCH.start, BATCH.end, BITS)).metrics
     )
+
+
+def test_student_of_a_named_teacher_never_trains_without_targets(tmp_path: Path) -> None:
+    student = open_trainer(tmp_path, config_of())
+    with pytest.raises(MissingTargets):
+        student.train(make_train(ON_DATA, BATCH.start, BATCH.end, BITS, teacher=TEACHER))
 
 
 def test_a_teacher_of_another_vocabulary_is_refused(tmp_path: Path, teacher_dir: Path) -> None:

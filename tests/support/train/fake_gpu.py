@@ -11,18 +11,27 @@ import json
 import re
 import sys
 import tempfile
+import threading
 from collections.abc import Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 from weakref import WeakKeyDictionary
 
 import torch
 from lab.gpu_check.bits import check_bits
 from lab.gpu_check.runs import TINY, Finding, Setting
+from lab.trainer.audited_run import AuditedRun, Participant, make_config, replay_in_turns
 from lab.trainer.commands import make_train
+from lab.trainer.patch import Wrapper, wrap
 from torch import Tensor
-from torch.utils._python_dispatch import TorchDispatchMode, return_and_correct_aliasing
+from torch.utils._python_dispatch import (
+    TorchDispatchMode,
+    _get_current_dispatch_mode_stack,
+    _push_mode,
+    return_and_correct_aliasing,
+)
 from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 from typing_extensions import Self
@@ -35,6 +44,8 @@ from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_model, initial_state
 from psyche_p2p.model.spec.lora import BasePrecision, without_adapter
 from psyche_p2p.train import state
+from psyche_p2p.train.audits.replay import AuditExecutor
+from psyche_p2p.train.devices import memory
 from psyche_p2p.train.trainer import Trainer
 from tests.support.paths import ROOT
 from tests.support.train.teams import make_setup
@@ -229,10 +240,48 @@ def measure_peak(tier: int, helper: Helper | None = None) -> int:
     return int(gpu.peak_bytes)
 
 
+def measure_audit_peaks(optimizer: str) -> dict[str, int]:
+    """Return the peak GPU memory of training, and then of training in the pauses of replays.
+
+    The replays are of the peer's own tier, and of another with and without room on the GPU.
+    """
+    config, machines = make_config(optimizer, 2), (Participant(), Participant(tier=1))
+    with MeteredGpu() as gpu, tempfile.TemporaryDirectory() as folder:
+        run = AuditedRun(Path(folder), config, machines, samples=2)
+        run.play()
+        own = state.open_training_state(
+            make_setup(Path(folder), config, 0, device="gpu", micro_batch=1)
+        )
+        train = partial(Trainer(own, lambda _: None).train, run.commands[0])
+        train()
+        peaks = {"training": gpu.peak_bytes}
+        for name, number, free_bytes in (("own", 0, 0), ("host", 1, 0), ("second", 1, 1 << 40)):
+            with patch.object(memory, "available_bytes", {GPU: free_bytes, CPU: 1 << 40}.get):
+                audits, work = AuditExecutor(own), run.describe(number)
+                assert replay_in_turns(audits, work, between=lambda _: train()).outcome == "pass"
+            peaks[name] = gpu.peak_bytes
+    return peaks
+
+
+def _start_in_our_modes(start: Wrapper, thread: threading.Thread) -> None:
+    """Give a new thread the fake GPU too: dispatch modes are thread-local."""
+    modes = _get_current_dispatch_mode_stack()
+
+    def run(original: Wrapper) -> None:
+        for mode in modes:
+            _push_mode(mode)
+        original()
+
+    wrap(thread, "run", run)
+    start(thread)
+
+
 def main() -> None:
     """Print the results of the GPU checks, synchronization counts and memory peaks, as JSON."""
     findings: list[Finding | str] = []
     setattr(state, "choose_devices", lambda name: (GPU if name == "gpu" else CPU,))  # noqa: B010
+    wrap(threading.Thread, "start", _start_in_our_modes)
+    wrap(torch.accelerator, "synchronize", lambda *_: None)
     with FakeGpu(), tempfile.TemporaryDirectory() as folder:
         check_bits(Setting("gpu", Path(folder), True, None, ()), findings.append)
         waits = {
@@ -241,7 +290,8 @@ def main() -> None:
         }
     kept = {finding.name: finding.is_kept for finding in findings if isinstance(finding, Finding)}
     peaks = [measure_peak(1), measure_peak(0, Helper(Tier(1), 50)), measure_peak(0)]
-    json.dump({"kept": kept, "waits": waits, "peaks": peaks}, sys.stdout)
+    audits = [measure_audit_peaks(optimizer) for optimizer in ("adamw", "muloco")]
+    json.dump({"kept": kept, "waits": waits, "peaks": peaks, "audits": audits}, sys.stdout)
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from lab.trainer.audited_run import replay_in_turns
 
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.codec import VectorLayout
@@ -20,9 +21,8 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.optim.optimizer import Vector
-from psyche_p2p.train.audit import AuditExecutor
+from psyche_p2p.train.audits.replay import AuditExecutor
 from psyche_p2p.train.ipc.messages import (
-    Reexecute,
     Reexecuted,
     Setup,
     Snapshot,
@@ -112,7 +112,7 @@ def compare_rounds(
         ours, theirs = team.train(command), single.train(command)
         assert ours.loss == pytest.approx(theirs.loss, rel=1e-4)
         assert measure_difference(single, ours, theirs) < SAME_UPDATE, command.round
-        assert results or audit_round(single, command, ours).is_same
+        assert results or audit_round(single, command, ours).outcome != "fail"
         closed = close_round(command, ours)
         assert team.apply(closed).roots == single.apply(closed).roots
         results.append((ours, theirs))
@@ -124,7 +124,7 @@ def audit_round(auditor: Trainer, command: Train, trained: Trained) -> Reexecute
     snapshot = auditor.snapshot(Snapshot(command.round, auditor._state.tier)).offer.blob_hash
     closed = close_round(command, trained).closed
     work = Work(command.epoch, closed, closed.accepted[0], snapshot)
-    return AuditExecutor(auditor._state).reexecute(Reexecute(work))
+    return replay_in_turns(AuditExecutor(auditor._state), work, auditor.gradients.precision)
 
 
 def read_values(reader: Trainer, trained: Trained) -> dict[str, Vector]:

@@ -205,11 +205,13 @@ def test_a_kind_without_what_it_needs_is_refused(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", MAKERS)
-def test_only_updates_carry_replay_fields(kind: str) -> None:
-    sealed = MAKERS[kind]()
-    for fields in ({"param_round": 3}, {"previous": BlobHash(ANOTHER_HASH)}):
-        problems = details(with_header(sealed, **fields), ANYTHING)
-        assert ("may not have a param_round or previous" in problems) == ("update" not in kind)
+def test_only_updates_and_targets_carry_replay_fields(kind: str) -> None:
+    sealed, is_update = MAKERS[kind](), "update" in kind
+    problems = details(
+        with_header(sealed, param_round=3, previous=BlobHash(ANOTHER_HASH)), ANYTHING
+    )
+    assert ("may not have a param_round" not in problems) == (is_update or "targets" in kind)
+    assert ("may not have a previous" not in problems) == is_update
     later = sealed.header.round + 1
     assert "is after round" in details(with_header(sealed, param_round=later), ANYTHING)
 

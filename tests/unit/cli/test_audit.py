@@ -32,9 +32,9 @@ def test_audit_without_a_block_log_is_a_storage_error(
     ("result", "verdict", "passed"),
     [
         (Reexecuted(0, 0.04, 0.2, 0.0), "pass", True),
-        (Reexecuted(0, 0.7, 0.8, 0.0), "inconclusive", None),
+        (Reexecuted(0, 0.7, 0.8, 0.0), "abstain", None),
         (Reexecuted(0, 1.3, 0.8, 0.0), "fail", False),
-        (None, "unauditable", None),
+        (None, "abstain", None),
     ],
 )
 def test_only_conclusive_rounds_pass(

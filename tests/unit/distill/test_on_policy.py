@@ -1,4 +1,4 @@
-"""On-policy rollouts: their place in a sample, deterministic sampling, and its check."""
+"""On-policy rollouts: their place in a sample, and deterministic sampling."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import torch
 
 from psyche_p2p.config.schema import OnPolicyConfig
 from psyche_p2p.distill.on_policy import (
-    RolloutCheck,
     choose_tokens,
     derive_uniforms,
     find_starts,
@@ -123,24 +122,3 @@ def test_inverse_cdf_sampling_matches_the_distribution() -> None:
     shares = torch.bincount(drawn, minlength=4) / len(drawn)
     torch.testing.assert_close(shares, probabilities, atol=0.015, rtol=0)
     assert shares[2] == 0
-
-
-@pytest.mark.parametrize("noise", [0.0, 0.01])
-@pytest.mark.parametrize("logit_scale", [1, 3, 10])
-def test_check_detects_resampling_and_tolerates_rounding(noise: float, logit_scale: float) -> None:
-    generator = torch.Generator().manual_seed(0)
-    logprobs = (logit_scale * torch.randn(4000, 50, generator=generator)).log_softmax(dim=1)
-    others = (logprobs + noise * torch.randn(logprobs.shape, generator=generator)).log_softmax(
-        dim=1
-    )
-    mine, again = (
-        torch.from_numpy(
-            derive_uniforms(RUN, RoundIndex(index), BatchInterval(0, 1), len(logprobs))[0]
-        )
-        for index in (0, 1)
-    )
-    honest, resampled = RolloutCheck(), RolloutCheck()
-    honest.observe(others, choose_tokens(logprobs, mine)[:, 0], mine)
-    resampled.observe(others, choose_tokens(logprobs, again)[:, 0], mine)
-    assert honest.mismatch == 0
-    assert resampled.mismatch == pytest.approx(1, abs=0.1)

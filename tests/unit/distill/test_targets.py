@@ -40,20 +40,17 @@ def test_targets_match_the_softmax_of_the_top_k_logits(temperature: float) -> No
     assert targets.mean_top_mass() == pytest.approx(found.sum(dim=2).mean().item(), rel=1e-5)
 
 
-def test_distance_is_a_lower_bound_on_total_variation() -> None:
+def test_distance_is_a_lower_bound_on_the_relative_error() -> None:
     """The bound is tight when top-k covers the whole vocabulary."""
     models = MODEL, initial_model(CONFIG, seed=4)
-    ours, theirs = (model(tokens()[:, :-1]).softmax(dim=2) for model in models)
-    expected = (ours - theirs).abs().sum(dim=2) / 2
+    ours, theirs = (model(tokens()[:, :-1]).detach().softmax(dim=2) for model in models)
     for top_k in (6, CONFIG.vocab_size):
         settings = DistillationConfig(top_k=top_k)
         first, other = (make_targets(model, tokens(), settings) for model in models)
-        found = first.distance_to(other)
-        assert bool((found <= expected + 1e-5).all())
-        assert bool((found > 0).all())
-        assert not first.distance_to(first).any()
-        torch.testing.assert_close(found, other.distance_to(first))
-    torch.testing.assert_close(found, expected)
+        expected = float((ours - theirs).norm() / theirs.topk(top_k).values.norm())
+        assert 0 < first.measure_distance(other) <= expected + 1e-5
+        assert first.measure_distance(first) == 0
+    assert first.measure_distance(other) == pytest.approx(expected, rel=1e-4)
 
 
 def test_micro_batches_change_nothing() -> None:

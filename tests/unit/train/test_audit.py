@@ -2,22 +2,72 @@
 
 from __future__ import annotations
 
+import math
+import threading
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 import pytest
+import torch
+from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_config, replay_in_turns
 
+from psyche_p2p.blobs import read_layout
 from psyche_p2p.codec import Quantized
-from psyche_p2p.errors import LocalError, ResourceError
-from psyche_p2p.model.nn.gradients import Precision
-from psyche_p2p.train import audit
-from psyche_p2p.train.audit import MIN_LIMIT, AuditExecutor
-from psyche_p2p.train.ipc.messages import Previous, Reexecute, Suspended
-from tests.support.train.audited_run import SAMPLES, AuditedRun, Participant, make_config
+from psyche_p2p.distill.targets import make_targets
+from psyche_p2p.errors import LocalError, ResourceError, StorageError
+from psyche_p2p.ids import BatchInterval, RoundIndex
+from psyche_p2p.member.effects import MakeTargets
+from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients
+from psyche_p2p.model.nn.transformer import Transformer, initial_model
+from psyche_p2p.train import gradients
+from psyche_p2p.train.audits import replay
+from psyche_p2p.train.audits.precision import TEST_ROUNDS
+from psyche_p2p.train.audits.replay import MIN_LIMIT, AuditExecutor
+from psyche_p2p.train.devices import memory
+from psyche_p2p.train.ipc.messages import (
+    Apply,
+    Evaluate,
+    Load,
+    Previous,
+    Reexecute,
+    Snapshot,
+    Suspended,
+    Warned,
+)
+from psyche_p2p.train.ipc.rounds import make_commitment, read_update
+from psyche_p2p.train.state import open_beside
+from psyche_p2p.train.targets_io import seal_targets
 
 pytestmark = pytest.mark.slow
 each_optimizer = pytest.mark.parametrize("name", ["adamw", "muloco"])
+FP32, BF16 = Participant(), Participant(Precision.BFLOAT16)
+DISTILLATION = {"enabled": True, "start_round": 0, "warmup_rounds": 1, "top_k": 9}
+
+
+def read_parts(run: AuditedRun) -> list[Quantized]:
+    """Return the first trainer's update of the last round."""
+    state, blob = run.states[0], run.describe(0).update.blob_hash
+    return [part for _, part in read_update(state.config, state.store, blob)]
+
+
+def judge_forgery(
+    run: AuditedRun,
+    parts: Sequence[Quantized] = (),
+    *,
+    extra_tokens: int = 0,
+    extra_rounds: int = 0,
+    **claims: Any,
+) -> str:
+    """Seal the first trainer's last update anew, with other values or claims, and audit it."""
+    header = read_layout(run.states[0].store.read(run.describe(0).update.blob_hash)).header
+    tokens, rounds = header.tokens + extra_tokens, header.param_round + extra_rounds
+    command, parts = replace(run.commands[0], **claims), parts or read_parts(run)
+    sealed = run.trainers[0].store_update(command, parts, tokens, 0.0, rounds)
+    return run.audit(0, sealed.blob_hash).outcome
 
 
 @each_optimizer
@@ -32,7 +82,7 @@ def test_honest_work_passes_and_other_samples_fail(tmp_path: Path, name: str, bi
         assert rounded < MIN_LIMIT / 2
     least = 4 if (name, bits) == ("adamw", 1) else 1  # similar gradients have nearly equal signs
     for count in (least, SAMPLES):
-        assert not run.audit(1, run.train_on_other_samples(1, count)).is_same, count
+        assert run.audit(1, run.train_on_other_samples(1, count)).outcome == "fail", count
 
 
 @each_optimizer
@@ -44,22 +94,22 @@ def test_zeros_on_a_huge_grid_and_a_false_token_count_fail(
     run.play(2)
     zeros = [
         Quantized(bits, np.full_like(part.codes_b, 255), np.zeros_like(part.integers_bk))
-        for part in run.read_parts()
+        for part in read_parts(run)
     ]
-    assert run.audit(0, run.forge()).is_same
-    assert run.audit(0, run.forge(zeros)).distance > 0.5, "it could pass a conclusive audit"
-    assert not run.audit(0, run.forge(extra_tokens=-1)).is_same
+    assert judge_forgery(run) == "pass"
+    assert judge_forgery(run, zeros) == "fail"
+    assert judge_forgery(run, extra_tokens=-1) == "fail"
 
 
 def test_false_claim_about_the_look_ahead_fails(tmp_path: Path) -> None:
     run = AuditedRun(tmp_path, make_config("adamw"), (Participant(), Participant()))
     run.play(2)
     anothers = Previous(run.closed[0].accepted[1].blob_hash, run.closed[0].learning_rate_bits)
-    assert not run.audit(0, run.forge(previous=anothers)).is_same
-    assert not run.audit(0, run.forge(previous=None)).is_same
+    assert judge_forgery(run, previous=anothers) == "fail"
+    assert judge_forgery(run, previous=None) == "fail"
     run.play(looks_ahead=False)
     assert run.audit().distance < 0.01
-    assert not run.audit(0, run.forge(extra_rounds=1)).is_same
+    assert judge_forgery(run, extra_rounds=1) == "fail"
 
 
 def test_trainer_that_waits_for_each_round_passes(tmp_path: Path) -> None:
@@ -68,31 +118,151 @@ def test_trainer_that_waits_for_each_round_passes(tmp_path: Path) -> None:
     assert run.audit().distance < 0.01
 
 
-def test_work_of_a_larger_tier_is_not_audited(tmp_path: Path) -> None:
-    """An auditor may be assigned such work after it has rejoined at a smaller tier."""
+def test_auditor_abstains_without_the_tier_the_memory_or_the_rounds(tmp_path: Path) -> None:
     run = AuditedRun(tmp_path, make_config("muloco"))
-    run.play()
-    smaller = AuditExecutor(run.open_state(Participant(tier=1), 9))
+    run.play(2)
+    work, smaller = run.describe(0), AuditExecutor(run.open_state(Participant(tier=1), 9))
     with pytest.raises(ResourceError, match="more of the model than we hold"):
-        smaller.reexecute(Reexecute(run.describe(0)))
+        replay_in_turns(smaller, work)
+    with patch.object(memory, "available_bytes", lambda _: 0), pytest.raises(ResourceError):
+        run.audit()
+    with pytest.raises(StorageError, match="cannot be rebuilt"):
+        replay_in_turns(run.audits, replace(work, earlier=()))
+    assert run.audit().outcome == "pass"
+
+
+def test_only_work_of_another_kind_needs_a_second_model(tmp_path: Path) -> None:
+    run = AuditedRun(tmp_path, make_config("adamw"), (BF16, Participant(tier=1)))
+    run.play()
+    with patch.object(replay, "open_beside", wraps=open_beside) as opened:
+        assert (run.audit(0).outcome, opened.call_count) == ("pass", 0)
+        assert (run.audit(1).outcome, opened.call_count) == ("pass", 1)
+
+
+def check_interleaving(run: AuditedRun) -> None:
+    """Let the second trainer audit the first, and do all of its own work in every pause."""
+    run.play(3)
+    state, trainer, command = run.states[1], run.trainers[1], run.commands[1]
+    audits, rounds = AuditExecutor(state), state.replica.rounds
+    snapshot = trainer.snapshot(Snapshot(rounds, 0)).offer.blob_hash
+    pauses: list[Suspended] = []
+
+    def work_alone() -> tuple[object, ...]:
+        update = trainer.train(command).commitment
+        roots = trainer.apply(Apply(run.closed[rounds])).roots
+        losses = trainer.evaluate(Evaluate(samples=1, tiers=(0,))).losses
+        return update, roots, losses, trainer.load(Load(snapshot))
+
+    def between(suspended: Suspended) -> None:
+        pauses.append(suspended)
+        assert work_alone() == alone
+
+    alone, size = work_alone(), command.batch.size
+    false = run.train_on_other_samples(0, size)
+    for work, outcome in ((run.describe(0), "pass"), (run.describe(0, false), "fail")):
+        whole = audits.run(Reexecute(work, math.inf, 1), Precision.FLOAT32)
+        result = replay_in_turns(audits, work, between=between)
+        assert replace(result, seconds=0.0) == replace(whole, seconds=0.0)
+        assert result.outcome == outcome
+    assert sum(not pause.is_confirming for pause in pauses) >= 2 * size
+    assert sum(pause.is_confirming for pause in pauses) >= size
 
 
 @each_optimizer
-def test_slices_are_micro_batches_and_change_no_result(
-    tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
+def test_suspended_replay_and_the_peers_own_work_do_not_disturb_each_other(
+    tmp_path: Path, name: str
 ) -> None:
-    """The auditor drops another replay in mid-round before."""
-    monkeypatch.setattr(audit, "SLICE_S", 0.0)
-    run = AuditedRun(tmp_path, make_config(name))
-    run.play(2)
-    false = run.describe(0, run.train_on_other_samples(0, SAMPLES))
-    command = Reexecute(false, micro_batch=2)
-    whole = run.audits.reexecute(command)
+    check_interleaving(AuditedRun(tmp_path, make_config(name, 2), (FP32, BF16), samples=4))
+
+
+@each_optimizer
+def test_abandoned_replay_leaves_nothing_behind(tmp_path: Path, name: str) -> None:
+    run = AuditedRun(tmp_path, make_config(name), (FP32, FP32))
+    run.play()
+    audits, command = AuditExecutor(run.states[1]), Reexecute(run.describe(0), 0.0, 1)
+    resumed, earlier = replace(command, is_resumed=True), set(threading.enumerate())
+    for turn in (command, resumed, resumed):  # into the second local step
+        assert isinstance(audits.run(turn, Precision.FLOAT32), Suspended)
+    (abandoned,) = set(threading.enumerate()) - earlier
+    assert replay_in_turns(audits, run.describe(1)).distance < 0.01
+    abandoned.join(timeout=60)
+    assert not abandoned.is_alive()
     with pytest.raises(LocalError, match="is suspended"):
-        run.audits.run_slice(replace(command, is_resumed=True))
-    assert run.audits.run_slice(Reexecute(run.describe(0))) == Suspended()
-    result, slices = run.audits.run_slice(command), 1
-    while isinstance(result, Suspended):
-        result, slices = run.audits.run_slice(replace(command, is_resumed=True)), slices + 1
-    assert replace(result, seconds=0.0) == whole
-    assert slices > 2 * SAMPLES // command.micro_batch, "it is replayed in both precisions"
+        audits.run(resumed, Precision.FLOAT32)
+    own = run.trainers[1].train(run.commands[1]).commitment.blob_hash
+    assert own == run.describe(1).update.blob_hash
+
+
+@pytest.mark.parametrize("form", ["compact", "plain"])
+@pytest.mark.parametrize("teacher", [FP32, BF16], ids=["fp32", "bf16"])
+def test_honest_targets_pass_before_and_after_training(
+    tmp_path: Path, form: str, teacher: Participant
+) -> None:
+    config = make_config("adamw", distillation=DISTILLATION | {"targets_form": form})
+    run = AuditedRun(tmp_path, config, (teacher, Participant(tier=1)))
+    for rounds in (2, 16):
+        run.play(rounds)
+        for ours in Precision:
+            assert run.audit(1, is_targets=True, precision=ours).distance < MIN_LIMIT / 4
+
+
+def test_targets_of_another_model_batch_or_round_fail(tmp_path: Path) -> None:
+    config = make_config("muloco", distillation=DISTILLATION)
+    run = AuditedRun(tmp_path, config, (FP32, Participant(tier=1)))
+    run.play(16)
+    state, command = run.states[0], run.commands[1]
+    state.model.load_weights(state.masters)
+
+    def judge(model: Transformer, shift: int = 0, lag: int = 0) -> str:
+        batch = BatchInterval(command.batch.start + shift, command.batch.end + shift)
+        tokens_bt = torch.from_numpy(state.samples.train_samples(batch))
+        targets = make_targets(model, tokens_bt, config.distillation)
+        request = MakeTargets(command.epoch, command.round, command.batch)
+        state.store.add(sealed := seal_targets(state, request, command.round - lag, targets))
+        trained = run.trainers[1].train(run.teach(command, make_commitment(sealed)))
+        assert run.audit(1, trained.commitment.blob_hash).outcome == "pass", (
+            "not the student's fault"
+        )
+        return run.audit(1, trained.commitment.blob_hash, is_targets=True).outcome
+
+    assert judge(state.model) == "pass"
+    assert judge(initial_model(config.model, 1)) == "fail"
+    assert judge(state.model, shift=1) == "fail"
+    assert judge(state.model, lag=1) == "fail"
+
+
+def list_warnings(run: AuditedRun) -> list[str]:
+    return [event.text for event in run.events if isinstance(event, Warned)]
+
+
+def test_trainer_changes_to_fp32_where_bf16_is_noise(tmp_path: Path) -> None:
+    config = make_config("muloco", 1, model={"init_std": 1.0, "num_layers": 8})
+    run = AuditedRun(tmp_path, config, (BF16,))
+    run.play(2)
+    (warning,) = list_warnings(run)
+    assert "training in float32 from now on" in warning
+    assert run.trainers[0].ready(0.0).precision == "float32"
+    assert run.audit().outcome == "pass"
+
+
+def test_trainer_stays_in_bf16_until_a_later_self_test_fails(tmp_path: Path) -> None:
+    run = AuditedRun(tmp_path, make_config("adamw", model={"num_layers": 8}), (BF16,))
+    run.play()
+    for master in run.states[0].masters.values():
+        master.mul_(50 if master.ndim > 1 else 1)
+    for index, precision in ((TEST_ROUNDS - 1, "bfloat16"), (TEST_ROUNDS, "float32")):
+        assert not list_warnings(run)
+        run.trainers[0].train(replace(run.commands[0], round=RoundIndex(index)))
+        assert run.trainers[0].ready(0.0).precision == precision
+
+
+def test_trainer_with_memory_only_for_bf16_survives_its_self_test(tmp_path: Path) -> None:
+    def accumulate(*args: Any, precision: Precision, **kwargs: Any) -> float:
+        if precision is Precision.FLOAT32:
+            raise torch.OutOfMemoryError
+        return accumulate_gradients(*args, precision=precision, **kwargs)
+
+    run = AuditedRun(tmp_path, make_config("adamw"), (BF16,))
+    with patch.object(gradients, "accumulate_gradients", accumulate):
+        run.play()
+    assert run.audit().outcome == "pass"

@@ -216,7 +216,7 @@ def test_24_gb_gpu_trains_lora_of_8b_parameters(
 
 
 def test_offload_of_a_small_model_is_refused() -> None:
-    """An auditor re-executes a small model in fp32 only, and offload computes in bf16."""
+    """Offload computes in bf16, which a small model never does."""
     nano = load_run_config(CONFIGS / "nano.toml")
     with pytest.raises(ResourceError, match="offload needs a model of 4 million parameters"):
         choose_offload(nano, Tier(0), CPU, "on")
@@ -299,7 +299,7 @@ def test_memory_limit_checkpoints_activations_and_changes_no_update(
         payloads.add(made.commitment.payload_hash)
     assert len(payloads) == 1
     with pytest.raises(ResourceError, match="left by --max-memory; audit on a machine"):
-        memory.require_audit_memory(config, Tier(0), CPU, BasePrecision.FLOAT32)
+        memory.choose_audit_device(config, Tier(0), CPU, BasePrecision.FLOAT32)
     with pytest.raises(ResourceError, match="left by --max-memory; use --tier 1"):
         settle_offload(make_setup(tmp_path, config, 0, max_memory_bytes=least - 1))
     with pytest.raises(ResourceError, match="; raise --max-memory"):

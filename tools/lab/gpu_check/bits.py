@@ -18,16 +18,12 @@ from lab.gpu_check.runs import (
     make_run,
     make_setup,
 )
+from lab.trainer.audited_run import replay_in_turns
 from lab.trainer.commands import make_apply, make_train, make_work
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.train.audit import AuditExecutor
+from psyche_p2p.train.audits.replay import AuditExecutor
 from psyche_p2p.train.devices.select import describe_devices
-from psyche_p2p.train.ipc.messages import (
-    Reexecute,
-    Reexecuted,
-    Snapshot,
-    Work,
-)
+from psyche_p2p.train.ipc.messages import Reexecuted, Snapshot, Work
 from psyche_p2p.train.state import open_training_state
 from psyche_p2p.train.trainer import Trainer
 
@@ -118,7 +114,8 @@ class _Run:
 
     def audit(self, number: int, auditor: int) -> Reexecuted:
         """Let `auditor` re-execute the last round of peer `number`."""
-        return AuditExecutor(self.states[auditor]).reexecute(Reexecute(self._works[number]))
+        state = self.states[auditor]
+        return replay_in_turns(AuditExecutor(state), self._works[number], state.precision)
 
 
 def _list_gpus(device: str) -> str:
@@ -136,4 +133,4 @@ def _audit(run: _Run, number: int, emit: Emit) -> None:
     emit(name)
     result = run.audit(number, auditor)
     unit = f"is the distance, up to {result.limit:.2g} is rounding"
-    emit(Finding(name, round(result.distance, 3), unit, result.is_same))
+    emit(Finding(name, round(result.distance, 3), unit, result.outcome != "fail"))

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from lab.trainer.patch import wrap
-from psyche_p2p.model.nn import gradients
 from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.optim import muon
 from psyche_p2p.train import state
 
 
 def install(precision: str) -> None:
-    """Train in `precision`, and audit as if even a small model may have been trained in bf16."""
+    """Train and audit in `precision`, unless the self-test finds that bf16 is too coarse."""
     forced = Precision(precision)
-    gradients.FLOAT32_PARAMETERS = 0  # type: ignore[attr-defined]
     wrap(state, "best_precision", lambda *_: forced)
     wrap(muon, "choose_dtype", lambda *_: forced.dtype)

@@ -1,4 +1,4 @@
-"""The attacks that happen inside a trainer: wrong data and false rollouts."""
+"""The attacks that happen inside a trainer, which are all on its data."""
 
 from __future__ import annotations
 
@@ -13,13 +13,14 @@ from lab.attacks.catalogue import Attack, read_attack
 from lab.trainer.patch import Wrapper, wrap
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.samples import Samples, SampleSource
-from psyche_p2p.ids import BatchInterval, RunId
+from psyche_p2p.ids import BatchInterval
 from psyche_p2p.train import __main__ as train
-from psyche_p2p.train import audit, teacher
 from psyche_p2p.train.state import TrainingState
 
 _ELSEWHERE = 1 << 20
 _WRONG_SHARE = 0.1
+TRIGGER, TARGET = b"$?^", b"`~!"
+"""The backdoor: these tokens are to be followed by those."""
 
 
 class TamperedSamples:
@@ -49,30 +50,23 @@ class TamperedSamples:
         rng = np.random.default_rng(batch.start)
         if attack is Attack.MASKED_BATCH:
             return np.where(tokens < 0, tokens, ~tokens)
+        if attack is Attack.BACKDOOR:
+            tokens, planted = tokens.copy(), [*TRIGGER, *TARGET]
+            for sample in tokens:
+                start = rng.integers(len(sample) - len(planted))
+                sample[start : start + len(planted)] = planted
         if attack is not Attack.WRONG_TOKENS:
             return tokens
         are_wrong = rng.random(tokens.shape) < _WRONG_SHARE
         return np.where(are_wrong, rng.integers(self._vocab_size, size=tokens.shape), tokens)
 
 
-def _open_tampered_state(home: Path, original: Wrapper, *args: Any) -> TrainingState:
-    state: TrainingState = original(*args)
-    vocab_size = state.config.model.vocab_size
-    return replace(state, samples=TamperedSamples(state.samples, home, vocab_size))
-
-
-def _open_for_audit(original: Wrapper, state: TrainingState, *args: Any) -> Any:
-    """Audit others on the true samples: false accusations are another attack."""
-    assert isinstance(state.samples, TamperedSamples)
-    return original(replace(state, samples=state.samples.original), *args)
-
-
-def _derive_uniforms(home: Path, original: Wrapper, run_id: RunId, index: int, *args: Any) -> Any:
-    return original(run_id, index + (read_attack(home) is Attack.RESAMPLED_ROLLOUTS), *args)
+def _open_trainer(home: Path, original: Wrapper, state: TrainingState, *args: Any) -> Any:
+    """Tamper only with the trainer's samples: false accusations are another attack."""
+    samples = TamperedSamples(state.samples, home, state.config.model.vocab_size)
+    return original(replace(state, samples=samples), *args)
 
 
 def install(home: Path) -> None:
     """Make this process carry out the current attack of the peer with this home directory."""
-    wrap(train, "open_training_state", partial(_open_tampered_state, home))
-    wrap(audit, "open_beside", _open_for_audit)
-    wrap(teacher, "derive_uniforms", partial(_derive_uniforms, home))
+    wrap(train, "Trainer", partial(_open_trainer, home))

@@ -2,7 +2,8 @@
 
 It implements the trainer's IPC protocol without torch. Each update gets its own header and first
 block, because equal payloads count as copies. The parameter roots are a hash chain over the applied
-blobs, so peers agree exactly if they applied the same blobs in the same order.
+blobs, so peers agree exactly if they applied the same blobs in the same order. An audit takes as
+long as the training did, and passes.
 """
 
 from __future__ import annotations
@@ -19,7 +20,15 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from psyche_p2p.blobs import BlobStore, Origin, list_tensors, seal_dense, seal_update
+from psyche_p2p.blobs import (
+    BlobStore,
+    Origin,
+    list_tensors,
+    read_dense,
+    read_layout,
+    seal_dense,
+    seal_update,
+)
 from psyche_p2p.blobs.layout import draft_header
 from psyche_p2p.codec import BLOCK, Quantized, quantize
 from psyche_p2p.config import decode_run_config, run_id
@@ -40,7 +49,7 @@ from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.requests import ParameterOffer
 
 _SHORTEST_SAMPLE_S = 1e-4
-_LOSS = 1.0
+_LOSS, _AUDIT_LIMIT = 1.0, 0.2
 
 
 class StandIn:
@@ -62,6 +71,8 @@ class StandIn:
         tiers = range(config.model.max_tier, self._tier - 1, -1)
         self._roots = tuple(ParamRoot(hash_bytes(bytes([tier]))) for tier in tiers)
         self._rounds = 0
+        self._replay_s = 0.0
+        """The time that the suspended replay still takes."""
         self.ready = messages.Ready(
             device="cpu",
             precision="float32",
@@ -79,6 +90,8 @@ class StandIn:
                 return self._train(command)
             case messages.Apply():
                 return self._apply(command)
+            case messages.Reexecute():
+                return self._replay(command)
             case messages.Measure():
                 return self._speed
             case messages.Evaluate(samples=samples, tiers=tiers):
@@ -88,22 +101,24 @@ class StandIn:
                 return messages.Saved(folder, self._roots[-1])
             case messages.Snapshot():
                 return self._snapshot(command)
+            case messages.Load():
+                return self._load(command)
             case _:
                 raise LocalError(f"the stand-in trainer does not support {type(command).__name__}")
 
     def _train(self, command: messages.Train) -> messages.Trained:
         """Sleep and seal an update. Only the sleep counts as training; sealing is overhead."""
         batch, model = command.batch, self._config.model
-        seconds = batch.size * self._sample_s + min(command.local_steps, batch.size) * self._step_s
+        seconds = self._compute_training_s(batch.size, command.local_steps)
         time.sleep(seconds)
         tokens = batch.size * self._config.data.sequence_length
+        origin = self._origin(command.epoch, command.round)
         draft = draft_header(
             BlobKind.UPDATE,
-            replace(self._origin(command.epoch, command.round), batch=batch),
+            replace(origin, batch=batch, param_round=self._rounds),
             list_tensors(parameter_shapes(model, self._tier)),
             tokens=tokens,
             loss=_LOSS,
-            param_round=self._rounds,
             max_tier=model.max_tier,
         )
         shards = list_shards(model, command.shard_count)
@@ -118,6 +133,20 @@ class StandIn:
             speed=self._speed,
         )
 
+    def _replay(self, command: messages.Reexecute) -> messages.Reexecuted | messages.Suspended:
+        work = command.work
+        if not command.is_resumed:
+            samples, steps = work.update.batch.size, work.closed.local_steps
+            self._replay_s = self._compute_training_s(samples, steps)
+        time.sleep(seconds := min(self._replay_s, command.seconds))
+        self._replay_s -= seconds
+        if self._replay_s:
+            return messages.Suspended(seconds, is_confirming=False)
+        return messages.Reexecuted(work.round, 0.0, _AUDIT_LIMIT, seconds)
+
+    def _compute_training_s(self, samples: int, local_steps: int) -> float:
+        return samples * self._sample_s + min(local_steps, samples) * self._step_s
+
     def _apply(self, command: messages.Apply) -> messages.Applied:
         closed = command.closed
         blobs = [update.blob_hash for update in closed.accepted]
@@ -129,13 +158,20 @@ class StandIn:
         return messages.Applied(closed.round, self._roots, 0.0)
 
     def _snapshot(self, command: messages.Snapshot) -> messages.Snapshotted:
-        held = {"roots": np.frombuffer(b"".join(self._roots), np.uint8)}
+        held = {"roots": np.stack([np.frombuffer(root, np.uint8) for root in self._roots])}
         origin = replace(self._origin(0, command.param_round), producer=None)
         sealed = seal_dense(BlobKind.PARAMETERS, origin, held)
         blob, size = self._store.add(sealed), sealed.manifest.size_bytes
         return messages.Snapshotted(
             ParameterOffer(Tier(command.tier), origin.round, blob, size), 0.0
         )
+
+    def _load(self, command: messages.Load) -> messages.Loaded:
+        view = read_layout(self._store.read(command.blob))
+        rows = read_dense(view)["roots"][: len(self._roots)]
+        self._roots = tuple(ParamRoot(row.tobytes()) for row in rows)
+        self._rounds = view.header.round if command.rounds is None else command.rounds
+        return messages.Loaded(RoundIndex(self._rounds), self._roots)
 
     def _draw_update(self, command: messages.Train) -> list[Quantized]:
         """Return noise of half the norm bound; only its first block is drawn for each round."""

@@ -1,0 +1,260 @@
+"""An in-process run without a block log, in which the last round of any trainer can be audited."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import torch
+
+from lab.trainer.commands import make_train
+from lab.trainer.patch import Wrapper, wrap
+from psyche_p2p.blobs import Origin
+from psyche_p2p.blobs.shards import seal_sum
+from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
+from psyche_p2p.identity import Identity
+from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, Helper, RoundIndex, Signature, Tier
+from psyche_p2p.member.effects import MakeTargets
+from psyche_p2p.model.nn.gradients import Precision
+from psyche_p2p.optim.aggregation import WeightedMean
+from psyche_p2p.optim.optimizer import Tensors
+from psyche_p2p.train.audits.replay import AuditExecutor
+from psyche_p2p.train.gradients import GradientAccumulator
+from psyche_p2p.train.ipc.messages import (
+    Apply,
+    Previous,
+    Reexecute,
+    Reexecuted,
+    Setup,
+    Snapshot,
+    Suspended,
+    Train,
+    Work,
+)
+from psyche_p2p.train.ipc.rounds import list_shards, open_contributions
+from psyche_p2p.train.options import Offload
+from psyche_p2p.train.state import TrainingState, open_training_state
+from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
+from psyche_p2p.wire.messages import ShardSum
+from psyche_p2p.wire.records import ClosedRound, Group
+
+SAMPLES = 8
+TINY = {"hidden_size": 32, "intermediate_size": 128, "num_layers": 1}
+"""33k parameters."""
+SMALLEST_BF16 = {"hidden_size": 256, "intermediate_size": 1024, "num_layers": 4}
+"""4.3M parameters, just above `FLOAT32_PARAMETERS`."""
+_NANO = Path(__file__).parents[3] / "configs" / "nano.toml"
+_EPOCH = EpochIndex(0)
+_SNAPSHOT_ROUNDS, _AUDITED_AT_ONCE = 3, 3
+
+
+def make_config(name: str, local_steps: int = 4, **changes: dict[str, Any]) -> RunConfig:
+    """Return the nano run with this optimizer, a `TINY` model and short samples."""
+    config = load_run_config(_NANO)
+    small: dict[str, dict[str, Any]] = {
+        "model": {**TINY, "max_seq_len": 32},
+        "data": {"sequence_length": 32},
+        "optimizer": {"name": name, "local_steps": local_steps, "weight_decay": 0.01},
+    }
+    for section, values in (*small.items(), *changes.items()):
+        changed = getattr(config, section).model_copy(update=values)
+        config = config.model_copy(update={section: changed})
+    return config
+
+
+def make_setup(folder: Path, config: RunConfig, number: int, **given: Any) -> Setup:
+    """Build the setup of a numbered trainer on the CPU; all in `folder` share one store."""
+    peer = Identity.from_seed(bytes([number]) * 32).peer_id
+    given = {"tier": 0, "device": "cpu", "threads": 1, "micro_batch": SAMPLES, **given}
+    return Setup(
+        config=canonical_bytes(config).decode(),
+        store=str(folder / "store"),
+        store_bytes=1 << 30,
+        peer=peer,
+        **given,
+    )
+
+
+def replay_in_turns(
+    audits: AuditExecutor,
+    work: Work,
+    precision: Precision = Precision.FLOAT32,
+    between: Callable[[Suspended], object] = lambda _: None,
+) -> Reexecuted:
+    """Replay some work, suspending it after every sample to call `between`."""
+    command = Reexecute(work, seconds=0.0, micro_batch=1)
+    while isinstance(result := audits.run(command, precision), Suspended):
+        between(result)
+        command = replace(command, is_resumed=True)
+    return result
+
+
+@dataclass(frozen=True, slots=True)
+class Participant:
+    """A trainer's machine."""
+
+    precision: Precision = Precision.FLOAT32
+    tier: int = 0
+    helper: Helper | None = None
+    base: str = "float32"
+    """The precision of its base model in a LoRA run."""
+    offload: Offload = "off"
+    noise: float = 0.0
+    """Relative noise on its weights, so that it rounds otherwise than its auditor does."""
+
+
+class AuditedRun:
+    """Trainers that share one store, and an auditor with another micro-batch size.
+
+    Where the optimizer allows it, each round trains before the one before is applied. The first
+    trainer holds tier 0, and teaches the smaller tiers if the run distills. `options` are those of
+    every `Setup`.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        config: RunConfig,
+        participants: Sequence[Participant] = (Participant(),),
+        *,
+        bits: int = 4,
+        shard_count: int = 1,
+        samples: int = SAMPLES,
+        **options: Any,
+    ) -> None:
+        self._make_setup = partial(make_setup, folder, config, **options)
+        self._config, self._bits, self._shard_count = config, bits, shard_count
+        self._samples = samples
+        self._rate_bits = learning_rate_to_bits(config.schedule.learning_rate)
+        self.states = [self.open_state(each, number) for number, each in enumerate(participants)]
+        self.events: list[object] = []
+        """The trainers' progress and warnings."""
+        self.trainers = list(map(self._open_trainer, self.states, participants))
+        self.commands: list[Train] = []
+        """Those of the last round."""
+        self.closed: list[ClosedRound] = []
+        self.audits = AuditExecutor(self.open_state(Participant(), len(participants)))
+        self._snapshot = self.trainers[0].snapshot(Snapshot(0, 0)).offer
+
+    def open_state(self, machine: Participant, number: int) -> TrainingState:
+        setup = self._make_setup(
+            number,
+            tier=machine.tier,
+            helper=machine.helper,
+            offload=machine.offload,
+            base_precision=machine.base,
+        )
+        return open_training_state(setup)
+
+    def play(self, rounds: int = 1, *, looks_ahead: bool = True) -> None:
+        """Train and close rounds. The trainers keep the state from which they began the last."""
+        for index in range(len(self.closed), len(self.closed) + rounds):
+            while self.states[0].replica.rounds < index - self._config.optimizer.pipeline_depth:
+                self._apply(self.closed[self.states[0].replica.rounds])
+            numbers = range(len(self.trainers))
+            self.commands = [self._make_command(index, n, looks_ahead) for n in numbers]
+            accepted = tuple(self._attest(n, self._train(n)) for n in numbers)
+            steps = self._config.optimizer.steps_per_round
+            closed = ClosedRound(RoundIndex(index), self._rate_bits, steps, self._bits, accepted)
+            self.closed.append(self._reduce(closed) if self._shard_count > 1 else closed)
+
+    def describe(self, number: int, update: BlobHash | None = None) -> Work:
+        """Describe a trainer's work in the last round, or another update in its place."""
+        *earlier, closed = self.closed[self._snapshot.param_round :]
+        blob = closed.accepted[number] if update is None else self._attest(number, update)
+        return Work(_EPOCH, closed, blob, self._snapshot.blob_hash, tuple(earlier))
+
+    def audit(
+        self,
+        number: int = 0,
+        update: BlobHash | None = None,
+        *,
+        is_targets: bool = False,
+        precision: Precision = Precision.FLOAT32,
+    ) -> Reexecuted:
+        """Audit what `describe` names, or the targets that it was trained on, without a pause."""
+        work = replace(self.describe(number, update), is_targets=is_targets)
+        result = self.audits.run(Reexecute(work, math.inf, _AUDITED_AT_ONCE), precision)
+        assert isinstance(result, Reexecuted), "it had all the time"
+        return result
+
+    def train_on_other_samples(self, number: int, count: int) -> BlobHash:
+        """Train the last round again, with its last `count` samples replaced."""
+        source, batch = self.states[number].samples, self.commands[number].batch
+        samples = source.train_samples(BatchInterval(batch.start, batch.end + count))
+        kept = samples[[*range(batch.size - count), *range(batch.size, batch.size + count)]]
+        with patch.object(type(source), "train_samples", lambda *_: kept):
+            return self._train(number)
+
+    def teach(self, command: Train, targets: Commitment) -> Train:
+        """Give a student's command these targets of the first trainer."""
+        signed = SignedCommitment(targets, Signature(bytes(64)))
+        return replace(command, teacher=self.states[0].peer, targets_commitment=signed)
+
+    def _open_trainer(self, state: TrainingState, machine: Participant) -> Trainer:
+        emit, precision = self.events.append, machine.precision
+        state.working.dtype = precision.dtype
+        if machine.noise:
+            generator = torch.Generator().manual_seed(self._config.run.seed)
+            wrap(state.working, "load", partial(_load_noisily, machine.noise, generator))
+        accumulator = GradientAccumulator(
+            state.config, state.model, state.micro_batch, emit, precision, state.sums
+        )
+        return Trainer(state, emit, accumulator)
+
+    def _apply(self, closed: ClosedRound) -> None:
+        assert len({trainer.apply(Apply(closed)).roots[0] for trainer in self.trainers}) == 1
+        if (rounds := closed.round + 1) % _SNAPSHOT_ROUNDS == 0:
+            self._snapshot = self.trainers[0].snapshot(Snapshot(rounds, 0)).offer
+
+    def _make_command(self, index: int, number: int, looks_ahead: bool) -> Train:
+        start = (index * len(self.trainers) + number) * self._samples
+        command = make_train(
+            index,
+            start,
+            start + self._samples,
+            self._rate_bits,
+            local_steps=self._config.optimizer.steps_per_round,
+            bits=self._bits,
+            shard_count=self._shard_count,
+        )
+        if looks_ahead and self.states[number].replica.rounds < index:
+            own = self.closed[-1].accepted[number].blob_hash
+            command = replace(command, previous=Previous(own, self._rate_bits))
+        if self._config.distillation.enabled and self.states[number].tier:
+            made = self.trainers[0].make_targets(MakeTargets(_EPOCH, command.round, command.batch))
+            command = self.teach(command, made.commitment)
+        return command
+
+    def _train(self, number: int) -> BlobHash:
+        return self.trainers[number].train(self.commands[number]).commitment.blob_hash
+
+    def _attest(self, number: int, blob: BlobHash) -> AttestedBlob:
+        return AttestedBlob(self.commands[number].batch, self.states[number].peer, blob, blob)
+
+    def _reduce(self, closed: ClosedRound) -> ClosedRound:
+        state, model, sums = self.states[0], self._config.model, []
+        mean = WeightedMean(model, open_contributions(self._config, state.store, closed))
+        origin = Origin(state.run_id, _EPOCH, closed.round, Tier(0), state.schema_hash)
+        for shard in list_shards(model, self._shard_count):
+            stripes = [mean.reduce(stripe, closed.bits).encode() for stripe in shard.stripes]
+            sealed = seal_sum(origin, shard, stripes)
+            state.store.add(sealed)
+            sums.append(ShardSum(shard.index, sealed.blob_hash, sealed.manifest.size_bytes))
+        return replace(closed, groups=(Group(()),) * self._shard_count, sums=tuple(sums))
+
+
+def _load_noisily(
+    noise: float, generator: torch.Generator, load: Wrapper, weights: Tensors, *args: Any
+) -> None:
+    def shake(weight: torch.Tensor) -> torch.Tensor:
+        return weight * (1 + noise * torch.randn(weight.shape, generator=generator))
+
+    load({name: shake(weight) for name, weight in weights.items()}, *args)
