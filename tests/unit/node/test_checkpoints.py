@@ -20,7 +20,7 @@ from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.node.training.checkpoints import Checkpoints, count_eval_samples
 from psyche_p2p.wire import AttestedBlob
-from psyche_p2p.wire.records import ClosedRound
+from psyche_p2p.wire.records import ClosedRound, RewindRound
 from tests.support.coordinator.world import World, make_config
 
 CONFIG = make_config(checkpoint={"every_rounds": 4, "keep": 2})
@@ -172,6 +172,28 @@ def test_false_reports_do_not_cost_the_best_checkpoint(
         settle(checkpoints)
     best, _ = checkpoints.published()
     assert checkpoints.find_safest() == (4, best)
+
+
+def test_rewind_brings_back_the_earlier_best_and_deletes_what_it_has_undone(
+    tmp_path: Path, history: RoundHistory
+) -> None:
+    config = make_config(checkpoint={"every_rounds": 4, "keep": 4})
+    checkpoints = Checkpoints(tmp_path, config, Tier(1), history, DATA)
+    for seed, (param_round, loss) in enumerate({4: 2.0, 8: 3.0, 12: 1.0}.items()):
+        checkpoints.record_losses(write(checkpoints, param_round, seed), {0: loss}, loss)
+        history.on_state(state_after(param_round, roots(seed)))
+        settle(checkpoints)
+    first, second, _ = checkpoints.published()
+    write(checkpoints, 13, seed=3)
+    history.on_state(state_after(13, roots(3)))
+    rewinds = (RewindRound(RoundIndex(13), RoundIndex(8)),)
+    history.on_state(replace(state_after(14, roots(1)), rewinds=rewinds))
+    assert settle(checkpoints) == [], "round 13 was agreed on, and then undone"
+    assert (checkpoints.find_newest(), checkpoints.find_best()) == ((8, second), first)
+    assert checkpoints.find_safest() == (4, first)
+    write(checkpoints, 14, seed=1)
+    (third,) = settle(checkpoints)
+    assert sorted(tmp_path.iterdir()) == [first, second, third]
 
 
 def test_unverified_checkpoint_of_a_killed_process_is_deleted(

@@ -124,6 +124,7 @@ class Harness:
             schema_hash=SCHEMA,
             batch=self.slot.batch,
             producer=self.teacher,
+            param_round=self.opened.round,
         )
         return replace(origin, **changes)
 
@@ -186,7 +187,6 @@ class Harness:
         fields = {
             "tokens": self.slot.batch.size * 128,
             "targets_commitment": self.targets_commitment(),
-            "param_round": self.opened.round,
             **(header or {}),
         }
         return seal_stripes(stripes or self.stripes(), whole, self.config.model, **fields)[0]
@@ -243,7 +243,7 @@ def test_invalid_targets_are_refused_with_the_reason(tmp_path: Path, name: str) 
     make, expected = BAD_TARGETS[name]
     harness = Harness(tmp_path)
     signed = harness.committed(make(harness))
-    refused = harness.check(FetchTargets(signed, is_needed=False))
+    refused = harness.check(FetchTargets(signed))
     assert expected in reason(refused)
     assert refused == BlobRefused(signed, reason(refused))
 
@@ -254,7 +254,7 @@ def test_commitment_that_mismatches_its_blob_is_refused(tmp_path: Path) -> None:
     too_small = harness.committed(good, size_bytes=10)
     other_payload = harness.committed(good, payload_hash=BlobHash(bytes(32)))
     for signed, expected in ((too_small, "size: "), (other_payload, "payload_hash ")):
-        assert expected in reason(harness.check(FetchTargets(signed, is_needed=False)))
+        assert expected in reason(harness.check(FetchTargets(signed)))
 
 
 async def test_pinned_set_is_modified_only_on_the_event_loop(tmp_path: Path) -> None:
@@ -294,7 +294,7 @@ def test_impossible_size_is_refused_without_a_fetch(tmp_path: Path, size_bytes: 
         harness.student, replace(update.signed.message, size_bytes=size_bytes)
     )
     targets = harness.committed(harness.targets(), size_bytes=size_bytes)
-    for request in (replace(update, signed=forged), FetchTargets(targets, is_needed=True)):
+    for request in (replace(update, signed=forged), FetchTargets(targets)):
         assert reason(harness.check(request)).startswith(f"size: {size_bytes} bytes, 1 to ")
     assert harness.swarm.requested == []
 
@@ -317,18 +317,28 @@ def test_blob_with_an_invalid_manifest_is_refused(tmp_path: Path) -> None:
     harness = Harness(tmp_path)
     signed = harness.committed(harness.targets())
     harness.swarm.unacceptable.add(signed.message.blob_hash)
-    assert "3 chunks" in reason(harness.check(FetchTargets(signed, is_needed=False)))
+    assert "3 chunks" in reason(harness.check(FetchTargets(signed)))
 
 
 @pytest.mark.parametrize("form", FORMS)
-def test_good_targets_are_kept_only_for_their_student(tmp_path: Path, form: str) -> None:
+def test_good_targets_are_kept(tmp_path: Path, form: str) -> None:
     harness = Harness(tmp_path, form)
     signed = harness.committed(harness.targets())
-    for is_needed, holders in ((False, []), (True, [harness.opened.round])):
-        held = harness.check(FetchTargets(signed, is_needed))
-        assert isinstance(held, BlobHeld)
-        assert held.signed == signed
-        assert harness.store.holders(signed.message.blob_hash) == holders
+    held = harness.check(FetchTargets(signed))
+    assert isinstance(held, BlobHeld)
+    assert held.signed == signed
+    assert harness.store.holders(signed.message.blob_hash) == [harness.opened.round]
+
+
+@pytest.mark.parametrize(("param_round", "is_valid"), [(3, False), (4, True), (5, True)])
+def test_targets_are_at_most_one_round_stale(
+    tmp_path: Path, param_round: int, is_valid: bool
+) -> None:
+    """No peer could replay targets from older weights."""
+    harness = Harness(tmp_path)
+    harness.opened = replace(harness.opened, round=RoundIndex(5))
+    signed = harness.committed(harness.targets(param_round=param_round))
+    assert isinstance(harness.check(FetchTargets(signed)), BlobHeld) == is_valid
 
 
 def test_unavailable_blob_is_missing_and_not_refused(tmp_path: Path) -> None:
@@ -336,9 +346,9 @@ def test_unavailable_blob_is_missing_and_not_refused(tmp_path: Path) -> None:
     sealed = harness.targets()
     signed = harness.committed(sealed)
     harness.store.remove(signed.message.blob_hash)
-    assert harness.check(FetchTargets(signed, is_needed=False)) == BlobMissing(signed)
+    assert harness.check(FetchTargets(signed)) == BlobMissing(signed)
     harness.store.add(sealed)
-    held = harness.check(FetchTargets(signed, is_needed=False))
+    held = harness.check(FetchTargets(signed))
     assert isinstance(held, BlobHeld)
 
 
@@ -492,7 +502,7 @@ def test_update_is_at_most_one_round_stale(
     harness = Harness(tmp_path)
     harness.opened = replace(harness.opened, round=RoundIndex(5))
     previous = BlobHash(bytes(32)) if looks_ahead else None
-    sealed = harness.update(header={"param_round": param_round, "previous": previous})
+    sealed = harness.update(header={"previous": previous}, param_round=param_round)
     answer = harness.check(harness.update_request(sealed, needs_previous=needs_previous))
     assert ("" if isinstance(answer, BlobHeld) else reason(answer)) == fault
 
@@ -504,7 +514,7 @@ def test_closed_round_fetches_only_its_accepted_updates(tmp_path: Path) -> None:
         accepted = harness.update_request(harness.update())
         contributions.start_check(accepted)
         contributions.start_check(
-            FetchTargets(harness.committed(harness.targets()), is_needed=False)
+            FetchTargets(harness.committed(harness.targets()))
         )
         checks = [task for task in asyncio.all_tasks() if task.get_name() == "check-contribution"]
         ended = []

@@ -163,3 +163,18 @@ def test_one_non_finite_batch_is_no_divergence(tmp_path: Path) -> None:
     evaluator.on_non_finite("nan")
     with pytest.raises(LossDiverged, match="nan"):
         evaluator.require_converging(0.04)
+
+
+def test_rewind_cures_a_divergence_and_its_higher_loss_is_no_jump(tmp_path: Path) -> None:
+    harness = Harness(tmp_path, (slot(ME, 1),))
+    evaluator, jumps = harness.evaluator, []
+    for applied, harness.loss in enumerate((2, 2.01, 9, 9, 20, 19), 1):
+        if harness.loss == 20:
+            with pytest.raises(LossDiverged):
+                evaluator.require_converging(0.04)
+            evaluator.on_rewound()
+        evaluator.has_jumped = False
+        harness.evaluate(applied)
+        jumps.append(evaluator.has_jumped)
+    assert jumps == [False, False, True, False, False, False]
+    evaluator.require_converging(0.04)

@@ -54,8 +54,7 @@ def test_working_trainer_and_witness_are_told_nothing(me: PeerId) -> None:
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"paused_until_round": 50}, "auditing"),
-        ({"paused_until_round": 50, "tokens_per_s": 8}, "too slow"),
+        ({"tokens_per_s": 8}, "too slow"),
         ({"peer": identity(30).peer_id, "has_voting_rights": False}, "waiting for its turn"),
         ({}, "too few samples"),
     ],

@@ -44,7 +44,7 @@ def test_uninvited_peer_is_a_guest_until_it_has_passed_probation() -> None:
     world.run_until(Phase.TRAIN, rounds=1)
     directory.follow(world.state)
     assert directory._trust.guests == {NEWCOMER.peer_id}, "unaudited work earns nothing"
-    world.run_until(Phase.TRAIN, rounds=make_config().committee.audit_interval_rounds + 3)
+    world.run_until(Phase.TRAIN, rounds=8)
     directory.follow(world.state)
     assert directory._trust.guests == frozenset()
 

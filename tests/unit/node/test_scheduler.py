@@ -12,16 +12,17 @@ from typing import Any
 import pytest
 
 from psyche_p2p import events
+from psyche_p2p.blobs import BlobStore
 from psyche_p2p.clock import SYSTEM_ENTROPY
 from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.rewinds import POINT_ROUNDS
 from psyche_p2p.errors import ExitCode, StorageError, Unavailable
 from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Signature, Tier
 from psyche_p2p.member.effects import (
     ApplyRounds,
-    CompareTargets,
+    AuditAtOnce,
     Evaluate,
     MakeTargets,
-    RepeatWork,
     ReplaceParameters,
     StoreParameters,
     Train,
@@ -40,8 +41,8 @@ from psyche_p2p.node.training.scheduler import ParameterWork, TrainerScheduler
 from psyche_p2p.node.training.speed import SpeedRecord
 from psyche_p2p.node.training.trainer_client import TrainerFailed, TrainerLost
 from psyche_p2p.train.ipc import messages
-from psyche_p2p.wire import Commitment, SignedCommitment
-from psyche_p2p.wire.records import Audit, ClosedRound
+from psyche_p2p.wire import Commitment, SignedCommitment, Verdict
+from psyche_p2p.wire.records import ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.support.coordinator.closing import head, in_training
 from tests.support.coordinator.world import make_config, param_roots
@@ -76,7 +77,7 @@ class Harness:
         self.errors: list[Exception | None] = []
         """Errors to raise instead of the trainer's next responses; None for a normal one."""
         self.restarts = 0
-        self.entropy = SYSTEM_ENTROPY
+        self.entropy, self.store = SYSTEM_ENTROPY, BlobStore.open(folder / "store", 1 << 20)
         self.wants_updates, self.updates_come = asyncio.Event(), asyncio.Event()
         self.updates_come.set()
         self.is_slow = False
@@ -85,15 +86,13 @@ class Harness:
         self.replays = asyncio.Event()
         self.seen: dict[str, Any] = {}
         """Extra fields of the trainer's responses."""
-        self.distances: list[float] = []
-        """Results of the next comparisons with other teachers' targets."""
         self.snapshot_s = 0.0
         self.wanted: frozenset[Tier] = frozenset()
         self.snapshots: list[ParameterOffer] = []
         self._fetched = fetched
         self._applied = 0
         checkpoints = Checkpoints(folder, CONFIG, Tier(0), self.history, BlobHash(bytes(32)))
-        me = max(member.peer for member in self.world.state.members)  # it gets the last sample
+        self.peer = me = max(member.peer for member in self.world.state.members)  # the last sample
         evaluator = Evaluator(
             CONFIG, me, Tier(0), heldout, self.history, checkpoints, self.dispatched.append
         )
@@ -173,9 +172,7 @@ class Harness:
             case messages.Reexecute():
                 self.replays.set()
                 await asyncio.sleep(0)
-                return messages.Suspended()
-            case CompareTargets():
-                return messages.Compared(self.distances.pop(0))
+                return messages.Suspended(0.0, is_confirming=False)
             case messages.Evaluate() | messages.Generate() | messages.Measure():
                 return FIXED_RESPONSES[type(command)]
             case messages.Save(folder):
@@ -193,7 +190,7 @@ class Harness:
         return self.world.state
 
     is_finished = False
-    audit_allowance_s: float | None = 60.0
+    config = CONFIG
 
     def is_open(self, index: RoundIndex) -> bool:
         return index in {opened.round for opened in self.world.state.open_rounds}
@@ -222,15 +219,17 @@ class Harness:
 
     tier = Tier(0)
     own: tuple[ParameterOffer, ...] = ()
-    oldest_round = None
+    oldest_round, has_initial = None, True
 
     def wanted_tiers(self) -> frozenset[Tier]:
         return self.wanted
 
-    def has(self, *_: object) -> bool:
-        return False
+    def has(self, param_round: RoundIndex, tier: Tier) -> bool:
+        """Return True for the initial weights too, so that no test begins with their snapshot."""
+        taken = ParameterOffer(tier, param_round, BLOB, 1) in self.snapshots
+        return taken or (param_round == 0 and self.has_initial)
 
-    def add(self, offer: ParameterOffer) -> None:
+    def add(self, offer: ParameterOffer, _points: object) -> None:
         self.snapshots.append(offer)
 
     def find_last(self, tier: Tier) -> ParameterOffer | None:
@@ -463,33 +462,10 @@ def test_metrics_of_a_teacher_are_emitted(tmp_path: Path) -> None:
     assert events.Metrics(0, {"rollouts/mode=low": 5}) in teacher.dispatched
 
 
-@pytest.mark.parametrize(
-    ("distances", "times"),
-    [([0.9] + 15 * [0.04], 0), (15 * [0.3], 0), (17 * [0.3], 1)],
-    ids=["one bad moment", "too few comparisons", "another model"],
-)
-def test_teacher_is_reported_only_after_a_full_window_of_mismatches(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, distances: list[float], times: int
-) -> None:
-    monkeypatch.setattr(SYSTEM_ENTROPY, "randrange", lambda _: 0)
-    harness = Harness(tmp_path)
-    harness.distances = list(distances)
-    batch, teacher = head(harness.world).slots[0].batch, harness.world.state.members[0].peer
-    declared = Commitment(harness.world.state.epoch, RoundIndex(0), batch, BLOB, 1000, PAYLOAD, 0)
-    asked = CompareTargets(teacher, declared)
-    harness.work(*[asked] * len(distances))
-    assert harness.commands == [asked] * len(distances)
-    named = [event.peer for event in harness.dispatched if isinstance(event, events.PeerFaulted)]
-    assert named == [teacher] * times
-
-
-def test_audit_runs_without_own_work_and_gives_way_to_it(tmp_path: Path) -> None:
+def test_urgent_audit_runs_without_own_work_and_alternates_with_it(tmp_path: Path) -> None:
     """The fake trainer never finishes the replay."""
     harness = Harness(tmp_path, closed=2)
-    auditor, peer, *_ = (member.peer for member in harness.world.state.members)
-    audit = Audit(peer, auditor, RoundIndex(0), 1, 1, BLOB, Tier(0), 1)
-    harness.world.state = replace(harness.world.state, audits=(audit,))
-    harness.audit_allowance_s = None
+    peer = min(member.peer for member in harness.world.state.members)
     opened = harness.world.state.open_rounds
 
     async def until_slice() -> None:
@@ -498,7 +474,7 @@ def test_audit_runs_without_own_work_and_gives_way_to_it(tmp_path: Path) -> None
 
     async def act() -> None:
         harness.own = (ParameterOffer(Tier(0), RoundIndex(0), BLOB, 1),)
-        harness.scheduler.perform(RepeatWork(audit, False, micro_batch=1))
+        harness.scheduler.perform(AuditAtOnce(peer, Verdict(peer, RoundIndex(0), Tier(0))))
         await asyncio.wait_for(until_slice(), 60)
         harness.commands.clear()
         for own in opened:
@@ -507,7 +483,8 @@ def test_audit_runs_without_own_work_and_gives_way_to_it(tmp_path: Path) -> None
         await asyncio.wait_for(until_slice(), 60)
 
     harness.play(act)
-    assert harness.command_types()[:3] == [messages.Train, messages.Train, messages.Reexecute]
+    kinds = [kind for kind, _ in groupby(harness.command_types())]
+    assert kinds[-4:] == 2 * [messages.Train, messages.Reexecute]
 
 
 def test_nothing_is_computed_for_a_closed_round(tmp_path: Path) -> None:
@@ -566,6 +543,7 @@ def test_untrained_weights_are_no_result(tmp_path: Path) -> None:
 def test_initial_weights_are_evaluated_once_the_first_round_opens(tmp_path: Path) -> None:
     """Until then, nothing delays the snapshot that a joining peer waits for."""
     harness = Harness(tmp_path, heldout=1)
+    harness.has_initial = False
     harness.work(StoreParameters(frozenset()), train(harness), train(harness))
     kinds = [kind for kind, _ in groupby(harness.command_types())]
     assert kinds == [messages.Snapshot, messages.Evaluate, messages.Train]
@@ -598,6 +576,13 @@ def test_requested_snapshots_are_limited_to_a_share_of_the_time(
         if isinstance(command, messages.Snapshot)
     ]
     assert sorted(made) == [(1, 0), (1, 1)], "of both tiers at once, and then no more"
+
+
+def test_every_rewind_point_gets_a_snapshot_however_slow_that_is(tmp_path: Path) -> None:
+    harness = Harness(tmp_path, closed=POINT_ROUNDS)
+    harness.snapshot_s, harness.has_initial = 3600.0, False
+    harness.work(ApplyRounds())
+    assert [offer.param_round for offer in harness.snapshots] == [0, POINT_ROUNDS]
 
 
 def test_snapshot_is_kept_until_the_log_agrees_on_the_next(tmp_path: Path) -> None:

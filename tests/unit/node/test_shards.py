@@ -130,7 +130,7 @@ class Round:
         origin = replace(ORIGIN, tier=slot.tier, batch=slot.batch, producer=slot.trainer)
         stripes = stripes or draw_stripes(slot)
         honest, pieces = seal_stripes(
-            stripes, origin, CONFIG.model, SHARDS, param_round=ROUND, tokens=slot.batch.end
+            stripes, replace(origin, param_round=ROUND), CONFIG.model, SHARDS, tokens=slot.batch.end
         )
         first, second = (e.squared_norm for e in read_index(read_layout(honest.to_bytes())))
         pieces = change(pieces)

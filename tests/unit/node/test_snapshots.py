@@ -15,10 +15,11 @@ import pytest
 from numpy.typing import NDArray
 
 from psyche_p2p.blobs import BlobStore, Origin, SealedBlob, seal_dense
+from psyche_p2p.blobs.store import ALWAYS
 from psyche_p2p.config import load_run_config, run_id
+from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS, MAX_POINTS
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import BlobHash, EpochIndex, ParamRoot, RoundIndex, RunId, SchemaHash, Tier
-from psyche_p2p.member.history import KEPT_ROUNDS
 from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import (
@@ -215,30 +216,25 @@ def test_a_model_larger_than_memory_is_read_once(monkeypatch: pytest.MonkeyPatch
     assert find_parameters_fault(store, CONFIG, offer, {ROUND: ROOTS}) is None
 
 
-def test_one_in_sixteen_rounds_is_kept_for_audits(tmp_path: Path) -> None:
-    """Regardless of how many snapshots joining peers request."""
-    store = BlobStore.open(tmp_path / "store", 1 << 30)
-    snapshots = Snapshots(
-        tmp_path / "snapshots", store, TIER, ParameterOffers(ManualClock()), past_rounds=48
-    )
-    for param_round in range(0, 100, 4):
-        blob = BlobHash(bytes([param_round]) * 32)
-        snapshots.add(ParameterOffer(TIER, RoundIndex(param_round), blob, 1))
-    kept = [offer.param_round for offer in snapshots.own]
-    assert kept == [96, 92, 80, 64, 48]
-    pinned = [index for index in range(100) if store.holders(BlobHash(bytes([index]) * 32))]
-    assert pinned == kept[::-1]
-
-
-def test_fewer_snapshots_of_a_large_model_are_kept(tmp_path: Path) -> None:
-    store = BlobStore.open(tmp_path / "store", 800)
-    snapshots = Snapshots(
-        tmp_path / "snapshots", store, TIER, ParameterOffers(ManualClock()), past_rounds=96
-    )
-    for param_round in range(0, 96, 16):
-        blob = BlobHash(bytes([param_round]) * 32)
-        snapshots.add(ParameterOffer(TIER, RoundIndex(param_round), blob, 100))
-    assert [offer.param_round for offer in snapshots.own] == [80, 64, 48, 32]
+@pytest.mark.parametrize(
+    ("store_bytes", "kept"),
+    [(10_000, [108, 104, 96, 64, 0]), (600, [108, 104, 96, 0]), (400, [108, 104, 0])],
+)
+def test_rewind_points_get_half_of_the_store_and_the_initial_one_comes_first(
+    tmp_path: Path, store_bytes: int, kept: list[int]
+) -> None:
+    """Regardless of how many snapshots joining peers request. The log thins out round 32."""
+    store = BlobStore.open(tmp_path / "store", store_bytes)
+    snapshots = Snapshots(tmp_path / "snapshots", store, TIER, ParameterOffers(ManualClock()))
+    blobs = {RoundIndex(index): BlobHash(bytes([index]) * 32) for index in range(0, 112, 4)}
+    for index, blob in blobs.items():
+        points = [p for p in blobs if p % 32 == 0 and (p != 32 or index < 100)]
+        snapshots.add(ParameterOffer(TIER, index, blob, 100), points)
+    assert [offer.param_round for offer in snapshots.own] == kept
+    assert [index for index, blob in blobs.items() if store.holders(blob)] == kept[::-1]
+    lasting = {index for index, blob in blobs.items() if ALWAYS in store.holders(blob)}
+    assert lasting == set(kept) - {104}
+    assert snapshots.oldest_round == 104, "an old point must not keep all updates since"
 
 
 def test_a_store_has_room_for_the_snapshots_of_a_large_model() -> None:
@@ -256,7 +252,7 @@ def test_store_has_room_for_a_run_of_any_size(size: int, name: str, snapshot: fl
     heads = {"num_attention_heads": 24, "num_key_value_heads": 8, "tie_word_embeddings": True}
     large = CONFIG.model.model_copy(update=shape | heads | {"num_layers": 28})
     updates = max(n if n < 2 * size else 2 + n / (n // size) for n in range(1, 257))
-    needed = 3 * snapshot + KEPT_ROUNDS * updates * 1.667e9
+    needed = (3 + MAX_POINTS) * snapshot + KEPT_ROUNDS * updates * 1.667e9
     committee = CONFIG.committee.model_copy(update={"group_size": size})
     optimizer = CONFIG.optimizer.model_copy(update={"name": name})
     sections = {"model": large, "committee": committee, "optimizer": optimizer}
@@ -292,11 +288,11 @@ def test_small_store_does_not_stall_the_run(tmp_path: Path, update_bytes: int) -
     """A refused update would be missing from its round, and a refused snapshot frees nothing."""
     store = BlobStore.open(tmp_path / "store", 1_000_000)
     offers = ParameterOffers(ManualClock())
-    snapshots = Snapshots(tmp_path / "snapshots", store, TIER, offers, past_rounds=96)
+    snapshots = Snapshots(tmp_path / "snapshots", store, TIER, offers)
     for index in range(3 * SNAPSHOT_ROUNDS):
         if index % SNAPSHOT_ROUNDS == 0:
             blob = store.add(make_large(300_000, index))
-            snapshots.add(ParameterOffer(TIER, RoundIndex(index), blob, 300_000))
+            snapshots.add(ParameterOffer(TIER, RoundIndex(index), blob, 300_000), [RoundIndex(0)])
         assert store.pin(store.add(make_large(update_bytes, 100 + index)), RoundIndex(index))
     last = snapshots.own[0]
     assert last.param_round == 2 * SNAPSHOT_ROUNDS

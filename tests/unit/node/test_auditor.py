@@ -1,0 +1,282 @@
+"""The auditor: whose work it draws, how much time it takes, and what it makes of a replay."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+import pytest
+
+from psyche_p2p import events
+from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.membership import with_accounts
+from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS
+from psyche_p2p.errors import ExitCode, Unavailable
+from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Tier
+from psyche_p2p.member.effects import AuditAtOnce
+from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.member.inputs import AuditEnded, Input
+from psyche_p2p.node.training.auditor import Auditor
+from psyche_p2p.node.training.trainer_client import TrainerFailed, TrainerLost
+from psyche_p2p.train.ipc.messages import Failed, Reexecute, Reexecuted, Suspended
+from psyche_p2p.wire import AttestedBlob, Phase, Verdict
+from psyche_p2p.wire.records import ClosedRound
+from psyche_p2p.wire.requests import ParameterOffer
+from tests.support.coordinator.world import World, identity, make_config, make_join
+
+pytestmark = pytest.mark.virtual_time
+ME, SECOND, THIRD, FOURTH = (identity(index).peer_id for index in range(1, 5))
+ROUND_S = 10.0
+
+
+class Harness:
+    """An auditor, and fakes of its member, its inputs and its trainer."""
+
+    def __init__(
+        self, closed: int = 6, tiers: tuple[int, ...] = (0, 0, 0, 0), share: float = 0.05
+    ) -> None:
+        self.config = make_config(
+            run={"total_rounds": 1000},
+            rounds={"equal_batches": False, "epoch_s": 10_000.0},
+            committee={"audit_fraction": share},
+        )
+        speeds = {index: 4000 if index == 2 else 1000 for index in range(1, len(tiers) + 1)}
+        joins = {i: make_join(tier=tiers[i - 1], tokens_per_s=s) for i, s in speeds.items()}
+        self.world, self.history = World.start(self.config, joins), RoundHistory()
+        self.world.speeds = {identity(index).peer_id: speed for index, speed in speeds.items()}
+        self.world.run_until(Phase.TRAIN)
+        self.history.on_state(self.world.state)
+        self.close_rounds(closed)
+        self.changed: State | None = None
+        self.peer, self.entropy, self.restarts = ME, Random(0), 0
+        self.replay_s = self.spent_s = self._left_s = 0.0
+        """The time that a replay takes, and that all have taken."""
+        self.result: tuple[float, float] | Exception = 0.01, 0.2
+        """The distance and the limit of every replay."""
+        self.has_snapshot = self.has_work = True
+        self.commands: list[Reexecute] = []
+        self.fetched: list[tuple[str, int]] = []
+        self.dispatched: list[Input | events.Event] = []
+        fake: Any = self
+        tier = Tier(tiers[0])
+        self.auditor = Auditor(self, fake, tier, self._find, fake, self.dispatched.append)
+
+    def close_rounds(self, count: int) -> None:
+        until = self.world.state.closed_count + count
+        while self.world.state.closed_count < until:
+            self.world.wait(ROUND_S)
+            assert self.world.step()
+            self.history.on_state(self.world.state)
+
+    def change_account(self, peer: PeerId, **changes: Any) -> None:
+        account = self.state.find_account(peer)
+        assert account is not None
+        self.changed = with_accounts(self.state, [replace(account, **changes)])
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[asyncio.Task[Verdict]]:
+        task = asyncio.create_task(self.auditor.run())
+        try:
+            yield task
+        finally:
+            if not task.cancel():
+                task.result()
+
+    async def pass_turns(self, count: int, *, closes: int = 0, every_s: float = 4 * ROUND_S) -> None:
+        """Offer routine turns, each after `closes` more rounds."""
+        for _ in range(count):
+            self.close_rounds(closes)
+            self.auditor.on_round(RoundIndex(0))
+            await asyncio.sleep(every_s)
+
+    async def judge(self, work: Verdict) -> list[Verdict | None]:
+        """Audit this work at once, and return all verdicts for the member."""
+        async with self.running():
+            self.auditor.add(AuditAtOnce(work.peer, work))
+            await asyncio.sleep(10 * ROUND_S)
+        return self.verdicts
+
+    @property
+    def verdicts(self) -> list[Verdict | None]:
+        return [ended.verdict for ended in self.dispatched if isinstance(ended, AuditEnded)]
+
+    @property
+    def audits(self) -> list[events.Audited]:
+        return [event for event in self.dispatched if isinstance(event, events.Audited)]
+
+    # The fakes
+
+    @property
+    def state(self) -> State:
+        return self.changed or self.world.state
+
+    async def _find(self, index: RoundIndex) -> ParameterOffer | None:
+        offer = ParameterOffer(Tier(0), RoundIndex(max(0, index - 2)), BlobHash(b"b" * 32), 1)
+        return offer if self.has_snapshot else None
+
+    async def fetch_accepted(self, closed: ClosedRound) -> None:
+        self.fetched.append(("accepted", closed.round))
+
+    async def fetch_work(self, closed: ClosedRound, _blob: AttestedBlob) -> None:
+        if not self.has_work:
+            raise Unavailable("no peer has it")
+        self.fetched.append(("work", closed.round))
+
+    async def ask(self, command: Reexecute) -> Reexecuted | Suspended:
+        self.commands.append(command)
+        if isinstance(self.result, Exception):
+            raise self.result
+        left_s = self._left_s if command.is_resumed else self.replay_s
+        seconds = min(left_s, command.seconds + 0.5)  # it stops only between micro-batches
+        await asyncio.sleep(seconds)
+        self._left_s, self.spent_s = left_s - seconds, self.spent_s + seconds
+        if self._left_s:
+            return Suspended(seconds, is_confirming=False)
+        return Reexecuted(command.work.closed.round, *self.result, seconds)
+
+
+def work_of(peer: PeerId, index: int = 4) -> Verdict:
+    return Verdict(peer, RoundIndex(index), Tier(0))
+
+
+# Routine audits
+
+
+@pytest.mark.parametrize("share", [0.0, 0.05, 0.25])
+async def test_routine_audits_take_their_share_of_the_time(share: float) -> None:
+    harness, rounds = Harness(share=share), 80
+    harness.replay_s = 3 * ROUND_S
+    async with harness.running():
+        for index in range(rounds):
+            harness.close_rounds(1)
+            harness.auditor.on_round(RoundIndex(index))
+            await asyncio.sleep(ROUND_S)
+    assert harness.spent_s / (rounds * ROUND_S) == pytest.approx(share, rel=0.1)
+
+
+async def test_draws_go_by_samples_and_never_to_the_own_work() -> None:
+    harness = Harness()
+    async with harness.running():
+        await harness.pass_turns(600, every_s=0.1)
+    slots = harness.history.slots_of(RoundIndex(5))
+    samples = {slot.trainer: slot.batch.size for slot in slots if slot.trainer != ME}
+    assert samples[SECOND] > 3 * samples[THIRD]
+    drawn, total = Counter(audit.peer for audit in harness.audits), sum(samples.values())
+    shares = {peer: count / drawn.total() for peer, count in drawn.items()}
+    assert shares == pytest.approx({peer: n / total for peer, n in samples.items()}, abs=0.05)
+
+
+async def test_draws_skip_the_own_delegates_and_larger_tiers() -> None:
+    harness = Harness(tiers=(1, 0, 1, 2))
+    harness.change_account(THIRD, principal=ME)
+    async with harness.running():
+        await harness.pass_turns(20)
+    assert {audit.peer for audit in harness.audits} == {FOURTH}
+
+
+async def test_draw_covers_all_rounds_since_the_last_one() -> None:
+    """Otherwise a cheater would know in which rounds it is safe."""
+    harness = Harness(closed=0)
+    async with harness.running():
+        await asyncio.sleep(ROUND_S)  # to earn the first turn
+        await harness.pass_turns(30, closes=4)
+    rounds = [audit.round for audit in harness.audits]
+    assert {index // 4 for index in rounds} == set(range(30))
+    assert {index % 4 for index in rounds} == {0, 1, 2, 3}
+
+
+async def test_urgent_audit_displaces_a_routine_one_which_then_begins_anew() -> None:
+    harness = Harness()
+    harness.replay_s = ROUND_S
+    async with harness.running():
+        await harness.pass_turns(3)
+        drawn = harness.commands[0].work
+        harness.auditor.add(AuditAtOnce(ME, None))  # there is nothing to draw
+        harness.auditor.add(AuditAtOnce(THIRD, work_of(THIRD, 0)))
+        await asyncio.sleep(1.1 * ROUND_S)
+        assert harness.verdicts == [None, work_of(THIRD, 0)], "at full speed"
+        harness.commands.clear()
+        await harness.pass_turns(2)
+    sent = [(command.work, command.is_resumed) for command in harness.commands]
+    assert sent[:2] == [(drawn, False), (drawn, True)]
+
+
+# Replays
+
+
+async def test_replay_gets_the_rounds_since_its_snapshot_and_the_look_ahead() -> None:
+    harness = Harness()
+    assert await harness.judge(work_of(THIRD)) == [work_of(THIRD)]
+    (work,) = (command.work for command in harness.commands)
+    assert (work.closed.round, work.update.trainer) == (4, THIRD)
+    assert harness.fetched == [("accepted", 2), ("accepted", 3), ("work", 3), ("work", 4)]
+
+
+async def test_replay_begins_anew_after_a_trainer_restart() -> None:
+    harness = Harness()
+    harness.replay_s = 5 * ROUND_S
+    asyncio.get_running_loop().call_later(ROUND_S, setattr, harness, "restarts", 1)
+    assert await harness.judge(work_of(THIRD)) == [work_of(THIRD)]
+    assert sum(not command.is_resumed for command in harness.commands) == 2
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        ("has_snapshot", False),
+        ("has_work", False),
+        ("result", TrainerLost("gone")),
+        ("result", TrainerFailed(Failed("Reexecute", "no memory", "", ExitCode.RESOURCES))),
+        ("result", (0.7, 0.9)),
+    ],
+)
+async def test_auditor_that_cannot_tell_abstains(name: str, value: object) -> None:
+    harness = Harness()
+    setattr(harness, name, value)
+    assert await harness.judge(work_of(THIRD)) == [None]
+    assert [audit.verdict for audit in harness.audits] == ["abstain"]
+
+
+@pytest.mark.parametrize(
+    "work",
+    [work_of(THIRD, 6), replace(work_of(THIRD), tier=Tier(1)), work_of(identity(9).peer_id)],
+    ids=["open round", "other tier", "no trainer"],
+)
+async def test_accusation_of_work_that_the_log_lacks_costs_no_replay(work: Verdict) -> None:
+    harness = Harness()
+    assert (await harness.judge(work), harness.commands) == ([None], [])
+
+
+# Failures
+
+
+@pytest.mark.parametrize(("age", "ages"), [(2, [2]), (AUDIT_ROUNDS - 4, [AUDIT_ROUNDS - 4, 1])])
+async def test_failure_is_accused_and_a_stale_one_leads_to_the_newest_round(
+    age: int, ages: list[int]
+) -> None:
+    harness = Harness(closed=AUDIT_ROUNDS)
+    harness.result = 1.3, 0.2
+    failed = [replace(work_of(THIRD, AUDIT_ROUNDS - old), is_failed=True) for old in ages]
+    assert await harness.judge(work_of(THIRD, AUDIT_ROUNDS - age)) == failed
+
+
+async def test_failed_work_that_is_not_in_the_weights_is_not_accused() -> None:
+    """An accuser is heard rarely, so free keys could otherwise silence all auditors."""
+    harness = Harness()
+    harness.result = 1.3, 0.2
+    harness.change_account(THIRD, first_round=None)
+    assert await harness.judge(work_of(THIRD)) == [None]
+    assert [audit.verdict for audit in harness.audits] == ["fail"]
+
+
+async def test_failure_that_too_few_can_confirm_ends_the_auditor() -> None:
+    harness = Harness(tiers=(0, 0))
+    harness.result = 1.3, 0.2
+    harness.auditor.add(AuditAtOnce(SECOND, work_of(SECOND)))
+    found = await asyncio.wait_for(harness.auditor.run(), ROUND_S)
+    assert found == replace(work_of(SECOND), is_failed=True)
