@@ -207,17 +207,17 @@ class Payout(_message.Message):
     def __init__(self, since_epoch: _Optional[int] = ..., until_epoch: _Optional[int] = ..., statement_hash: _Optional[bytes] = ...) -> None: ...
 
 class OwnerOrder(_message.Message):
-    __slots__ = ("action", "nonce", "peer", "round", "amendment", "payout")
+    __slots__ = ("action", "nonce", "peer", "amendment", "payout", "round")
     ACTION_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
-    ROUND_FIELD_NUMBER: _ClassVar[int]
     AMENDMENT_FIELD_NUMBER: _ClassVar[int]
     PAYOUT_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
     action: OwnerAction
     nonce: int
     peer: bytes
-    round: int
     amendment: Amendment
     payout: Payout
-    def __init__(self, action: _Optional[_Union[OwnerAction, str]] = ..., nonce: _Optional[int] = ..., peer: _Optional[bytes] = ..., round: _Optional[int] = ..., amendment: _Optional[_Union[Amendment, _Mapping]] = ..., payout: _Optional[_Union[Payout, _Mapping]] = ...) -> None: ...
+    round: int
+    def __init__(self, action: _Optional[_Union[OwnerAction, str]] = ..., nonce: _Optional[int] = ..., peer: _Optional[bytes] = ..., amendment: _Optional[_Union[Amendment, _Mapping]] = ..., payout: _Optional[_Union[Payout, _Mapping]] = ..., round: _Optional[int] = ...) -> None: ...
