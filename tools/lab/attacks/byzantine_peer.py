@@ -28,11 +28,13 @@ from psyche_p2p.blobs import (
     read_layout,
     read_teacher_targets,
     seal_run_targets,
+    seal_update,
 )
 from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.manifest import compute_manifest
 from psyche_p2p.blobs.shards import read_index
 from psyche_p2p.cli.main import main
+from psyche_p2p.codec import TopLogits
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.coordinator.rounds import grace_ms
@@ -41,6 +43,7 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, BlobHash, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.member.effects import Effect, Send, Train
 from psyche_p2p.member.inputs import (
+    AuditEnded,
     Input,
     ParametersChanged,
     ParametersRecounted,
@@ -52,7 +55,7 @@ from psyche_p2p.member.inputs import (
 from psyche_p2p.node.driver import Driver
 from psyche_p2p.node.peer import Peer
 from psyche_p2p.optim.aggregation import ROUNDING
-from psyche_p2p.train.ipc.rounds import compute_norm_bound, read_update
+from psyche_p2p.train.ipc.rounds import compute_norm_bound, list_shards, read_update
 from psyche_p2p.wire import Commitment, Join
 from psyche_p2p.wire.messages import ShardSum, WarmupDone
 from psyche_p2p.wire.records import OpenRound
@@ -62,6 +65,7 @@ _HASTE = 0.2
 """Fraction of the grace period that a straggler leaves for witnesses to fetch its update."""
 _JOINS_EACH = 4
 _OVERSHOOT = 1.01
+_SLIGHT_PUSH = 0.1
 
 
 class ByzantineDriver(Driver):
@@ -81,6 +85,11 @@ class ByzantineDriver(Driver):
             return
         if self.attack is Attack.BAD_TEACHER and isinstance(message, TargetsMade):
             message = TargetsMade(self.with_too_much_probability(message.commitment))
+        if self.attack is Attack.FALSE_TARGETS and isinstance(message, TargetsMade):
+            message = TargetsMade(self.with_reversed_targets(message.commitment))
+        if self.attack is Attack.FALSE_ACCUSER and isinstance(message, AuditEnded):
+            found = message.verdict and replace(message.verdict, is_failed=True)
+            message = replace(message, verdict=found)
         if self.attack is Attack.FALSE_PARAMETERS and isinstance(message, ParametersChanged):
             false = {index: with_false_root(roots) for index, roots in message.roots.items()}
             message = replace(message, roots=false)
@@ -136,9 +145,6 @@ class ByzantineDriver(Driver):
                 return BatchInterval(start, start + own.size)
             case Attack.LAST_BATCH if last is not None:
                 return last
-            case Attack.LATE_FALSE_WORK if last is not None:
-                interval = self.state.rules.audit_interval_rounds
-                return last if train.opened.round % interval >= interval // 2 else own
             case Attack.HALF_BATCH:
                 return BatchInterval(own.start, own.start + (own.size + 1) // 2)
             case _:
@@ -201,6 +207,23 @@ class ByzantineDriver(Driver):
             return honest
         most = ROUNDING * compute_norm_bound(config, opened.local_steps)
         return self.with_stripes(honest, forgery.lengthen(_OVERSHOOT * most / norm))
+
+    def with_push(self, honest: Commitment, *, is_slight: bool) -> Commitment:
+        """Add a slight constant vector to the update, or replace it by one of the largest norm."""
+        config, opened = self._services.run.config, self._find_round(honest)
+        if opened is None:
+            return honest
+        parts = [part for _, part in read_update(config, self.store, honest.blob_hash)]
+        if is_slight:
+            norm = math.sqrt(sum(part.compute_squared_norm() for part in parts))
+            parts = forgery.push(parts, 1.0, _SLIGHT_PUSH * norm)
+        else:
+            parts = forgery.push(parts, 0.0, compute_norm_bound(config, opened.local_steps))
+        header = read_layout(self.store.read(honest.blob_hash)).header
+        update, pieces = seal_update(header, list_shards(config.model, opened.shard_count), parts)
+        for piece in pieces:
+            self._serve(piece, honest.round)
+        return self.with_blob(honest, update)
 
     def with_false_tokens(self, honest: Commitment) -> Commitment:
         tokens = read_layout(self.store.read(honest.blob_hash)).header.tokens
@@ -274,14 +297,20 @@ class ByzantineDriver(Driver):
 
     def with_too_much_probability(self, honest: Commitment) -> Commitment:
         """Commit to teacher targets whose probabilities sum to more than 1."""
-        made = read_layout(self.store.read(honest.blob_hash))
-        top = read_teacher_targets(made)
-        sealed = seal_run_targets(
-            self._services.run.config,
-            forgery.extract_origin(made.header),
-            replace(top, logsumexp=top.logsumexp - np.float32(4)),
+        return self._with_targets(
+            honest, lambda t: replace(t, logsumexp=t.logsumexp - np.float32(4))
         )
-        return self.with_blob(honest, sealed)
+
+    def with_reversed_targets(self, honest: Commitment) -> Commitment:
+        """Commit to valid targets that give the probabilities to the wrong tokens."""
+        return self._with_targets(honest, lambda top: replace(top, logits=top.logits[..., ::-1]))
+
+    def _with_targets(
+        self, honest: Commitment, forge: Callable[[TopLogits], TopLogits]
+    ) -> Commitment:
+        made = read_layout(self.store.read(honest.blob_hash))
+        origin, top = forgery.extract_origin(made.header), forge(read_teacher_targets(made))
+        return self.with_blob(honest, seal_run_targets(self._services.run.config, origin, top))
 
     def with_blob(self, honest: Commitment, sealed: SealedBlob) -> Commitment:
         """Return the commitment to a forged blob, which this peer then serves."""
@@ -325,6 +354,8 @@ _WORK: dict[Attack, Callable[[ByzantineDriver, Commitment], Commitment | None]] 
     Attack.FALSE_SIZE: ByzantineDriver.with_false_size,
     Attack.FLIPPED_BITS: ByzantineDriver.with_flipped_bits,
     Attack.ANOTHERS_BLOB: ByzantineDriver.with_anothers_blob,
+    Attack.CONSTANT_PUSH: partial(ByzantineDriver.with_push, is_slight=False),
+    Attack.SLIGHT_PUSH: partial(ByzantineDriver.with_push, is_slight=True),
     Attack.BEYOND_BOUND: ByzantineDriver.with_excess_norm,
     Attack.FALSE_TOKENS: ByzantineDriver.with_false_tokens,
     Attack.FALSE_PREVIOUS: ByzantineDriver.with_false_previous,

@@ -47,6 +47,17 @@ def lengthen(factor: float) -> Forgery:
     return forge
 
 
+def push(parts: Sequence[Quantized], kept: float, norm: float) -> list[Quantized]:
+    """Scale an update by `kept`, and add a vector of this length, the same in every round."""
+    rng, count = np.random.default_rng(0), sum(part.integers_bk.size for part in parts)
+    pushed = []
+    for part in parts:
+        signs_bk = rng.choice(np.float32([-1, 1]), part.integers_bk.shape)
+        values_bk = part.expand(kept) + signs_bk * np.float32(norm / math.sqrt(count))
+        pushed.append(quantize(values_bk, np.full(len(part.codes_b), BLOCK, np.float32), part.bits))
+    return pushed
+
+
 def change_bits(part: Quantized) -> bytes:
     counts_b = np.full(len(part.codes_b), BLOCK, np.float32)
     return quantize(part.expand(), counts_b, part.bits - 1 or 2).encode()
@@ -101,6 +112,7 @@ def extract_origin(header: BlobHeader) -> Origin:
         header.schema_hash,
         header.batch,
         header.producer,
+        param_round=header.param_round,
     )
 
 

@@ -4,17 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from pathlib import Path
+from typing import Any
 
 from lab.virtual.machine import Machine
 from lab.virtual.world import World
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import parse_changes, with_changes
+from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.blocks import decode_command
-from psyche_p2p.events import MemberChanged, PeerFaulted
+from psyche_p2p.events import Applied, MemberChanged, PeerFaulted, Rewound
+from psyche_p2p.identity import Identity
 from psyche_p2p.ids import Height, ParamRoot
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.node.storage.block_log import copied_log
+from psyche_p2p.node.sync.light_client import give_order
+from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 
 ROUND_TOKENS = 12 * 32
 _TINY = (
@@ -82,6 +87,19 @@ def until_accused(world: World, accused: Machine, reason: str) -> None:
         return any(reason in fault.reason for fault in machine.seen(PeerFaulted, peer=accused.id))
 
     world.until(lambda: all(has_accused(m) for m in world.machines if m is not accused))
+
+
+def until_rewound(world: World, *machines: Machine) -> Rewound:
+    """Pass time until the run is rewound, and these machines have loaded the earlier state."""
+    rewound = world.until(lambda: machines[0].seen(Rewound))[-1]
+    world.until(lambda: all(m.seen(Applied, param_round=rewound.round + 1) for m in machines))
+    return rewound
+
+
+def order(world: World, action: OwnerAction, key: Identity | None = None, **values: Any) -> State:
+    """Give an order from another machine, by default as the owner; return the state after it."""
+    given = OwnerOrder(action, world.timeline.time_ms(), **values)
+    return world.visit(lambda client: give_order(client, key or world.owner, given, 60)).state
 
 
 def read_saved_root(folder: Path) -> ParamRoot:
