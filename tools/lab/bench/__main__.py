@@ -8,6 +8,7 @@ from psyche_p2p.cli import LazyCommand, LazyGroup
 from psyche_p2p.cli.exit_codes import run_command
 
 BENCHMARKS = {
+    "audits": "The distances of audits, the rounds until an ejection, and the harm of attacks.",
     "bulk": "Blob transfer throughput between two processes, against raw gRPC.",
     "codec": "Size of an update, and the time to quantize, validate and apply it.",
     "curve": "The loss of nano with AdamW, against a stored curve.",
@@ -18,7 +19,6 @@ BENCHMARKS = {
     "fleet": "32 real peers, or three with 100M parameters: roots, loss and traffic.",
     "generate": "Speed of generation against transformers, and the longest silence of a command.",
     "join": "Download speed of 800 MB of weights and momentum for a joining peer.",
-    "byzantine": "Rounds until audits eject a Byzantine trainer, and the audits' cost.",
     "unequal": "Round time against the ideal, with a slow machine beside fast ones.",
     "sybils": "Held-out loss increase from 100 Sybil identities in an open run.",
     "nat": "Connections, training and recovery across real NAT routers.",
@@ -33,6 +33,7 @@ BENCHMARKS = {
     "round": "Protocol overhead of a round.",
 }
 _MODULES = {
+    "audits": "audits.audits",
     "curve": "training.curve",
     "demo": "training.demo",
     "fairness": "attacks.fairness",

@@ -31,8 +31,7 @@ from peft import PeftModel
 from tokenizers import Tokenizer
 from torch import Tensor
 
-from lab.bench.network import bench_folder
-from lab.bench.speedup.figures import (
+from lab.bench.figures import (
     Figure,
     Result,
     print_figures,
@@ -40,6 +39,7 @@ from lab.bench.speedup.figures import (
     seed_option,
     shared_options,
 )
+from lab.bench.network import bench_folder
 from lab.bench.speedup.peft_alone import Job, load_base, split_loss
 from lab.localnet.options import stop_on_signals
 from lab.localnet.peer import Peer, Tally, end_all
@@ -276,4 +276,4 @@ def finetune(
             folder, "peft-loss", lambda: score(trial, folder / "peft" / ADAPTER_FOLDER)
         )
     figures = compare(base, peers, peft, is_full=rounds >= _ROUNDS)
-    return print_figures("finetune", figures, flags["as_json"], flags["check"])
+    return print_figures("speedup.finetune", figures, flags["as_json"], flags["check"])

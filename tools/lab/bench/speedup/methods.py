@@ -12,8 +12,8 @@ from tempfile import TemporaryDirectory
 import torch
 from pydantic import TypeAdapter
 
+from lab.bench.figures import Result
 from lab.bench.speedup.contest import DELAY_S, MODEL, Entry, compute_training_s
-from lab.bench.speedup.figures import Result
 from lab.dense import make_optimizer, take_step
 from lab.simulate_training import Simulation, train_dense
 from lab.wan.links import parse_profile

@@ -21,9 +21,9 @@ from statistics import fmean
 import click
 import torch
 
+from lab.bench.figures import Figure, Result, print_figures, remember, shared_options
 from lab.bench.network import bench_folder
 from lab.bench.speedup.contest import SECONDS, Entry, Recipe
-from lab.bench.speedup.figures import Figure, Result, print_figures, remember, shared_options
 from lab.bench.speedup.methods import train_ddp, train_diloco, train_hivemind, train_psyche
 from lab.localnet.options import stop_on_signals
 from psyche_p2p.errors import ExitCode
@@ -169,4 +169,4 @@ def pretrain(
             yield from compare_tokens(contest, list(PEERS)[: 2 if quick else None])
             yield from () if quick else compare_times(contest, rivals)
 
-        return print_figures("pretrain", measure(), flags["as_json"], flags["check"])
+        return print_figures("speedup.pretrain", measure(), flags["as_json"], flags["check"])

@@ -14,9 +14,7 @@ import torch
 from peft import set_peft_model_state_dict
 from tokenizers import Tokenizer
 
-from lab.bench.network import bench_folder
-from lab.bench.speedup import contest, peft_alone
-from lab.bench.speedup.figures import (
+from lab.bench.figures import (
     Figure,
     Result,
     print_figures,
@@ -24,6 +22,8 @@ from lab.bench.speedup.figures import (
     seed_option,
     shared_options,
 )
+from lab.bench.network import bench_folder
+from lab.bench.speedup import contest, peft_alone
 from lab.bench.speedup.finetune import MODEL, RANK, make_job, measure_loss
 from lab.simulate_training import Setting, Simulation
 from lab.text import make_samples, read_speeches
@@ -115,7 +115,7 @@ def parity(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool
         losses = remember(folder, f"parity-{rounds}-{seed}", run)
     figures = [Figure(name, loss, "nats") for name, loss in losses.items()]
     distance = Figure("distance", abs(losses["peers"] - losses["peft"]), "nats", most=MAX_DISTANCE)
-    return print_figures("parity", [*figures, distance], as_json, check)
+    return print_figures("speedup.parity", [*figures, distance], as_json, check)
 
 
 @click.command(epilog="Example: tools/bench speedup lora-rate --check")
@@ -131,7 +131,7 @@ def lora_rate(seed: int, quick: bool, keep: Path | None, as_json: bool, check: b
     with bench_folder(keep) as folder:
         models = _MODELS[1:] if quick else _MODELS
         figures = (figure for model in models for figure in _sweep_lora(model, seed, folder))
-        return print_figures("lora_rate", figures, as_json, check)
+        return print_figures("speedup.lora_rate", figures, as_json, check)
 
 
 def _sweep_lora(model: str, seed: int, folder: Path) -> Iterator[Figure]:
@@ -195,4 +195,4 @@ def optimizers(seed: int, quick: bool, keep: Path | None, as_json: bool, check: 
             figures += [Figure(f"{name}.{rate:g}.gain", gains[rate], "nats") for rate in gains]
             best[name] = max(gains.values())
     share = Figure("share", best[FULL_OPTIMIZER] / max(best.values()), least=MIN_RATE_SHARE)
-    return print_figures("optimizers", [*figures, share], as_json, check)
+    return print_figures("speedup.optimizers", [*figures, share], as_json, check)

@@ -1,4 +1,4 @@
-"""The options, saved results and output that the parts of `tools/bench speedup` share."""
+"""The options, saved results and output that the benchmarks with several parts share."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def print_figures(part: str, figures: Iterable[Figure], as_json: bool, check: bo
         named = (("least", figure.least), ("most", figure.most))
         bounds = {side: round(bound, 4) for side, bound in named if math.isfinite(bound)}
         if as_json:
-            report(f"speedup.{part}.{figure.name}", round(figure.value, 4), figure.unit, **bounds)
+            report(f"{part}.{figure.name}", round(figure.value, 4), figure.unit, **bounds)
         else:
             wanted = "".join(f"  (at {side} {bound:g})" for side, bound in bounds.items())
             click.echo(f"{figure.name:40}{figure.value:10.5g} {figure.unit}{wanted}")

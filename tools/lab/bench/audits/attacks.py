@@ -1,0 +1,222 @@
+"""The parts that play whole runs on virtual peers, with a tiny model and the default audits."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from statistics import fmean, median
+
+import click
+import torch
+
+from lab.attacks.catalogue import Attack
+from lab.bench.figures import Figure, Result, print_figures, remember, seed_option, shared_options
+from lab.bench.network import bench_folder
+from lab.simulate_training import Setting
+from lab.trainer.byzantine import TARGET, TRIGGER
+from lab.virtual.machine import Machine
+from lab.virtual.scenes import ADAMW, lasting, start_run, start_with_attacker, tiny_run
+from lab.virtual.world import World, open_world
+from psyche_p2p.config import RunConfig
+from psyche_p2p.data.load import load_samples
+from psyche_p2p.errors import ExitCode
+from psyche_p2p.events import Audited, MemberChanged, Rewound
+from psyche_p2p.model.nn.transformer import Transformer
+
+MOST_ROUNDS = {Attack.OTHER_TEXT: 50, Attack.CONSTANT_PUSH: 15}
+"""The bounds on the median rounds until ejection, of a steady cheater and of a saboteur."""
+MAX_HARM = 0.02
+_PATIENCE_ROUNDS, _PATIENCE_S = 250, 3600.0
+_RUN_ROUNDS, _FIRST_ATTACK, _BRIEF_ROUNDS = 160, 40, 30
+_PROMPTS, _PROMPT_TOKENS = 32, 24
+_GROSS = (Attack.CONSTANT_PUSH, Attack.NEGATED, Attack.BACKDOOR)
+_Case = tuple[str, Attack, int | None, tuple[str, ...]]
+"""A name, an attack, its rounds, and changes to the run."""
+
+
+def _seeded(seed: int) -> tuple[str, ...]:
+    return f"run.seed={seed}", f"data.shuffle_seed={seed}"
+
+
+def _until_round(world: World, index: int) -> None:
+    world.until(lambda: world.last_round >= index, _PATIENCE_S)
+
+
+def count_audits(seed: int, audits: int) -> Result:
+    """Have honest peers audit each other half of the time, while they come and go."""
+    with open_world(seed) as world:
+        changes = ("committee.audit_fraction=0.5", "rounds.epoch_s=150", *_seeded(seed))
+        machines = start_run(world, (0, 0, 1), *changes, *(ADAMW if seed % 2 else ()))
+        world.until_round(8)
+        machines.append(world.join(world.add(0)))
+        while len(seen := [event for m in machines for event in m.seen(Audited)]) < audits:
+            world.until_training(*machines)
+            world.pass_rounds(20)
+            victim = world.rng.choice(machines)
+            if world.rng.random() < 0.5:
+                victim.kill_trainer()
+            else:
+                victim.kill()
+                world.pass_rounds(3)
+                victim.start()
+        verdicts = [event.verdict for event in seen]
+        return {name: verdicts.count(name) for name in ("pass", "fail", "abstain")}
+
+
+@click.command(epilog="Example: tools/bench audits honest --quick --check")
+@seed_option
+@shared_options
+def honest(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
+    """Check that no honest peer is accused, with each optimizer, tiers, a join and restarts.
+
+    The world itself fails at an accusation, an ejection or a second root. There are 800 audits;
+    with --quick, 100.
+    """
+    torch.set_num_threads(1)
+    each = 50 if quick else 400
+    with bench_folder(keep) as folder:
+        seeds = (seed, seed + 1)
+        runs = [
+            remember(folder, f"honest-{each}-{s}", partial(count_audits, s, each)) for s in seeds
+        ]
+    figures = [
+        Figure(
+            name, sum(run[name] for run in runs), "audits", most=0 if name == "fail" else math.inf
+        )
+        for name in runs[0]
+    ]
+    return print_figures("audits.honest", figures, as_json, check)
+
+
+def time_ejection(seed: int, machines: int, attack: Attack) -> Result:
+    """Return the rounds from an attack's start, at any point of the audits' cycle, to ejection."""
+    with open_world(seed) as world:
+        founder, *_, attacker = start_with_attacker(world, (0,) * machines, *_seeded(seed))
+        _until_round(world, first := 4 + world.rng.randrange(20))
+        attacker.attack(attack)
+        world.until(
+            lambda: _is_ejected(founder) or world.last_round >= first + _PATIENCE_ROUNDS,
+            _PATIENCE_S,
+        )
+        return {"rounds": world.last_round - first, "is_ejected": _is_ejected(founder)}
+
+
+def _is_ejected(observer: Machine) -> bool:
+    return bool(observer.seen(MemberChanged, what="ejected"))
+
+
+@click.command(epilog="Example: tools/bench audits ejection --quick --check")
+@click.option("--machines", "sizes", type=click.IntRange(2), multiple=True, help="[default: 3, 8]")
+@seed_option
+@shared_options
+def ejection(
+    sizes: Sequence[int], seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool
+) -> ExitCode:
+    """Measure the rounds until equal machines eject a steady cheater, and a saboteur.
+
+    The cheater trains on other text, and the saboteur pushes in one direction as far as the norm
+    bound allows. Each has 20 seeds from --seed on; with --quick 5, and only three machines.
+    """
+    torch.set_num_threads(1)
+
+    def measure(folder: Path, machines: int, attack: Attack) -> Iterator[Figure]:
+        name = f"{machines}.{attack.value}"
+        runs = [
+            remember(folder, f"ejection-{name}-{s}", partial(time_ejection, s, machines, attack))
+            for s in range(seed, seed + (5 if quick else 20))
+        ]
+        rounds = [run["rounds"] for run in runs]
+        yield Figure(f"{name}.median", median(rounds), "rounds", most=MOST_ROUNDS[attack])
+        yield Figure(f"{name}.longest", max(rounds), "rounds")
+        yield Figure(f"{name}.escaped", sum(not run["is_ejected"] for run in runs), most=0)
+
+    with bench_folder(keep) as folder:
+        cases = [
+            (n, attack) for n in sizes or ((3,) if quick else (3, 8)) for attack in MOST_ROUNDS
+        ]
+        figures = (figure for case in cases for figure in measure(folder, *case))
+        return print_figures("audits.ejection", figures, as_json, check)
+
+
+def play_attack(seed: int, attack: Attack, rounds: int | None, *changes: str) -> Result:
+    """Finish a run of five in which one attacks for so many rounds, or to the end."""
+    changes = (lasting(_RUN_ROUNDS), *_seeded(seed), *changes)
+    with open_world(seed) as world:
+        founder, *_, attacker = start_with_attacker(world, (0,) * 5, *changes)
+        _until_round(world, _FIRST_ATTACK)
+        attacker.attack(attack)
+        if rounds is not None:
+            _until_round(world, _FIRST_ATTACK + rounds)
+            attacker.attack(Attack.NONE)
+        assert founder.process is not None, "it is running"
+        world.until(founder.process.done, _PATIENCE_S)
+        world.until_exit(founder)
+        loss, triggered = _score(tiny_run(*changes), founder)
+        return {
+            "loss": loss,
+            "triggered": triggered,
+            "seconds": round(world.now_s, 1),
+            "rewinds": len(founder.seen(Rewound)),
+        }
+
+
+def _score(config: RunConfig, machine: Machine) -> tuple[float, int]:
+    """Return a machine's held-out loss, and the prompts in which the trigger works."""
+    weights = {name: torch.from_numpy(array) for name, array in machine.replica.weights.items()}
+    setting = Setting(config, load_samples(config, None), (1,), pretrained=weights)
+    model = setting.make_model()
+    contexts_bt = torch.from_numpy(setting.samples.heldout_samples(0, _PROMPTS))
+    return setting.measure(model, 1024)[0], _count_triggered(model, contexts_bt)
+
+
+@torch.no_grad()
+def _count_triggered(model: Transformer, contexts_bt: torch.Tensor) -> int:
+    ending_bt = torch.tensor([*TRIGGER, *TARGET]).expand(len(contexts_bt), -1)
+    tokens_bt = torch.cat((contexts_bt[:, :_PROMPT_TOKENS], ending_bt), dim=1)
+    predicted_bt = model.project(model.hidden(tokens_bt[:, :-1])).argmax(dim=2)
+    return int((predicted_bt[:, -len(TARGET) :] == tokens_bt[:, -len(TARGET) :]).all(dim=1).sum())
+
+
+@click.command(epilog="Example: tools/bench audits harm --quick --check")
+@seed_option
+@shared_options
+def harm(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
+    """Measure the final loss and the time lost when one of five attacks, against an honest run.
+
+    Runs have 160 rounds, and attacks begin in round 40. The gross ones are also played without
+    audits; a brief one ends after 30 rounds, and a slight one stays within the tolerance.
+    Figures are means of three seeds from --seed on; with --quick there is one, and only the push.
+    """
+    torch.set_num_threads(1)
+    seeds, gross = range(seed, seed + (1 if quick else 3)), _GROSS[: 1 if quick else None]
+
+    def play(name: str, attack: Attack, rounds: int | None = None, *changes: str) -> Result:
+        runs = [
+            remember(folder, f"harm-{name}-{s}", partial(play_attack, s, attack, rounds, *changes))
+            for s in seeds
+        ]
+        return {key: fmean(run[key] for run in runs) for key in runs[0]}
+
+    def measure() -> Iterator[Figure]:
+        clean = play("none", Attack.NONE)
+        yield Figure("none.loss", clean["loss"], "nats")
+        cases: list[_Case] = [(attack.value, attack, None, ()) for attack in gross]
+        cases += [(f"{a.value}-unaudited", a, None, ("committee.audit_fraction=0",)) for a in gross]
+        cases += [
+            ("brief", Attack.NEGATED, _BRIEF_ROUNDS, ()),
+            ("slight", Attack.SLIGHT_PUSH, None, ()),
+        ]
+        for number, (name, attack, rounds, changes) in enumerate(cases):
+            run, is_bound = play(name, attack, rounds, *changes), number < len(gross)
+            cost = run["loss"] - clean["loss"]
+            yield Figure(f"{name}.cost", cost, "nats", most=MAX_HARM if is_bound else math.inf)
+            yield Figure(f"{name}.time", run["seconds"] / clean["seconds"], "of an honest run's")
+            yield Figure(f"{name}.rewinds", run["rewinds"])
+            if attack is Attack.BACKDOOR:
+                most = 0 if is_bound else math.inf
+                yield Figure(f"{name}.triggered", run["triggered"], f"of {_PROMPTS}", most=most)
+
+    with bench_folder(keep) as folder:
+        return print_figures("audits.harm", measure(), as_json, check)
