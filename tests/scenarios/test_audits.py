@@ -1,19 +1,143 @@
-"""Audits among honest peers that keep the history and the snapshots that replays need."""
+"""Audits from the draw to the conviction. The world fails if an honest machine is accused."""
 
 from __future__ import annotations
 
 import pytest
-from lab.virtual.scenes import ADAMW, SHORT_EPOCHS, start_run
+from lab.attacks.catalogue import Attack
+from lab.virtual.machine import Machine
+from lab.virtual.scenes import (
+    SHORT_EPOCHS,
+    lasting,
+    read_commands,
+    start_run,
+    start_with_attacker,
+    tiny_run,
+    until_accused,
+    until_rewound,
+)
 from lab.virtual.world import World
 
 from psyche_p2p import events
+from psyche_p2p.errors import AuditFailed, Rejected
+from psyche_p2p.wire.commands import RecordVerdict
+
+OFTEN = "committee.audit_fraction=0.5"
+
+
+def list_accusations(machine: Machine) -> list[RecordVerdict]:
+    verdicts = (c for c in read_commands(machine) if isinstance(c, RecordVerdict))
+    return [command for command in verdicts if command.verdict.is_failed]
+
+
+def expect_ejection(world: World, convict: Machine) -> None:
+    with pytest.raises(Rejected, match="ejected"):
+        world.until_exit(convict)
+
+
+def test_honest_work_passes_across_epochs_and_tiers(
+    world: World, optimizer: tuple[str, ...]
+) -> None:
+    founder, second, small = start_run(world, (0, 0, 1), *optimizer, OFTEN, *SHORT_EPOCHS)
+    world.until_round(20)
+    audits = founder.seen(events.Audited)
+    assert {audit.verdict for audit in audits} == {"pass"}
+    assert {audit.peer for audit in audits} == {second.id, small.id}
+    assert not small.seen(events.Audited)
+
+
+def test_of_two_machines_the_owners_bans_the_other_and_finishes_alone(world: World) -> None:
+    founder, cheater = start_with_attacker(world, (0, 0), OFTEN, lasting(16))
+    cheater.attack(Attack.OTHER_TEXT)
+    expect_ejection(world, cheater)
+    rewound = until_rewound(world, founder)
+    result = world.until_exit(founder)
+    assert (rewound.to_round, result.is_finished) == (0, True)
+    assert all(
+        cheater.id not in world.rounds[i].trainers for i in world.rounds if i > rewound.round
+    )
+
+
+def test_of_two_machines_the_other_leaves_a_cheating_owner(world: World) -> None:
+    founder, joiner = world.add(), world.add()
+    founder.turn_byzantine()
+    world.start_run(tiny_run(OFTEN))
+    founder.attack(Attack.OTHER_TEXT)
+    with pytest.raises(AuditFailed, match=rf"round \d+ of {founder.id}"):
+        world.until_exit(joiner)
+    world.until(lambda: founder.seen(events.MemberChanged, peer=joiner.id, what="withdrew"))
+    assert not founder.seen(events.Rewound)
 
 
 @pytest.mark.slow
-def test_every_round_can_be_replayed_from_the_first_on_and_across_epochs(world: World) -> None:
-    audited = ("committee.audit_fraction=1", "committee.audit_interval_rounds=4")
-    founder, _ = start_run(world, (0, 0), *ADAMW, *audited, *SHORT_EPOCHS)
-    world.until(lambda: any(audit.first_round > 20 for audit in founder.seen(events.Audited)))
-    audits = founder.seen(events.Audited)
-    assert {audit.verdict for audit in audits} == {"pass"}
-    assert {index for audit in audits for index in audit.rounds} >= set(range(20))
+def test_a_peer_that_leaves_a_cheating_owner_keeps_the_weights_from_before(world: World) -> None:
+    founder, joiner = world.add(), world.add()
+    founder.turn_byzantine()
+    world.start_run(tiny_run())
+    world.until(lambda: world.last_round >= 100, within_s=400)
+    founder.attack(Attack.CONSTANT_PUSH)
+    result = world.until_exit(joiner)
+    assert isinstance(result.failure, AuditFailed)
+    assert result.rounds == 32
+    assert (result.newest / "model.safetensors").exists()
+
+
+def test_two_of_three_convict_a_saboteur_whom_they_suspect(
+    world: World, optimizer: tuple[str, ...]
+) -> None:
+    rare = "committee.audit_fraction=0.001"
+    founder, second, saboteur = start_with_attacker(world, (0, 0, 0), *optimizer, rare)
+    saboteur.attack(Attack.NEGATED)
+    expect_ejection(world, saboteur)
+    assert founder.has_logged("auditing a suspect")
+    assert {command.auditor for command in list_accusations(founder)} == {founder.id, second.id}
+    until_rewound(world, founder, second)
+    world.expect_one_root()
+
+
+def test_a_false_accuser_is_heard_once_and_changes_nothing(world: World) -> None:
+    founder, _, accuser = start_with_attacker(world, (0, 0, 0), OFTEN)
+    accuser.attack(Attack.FALSE_ACCUSER)
+    world.until(lambda: len(accuser.seen(events.Audited)) >= 5)
+    world.expect_one_root()
+    assert [command.auditor for command in list_accusations(founder)] == [accuser.id]
+    assert not founder.seen(events.Rewound)
+
+
+def test_a_cheater_is_convicted_by_the_audits_at_the_end_of_a_short_run(world: World) -> None:
+    founder, second, cheater = start_with_attacker(world, (0, 0, 0), lasting(4))
+    cheater.attack(Attack.OTHER_TEXT)
+    world.until(lambda: founder.seen(events.PhaseEntered, phase="COOLDOWN"))
+    assert not founder.seen(events.Audited)
+    expect_ejection(world, cheater)
+    until_rewound(world, founder, second)
+    assert world.until_exit(founder).unaudited == ()
+
+
+def test_with_reports_a_convict_stays_and_nothing_is_rewound(world: World) -> None:
+    changes = OFTEN, 'committee.audit_action="report"'
+    founder, _, cheater = start_with_attacker(world, (0, 0, 0), *changes)
+    cheater.attack(Attack.OTHER_TEXT)
+    until_accused(world, cheater, "failed an audit")
+    world.until_training(cheater)
+    assert not founder.seen(events.Rewound)
+
+
+def test_false_targets_convict_the_teacher_and_not_its_student(world: World) -> None:
+    changes = (
+        "distillation.enabled=true",
+        "distillation.start_round=0",
+        "distillation.warmup_rounds=0",
+    )
+    founder, student, teacher = start_with_attacker(world, (0, 1, 0), OFTEN, *changes)
+    teacher.attack(Attack.FALSE_TARGETS)
+    expect_ejection(world, teacher)
+    assert founder.seen(events.Audited, peer=teacher.id, work="targets", verdict="fail")
+    until_rewound(world, founder, student)
+    world.expect_one_root()
+
+
+def test_a_trainer_that_nobody_can_audit_finishes_and_is_named(world: World) -> None:
+    founder, *_ = start_run(world, (0, 1, 1), lasting(4))
+    result = world.until_exit(founder)
+    assert result.is_finished
+    assert result.unaudited == (founder.id,)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 from lab.virtual.scenes import (
     ROUND_TOKENS,
+    order,
     read_saved_root,
     start_run,
     tiny_run,
@@ -16,26 +16,17 @@ from lab.virtual.scenes import (
 from lab.virtual.world import World
 
 from psyche_p2p import events
-from psyche_p2p.coordinator import State
 from psyche_p2p.errors import (
     Rejected,
 )
-from psyche_p2p.identity import Identity
 from psyche_p2p.node.network.invite_code import (
     make_voucher,
 )
 from psyche_p2p.node.sync.light_client import (
-    give_order,
     require_begun,
 )
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE
-from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder
-
-
-def order(world: World, action: OwnerAction, key: Identity | None = None, **values: Any) -> State:
-    """Give an order, and return the state once the log holds it."""
-    given = OwnerOrder(action, world.timeline.time_ms(), **values)
-    return world.visit(lambda client: give_order(client, key or world.owner, given, 60)).state
+from psyche_p2p.wire.messages import Amendment, OwnerAction
 
 
 def test_pause_leaves_equal_checkpoints_and_the_run_resumes_there(world: World) -> None:
