@@ -29,8 +29,8 @@ open_option = click.option(
     "--open",
     "is_open",
     is_flag=True,
-    help="Admit any peer without an invitation. Its updates are aggregated once it has passed an "
-    "audit.",
+    help="Experimental: admit any peer without an invitation. Its updates count once it has passed "
+    "audits.",
 )
 
 

@@ -158,7 +158,7 @@ class PeerOptions(TrainingOptions):
     """Ask the home router to forward this peer's port, so that others can dial it."""
     store_bytes: Annotated[int, Flag("--store-gb", "GB", minimum=0.01, unit=1e9)] = 0
     """The disk budget for updates and weight snapshots. With a small one, older rounds cannot be
-    audited. The default is 235 to 405 GB per billion parameters, and at least 17,
+    audited. The default is about 740 GB per billion parameters, and at least 17,
     but at most three quarters of the free disk.
     """
     uplink_mbit: Annotated[
