@@ -12,6 +12,7 @@ from psyche_p2p.member.effects import (
     AppendBlock,
     ApplyRounds,
     AskForBlocks,
+    AuditAtOnce,
     Effect,
     FetchTargets,
     FetchUpdate,
@@ -22,6 +23,7 @@ from psyche_p2p.member.effects import (
 )
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import (
+    AuditEnded,
     BlobHeld,
     BlocksReceived,
     Input,
@@ -120,6 +122,8 @@ class SmallRun:
                 slot = next(slot for slot in opened.slots if slot.batch == batch)
                 made = make_targets_commitment(state, opened, slot)
                 self._later(LATENCY_MS, me, TargetsMade(made))
+            case AuditAtOnce():
+                self._later(TRAINED_MS, me, AuditEnded(None, effect))
             case ApplyRounds():
                 self._later(LATENCY_MS, me, self._parameters_of(me))
             case AskForBlocks(peer):

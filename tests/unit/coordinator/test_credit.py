@@ -22,6 +22,7 @@ CONFIG = make_config(
     run={"owner": OWNER.peer_id},
     rounds={"epoch_s": 1.2, "warmup_s": 1.0, "cooldown_s": 1.0, "max_round_train_s": 1.0},
     members={"vesting_epochs": 2},
+    committee={"audit_fraction": 0.0},  # else points wait for a pass
 )
 
 

@@ -96,7 +96,7 @@ def test_invitation_overrides_allowlist_and_denylist() -> None:
 def test_an_order_names_a_peer_if_it_is_about_one() -> None:
     world = start()
     for action, peer in ((OwnerAction.PAUSE, GUEST.peer_id), (OwnerAction.BAN, None)):
-        with pytest.raises(Rejected, match="ban and invite orders must name a peer"):
+        with pytest.raises(Rejected, match="only a ban and an invitation name a peer"):
             order(world, action, peer)
 
 

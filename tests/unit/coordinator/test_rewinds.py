@@ -59,11 +59,11 @@ def rewind(world: World) -> State:
     return world.state
 
 
-def list_pending(state: State) -> list[int]:
-    """Return the samples that are dealt and not trained."""
+def list_trained(state: State) -> set[int]:
+    """Return the samples that are dealt, and neither in flight nor returned."""
     slots = (slot for opened in state.open_rounds for slot in opened.slots)
     batches = (*state.returned_batches, *(slot.batch for slot in slots))
-    return sorted(sample for batch in batches for sample in range(batch.start, batch.end))
+    return set(range(state.data_index)).difference(*(range(b.start, b.end) for b in batches))
 
 
 def attest_lack(world: World, peers: list[PeerId]) -> Statements:
@@ -161,8 +161,8 @@ def test_a_conviction_restores_weights_data_budget_and_schedule(world: World) ->
     state = rewind(world)
     assert state.rewinds == (RewindRound(RoundIndex(102), RoundIndex(32)),)
     assert (state.closed_count, state.param_round, state.param_roots) == (103, 103, param_roots(32))
-    assert (state.trained_samples, state.data_index) == (then.trained_samples, then.data_index)
-    assert list_pending(state) == list_pending(then)
+    assert list_trained(state) == list_trained(then)
+    assert state.trained_samples == then.trained_samples == len(list_trained(state))
     assert [point.round for point in state.rewind_points] == [0, 32, 103]
     world.run_until(Phase.TRAIN)
     opened = world.state.open_rounds[0]

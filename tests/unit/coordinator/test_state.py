@@ -18,12 +18,13 @@ from psyche_p2p.coordinator import (
 )
 from psyche_p2p.errors import Rejected, WireError
 from psyche_p2p.ids import BatchInterval, BlockHash, RoundIndex, RunId, SchemaHash, Tier
-from psyche_p2p.wire import Phase
+from psyche_p2p.wire import Phase, Verdict
 from psyche_p2p.wire.messages import Amendment, Payout
 from psyche_p2p.wire.records import (
-    Audit,
+    Accusation,
     ClosedRound,
     InvitationRecord,
+    RewindRound,
     SealedRound,
     StateRecord,
 )
@@ -79,18 +80,10 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         amendments=(Amendment(learning_rate=1.0),),
         returned_batches=(BatchInterval(0, 1),),
         epoch_since_round=RoundIndex(1),
-        audits=(
-            Audit(
-                identity(1).peer_id,
-                identity(2).peer_id,
-                RoundIndex(0),
-                1,
-                1,
-                state.seed,
-                Tier(0),
-                1,
-            ),
-        ),
+        accusations=(Accusation(Verdict(identity(1).peer_id, RoundIndex(0), Tier(0)), ()),),
+        rewind_points=(),
+        rewinds=(RewindRound(RoundIndex(1), RoundIndex(0)),),
+        rewind_target=RoundIndex(0),
         sealed=SealedRound(ClosedRound(RoundIndex(0), 0, 1, 4, ()), 0, 0, 0, 0),
         genesis=BlockHash(bytes(32)),
         invitations=(InvitationRecord(state.seed, identity(1).peer_id, 1, (), True),),

@@ -38,3 +38,4 @@ def test_the_stored_run_replays_from_its_bytes_alone(name: str) -> None:
         assert state_root(state).hex() == step["state_root"]
         assert state.phase.name == step["phase"]
     assert encode_state(state).hex() == run["final_state"]
+    assert len(state.rewinds) == (name == "run_with_a_rewind")

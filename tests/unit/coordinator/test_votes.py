@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 
 from psyche_p2p.coordinator import committee_at, compute_quorum
+from psyche_p2p.coordinator.assignment import TURN_ROUNDS
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.coordinator.state.replicated import UNHELD
 from psyche_p2p.errors import Rejected
@@ -15,6 +16,7 @@ from psyche_p2p.ids import PeerId
 from psyche_p2p.wire import Join, Phase, Role, Withdraw
 from psyche_p2p.wire.commands import Release
 from psyche_p2p.wire.records import MemberStatus
+from tests.support.coordinator.audits import skip_rounds
 from tests.support.coordinator.world import (
     World,
     admit,
@@ -60,8 +62,9 @@ def begin_next_epoch(world: World) -> set[PeerId]:
 def finish_probation(world: World) -> None:
     """Train until every active member has had its turn and its audit."""
     while any(world.state.is_on_probation(member.peer) for member in world.state.active_members):
+        skip_rounds(world, TURN_ROUNDS)
         world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 1)
-        assert world.state.closed_count < 100
+        assert world.state.closed_count < 50 * TURN_ROUNDS
 
 
 def count_rounds_that_wait(world: World, rounds: int) -> int:
@@ -220,7 +223,8 @@ def test_sybil_keys_delay_one_round_each_and_are_dropped() -> None:
     begin_next_epoch(world)
     assert len(trainers(world)) == len(honest) + 1
     keys = len(world.state.active_members) - len(honest)
-    assert count_rounds_that_wait(world, 2 * keys + 2) <= keys
+    stay = world.state.rules.max_missed_rounds + world.state.rules.pipeline_depth
+    assert count_rounds_that_wait(world, stay * keys + 2) <= keys
     left = {member.peer for member in world.state.active_members} - honest
     assert len(left) <= 1, "one at a time may retry, and no round waits for it"
 

@@ -1,47 +1,166 @@
-"""A member's audit duties: what it asks its driver to re-execute, and with how much time."""
+"""A member's audit duties: judging, the audits that end a run, and its statements in a rewind."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
-from psyche_p2p.consensus import IdentitySigner
-from psyche_p2p.coordinator import Mempool, State
-from psyche_p2p.coordinator.membership import with_members
-from psyche_p2p.coordinator.rounds import grace_ms
-from psyche_p2p.ids import PeerId
-from psyche_p2p.member.actions import Actions
-from psyche_p2p.member.audits import AuditDuties, compute_allowance_s
-from psyche_p2p.member.effects import RepeatWork
-from tests.unit.coordinator.test_audits import audited, others, verdict
+import pytest
+
+from psyche_p2p.coordinator import final_attestation
+from psyche_p2p.ids import PeerId, RoundIndex, Tier
+from psyche_p2p.member.effects import AuditAtOnce, Effect, RecountParameters
+from psyche_p2p.member.inputs import AuditEnded, ParametersMissing, ParametersRecounted
+from psyche_p2p.member.membership import RECOUNT_AFTER_MS
+from psyche_p2p.wire import Attestation, Phase, Verdict
+from psyche_p2p.wire.messages import OwnerAction, Recount
+from tests.support.coordinator.audits import make_verdict, record, sign_order, sign_verdict
+from tests.support.coordinator.invited import OWNER
+from tests.support.coordinator.world import World, make_config, make_join, param_roots
+from tests.support.member.follower import Follower, of_kind, published
+from tests.unit.coordinator.test_audits import CHEAT, FOUNDER, JUDGE, PEERS, failure
+
+CONFIG = make_config(run={"total_rounds": 6, "owner": OWNER.peer_id})
+ROUND_MS = 60_000
+SMALL = PEERS[5]
+"""The only peer of tier 1."""
 
 
-def test_audit_is_requested_once_of_its_auditor_and_of_each_judge() -> None:
-    world = audited()
-    state = replace(world.state, audits=world.state.audits[:1])
-    (audit,) = state.audits
-    mempool = Mempool(state)
-    assert mempool.take(world.envelope(audit.auditor, verdict(audit)))
-
-    def request(peer: PeerId, now: State = state) -> list[bool]:
-        actions = Actions(IdentitySigner(world.people[peer], now.run_id, now.genesis), mempool)
-        duties = AuditDuties(peer, mempool, actions)
-        duties.on_state(now)
-        duties.on_state(now)
-        return [work.is_accused for work in actions.take_effects() if isinstance(work, RepeatWork)]
-
-    judge = others(world, audit)[0]
-    assert (request(audit.auditor), request(judge)) == ([False], [True])
-    assert request(audit.peer) == []
-    assert request(judge, replace(state, audits=(replace(audit, declined=(judge,)),))) == []
+def start(phase: Phase) -> World:
+    world = World.start(CONFIG, {number: make_join(tier=number // 6) for number in range(1, 7)})
+    world.run_until(phase, rounds=3)
+    return world
 
 
-def test_audits_get_no_turn_after_a_missed_round_or_before_a_pause() -> None:
-    state = audited().state
-    member = state.members[0]
-    allowance_s = compute_allowance_s(state, member.peer)
-    assert allowance_s is not None
-    assert 0 < 1000 * allowance_s < grace_ms(state)
-    late = replace(member, missed_rounds=1)
-    paused = replace(member, paused_until_round=state.next_round + 1)
-    for changed in (late, paused):
-        assert compute_allowance_s(with_members(state, {member.peer: changed}), member.peer) is None
+def list_finals(effects: list[Effect]) -> list[int]:
+    """Return the number of roots in each published attestation."""
+    return [len(final.param_roots) for final in published(Attestation, effects)]
+
+
+# Judging
+
+
+@pytest.mark.parametrize(("me", "count"), [(JUDGE, 1), (FOUNDER, 0), (CHEAT, 0), (SMALL, 0)])
+def test_each_other_holder_of_the_tier_replays_an_accusation_once(me: PeerId, count: int) -> None:
+    world = start(Phase.TRAIN)
+    peer = Follower(world, CONFIG, me)
+    effects = [*peer.start(), *peer.follow(sign_verdict(world, FOUNDER, failure()))]
+    request = AuditAtOnce(CHEAT, make_verdict(CHEAT, 2))
+    effects += [*peer.handle(AuditEnded(None, request)), *peer.follow(), *peer.wait(10_000)]
+    assert of_kind(AuditAtOnce, effects) == [request] * count
+    assert of_kind(AuditAtOnce, Follower(world, CONFIG, me).start()) == [request] * count
+
+
+def test_a_verdict_is_repeated_until_the_log_has_it() -> None:
+    world = start(Phase.TRAIN)
+    peer, verdict = Follower(world, CONFIG, JUDGE), make_verdict(CHEAT, 2)
+    peer.start()
+    assert published(Verdict, peer.handle(AuditEnded(verdict))) == [verdict]
+    assert verdict in published(Verdict, peer.wait(10_000))
+    effects = [*peer.follow(sign_verdict(world, JUDGE, verdict)), *peer.wait(10_000)]
+    assert published(Verdict, [*effects, *peer.handle(AuditEnded(verdict))]) == []
+
+
+# The run's end
+
+
+def test_the_final_attestation_waits_for_an_audit_of_each_unproven_trainer() -> None:
+    world = start(Phase.COOLDOWN)
+    record(world, [FOUNDER, JUDGE], make_verdict(CHEAT, 2))
+    peer, audited = Follower(world, CONFIG, JUDGE), []
+    effects = peer.start()
+    while requests := of_kind(AuditAtOnce, effects):
+        assert (len(requests), list_finals(effects)) == (1, [])
+        audited.append(requests[0].peer)
+        effects = peer.handle(AuditEnded(None, requests[0]))
+    assert sorted(audited) == sorted(set(PEERS[:6]) - {JUDGE, CHEAT})
+    assert list_finals(effects) == [3]
+
+
+def test_audits_hold_up_the_end_for_two_round_deadlines_at_most() -> None:
+    peer = Follower(start(Phase.COOLDOWN), CONFIG, JUDGE)
+    held = [*peer.start(), *peer.wait(2 * ROUND_MS - 1)]
+    assert (list_finals(held), of_kind(RecountParameters, held)) == ([], [])
+    assert list_finals(peer.wait(5000)) == [3]
+
+
+def prove_all(world: World) -> None:
+    for peer in PEERS[:6]:
+        auditors = [other for other in PEERS[:3] if other != peer][:2]
+        record(world, auditors, make_verdict(peer, 2, tier=int(peer == SMALL)))
+
+
+def test_an_open_accusation_holds_up_its_signers_and_the_others_recounts() -> None:
+    """Two recounts would end the run before the judges are done."""
+    world = start(Phase.COOLDOWN)
+    prove_all(world)
+    assert list_finals(Follower(world, CONFIG, FOUNDER).start()) == [3]
+    record(world, [FOUNDER], failure())
+    assert list_finals(Follower(world, CONFIG, FOUNDER).start()) == []
+    bystander = Follower(world, CONFIG, SMALL)
+    assert list_finals(bystander.start()) == [2]
+    assert of_kind(RecountParameters, bystander.wait(2 * ROUND_MS)) == []
+
+
+def test_an_earlier_cooldown_has_no_audits() -> None:
+    world = start(Phase.TRAIN)
+    world.wait(1000)
+    world.run_until(Phase.COOLDOWN)
+    effects = Follower(world, CONFIG, JUDGE).start()
+    assert (of_kind(AuditAtOnce, effects), list_finals(effects)) == ([], [3])
+
+
+# Rewinds
+
+
+def order_rewind() -> Follower:
+    """Return a peer in a cooldown after five rounds, whose next block is a rewind."""
+    world = start(Phase.TRAIN)
+    world.decide(sign_order(world, OwnerAction.REWIND, 1))
+    world.run_until(Phase.COOLDOWN)
+    peer = Follower(world, CONFIG, JUDGE)
+    peer.start()
+    return peer
+
+
+def test_a_peer_attests_its_lack_after_a_deadline_and_the_roots_once_it_has_them() -> None:
+    peer, missing = order_rewind(), ParametersMissing(RoundIndex(6))
+    assert list_finals([*peer.follow(), *peer.handle(missing), *peer.wait(ROUND_MS - 1)]) == []
+    assert list_finals([*peer.handle(missing), *peer.wait(1)]) == []
+    assert list_finals(peer.handle(ParametersMissing(RoundIndex(5)))) == []
+    assert published(Attestation, peer.handle(missing)) == [final_attestation(peer.world.state, ())]
+    (final,) = published(Attestation, peer.catch_up())
+    assert final.param_roots == param_roots(0)
+    assert [kept.message for kept in peer.member.mempool.statements().attestations] == [final]
+
+
+def test_missing_weights_are_attested_only_in_a_rewind() -> None:
+    peer, missing = order_rewind(), ParametersMissing(RoundIndex(5))
+    assert 0 not in list_finals(
+        [*peer.handle(missing), *peer.wait(ROUND_MS), *peer.handle(missing)]
+    )
+
+
+def test_a_recount_from_before_a_rewind_is_void_and_made_anew() -> None:
+    peer = order_rewind()
+    old = ParametersRecounted(peer.world.state.epoch, RoundIndex(5), param_roots(5))
+    assert published(Recount, peer.handle(old))
+    assert published(Recount, [*peer.follow(), *peer.handle(old)]) == []
+    (request,) = of_kind(RecountParameters, peer.wait(RECOUNT_AFTER_MS + 10_000))
+    assert request == RecountParameters(old.epoch, Tier(0), RoundIndex(6))
+    new = replace(old, rounds=RoundIndex(6), roots=param_roots(0))
+    assert [recount.param_round for recount in published(Recount, peer.handle(new))] == [6]
+
+
+def test_the_history_returns_with_the_weights() -> None:
+    world = World.start(CONFIG, 4)
+    peer = Follower(world, CONFIG, JUDGE)
+    peer.start()
+    peer.follow_until(Phase.COOLDOWN)
+    peer.follow(sign_order(world, OwnerAction.REWIND, 1))
+    peer.follow()
+    history = peer.member.history
+    agreed = history.agreement(RoundIndex(7))
+    assert agreed is not None
+    assert (agreed.roots, agreed.first_sample, agreed.tokens) == (param_roots(0), 0, 0)
+    assert [index for index in range(8) if not history.is_undone(RoundIndex(index))] == [0, 7]
+    assert [history.find_branch_start(RoundIndex(index)) for index in (6, 7)] == [0, 7]

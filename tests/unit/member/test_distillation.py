@@ -1,4 +1,4 @@
-"""Teachers are a round ahead, students wait for their targets, and witnesses refuse bad ones."""
+"""Teachers are a round ahead, and students train on valid targets or not at all."""
 
 from __future__ import annotations
 
@@ -11,19 +11,18 @@ import pytest
 from psyche_p2p import events
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, RoundIndex
+from psyche_p2p.member.distillation import MAX_UNTAUGHT_ROUNDS
 from psyche_p2p.member.effects import (
-    CompareTargets,
     Effect,
     FetchTargets,
-    FetchUpdate,
     MakeTargets,
     Report,
-    Send,
+    Stop,
     Train,
 )
 from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, TargetsMade
 from psyche_p2p.member.rounds import ATTEST_TIMEOUT_MS
-from psyche_p2p.wire import Attestation, Commitment, Refusal
+from psyche_p2p.wire import Attestation, Commitment
 from psyche_p2p.wire.records import OpenRound, Slot
 from tests.support.coordinator.world import (
     identity,
@@ -31,31 +30,24 @@ from tests.support.coordinator.world import (
     make_config,
     make_targets_commitment,
 )
-from tests.support.member.follower import Follower, in_training, of_kind, published, repeated
+from tests.support.member.follower import Follower, in_training, of_kind, published
 
 TIERS = {1: 0, 2: 0, 3: 1}
-MANY = {1: 0, 2: 0, 3: 0, 4: 0, 5: 1, 6: 1, 7: 1}
-FEW_SEATS: dict[str, dict[str, int]] = {
-    "committee": {"witness_nodes": 4},
-    "members": {"min_members": 4, "init_min_members": 4},
-}
-WAIT_S = 30.0
 REASON = "52.1 of the probability"
 
 
 class Scenario:
-    """A round with a student (off the committee, if there is one), and its teacher's targets."""
+    """A round with a student, and its teacher's targets."""
 
     def __init__(self, tiers: Mapping[int, int] = TIERS, **sections: Any) -> None:
-        distillation = {"enabled": True, "targets_wait_s": WAIT_S}
+        distillation = {"enabled": True, "targets_wait_s": 30.0}
         distillation |= sections.pop("distillation", {})
         self.config = make_config(distillation=distillation, **sections)
         self.world = in_training(self.config, tiers)
         opened = self.world.state.head_round
         assert opened is not None
         self.opened: OpenRound = opened
-        taught = [slot for slot in opened.slots if slot.teacher is not None]
-        self.slot: Slot = min(taught, key=lambda slot: slot.trainer in opened.committee)
+        self.slot: Slot = next(slot for slot in opened.slots if slot.teacher is not None)
         assert self.slot.teacher is not None
         self.student, self.teacher = self.slot.trainer, self.slot.teacher
         self.targets = self.commit()
@@ -65,14 +57,6 @@ class Scenario:
         """A committee member that is neither the teacher nor the student."""
         busy = (self.teacher, self.student)
         return next(peer for peer in self.opened.committee if peer not in busy)
-
-    @property
-    def bystander(self) -> PeerId:
-        """A member outside the committee that is neither the teacher nor the student."""
-        busy = (*self.opened.committee, self.student, self.teacher)
-        return next(
-            member.peer for member in self.world.state.active_members if member.peer not in busy
-        )
 
     def commit(self, by: PeerId | None = None, **changes: Any) -> Signed:
         made = make_targets_commitment(self.world.state, self.opened, self.slot)
@@ -135,12 +119,12 @@ def test_a_student_trains_once_its_targets_are_here() -> None:
     student = scenario.seen_by(scenario.student)
     assert trained(student.start(), scenario.opened) == []
     requests = student.receive(scenario.targets)
-    assert of_kind(FetchTargets, requests) == [FetchTargets(scenario.targets, is_needed=True)]
+    assert of_kind(FetchTargets, requests) == [FetchTargets(scenario.targets)]
     assert trained(requests, scenario.opened) == []
     held = student.handle(BlobHeld(scenario.targets))
     assert trained(held, scenario.opened) == [scenario.targets.message.blob_hash]
     again = [*student.receive(scenario.targets), *student.handle(BlobHeld(scenario.targets))]
-    assert trained([*again, *student.wait(int(WAIT_S * 1000))], scenario.opened) == []
+    assert trained([*again, *student.wait(30_000)], scenario.opened) == []
 
 
 @pytest.mark.parametrize("is_closed", [False, True])
@@ -163,31 +147,68 @@ def test_targets_that_came_before_the_round_was_open_here_are_found() -> None:
     scenario = Scenario()
     student = scenario.seen_by(scenario.student)
     student.member.mempool.take(student.envelope(scenario.targets))
-    assert FetchTargets(scenario.targets, is_needed=True) in student.start()
+    assert FetchTargets(scenario.targets) in student.start()
 
 
-def test_refused_targets_are_still_passed_to_the_students_trainer() -> None:
+def test_invalid_targets_skip_the_round_and_their_teacher_is_reported() -> None:
     scenario = Scenario()
     student = scenario.seen_by(scenario.student)
     student.start()
     student.receive(scenario.targets)
-    refused = student.handle(BlobRefused(scenario.targets, REASON))
-    assert trained(refused, scenario.opened) == [scenario.targets.message.blob_hash]
-    assert trained(student.wait(int(WAIT_S * 1000)), scenario.opened) == []
+    effects = [*student.handle(BlobRefused(scenario.targets, REASON)), *student.wait(59_000)]
+    fault = f"round 0: targets for batch {scenario.slot.batch}: {REASON}"
+    assert Report(events.PeerFaulted(scenario.teacher, fault)) in effects
+    assert (of_kind(Train, effects), of_kind(FetchTargets, effects)) == ([], [])
 
 
-def test_a_student_whose_targets_do_not_come_goes_on_without_them_once() -> None:
+def test_a_student_asks_for_its_targets_until_the_round_closes_and_never_goes_without() -> None:
     scenario = Scenario()
     student = scenario.seen_by(scenario.student)
     student.start()
     student.receive(scenario.targets)
-    assert trained(student.handle(BlobMissing(scenario.targets)), scenario.opened) == []
-    early = student.wait(int(WAIT_S * 1000) - 1)
-    assert trained(early, scenario.opened) == []
-    assert FetchTargets(scenario.targets, is_needed=True) in early, "it asks again"
-    assert trained(student.wait(1), scenario.opened) == [None]
-    late = [*student.handle(BlobHeld(scenario.targets)), *student.wait(int(WAIT_S * 1000))]
-    assert trained(late, scenario.opened) == []
+    waited = [*student.handle(BlobMissing(scenario.targets)), *student.wait(59_000)]
+    assert (of_kind(FetchTargets, waited), of_kind(Train, waited)) == (
+        [FetchTargets(scenario.targets)],
+        [],
+    )
+    assert of_kind(Train, [*student.follow(), *student.handle(BlobHeld(scenario.targets))]) == []
+
+
+@pytest.mark.parametrize("is_taught_once", [False, True])
+def test_a_student_stops_after_six_rounds_in_a_row_without_targets(is_taught_once: bool) -> None:
+    scenario = Scenario({1: 0, 2: 1})
+    student = scenario.seen_by(scenario.student)
+    student.start()
+    if is_taught_once:
+        student.follow()
+        opened = scenario.world.state.open_rounds[0]
+        (slot,) = (slot for slot in opened.slots if slot.teacher)
+        made = make_targets_commitment(scenario.world.state, opened, slot)
+        student.handle(BlobHeld(scenario.world.sign(scenario.teacher, made)))
+        student.follow()
+    stops = [len(of_kind(Stop, student.follow())) for _ in range(MAX_UNTAUGHT_ROUNDS)]
+    assert stops == [0, 0, 0, 0, 0, 1]
+
+
+def test_only_the_student_fetches_and_only_its_teachers_targets() -> None:
+    scenario = Scenario()
+    witness, student = scenario.seen_by(scenario.witness), scenario.seen_by(scenario.student)
+    effects = [*witness.start(), *student.start(), *witness.receive(scenario.targets)]
+    for other in (
+        scenario.commit(by=scenario.witness),
+        scenario.commit(batch=BatchInterval(900, 908)),
+        scenario.commit(round=RoundIndex(3)),
+        scenario.commit(epoch=7),
+    ):
+        effects += student.receive(other)
+    assert of_kind(FetchTargets, [*effects, *witness.wait(3 * ATTEST_TIMEOUT_MS)]) == []
+
+
+def test_with_named_teachers_a_full_model_is_a_student_too() -> None:
+    teacher = identity(1).peer_id
+    scenario = Scenario({1: 0, 2: 0}, distillation={"teachers": (teacher,)})
+    assert (scenario.teacher, scenario.slot.tier) == (teacher, 0)
+    assert of_kind(Train, scenario.seen_by(scenario.student).start()) == []
 
 
 @pytest.mark.parametrize("start_round", [0, 5])
@@ -198,136 +219,3 @@ def test_only_a_distilling_round_has_students(start_round: int) -> None:
     assert bool(of_kind(MakeTargets, scenario.seen_by(scenario.teacher).start())) == (
         start_round == 0
     )
-
-
-# Witnessing
-
-
-def test_invalid_targets_are_refused_once_and_their_teacher_is_reported() -> None:
-    scenario = Scenario()
-    witness = scenario.seen_by(scenario.witness)
-    witness.start()
-    polled = [
-        *witness.receive(scenario.targets),
-        *witness.receive(scenario.targets),
-        *witness.wait(3 * ATTEST_TIMEOUT_MS),
-    ]
-    assert of_kind(FetchTargets, polled) == [FetchTargets(scenario.targets, is_needed=False)]
-    effects = witness.handle(BlobRefused(scenario.targets, REASON))
-    commitment: Commitment = scenario.targets.message
-    expected = Refusal(
-        commitment.epoch, commitment.round, commitment.batch, scenario.teacher, commitment.blob_hash
-    )
-    assert published(Refusal, effects) == [expected]
-    fault = f"round {scenario.opened.round}: targets for batch {commitment.batch}: {REASON}"
-    assert of_kind(Report, effects) == [Report(events.PeerFaulted(scenario.teacher, fault))]
-    later = [*witness.receive(scenario.targets), *witness.wait(3 * ATTEST_TIMEOUT_MS)]
-    assert of_kind(FetchTargets, later) == []
-    assert published(Refusal, later) == []
-    assert expected in repeated(Refusal, later), "it may have been lost"
-
-
-def test_valid_targets_cause_no_statement_or_event() -> None:
-    scenario = Scenario()
-    witness = scenario.seen_by(scenario.witness)
-    witness.start()
-    witness.receive(scenario.targets)
-    effects = [*witness.handle(BlobHeld(scenario.targets)), *witness.receive(scenario.targets)]
-    assert of_kind(Send, effects) == []
-    assert of_kind(Report, effects) == []
-    assert of_kind(FetchTargets, [*effects, *witness.wait(3 * ATTEST_TIMEOUT_MS)]) == []
-
-
-def test_only_named_teachers_compare_each_others_targets() -> None:
-    teachers = tuple(identity(subject).peer_id for subject in (1, 2))
-    scenario = Scenario(dict.fromkeys(range(1, 5), 0), distillation={"teachers": teachers})
-    other = next(peer for peer in teachers if peer != scenario.teacher)
-    compare = CompareTargets(scenario.targets.sender, scenario.targets.message)
-    for subject, expected in ((other, [compare]), (scenario.student, [])):
-        peer = scenario.seen_by(subject)
-        effects = [
-            *peer.start(),
-            *peer.receive(scenario.targets),
-            *peer.handle(BlobHeld(scenario.targets)),
-        ]
-        assert of_kind(CompareTargets, effects) == expected
-
-
-def test_missing_targets_are_retried_and_blame_no_peer() -> None:
-    scenario = Scenario()
-    witness = scenario.seen_by(scenario.witness)
-    witness.start()
-    witness.receive(scenario.targets)
-    effects = witness.handle(BlobMissing(scenario.targets))
-    assert of_kind(Send, effects) == []
-    assert of_kind(Report, effects) == []
-    assert FetchTargets(scenario.targets, is_needed=False) in witness.wait(ATTEST_TIMEOUT_MS)
-    assert published(Refusal, witness.handle(BlobRefused(scenario.targets, REASON)))
-
-
-def test_witness_that_refused_targets_does_not_wait_for_their_student() -> None:
-    scenario = Scenario()
-    witness = scenario.seen_by(scenario.witness)
-    witness.start()
-    others = [slot for slot in scenario.opened.slots if slot.trainer != scenario.student]
-    for slot in others:
-        made = scenario.world.sign(
-            slot.trainer, make_commitment(scenario.world.state, scenario.opened, slot)
-        )
-        effects = witness.handle(BlobHeld(made))
-        assert published(Attestation, effects) == []
-    witness.receive(scenario.targets)
-    (attestation,) = published(Attestation, witness.handle(BlobRefused(scenario.targets, REASON)))
-    assert {blob.batch for blob in attestation.blobs} == {slot.batch for slot in others}
-
-
-def test_only_witnesses_fetch_and_only_assigned_targets() -> None:
-    scenario = Scenario(MANY, **FEW_SEATS)
-    bystander, teacher, witness = map(
-        scenario.seen_by, (scenario.bystander, scenario.teacher, scenario.witness)
-    )
-    for subject in (bystander, teacher, witness):
-        subject.start()
-    effects = bystander.receive(scenario.targets)
-    effects += teacher.receive(scenario.targets)  # it would name itself
-    others = [
-        scenario.commit(by=scenario.student),
-        scenario.commit(by=scenario.bystander),
-        scenario.commit(batch=BatchInterval(900, 908)),
-        scenario.commit(round=RoundIndex(3)),
-        scenario.commit(epoch=7),
-    ]
-    for other in others:
-        effects += witness.receive(other)
-    assert of_kind(FetchTargets, effects) == []
-    assert of_kind(FetchTargets, witness.receive(scenario.targets)) != []
-
-
-def test_no_targets_are_fetched_before_distillation_begins() -> None:
-    scenario = Scenario(distillation={"start_round": 5})
-    witness = scenario.seen_by(scenario.witness)
-    effects = [*witness.start(), *witness.receive(scenario.targets)]
-    assert of_kind(FetchTargets, effects) == []
-
-
-def test_student_outside_the_committee_reports_but_signs_no_refusal() -> None:
-    drawn = (Scenario(MANY, run={"seed": seed}, **FEW_SEATS) for seed in range(100))
-    scenario = next(case for case in drawn if case.student not in case.opened.committee)
-    student = scenario.seen_by(scenario.student)
-    student.start()
-    student.receive(scenario.targets)
-    effects = student.handle(BlobRefused(scenario.targets, REASON))
-    assert len(of_kind(Report, effects)) == 1
-    assert published(Refusal, effects) == []
-
-
-def test_a_closed_round_is_forgotten() -> None:
-    scenario = Scenario()
-    witness = scenario.seen_by(scenario.witness)
-    witness.start()
-    witness.receive(scenario.targets)
-    witness.follow()
-    effects = witness.handle(BlobRefused(scenario.targets, REASON))
-    assert of_kind(Report, effects) == []
-    assert published(Refusal, effects) == []
-    assert of_kind(FetchUpdate, effects) == []

@@ -28,7 +28,6 @@ class TrainerTimeline:
             members={"max_missed_rounds": 100},
             rounds={"epoch_s": 1e6},
             optimizer={"name": "adamw"},
-            committee={"audit_interval_rounds": WINDOW},
         )
         self.world = World.start(config, 4)
         self.world.run_until(Phase.TRAIN)

@@ -15,7 +15,7 @@ from psyche_p2p.member.effects import (
     Send,
     Train,
 )
-from psyche_p2p.wire import Attestation, Commitment, Phase, Proposal, Refusal, Vote
+from psyche_p2p.wire import Attestation, Commitment, Phase, Proposal, Vote
 from psyche_p2p.wire.messages import WarmupDone
 from tests.support.coordinator.world import make_config
 from tests.support.member.follower import of_kind
@@ -88,7 +88,7 @@ def follows_from(state: State, message: Any) -> bool:
     match message:
         case Vote() | Proposal():
             return bool(message.height == state.height + 1)
-        case Commitment() | Refusal():
+        case Commitment():
             return message.round in {opened.round for opened in state.open_rounds}
         case Attestation():
             is_final = state.phase is Phase.COOLDOWN and message.round == state.next_round

@@ -26,7 +26,7 @@ from tests.support.coordinator.world import (
 )
 from tests.support.member.follower import Follower, in_training, of_kind, published, repeated
 
-CONFIG = make_config()
+CONFIG = make_config(committee={"audit_fraction": 0.0})  # audits would hold up the end
 TIERS = {1: 0, 2: 0, 3: 0, 4: 0}
 ME, NEWCOMER = identity(1).peer_id, identity(30)
 
@@ -213,12 +213,14 @@ def test_stalled_cooldown_triggers_a_recount_that_is_published() -> None:
     (request, *_) = of_kind(RecountParameters, member.wait(2 * REPEAT_MS))
     assert request == RecountParameters(state.epoch, Tier(0), state.closed_count)
     roots = param_roots(state.closed_count)
-    (recount,) = published(Recount, member.handle(ParametersRecounted(state.epoch, roots)))
+    (recount,) = published(
+        Recount, member.handle(ParametersRecounted(state.epoch, state.closed_count, roots))
+    )
     assert recount == recount_statement(state, roots)
     later = member.wait(2 * RECOUNT_AFTER_MS)
     assert repeated(Recount, later)
     assert of_kind(RecountParameters, later) == [], "it has been done"
-    stale = ParametersRecounted(EpochIndex(state.epoch - 1), roots)
+    stale = ParametersRecounted(EpochIndex(state.epoch - 1), state.closed_count, roots)
     assert published(Recount, member.handle(stale)) == []
 
 
