@@ -26,6 +26,8 @@ from psyche_p2p.train.step import pack_stripe
 FAR = 10.0
 """The largest distance reported, which is also that of a header that contradicts the log."""
 _BLOCK_FLOOR = 0.1  # of the mean squared norm of a block
+_SIGN_GAIN = math.pi / 2
+"""Signs show only 2 / pi of a small error's square, for Gaussian values; a grid shows all of it."""
 
 
 def measure_distance(
@@ -60,4 +62,5 @@ def _compare_blocks(
         for part_bk in (theirs.expand() - values_bk, rounded_bk - values_bk, values_bk)
     )
     # a value that is closer than its rounding must not make up for another's error
-    return np.stack((np.maximum(error_bk - rounding_bk, 0).sum(1), squares_bk.sum(1)))
+    excess_b = np.maximum(error_bk - rounding_bk, 0).sum(1)
+    return np.stack((excess_b * (_SIGN_GAIN if theirs.bits == 1 else 1), squares_bk.sum(1)))

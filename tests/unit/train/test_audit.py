@@ -23,8 +23,12 @@ from psyche_p2p.ids import BatchInterval, RoundIndex
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients
 from psyche_p2p.model.nn.transformer import Transformer, initial_model
+from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.train import gradients
 from psyche_p2p.train.audits import replay
+from psyche_p2p.train.audits.distance import measure_distance
 from psyche_p2p.train.audits.precision import TEST_ROUNDS
 from psyche_p2p.train.audits.replay import MIN_LIMIT, AuditExecutor
 from psyche_p2p.train.devices import memory
@@ -40,6 +44,7 @@ from psyche_p2p.train.ipc.messages import (
 )
 from psyche_p2p.train.ipc.rounds import make_commitment, read_update
 from psyche_p2p.train.state import open_beside
+from psyche_p2p.train.step import quantize_update
 from psyche_p2p.train.targets_io import seal_targets
 
 pytestmark = pytest.mark.slow
@@ -83,6 +88,20 @@ def test_honest_work_passes_and_other_samples_fail(tmp_path: Path, name: str, bi
     least = 4 if (name, bits) == ("adamw", 1) else 1  # similar gradients have nearly equal signs
     for count in (least, SAMPLES):
         assert run.audit(1, run.train_on_other_samples(1, count)).outcome == "fail", count
+
+
+@pytest.mark.parametrize("bits", [1, 2, 4])
+@pytest.mark.parametrize("error", [0.05, 0.3])
+def test_distance_is_the_error_before_rounding_whatever_the_bits(bits: int, error: float) -> None:
+    model, generator = make_config("adamw").model, torch.Generator().manual_seed(0)
+    exact, noisy = {}, {}
+    for name, shape in parameter_shapes(model).items():
+        exact[name], noise = torch.randn(2, *shape, generator=generator)
+        noisy[name] = exact[name] + error * noise
+    stripes = list_stripes(model)
+    parts = quantize_update(noisy, stripes, UNIVERSAL, bits, math.inf)
+    distance = measure_distance(zip(stripes, parts, strict=True), exact, UNIVERSAL)
+    assert distance == pytest.approx(error, rel=0.1)
 
 
 @each_optimizer
