@@ -18,6 +18,7 @@ PAIR = Schedule(
     links=LinkModel(latency_ms=20, jitter_ms=5),
     speeds=(SPEED,) * 2,
     samples=BATCH,
+    audit_fraction=0.25,
 )
 
 

@@ -123,11 +123,11 @@ class Defect:
 def _pay() -> None:
     kinds = (OrderKind.AMEND, OrderKind.PAY, OrderKind.REPEAT) * 4
     orders = tuple((1000 * second, kind) for second, kind in enumerate(kinds, 1))
-    _simulate(seeds=1, rounds=12, orders=orders)
+    _simulate(seeds=1, rounds=12, orders=orders, audit_fraction=0.0)
 
 
 def _rewind() -> None:
-    _simulate(seeds=1, peers=1, rounds=48, orders=((20_000, OrderKind.REWIND),))
+    _simulate(seeds=1, peers=1, rounds=48, batch_ms=500, orders=((20_000, OrderKind.REWIND),))
 
 
 def _rewind_once(settled: State) -> State:

@@ -70,7 +70,7 @@ def test_joining_peer_that_no_voter_can_audit_stays_on_probation() -> None:
 @pytest.mark.parametrize("founders", [2, 4])
 def test_sybil_keys_that_fake_their_work_are_never_aggregated_and_never_vote(founders: int) -> None:
     """Two founders are too few to convict a key, and need not: probation fails closed."""
-    world = play(founders, 6, 60, Attack.FALSE_WORK)
+    world = play(founders, 6, 80, Attack.FALSE_WORK)
     states, honest = world.peers[0].disk.states, set(map(world.peer_id, range(founders)))
     closed = {settled for state in states for settled in state.closed_rounds}
     assert len({update.trainer for settled in closed for update in settled.probation}) >= 4

@@ -26,9 +26,9 @@ def list_first_group(schedule: Schedule) -> list[int]:
     return [world.index_of(seat) for seat in world.peers[0].state.open_rounds[0].groups[0].seats]
 
 
-def conspire(count: int, *attacks: Attack, peers: int = 10) -> Schedule:
+def conspire(count: int, *attacks: Attack, rounds: int = 4) -> Schedule:
     """Make the first seats of the first group Byzantine."""
-    schedule = replace(CALM, peers=peers)
+    schedule = replace(CALM, peers=10, rounds=rounds)
     return replace(
         schedule, byzantine=tuple((seat, attacks) for seat in list_first_group(schedule)[:count])
     )
@@ -49,7 +49,7 @@ def test_attackers_in_one_group_change_no_sum_and_get_no_member_dropped(attack: 
 
 
 def test_false_receipts_for_withheld_pieces_void_a_shard_and_cost_the_seats() -> None:
-    world = play(replace(conspire(3, Attack.FALSE_RECEIPT, Attack.WITHHELD_PIECES), rounds=6))
+    world = play(conspire(3, Attack.FALSE_RECEIPT, Attack.WITHHELD_PIECES, rounds=6))
     assert 0 < world.shards.counts["void shards"] <= 3
     assert world.peers[0].state.closed_rounds[-1].void_shards == ()
 

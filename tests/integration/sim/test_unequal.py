@@ -25,7 +25,8 @@ def play(
         1, len(speeds), 28, LINKS, speeds=speeds, samples=samples, has_delegates=is_delegate
     )
     if claim:
-        schedule = replace(schedule, newcomers=1, claimed_speeds=(*speeds[:-1], claim))
+        claims = (*speeds[:-1], claim)
+        schedule = replace(schedule, newcomers=1, claimed_speeds=claims, audit_fraction=0.5)
     world = World(schedule)
     result = world.run(600_000)
     assert (result.violations, result.is_finished) == ((), True)

@@ -1,6 +1,6 @@
 """Measure the held-out loss increase from Sybil keys in an open run with four honest peers.
 
-The simulator plays the run, so the real coordinator gives out slots, orders audits and accepts
+The simulator plays the run, so the real coordinator gives out slots, logs audits and accepts
 updates. Its log is then trained in one process with the real optimizer and aggregator: honest peers
 train their batches, and every accepted update of a key is an attack at the norm bound.
 
@@ -41,7 +41,7 @@ from psyche_p2p.wire.records import ClosedRound
 HONEST, MAX_COST = 4, 0.01
 _SAMPLES, _HELDOUT_SAMPLES = 8, 256
 _PROBATION_ROUNDS = 48
-"""Enough for a key to enter, wait for its trial, train it and be audited."""
+"""Enough for a key to enter and be passed, where audits get half of the time."""
 _SHRINKING_ROUNDS = 2
 """The last rounds of a token budget, which are left out: they may have no room for a key."""
 _MODEL = ModelConfig(
@@ -94,6 +94,7 @@ def play(seed: int, rounds: int, keys: int, *, is_patient: bool = False) -> Log:
         if is_patient
         else tuple((key, (Attack.FALSE_WORK,)) for key in range(HONEST, peers)),
         newcomers=keys,
+        audit_fraction=0.5,
     )
     world = World(schedule)
     result = world.run(30_000 * schedule.rounds)

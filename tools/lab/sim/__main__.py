@@ -175,7 +175,10 @@ def _search(seeds: range, draw: Callable[[int], Schedule], kind: str) -> int:
 
 def _find_features(world: World, result: Result) -> dict[str, int]:
     """Return 1 for each thing that really happened in a run, and 0 for the others."""
-    monitor, rewinds = world.monitor, max((peer.state.rewinds for peer in world.peers), key=len)
+    monitor, rewinds = (
+        world.monitor,
+        max((peer.state.rewinds for peer in world.peers), key=len, default=()),
+    )
     features = {
         "finished": result.is_finished,
         "with a conviction": monitor.convicts,
