@@ -331,6 +331,8 @@ class RunHistory:
 
     def _on_rewound(self, rewound: Rewound) -> None:
         """Forget what was measured of the discarded weights."""
+        if rewound.round < self.rounds_closed:
+            return  # the block log is being replayed
         kept = self.resume_from(rewound.to_round)
         self.loss, self.heldout, self.general = kept.loss, kept.heldout, kept.general
         self.samples, self.checkpoint = kept.samples, None

@@ -8,7 +8,7 @@ from functools import partial
 
 from psyche_p2p.config import LoRAConfig, ModelConfig, RunConfig
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.coordinator.planner import MIN_ROUNDS
+from psyche_p2p.coordinator.planner import MIN_ROUNDS, find_max_growth
 from psyche_p2p.data.samples import SampleSource, SlotSamples
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.hf_decoder import read_hf_config
@@ -28,9 +28,9 @@ from psyche_p2p.text import round_off, show_duration
 
 _HELPFUL = 1.15
 """A speedup below this is within the error of the prediction."""
-_FASTER_LINK, _SHARP_STEPS, _CALM_STEPS = 32, 128
+_SHARP_STEPS, _CALM_STEPS = 32, 128
 """The most local steps that audits can follow; the latter if rate times width is at most 1."""
-_LARGER = 10, 4
+_FASTER_LINK, _LARGER = 10, 4
 _LORA_SAMPLE_COST = 2 / 3  # the frozen weights get no gradient
 _SHORTER_MINUTES = (60, 10)
 _STEP_BYTES, _WORTHWHILE = 50_000_000, 0.9
@@ -143,7 +143,7 @@ def _list_remedies(config: RunConfig, planner: Planner) -> Iterator[tuple[str, P
 def _describe_audits(config: RunConfig) -> Iterator[tuple[str, str]]:
     """Warn if local steps amplify rounding until honest replays diverge."""
     rules, width = rules_of(config), config.model.hidden_size
-    most = rules.local_steps * rules.max_growth if rules.has_local_steps else 1
+    most = rules.local_steps * find_max_growth(rules) if rules.has_local_steps else 1
     sharp = _CALM_STEPS if config.schedule.learning_rate * width <= 1 else _SHARP_STEPS
     if rules.audit_permille and most > sharp:
         when = "" if rules.local_steps > sharp else " if a slow link makes rounds grow so far"

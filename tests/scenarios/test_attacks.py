@@ -24,7 +24,7 @@ from psyche_p2p.errors import (
 from psyche_p2p.wire.commands import Admit
 from tests.support.cli.shell import run
 
-_AUDITED = ("committee.audit_interval_rounds=4", "committee.audit_fraction=1")
+_AUDITED = "committee.audit_fraction=0.5"
 
 
 def test_peer_that_serves_corrupted_blobs_is_dropped(world: World) -> None:
@@ -88,47 +88,25 @@ def test_dropped_member_gets_back_in_through_a_crowd_of_sybils(world: World) -> 
 
 
 @pytest.mark.slow
-def test_teacher_with_invalid_targets_is_dropped_and_its_students_are_not(world: World) -> None:
-    taught = ("distillation.enabled=true", "distillation.start_round=3")
-    *honest, attacker = start_with_attacker(world, (0, 1, 1, 0), *taught)
-    attacker.attack(Attack.BAD_TEACHER)
-    until_accused(world, attacker, "of the probability")  # by each witness
-    until_accused(world, attacker, "3 witnesses refuse its targets")  # and by a block
-    world.until(lambda: list_dropped(world))
-    world.until_training(*honest)
-    assert list_dropped(world) == [attacker]
-
-
-@pytest.mark.slow
-def test_trainer_that_negates_its_updates_counts_until_it_is_convicted(world: World) -> None:
-    *_, attacker = start_with_attacker(world, (0, 0, 0, 1, 1), *_AUDITED)
-    attacker.attack(Attack.NEGATED)
-    world.until_training(attacker)
-    with pytest.raises(Rejected):
-        world.until_exit(attacker)
-    until_accused(world, attacker, "re-executed its work from round")
-    world.expect_one_root()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("attack", [Attack.OLD_WORK, Attack.FALSE_PREVIOUS], ids=lambda a: a.value)
-def test_valid_but_false_gradient_fails_an_audit(world: World, attack: Attack) -> None:
+def test_valid_but_old_gradient_fails_an_audit(world: World) -> None:
     fixed = "optimizer.bits=4"  # at another width, an old update would be invalid
-    founder, attacker = start_with_attacker(world, (0, 0), *ADAMW, *_AUDITED, fixed)
+    founder, attacker = start_with_attacker(world, (0, 0), *ADAMW, _AUDITED, fixed)
     world.until(lambda: founder.seen(events.Audited, verdict="pass"))
-    attacker.attack(attack)
+    attacker.attack(Attack.OLD_WORK)
     world.until(lambda: founder.seen(events.Audited, verdict="fail"))
 
 
 @pytest.mark.slow
-def test_trainer_on_other_text_stays_among_three_and_fails_the_audit_command(
+def test_trainer_on_other_text_stays_if_audits_only_report_and_fails_the_audit_command(
     world: World, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    founder, other, attacker = start_with_attacker(world, (0, 0, 0), *_AUDITED)
+    reported = 'committee.audit_action="report"'
+    founder, other, attacker = start_with_attacker(world, (0, 0, 0), _AUDITED, reported)
     attacker.attack(Attack.OTHER_TEXT)
     world.until(lambda: all(m.seen(events.Audited, verdict="fail") for m in (founder, other)))
     world.pass_rounds(8)
     assert not founder.seen(events.MemberChanged, what="ejected")
+    assert not founder.seen(events.Rewound)
     assert run("audit", "--home", founder.options.home, "--json") == ExitCode.INVALID
     rows = map(json.loads, capsys.readouterr().out.splitlines())
     assert [row["peer"] for row in rows if row["passed"] is False] == [attacker.id]

@@ -65,7 +65,7 @@ def test_diverging_run_stops_with_advice_and_its_best_checkpoint(
     for machine in machines:
         result = world.until_exit(machine)
         with pytest.raises(LossDiverged, match=f"({cause}).*run create --learning-rate"):
-            raise result.divergence
+            raise result.failure
         written = {event.param_round for event in machine.seen(events.CheckpointWritten)}
         losses = {rounds: loss for rounds, loss in curve(machine).items() if rounds in written}
         assert losses[result.rounds] == min(losses.values()) < curve(machine)[0]

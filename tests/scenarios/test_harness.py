@@ -21,8 +21,7 @@ from psyche_p2p.errors import (
 def play(seed: int) -> str:
     """Return the trace of a run with loss, audits, a kill and a return."""
     with open_world(seed) as world:
-        audited = ("committee.audit_interval_rounds=4", "committee.audit_fraction=1")
-        founder, victim, _ = start_run(world, (0, 0, 1), *ADAMW, *audited)
+        founder, victim, _ = start_run(world, (0, 0, 1), *ADAMW, "committee.audit_fraction=0.5")
         founder.link.loss = 0.05
         world.until_round(3)
         victim.kill()

@@ -21,11 +21,8 @@ from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.training.scheduler import MAX_REPLAYED_ROUNDS
 from tests.support.cli.shell import run
 
-_PRUNING = (
-    *SHORT_EPOCHS,
-    "committee.audit_interval_rounds=2",
-    "members.open=true",
-)
+_PRUNING = (*SHORT_EPOCHS, "members.open=true", "committee.audit_fraction=0")
+"""With audits, a peer keeps the blocks of more than a hundred rounds."""
 
 
 def test_late_joiner_downloads_the_weights_and_trains(world: World) -> None:
@@ -64,7 +61,7 @@ def test_joiner_trains_its_full_share_within_two_rounds_of_being_ready(
 
 @pytest.mark.slow
 def test_stranger_in_an_open_run_counts_only_after_its_probation(world: World) -> None:
-    (founder,) = start_run(world, [0], "members.open=true", "committee.audit_interval_rounds=4")
+    (founder,) = start_run(world, [0], "members.open=true", "committee.audit_fraction=0.25")
     world.until_round(0)
     stranger = world.add()
     stranger.start(bootstrap=(founder.address,))

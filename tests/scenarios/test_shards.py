@@ -152,13 +152,12 @@ def test_helpers_pass_audits(world: World, changes: tuple[str, ...], is_sharded:
     trainers = [world.add(helper=helper) for helper in helpers]
     if is_sharded:
         world.add(None)  # the fourth reducer
-    audited = ("committee.audit_fraction=1", "committee.audit_interval_rounds=4")
-    world.start_run(tiny_run(*changes, *audited, _SHARDED))
+    world.start_run(tiny_run(*changes, "committee.audit_fraction=0.5", _SHARDED))
 
     def list_audits() -> list[events.Audited]:
         return [audit for machine in trainers for audit in machine.seen(events.Audited)]
 
-    world.until(lambda: len({a.peer for a in list_audits() if a.rounds}) == 3)
+    world.until(lambda: len({a.peer for a in list_audits()}) == 3)
     world.expect_one_root()
     assert {audit.verdict for audit in list_audits()} == {"pass"}
     assert trainers[1].has_logged("as a helper 50%")

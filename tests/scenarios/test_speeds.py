@@ -54,11 +54,15 @@ def test_rounds_adapt_to_a_saturated_link_and_its_peer_stays(
     assert not list_dropped(world)
 
 
-def test_rounds_take_the_time_of_the_cost_model_since_transfers_overlap(world: World) -> None:
-    founder, _ = start_run(world, (0, 0), "optimizer.name=adamw")
+@pytest.mark.parametrize(("share", "rounds"), [(0, 6), (0.05, 32)])
+def test_rounds_take_the_time_of_the_cost_model_and_the_audits_since_transfers_overlap(
+    world: World, share: float, rounds: int
+) -> None:
+    changes = "optimizer.name=adamw", f"committee.audit_fraction={share}"
+    founder, _ = start_run(world, (0, 0), *changes)
     world.until_round(2)
     began_s = world.now_s
-    world.pass_rounds(6)
+    world.pass_rounds(rounds)
     compute_s = ROUND_TOKENS / 2 / founder.device.tokens_per_s + founder.device.step_s
-    assert (world.now_s - began_s) / 6 == pytest.approx(compute_s, rel=0.03)
+    assert (world.now_s - began_s) / rounds == pytest.approx(compute_s / (1 - share), rel=0.03)
     assert not founder.seen(events.RoundResized)

@@ -81,7 +81,7 @@ def test_zero_updates_count_and_are_no_copies(world: World, optimizer: tuple[str
     machines = [world.add() for _ in range(3)]
     for machine in machines:
         machine.turn_byzantine()
-    world.start_run(tiny_run(*optimizer))
+    world.start_run(tiny_run(*optimizer, "committee.audit_fraction=0"))  # the masks are faked
     world.until_round(0)  # they have counted the data's tokens
     for masked in (machines[1:], machines[:1]):
         for machine in masked:

@@ -86,12 +86,12 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
     rows = ((s.peer, names.get(s.peer, ""), f"{s.points:,}", s.amount) for s in statement.shares)
     columns = ("peer", "name", ">points", ">amount")
     print_sheets([Sheet(f"shares of {statement.amount}", columns, tuple(rows))], sys.stdout)
+    if unaudited:
+        click.echo(f"no other member has audited the work of {', '.join(unaudited)}")
     click.echo(
         f"for the points that vested from epoch {statement.since_epoch} to "
         f"{statement.until_epoch}, by the verified log up to block {statement.height}: {status}"
     )
-    if unaudited:
-        click.echo(f"no other member has audited the work of {', '.join(unaudited)}")
 
 
 def _mark_paid(target: RunTarget, statement: Statement) -> tuple[Envelope, str]:

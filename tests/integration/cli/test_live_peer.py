@@ -202,7 +202,9 @@ def test_ctrl_c_while_the_trainer_loads(moment: str, tmp_path: Path) -> None:
     assert "Traceback" not in stderr
 
 
-def test_owner_invites_pauses_pays_amends_and_resumes(tmp_path: Path, capsys: Capture) -> None:
+def test_owner_invites_pauses_pays_amends_rewinds_and_resumes(
+    tmp_path: Path, capsys: Capture
+) -> None:
     """Over IPv6 alone, if this machine has it."""
     has_ipv6 = can_listen(parse_listen("::1").multiaddrs)
     with founding(tmp_path, trainers=1, listen="::1" if has_ipv6 else "127.0.0.1") as founder:
@@ -232,11 +234,16 @@ def test_owner_invites_pauses_pays_amends_and_resumes(tmp_path: Path, capsys: Ca
         spent = max(event.tokens for event in recorded if isinstance(event, RoundClosed))
         tokens = spent + 8 * make_config().round_tokens
         run_json(capsys, "run", "amend", "--tokens", tokens, "--learning-rate", 2**-16, *remote)
+        ban = ("run", "ban", OUTSIDER, *remote, "--failed-round")
+        assert run(*ban, status["round"]) == ExitCode.REJECTED, "that round is not closed"
+        assert run_json(capsys, *ban, 0)["rewind_target"] is None, "it has never trained"
+        assert run_json(capsys, "run", "rewind", 1, *remote)["rewind_target"] == 1
         run_json(capsys, "run", "resume", *remote)
         printed, _ = founder.process.communicate(timeout=WAIT_S)
     assert f"psyche-peer generate {tmp_path} --prompt" in printed
     final = run_json(capsys, "log", "verify", founder.home)
     assert (final["phase"], final["total_tokens"]) == ("FINISHED", tokens)
     assert final["learning_rate"] == 2**-16
+    assert [old["to_round"] for old in run_json(capsys, "run", "status", *home)["rewinds"]] == [0]
     checked = run_json(capsys, "run", "payout", "--verify", statement, *home)
     assert checked["status"] == "PAID ALREADY, says the owner"

@@ -85,6 +85,26 @@ def test_forged_statement_is_refused_in_one_line(
     assert not list(finished.home.rglob("*.receipt"))
 
 
+def test_statement_with_a_repeated_key_is_refused(
+    finished: StoppedRun, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Python keeps the last value, which is true, but the payer's tool may keep the first."""
+    text = Path("statement.json").read_text()
+    Path("statement.json").write_text(text.replace('"peer":', '"amount": "99", "peer":', 1))
+    assert verify_elsewhere() == ExitCode.INVALID
+    assert "repeats a key" in capsys.readouterr().err
+
+
+def test_trainers_without_a_pass_are_named(
+    finished: StoppedRun, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert finished.call("payout", "--amount", 7, "--json") == ExitCode.OK
+    printed = json.loads(capsys.readouterr().out)
+    assert printed["unaudited"] == sorted(share["peer"] for share in printed["statement"]["shares"])
+    assert finished.call("payout", "--amount", 7) == ExitCode.OK
+    assert f"audited the work of {printed['unaudited'][0]}" in capsys.readouterr().out
+
+
 def test_only_a_receipt_of_the_owner_counts(
     finished: StoppedRun, capsys: pytest.CaptureFixture[str]
 ) -> None:

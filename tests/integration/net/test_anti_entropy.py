@@ -20,7 +20,7 @@ from psyche_p2p.ids import (
 )
 from psyche_p2p.net.gossip.anti_entropy import MAX_BLOCKS_AT_ONCE, AntiEntropy
 from psyche_p2p.net.gossip.statement_pool import Frontier, StatementPool
-from psyche_p2p.wire import Attestation, AttestedBlob, Envelope, Refusal, open_envelope, seal
+from psyche_p2p.wire import Attestation, AttestedBlob, Envelope, open_envelope, seal
 from psyche_p2p.wire.requests import PullRequest, StatementSet, Topic
 from tests.support.net.builders import RUN, make_person
 from tests.support.net.gossip_world import FRONTIER, GossipWorld, count_held, make_statement
@@ -82,18 +82,6 @@ def test_exchange_leaves_both_with_the_union() -> None:
     assert count_held(ours) == count_held(theirs) == 9
     assert ours.digest() == theirs.digest()
     assert ours.differing(theirs.digest()).sets == ()
-
-
-def test_lost_refusal_is_recovered() -> None:
-    ours, theirs = make_pool(), make_pool()
-    mark = BlobHash(b"t" * 32)
-    refusal = Refusal(EpochIndex(1), RoundIndex(7), BatchInterval(0, 8), BOB.peer_id, mark)
-    assert ours.accept(seal(refusal, RUN, ALICE))
-    (request,) = theirs.differing(ours.digest()).sets
-    assert request.topic is Topic.REFUSALS
-    for raw in ours.lacking(theirs.differing(ours.digest())):
-        assert theirs.accept(raw)
-    assert theirs.digest() == ours.digest()
 
 
 def test_duplicate_statement_is_held_and_reported_once() -> None:

@@ -17,14 +17,13 @@ from psyche_p2p.coordinator import (
     apply,
     compute_block_hash,
     decode_command,
-    encode_command,
     proposer_at,
 )
 from psyche_p2p.coordinator.log_format import encode_log_head
 from psyche_p2p.errors import ExitCode, StorageError
 from psyche_p2p.ids import Signature, Tier, View, short_id
 from psyche_p2p.wire import Block, DecidedBlock, encode_frame
-from psyche_p2p.wire.commands import CloseRound, OpenEpoch, RefusedTargets
+from psyche_p2p.wire.commands import CloseRound, OpenEpoch
 from tests.support.coordinator.recorded import JOINS, Recorded, certify
 from tests.support.coordinator.world import World, make_config
 
@@ -91,16 +90,6 @@ def test_broken_pipe_is_not_an_error(tmp_path: Path) -> None:
     found = subprocess.run(command, stdout=writing, stderr=subprocess.PIPE, check=False)
     os.close(writing)
     assert (found.returncode, found.stderr) == (0, b"")
-
-
-def test_show_lists_refused_teacher_targets(tmp_path: Path) -> None:
-    block, certificate = RECORDED.decided[2].block, RECORDED.decided[2].certificate
-    close = decode_command(block.commands[0])
-    assert isinstance(close, CloseRound)
-    refused = RefusedTargets(close.contributions[1], ())
-    told = replace(block, commands=(encode_command(replace(close, refused=(refused,))),))
-    path = RECORDED.write(tmp_path / "run.log", changed(2, DecidedBlock(told, certificate)))
-    assert "CloseRound 0, targets of slot 1 refused" in run("show", path).output
 
 
 def changed(index: int, decided: DecidedBlock) -> list[DecidedBlock]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -14,12 +15,14 @@ import pytest
 from psyche_p2p.cli import network
 from psyche_p2p.cli.network import find_lan_run, find_run
 from psyche_p2p.cli.run.report import report_run, run_sheets
+from psyche_p2p.coordinator.membership import with_accounts
 from psyche_p2p.errors import ExitCode, Unavailable
 from psyche_p2p.events import Evaluated, Invited, Stopped
-from psyche_p2p.ids import Height, RunId
+from psyche_p2p.ids import Height, RoundIndex, RunId, Tier, short_id
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.observe.event_log import EventLog
-from psyche_p2p.wire import Phase
+from psyche_p2p.wire import Phase, Verdict
+from psyche_p2p.wire.records import Accusation, RewindRound
 from tests.support.cli import shell
 from tests.support.coordinator.recorded import Recorded
 from tests.support.coordinator.world import World, identity, make_config
@@ -150,12 +153,6 @@ def test_report_lists_member_status_voting_rights_tier_and_points() -> None:
     facts, members = run_sheets(report)
     assert {("rounds settled", "3"), ("tokens trained", "9,216 of 61,440")} <= set(facts.rows)
     assert members.rows[0][1:6] == ("", "active", "yes", "0", "trainer+witness")
-    assert members.rows[0][-1] == ""
-    report["members"][0]["failed_audit"] = True
-    report["members"][1]["false_accusations"] = 2
-    _, members = run_sheets(report)
-    audit_results = [row[-1] for row in members.rows]
-    assert audit_results == ["fail", "2 false accusations", ""]
     slow, _ = run_sheets(report | {"growth": 4})
     added = ("round size", "4 times the configured size, to wait less")
     assert set(slow.rows) - set(facts.rows) == {added}
@@ -164,6 +161,29 @@ def test_report_lists_member_status_voting_rights_tier_and_points() -> None:
     assert set(with_losses.rows) - set(facts.rows) == {
         ("training loss", "2.500 in round 3, as reported"),
         ("held-out loss", "2.750 after 2 rounds, as reported"),
+    }
+
+
+def test_report_shows_audits_accusations_and_rewinds() -> None:
+    config = make_config()
+    world = World.start(config, 3)
+    world.run_until(Phase.TRAIN, rounds=3)
+    proven, convict, accused = (replace(a, is_proven=False) for a in world.state.accounts)
+    marked = replace(proven, is_proven=True), replace(convict, failed_round=RoundIndex(1))
+    state = replace(
+        with_accounts(world.state, (*marked, accused)),
+        accusations=(Accusation(Verdict(accused.peer, RoundIndex(2), Tier(0)), (proven.peer,)),),
+        rewinds=(RewindRound(RoundIndex(1), RoundIndex(0)),),
+        rewind_target=RoundIndex(0),
+    )
+    report = json.loads(json.dumps(report_run(config, state, {})))
+    audits = {row["peer"]: row["audit"] for row in report["members"]}
+    assert audits == {proven.peer: "pass", convict.peer: "fail", accused.peer: "not audited"}
+    assert set(run_sheets(report)[0].rows) >= {
+        ("accused", f"{short_id(accused.peer)}, of round 2, by 1 so far"),
+        ("rewound", "in round 1, to round 0"),
+        ("to be rewound", "to round 0 or before, as this epoch ends"),
+        ("rewind points", "0"),
     }
 
 

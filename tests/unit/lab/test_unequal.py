@@ -14,8 +14,8 @@ def test_ideal_round_uses_only_the_machines_that_help() -> None:
     assert compute_ideal_s(machines, 119) == 2.0
 
 
-@pytest.mark.parametrize("change", [{"audited_slowdown": 3.1}, {"dropped": 1}, {"audits": 0}])
+@pytest.mark.parametrize("change", [{"slowdown": 2}, {"dropped": 1}, {"audits": 0}])
 def test_slow_rounds_drops_and_missing_audits_fail_the_check(change: dict[str, int]) -> None:
-    good = PacedRun(3.0, 1.05, 2.05, (60, 1), dropped=0, audits=3)
+    good = PacedRun(3.0, 1.1, (60, 1), dropped=0, audits=3)
     assert not list(good.find_misses())
     assert len(list(replace(good, **change).find_misses())) == 1  # type: ignore[arg-type]

@@ -87,7 +87,9 @@ class Harness:
             if not task.cancel():
                 task.result()
 
-    async def pass_turns(self, count: int, *, closes: int = 0, every_s: float = 4 * ROUND_S) -> None:
+    async def pass_turns(
+        self, count: int, *, closes: int = 0, every_s: float = 4 * ROUND_S
+    ) -> None:
         """Offer routine turns, each after `closes` more rounds."""
         for _ in range(count):
             self.close_rounds(closes)

@@ -513,9 +513,7 @@ def test_closed_round_fetches_only_its_accepted_updates(tmp_path: Path) -> None:
         contributions = harness.open(print)
         accepted = harness.update_request(harness.update())
         contributions.start_check(accepted)
-        contributions.start_check(
-            FetchTargets(harness.committed(harness.targets()))
-        )
+        contributions.start_check(FetchTargets(harness.committed(harness.targets())))
         checks = [task for task in asyncio.all_tasks() if task.get_name() == "check-contribution"]
         ended = []
         for before in (harness.opened.round, harness.opened.round + 1):

@@ -77,7 +77,7 @@ def test_event_names_are_stable() -> None:
         "finished", "former_points",
         "idle", "invited", "join_refused", "member", "members", "metrics", "paths",
         "peer_fault", "phase", "received", "reduced", "restarted", "resynced",
-        "root_agreed",
+        "rewound", "root_agreed",
         "round_closed", "round_resized", "run_found", "sampled", "started", "stopped",
         "traffic", "trained", "weights_download_progress",
     ]  # fmt: skip

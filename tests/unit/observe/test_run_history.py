@@ -22,6 +22,7 @@ from psyche_p2p.events import (
     Received,
     Recorded,
     Restarted,
+    Rewound,
     RoundClosed,
     RunFound,
     Sampled,
@@ -166,12 +167,14 @@ def test_round_shows_late_missing_and_refused_updates() -> None:
 
 
 def test_only_failed_audits_are_shown_with_the_owners_remedy() -> None:
-    audits = [Audited(OTHER, 16, (19,), 0.5, 0.2, verdict, 1.0) for verdict in ("pass", "fail")]
+    passed = Audited(OTHER, 19, "update", 0.1, 0.2, "pass", 1.0)
+    audits = passed, replace(passed, verdict="abstain"), replace(passed, verdict="fail")
     seen = history_of(*resume(), *audits).run_history
     (notice,) = seen.notices
     assert (notice.peer, notice.what) == (OTHER, "failed an audit")
     *_, figure = describe_figures(seen)
-    assert (figure.tone, figure.note.endswith(f"run ban {OTHER}")) == ("bad", True)
+    assert figure.tone == "bad"
+    assert figure.note.endswith(f"run ban {OTHER} --failed-round 19")
 
 
 @pytest.mark.parametrize("lie", [math.nan, math.inf, 1e300, -1e300])
@@ -189,6 +192,17 @@ def test_replayed_block_log_changes_nothing() -> None:
     history_of(*again, history=history)
     assert history.run_history.loss.points() == before
     assert history.run_history.rounds_closed == 10
+
+
+def test_rewind_cuts_the_curves_once_even_if_the_block_log_is_replayed() -> None:
+    history, rewound = after(10), Rewound(10, 4, 4 * ROUND_TOKENS)
+    history_of(Evaluated(4, 7, 3.0), Evaluated(8, 7, 9.0), rewound, history=history)
+    seen = history.run_history
+    assert (seen.rounds_closed, seen.tokens) == (11, 4 * ROUND_TOKENS)
+    history_of(*round_events(11), Evaluated(12, 7, 2.0), rewound, history=history)
+    assert [point.round for point in seen.loss.points()] == [0, 1, 2, 3, 11]
+    assert [point.loss for point in seen.heldout[7].points()] == [3.0, 2.0]
+    assert seen.rounds_closed == 12
 
 
 def test_new_run_in_the_same_home_resets_the_history() -> None:

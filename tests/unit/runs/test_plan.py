@@ -117,3 +117,21 @@ def test_summary_suggests_lora_only_where_it_is_supported() -> None:
     smol, gpt2 = (make_run(name).model.pretrained for name in ("SmolLM2-135M", "distilgpt2"))
     assert "--lora-rank 8" in describe(pretrained=smol)
     assert "--lora-rank" not in describe(pretrained=gpt2)
+
+
+@pytest.mark.parametrize(
+    ("steps", "most", "rate", "line"),
+    [
+        (8, 32, 0.02, ""),
+        (8, 128, 0.001, ""),
+        (8, 128, 0.02, "blind beyond about 32 local steps if a slow link"),
+        (64, 64, 0.02, "blind beyond about 32 local steps;"),
+    ],
+)
+def test_summary_says_where_audits_are_blind(steps: int, most: int, rate: float, line: str) -> None:
+    planner = make_planner()
+    local = {"optimizer.local_steps": steps, "optimizer.max_local_steps": most}
+    run = {"optimizer.name": "muloco", "schedule.learning_rate": rate, "run.total_tokens": 10**9}
+    text = "\n".join(summarize(with_changes(planner.config, local | run), planner, None).lines)
+    assert line in text
+    assert ("blind" in text) == bool(line)

@@ -11,7 +11,7 @@ import torch
 
 from psyche_p2p.cli.run.result import conclude
 from psyche_p2p.config import LoRAConfig
-from psyche_p2p.errors import ExitCode, StorageError
+from psyche_p2p.errors import AuditFailed, ExitCode, StorageError
 from psyche_p2p.events import Evaluated
 from psyche_p2p.ids import RoundIndex
 from psyche_p2p.model.checkpoint.base_model import load_merged
@@ -71,6 +71,20 @@ def test_stopped_run_leaves_its_last_and_best_model(
         assert open_checkpoint(out / name).manifest == open_checkpoint(tmp_path / source).manifest
     list(export_result(replace(trained, best=None), out))
     assert sorted(path.name for path in out.iterdir()) == ["model", "report.html"]
+
+
+def test_result_names_unaudited_trainers_and_a_failed_audit(
+    trained: TrainedModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    trained.history.names[ME] = "anna"
+    conclude(replace(trained, unaudited=(ME,)), tmp_path / "events", tmp_path / "out")
+    assert "Not audited anna: no other member" in " ".join(capsys.readouterr().out.split())
+    conclude(
+        replace(trained, failure=AuditFailed("a cheat")), tmp_path / "events", tmp_path / "out"
+    )
+    printed = capsys.readouterr().out
+    assert printed.startswith("A trainer failed its audit. The result is from before its cheat")
+    assert "Resume" not in printed
 
 
 @pytest.mark.slow

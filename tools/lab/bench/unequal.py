@@ -21,20 +21,17 @@ from lab.trainer.options import TrainerOptions
 from psyche_p2p import events
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.config import load_run_config
-from psyche_p2p.config.schema import CommitteeConfig
 from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.observe.event_log import follow_events
 
 MAX_SLOWDOWN = 1.15
-_WINDOW = CommitteeConfig().audit_interval_rounds
 _SETTINGS = (
-    "committee.audit_fraction=1.0",
     "optimizer.name=adamw",
     "schedule.learning_rate=0.002",
     "rounds.cooldown_s=1",
     "model.num_layers=1",
 )
-"""Every round is audited, and has the one step that the ideal assumes. The model keeps the pace."""
+"""Every round has the one step that the ideal assumes. The model keeps the pace."""
 _MARGIN = 1.05
 """A round is this much longer than the slowest machine's one sample and step."""
 
@@ -64,20 +61,12 @@ class PacedRun:
     """The figures of a finished run, in which all peers reached the same parameter roots."""
 
     round_s: float
-    unaudited_slowdown: float
-    """The first window's time, divided by the least in which the machines could train it."""
-    audited_slowdown: float
-    """The slowdown of the later rounds, in which every window is audited."""
+    slowdown: float
+    """The rounds' time, divided by the least in which the machines could train them."""
     samples: tuple[int, ...]
     """Each machine's samples in accepted updates."""
     dropped: int
     audits: int
-
-    @property
-    def slowdown(self) -> float:
-        """The mean at the default audit fraction, which a short run draws too rarely to measure."""
-        share = CommitteeConfig().audit_fraction
-        return round((1 - share) * self.unaudited_slowdown + share * self.audited_slowdown, 3)
 
     def find_misses(self) -> Iterator[str]:
         if self.slowdown > MAX_SLOWDOWN:
@@ -127,17 +116,12 @@ def summarize(peers: Sequence[Peer], machines: Sequence[Machine]) -> PacedRun:
                 by_round[made.round] += made.batch_end - made.batch_start
                 by_peer[peer.number] += made.batch_end - made.batch_start
     waits = list_waits(peer.tally for peer in peers)
-
-    def compute_slowdown(*, is_audited: bool) -> float:
-        chosen = [wait for wait in waits if (wait.round > _WINDOW) is is_audited]
-        ideal_s = sum(compute_ideal_s(machines, by_round[wait.round]) for wait in chosen)
-        return round(sum(wait.seconds for wait in chosen) / ideal_s, 3) if chosen else math.nan
-
+    total_s = sum(wait.seconds for wait in waits)
+    ideal_s = sum(compute_ideal_s(machines, by_round[wait.round]) for wait in waits)
     changes = (event for event in peers[0].tally.noted if isinstance(event, events.MemberChanged))
     return PacedRun(
-        round_s=sum(wait.seconds for wait in waits) / len(waits),
-        unaudited_slowdown=compute_slowdown(is_audited=False),
-        audited_slowdown=compute_slowdown(is_audited=True),
+        round_s=total_s / len(waits),
+        slowdown=round(total_s / ideal_s, 3),
         samples=tuple(by_peer[peer.number] for peer in peers),
         dropped=sum(change.what in ("dropped", "ejected") for change in changes),
         audits=sum(
@@ -148,7 +132,7 @@ def summarize(peers: Sequence[Peer], machines: Sequence[Machine]) -> PacedRun:
 
 @click.command(epilog="Example: tools/bench unequal --mix 30:30:1 --check")
 @click.option("--mix", "mixes", multiple=True, default=("30:30:1", "30:1"), show_default=True)
-@click.option("--rounds", type=click.IntRange(2 * _WINDOW), default=100, show_default=True)
+@click.option("--rounds", type=click.IntRange(32), default=100, show_default=True)
 @click.option(
     "--sample-s",
     type=click.FloatRange(0, min_open=True),
@@ -169,8 +153,7 @@ def bench(
     """Compare the rounds of real, paced peers with the ideal, with audits on.
 
     The global batch is just large enough to give the slowest machine one sample. The ideal has no
-    audits, no communication and no idle machine. Every window is audited, and the slowdown is
-    the mean of rounds with and without audits, weighted by the default audit fraction.
+    audits, no communication and no idle machine.
     """
     stop_on_signals()
     misses = []
@@ -183,8 +166,7 @@ def bench(
             run = summarize(run_paced(machines, rounds, batch, seed, work), machines)
             details = {"mix": mix, "samples": run.samples, "audits": run.audits}
             report("unequal.round", round(run.round_s, 3), "s", **details)
-            parts = {"unaudited": run.unaudited_slowdown, "audited": run.audited_slowdown}
-            report("unequal.slowdown", run.slowdown, "", mix=mix, **parts)
+            report("unequal.slowdown", run.slowdown, "", mix=mix)
             report("unequal.dropped", run.dropped, mix=mix)
             misses += [f"{mix}: {miss}" for miss in run.find_misses()]
     if check and misses:

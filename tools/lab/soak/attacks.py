@@ -14,7 +14,8 @@ from lab.soak.waits import Wait
 _LEFT_OUT = {
     Attack.EQUIVOCATING_TRAINER,  # it would get the attacker ejected
     Attack.BAD_TEACHER,  # the soak has no teachers
-    Attack.RESAMPLED_ROLLOUTS,
+    Attack.FALSE_TARGETS,
+    Attack.FALSE_ACCUSER,  # nor audits
     Attack.HUGE_SCALES,  # to the protocol, these are like BEYOND_BOUND
     Attack.WRONG_BITS,
     Attack.WRONG_LENGTH,
