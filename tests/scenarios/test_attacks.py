@@ -50,7 +50,8 @@ def test_equivocation_ejects_and_takes_no_work_back(world: World) -> None:
 
 @pytest.mark.slow
 def test_copies_and_delays_drop_no_honest_peer(world: World) -> None:
-    *_, attacker = start_with_attacker(world, (0, 0, 0, 0), *ADAMW)
+    unaudited = "committee.audit_fraction=0"  # or the first copy that is drawn ends the attack
+    *_, attacker = start_with_attacker(world, (0, 0, 0, 0), *ADAMW, unaudited)
 
     def count_copies() -> int:
         return sum(attacker.id in c.trainers and c.accepted < 4 for c in world.rounds.values())
@@ -81,7 +82,7 @@ def test_dropped_member_gets_back_in_through_a_crowd_of_sybils(world: World) -> 
     attacker.attack(Attack.JOIN_FLOOD)
     victim.kill()
     world.until(lambda: victim in list_dropped(world))
-    world.pass_rounds(4)
+    world.until_round(12)  # the flood grows with every round
     assert sum(isinstance(command, Admit) for command in read_commands(founder)) >= 100
     victim.start()
     world.until_training(victim)
