@@ -90,7 +90,7 @@ def expect_run_targets(
     max_bytes: int | None = None,
     payload_hash: BlobHash | None = None,
 ) -> Expectation:
-    """Return the expectation that witnesses and the student check these targets against."""
+    """Return the expectation that a student and its auditor check these targets against."""
     samples = 0 if origin.batch is None else origin.batch.size
     positions = config.distillation.kept_positions(config.data.sequence_length)
     shape = (samples, positions, config.distillation.top_k)

@@ -275,7 +275,7 @@ class Replay:
 
 
 def _recall_command(state: TrainingState, work: Work, header: BlobHeader) -> Train:
-    """Return the command that the trainer had, with the teacher targets that witnesses verified."""
+    """Return the command that the trainer had, with the teacher targets that its header names."""
     closed, signed, teacher, previous = work.closed, header.targets_commitment, None, None
     if signed is not None:
         teacher = read_layout(state.store.read(signed.commitment.blob_hash)).header.producer

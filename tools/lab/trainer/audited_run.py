@@ -17,7 +17,7 @@ from lab.trainer.patch import Wrapper, wrap
 from psyche_p2p.blobs import Origin
 from psyche_p2p.blobs.shards import seal_sum
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
-from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits, needs_targets
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, Helper, RoundIndex, Signature, Tier
 from psyche_p2p.member.effects import MakeTargets
@@ -228,7 +228,7 @@ class AuditedRun:
         if looks_ahead and self.states[number].replica.rounds < index:
             own = self.closed[-1].accepted[number].blob_hash
             command = replace(command, previous=Previous(own, self._rate_bits))
-        if self._config.distillation.enabled and self.states[number].tier:
+        if needs_targets(self._config.distillation, command.round) and self.states[number].tier:
             made = self.trainers[0].make_targets(MakeTargets(_EPOCH, command.round, command.batch))
             command = self.teach(command, made.commitment)
         return command
