@@ -12,9 +12,12 @@ UPDATE_BITS = 2.15
 
 
 def test_all_to_all_rounds_take_as_long_as_the_uplink_needs() -> None:
-    """Each of 8 peers uploads 7 updates of 269 MB at 20 Mbit/s."""
-    figures = scale.measure(scale.Scenario(peers=8, batch_s=1, group_size=256))
-    assert figures.round_s == pytest.approx(7 * UPDATE_BITS * 1e9 / 20e6, rel=0.05)
+    """Each of 8 peers uploads 7 updates of 269 MB at 20 Mbit/s; one seed varies by 3%."""
+    runs = [
+        scale.measure(scale.Scenario(peers=8, batch_s=1, group_size=256, seed=s)) for s in range(3)
+    ]
+    figures, round_s = runs[0], sum(run.round_s for run in runs) / len(runs)
+    assert round_s == pytest.approx(7 * UPDATE_BITS * 1e9 / 20e6, rel=0.05)
     assert figures.sent_bits == pytest.approx(7 * UPDATE_BITS, rel=0.05)
     assert figures.blocks == 1
 
