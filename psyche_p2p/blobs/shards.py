@@ -182,7 +182,7 @@ def read_excerpt(excerpt: bytes, entry: PieceEntry, shard: Shard, place: int) ->
 
 
 def _draft(kind: BlobKind, origin: Origin, shard: Shard) -> BlobHeader:
-    header = draft_header(kind, replace(origin, batch=None, producer=None), ())
+    header = draft_header(kind, replace(origin, batch=None, producer=None, param_round=0), ())
     return replace(header, shard_count=shard.count, shard=shard.index)
 
 
