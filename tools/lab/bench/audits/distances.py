@@ -51,6 +51,8 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MAX_HONEST, MIN_REPLACED = 0.08, 0.3
 _BITS, _LENGTH, _RANK, _ADAPTER_STD = (1, 2, 4), 128, 8, 0.005
 _FP32, _BF16 = Participant(), Participant(Precision.BFLOAT16, noise=2e-4)
+_LOCAL_STEPS_RATE = 5e-3
+"""The default for this width. At 0.012 a first round of 16 steps is chaotic, and audits abstain."""
 _TWO_LAYERS = {"num_layers": 2}
 _EXPERTS = {"num_experts": 16, "experts_per_token": 2, "intermediate_size": 64}
 _DISTILLATION = {"enabled": True, "start_round": 0, "warmup_rounds": 1, "top_k": 9}
@@ -125,8 +127,9 @@ def _measure_pretrained(folder: Path, seed: int, *, has_lora: bool) -> Result:
 
 
 def _measure_local_steps(folder: Path, seed: int, steps: int) -> Result:
-    """Audit a round of one sample a step, and the same with 15 of 16 samples replaced."""
-    config = make_config("muloco", steps, model=SMALLEST_BF16, **_seeded(seed))
+    """Audit a first round of one sample a step, and the same with 15 of 16 samples replaced."""
+    schedule = {"learning_rate": _LOCAL_STEPS_RATE}
+    config = make_config("muloco", steps, model=SMALLEST_BF16, schedule=schedule, **_seeded(seed))
     run = AuditedRun(folder, config, (_BF16,), bits=2, samples=steps)
     run.play()
     honest, false = run.audit(), run.audit(0, run.train_on_other_samples(0, steps * 15 // 16))
@@ -210,7 +213,7 @@ def distances(seed: int, quick: bool, keep: Path | None, as_json: bool, check: b
     """Check that honest work is close to its replay, and work on other samples is not.
 
     SmolLM2-135M trains on eight samples in bf16, with LoRA and in full, at 1, 2 and 4 bits. A model
-    of 4.3M parameters takes 16 and 32 local steps. Then 1,200 honest rounds of tiny models are
+    of 4.3M parameters takes 16 and 32 local steps. Then about 1,200 honest rounds of tiny models are
     audited. With --quick: LoRA, 16 steps and 240 rounds.
     """
     torch.set_num_threads(1)
