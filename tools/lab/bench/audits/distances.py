@@ -213,8 +213,8 @@ def distances(seed: int, quick: bool, keep: Path | None, as_json: bool, check: b
     """Check that honest work is close to its replay, and work on other samples is not.
 
     SmolLM2-135M trains on eight samples in bf16, with LoRA and in full, at 1, 2 and 4 bits. A model
-    of 4.3M parameters takes 16 and 32 local steps. Then about 1,200 honest rounds of tiny models are
-    audited. With --quick: LoRA, 16 steps and 240 rounds.
+    of 4.3M parameters takes 16 and 32 local steps. Then about 1,200 honest rounds of tiny models
+    are audited. With --quick: LoRA, 16 steps and 240 rounds.
     """
     torch.set_num_threads(1)
     gc.freeze()  # as the trainer process does: an audit collects garbage before a second model
