@@ -1,4 +1,4 @@
-"""A member's audit duties: its verdicts, others' accusations, and the audits that end a run.
+"""A member's audit duties: its verdicts, others' accusations, and the last audit of a trainer.
 
 Routine audits are drawn in secret by the driver, since a member has no randomness.
 """
@@ -11,6 +11,7 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import (
     can_audit,
     compute_closing_ms,
+    is_closing,
     is_of_use,
     list_judges,
     list_unaudited,
@@ -38,7 +39,7 @@ class AuditDuties:
         self._running: set[AuditAtOnce] = set()
 
     def on_state(self, state: State) -> None:
-        """Judge the accusations. At the run's end, audit one unproven trainer after another."""
+        """Judge the accusations, and audit one unproven trainer after another that has stopped."""
         self._verdicts = [own for own in self._verdicts if is_of_use(state, self._me, own)]
         accused, unaudited = self._list_accused(state), self._list_unaudited(state)
         self._requested.intersection_update((*accused, *unaudited))
@@ -80,12 +81,14 @@ class AuditDuties:
         ]
 
     def _list_unaudited(self, state: State) -> list[AuditAtOnce]:
-        """List them in an order of our own, so that peers share the work."""
+        """List those that have left, and at the run's end all; each peer in an order of its own."""
         me = state.find_member(self._me)
-        if me is None or not compute_closing_ms(state) or not state.is_trusted(self._me):
+        if me is None or not state.rules.audit_permille or not state.is_trusted(self._me):
             return []
+        training = () if is_closing(state) else {member.peer for member in state.active_members}
+        stopped = (peer for peer in list_unaudited(state) if peer not in training)
         return [
             AuditAtOnce(peer)
-            for peer in rank(list_unaudited(state), state.genesis, "audit", self._me.encode())
+            for peer in rank(stopped, state.genesis, "audit", self._me.encode())
             if can_audit(state, me, peer, state.rules.max_tier)
         ]

@@ -19,6 +19,7 @@ from lab.sim.world import World
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import list_unaudited
 from psyche_p2p.coordinator.state.payouts import count_points
+from psyche_p2p.member.inputs import LeaveRequested
 
 LINKS = LinkModel(latency_ms=20, jitter_ms=5)
 BATCH_MS = 500
@@ -101,6 +102,22 @@ def test_free_rider_that_claims_a_hundredfold_speed_is_paid_nothing(seed: int) -
     speeds, byzantine = (4000,) * 4 + (400_000,), ((4, (Attack.FALSE_WORK,)),)
     world = World(Schedule(seed, 5, 96, LINKS, byzantine, speeds=speeds, samples=64))
     assert set(+count_points(finish(world))) == set(map(world.peer_id, range(4)))
+    assert list_workers(world) == set(range(4))
+
+
+def test_free_rider_that_leaves_before_any_audit_has_ended_is_paid_nothing() -> None:
+    speeds, byzantine = (4000,) * 4 + (400_000,), ((4, (Attack.FALSE_WORK,)),)
+    world = World(Schedule(0, 5, 96, LINKS, byzantine, speeds=speeds, samples=64))
+
+    def leave_in_time() -> None:
+        if world.peers[4].state.closed_count < 25:
+            world.loop.call_at(world.loop.now_ms + 100, leave_in_time)
+        else:
+            assert not world.monitor.convicts
+            world.peers[4].handle(LeaveRequested("paid enough"))
+
+    world.loop.call_at(100, leave_in_time)
+    assert count_points(finish(world))[world.peer_id(4)] == 0
     assert list_workers(world) == set(range(4))
 
 
