@@ -42,6 +42,7 @@ _CONFIRMING_ROUNDS = 16
 _TURN_PERMILLE = 200
 """The part of a round that a routine audit takes when it is due: at 5%, in every fourth."""
 _LEAST_TURN_S = 0.1
+_MOST_OWED = 4  # longest turns
 _UNABLE = (TrainerFailed, Unavailable, StorageError, BlobError)
 _log = get_logger(__name__)
 
@@ -128,7 +129,7 @@ class Auditor:
         self._urgent: deque[AuditAtOnce] = deque()
         self._is_confirming = False
         self._turn = asyncio.Event()
-        self._credit_s, self._credited_s = 0.0, asyncio.get_running_loop().time()
+        self._credit_s = self._credited_s = 0.0
         self._drawn: Verdict | None = None
         self._drawn_until = RoundIndex(0)
 
@@ -168,8 +169,10 @@ class Auditor:
 
     async def run(self) -> Verdict:
         """Audit until cancelled, or return a failure that too few peers can confirm."""
+        self._credited_s = asyncio.get_running_loop().time()
         while self._unconvicted is None:
             if self._urgent:
+                self._turn.clear()  # `add` has set it only to wake this loop
                 request = self._urgent[0]
                 work = request.work or self._draw(
                     self._history.closed_count - _DRAWN_ROUNDS, request.peer
@@ -309,7 +312,8 @@ class Auditor:
                 response = await self._trainer.ask(Reexecute(work, turn_s, micro_batch, is_resumed))
             assert isinstance(response, Reexecuted | Suspended), f"{response} to Reexecute"
             seconds += response.seconds
-            self._credit_s -= 0 if is_hurried else response.seconds
+            if not is_hurried:  # a process that was stopped in its turn must not owe that time
+                self._credit_s -= min(response.seconds, _MOST_OWED * self._find_longest_turn_s())
             if isinstance(response, Reexecuted):
                 return replace(response, seconds=seconds)
             self._is_confirming = response.is_confirming and not self._is_harmless(verdict.peer)
