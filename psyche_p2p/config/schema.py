@@ -183,8 +183,8 @@ class MembersConfig(Section):
     audit or a ban. All points vest when the run finishes.
     """
     open: bool = False
-    """Admit any peer, on probation. If false, a peer needs an invitation or an entry in
-    `members.allowlist`.
+    """Experimental: admit any peer, on probation. If false, a peer needs an invitation or an entry
+    in `members.allowlist`.
     """
     allowlist: PeerIds = ()
     """Peer ids that are admitted without an invitation and have voting rights from their first

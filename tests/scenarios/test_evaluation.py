@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import pytest
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import SHORT_EPOCHS, lasting, start_run
+from lab.virtual.scenes import SHORT_EPOCHS, lasting, order, start_run
 from lab.virtual.world import World
 
 from psyche_p2p import events
 from psyche_p2p.errors import LossDiverged
 from psyche_p2p.wire.messages import Amendment, OwnerAction
-from tests.scenarios.test_owner import order
 
 _ADAMW = ('optimizer.name="adamw"', "schedule.learning_rate=0.003")
 _EVERY = "checkpoint.every_rounds=3"

@@ -52,7 +52,7 @@ def push(parts: Sequence[Quantized], kept: float, norm: float) -> list[Quantized
     rng, count = np.random.default_rng(0), sum(part.integers_bk.size for part in parts)
     pushed = []
     for part in parts:
-        signs_bk = rng.choice(np.float32([-1, 1]), part.integers_bk.shape)
+        signs_bk = rng.choice(np.array([-1, 1], np.float32), part.integers_bk.shape)
         values_bk = part.expand(kept) + signs_bk * np.float32(norm / math.sqrt(count))
         pushed.append(quantize(values_bk, np.full(len(part.codes_b), BLOCK, np.float32), part.bits))
     return pushed

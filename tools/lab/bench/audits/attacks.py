@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from statistics import fmean, median
@@ -21,7 +22,7 @@ from lab.virtual.scenes import ADAMW, lasting, start_run, start_with_attacker, t
 from lab.virtual.world import World, open_world
 from psyche_p2p.config import RunConfig
 from psyche_p2p.data.load import load_samples
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.errors import ExitCode, Rejected
 from psyche_p2p.events import Audited, MemberChanged, Rewound
 from psyche_p2p.model.nn.transformer import Transformer
 
@@ -40,8 +41,18 @@ def _seeded(seed: int) -> tuple[str, ...]:
     return f"run.seed={seed}", f"data.shuffle_seed={seed}"
 
 
+def _until(world: World, condition: Callable[[], object]) -> None:
+    """Pass time until a condition holds. The last machine attacks, and may be ejected meanwhile."""
+    attacker = world.machines[-1]
+    world.until(lambda: condition() or (attacker.process and attacker.process.done()), _PATIENCE_S)
+    if not condition():
+        with suppress(Rejected):
+            world.until_exit(attacker)
+        world.until(condition, _PATIENCE_S)
+
+
 def _until_round(world: World, index: int) -> None:
-    world.until(lambda: world.last_round >= index, _PATIENCE_S)
+    _until(world, lambda: world.last_round >= index)
 
 
 def count_audits(seed: int, audits: int) -> Result:
@@ -96,10 +107,7 @@ def time_ejection(seed: int, machines: int, attack: Attack) -> Result:
         founder, *_, attacker = start_with_attacker(world, (0,) * machines, *_seeded(seed))
         _until_round(world, first := 4 + world.rng.randrange(20))
         attacker.attack(attack)
-        world.until(
-            lambda: _is_ejected(founder) or world.last_round >= first + _PATIENCE_ROUNDS,
-            _PATIENCE_S,
-        )
+        _until(world, lambda: _is_ejected(founder) or world.last_round >= first + _PATIENCE_ROUNDS)
         return {"rounds": world.last_round - first, "is_ejected": _is_ejected(founder)}
 
 
@@ -151,7 +159,7 @@ def play_attack(seed: int, attack: Attack, rounds: int | None, *changes: str) ->
             _until_round(world, _FIRST_ATTACK + rounds)
             attacker.attack(Attack.NONE)
         assert founder.process is not None, "it is running"
-        world.until(founder.process.done, _PATIENCE_S)
+        _until(world, founder.process.done)
         world.until_exit(founder)
         loss, triggered = _score(tiny_run(*changes), founder)
         return {

@@ -23,7 +23,7 @@ from torch import Tensor
 
 from lab.bench.report import report
 from lab.bench.speedup.contest import make_config
-from lab.bench.speedup.figures import Result, remember
+from lab.bench.figures import Result, remember
 from lab.simulate_training import Setting, Simulation, train_dense
 from lab.text import make_samples, read_speeches
 from psyche_p2p.cli.options import PATH
