@@ -233,7 +233,7 @@ class CommitteeConfig(Section):
     audit_fraction: Annotated[float, Field(ge=0.0, le=0.5)] = 0.05
     """The fraction of its time that every trainer spends replaying the rounds of others."""
     audit_action: Literal["eject", "report"] = "eject"
-    """What a conviction does: eject the trainer and rewind the run, or only report it."""
+    """The consequence of a conviction: eject the trainer and rewind the run, or only report it."""
     group_size: Annotated[int, Field(ge=0, le=256)] = 0
     """The reducers that each sum one shard of the model. 0 selects 4, or 8 in an open run.
     With fewer voters than two groups need, so always with 256, every peer sums all updates.

@@ -136,7 +136,7 @@ def test_false_targets_convict_the_teacher_and_not_its_student(world: World) -> 
     world.expect_one_root()
 
 
-def test_a_trainer_that_nobody_can_audit_finishes_and_is_named(world: World) -> None:
+def test_a_trainer_that_no_member_can_audit_finishes_and_is_named(world: World) -> None:
     founder, *_ = start_run(world, (0, 1, 1), lasting(4))
     result = world.until_exit(founder)
     assert result.is_finished

@@ -204,7 +204,7 @@ class Auditor:
     # Choosing
 
     def _draw(self, first: int, peer: PeerId | None = None) -> Verdict | None:
-        """Draw one trainer's or anybody's work from round `first` on, weighted by its samples."""
+        """Draw work from round `first` on, weighted by its samples; only `peer`'s if given."""
         closed_count = self._history.closed_count
         first = max(first, self._history.find_branch_start(closed_count))
         samples = {w: n for w, n in self._list_work(first, closed_count) if peer in (None, w.peer)}

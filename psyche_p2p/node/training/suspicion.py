@@ -1,4 +1,4 @@
-"""Suspicion: whom to audit next, and at full speed. It never excludes anybody.
+"""Suspicion: whom to audit next, and at full speed. It excludes no trainer.
 
 A false alarm costs one replay, and doubles the time until the next alarm is heeded. So the signals
 need no calibration: an update that keeps pointing against the others', or a held-out loss that has

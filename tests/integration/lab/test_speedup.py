@@ -8,9 +8,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 from click.testing import CliRunner
+from lab.bench.figures import Result, remember
 from lab.bench.speedup import finetune, methods, pretrain, recipes
 from lab.bench.speedup.contest import MODEL, Entry, Recipe
-from lab.bench.figures import Result, remember
 from lab.bench.speedup.speedup import PARTS, bench
 
 from psyche_p2p.data.tokens import READ_ONLY

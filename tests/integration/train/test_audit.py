@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_config
@@ -75,7 +76,7 @@ def test_lora_is_reexecuted_with_the_trainers_base_precision(tmp_path: Path, nam
     optimizer = known.optimizer.model_copy(update={"name": name, "local_steps": 2})
     machines = Participant(Precision.BFLOAT16, base="bfloat16"), Participant(base="nf4"), FP32
     config = known.model_copy(update={"optimizer": optimizer})
-    places = {"data_dir": tmp_path / "tokens", "base": str(tmp_path / "known")}
+    places: dict[str, Any] = {"data_dir": tmp_path / "tokens", "base": str(tmp_path / "known")}
     check(AuditedRun(tmp_path, config, machines, **places), machines)
 
 
@@ -94,5 +95,5 @@ def test_suspended_lora_replay_and_the_peers_own_work_do_not_disturb_each_other(
     tmp_path: Path,
 ) -> None:
     config = make_pretrained_run(tmp_path, "qwen3", lora=4)
-    places = {"data_dir": tmp_path / "tokens", "base": str(tmp_path / "known")}
+    places: dict[str, Any] = {"data_dir": tmp_path / "tokens", "base": str(tmp_path / "known")}
     check_interleaving(AuditedRun(tmp_path, config, (FP32, FP32), samples=4, **places))

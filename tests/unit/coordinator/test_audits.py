@@ -91,7 +91,7 @@ def test_signatures_over_different_work_do_not_add_up() -> None:
 
 
 @pytest.mark.parametrize("tiers", [(0,) * 6, (1, 1, 1, 1, 0, 0)])
-def test_two_colluders_among_six_voters_eject_nobody(tiers: list[int]) -> None:
+def test_two_colluders_among_six_voters_eject_no_honest_peer(tiers: list[int]) -> None:
     """Nor by naming a tier that only they hold."""
     world, colluders = start(tiers), PEERS[4:6]
     if tiers[1]:

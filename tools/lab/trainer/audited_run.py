@@ -129,7 +129,9 @@ class AuditedRun:
         samples: int = SAMPLES,
         **options: Any,
     ) -> None:
-        self._make_setup = partial(make_setup, folder, config, **options)
+        self._make_setup = lambda number, **own: make_setup(
+            folder, config, number, **options, **own
+        )
         self._config, self._bits, self._shard_count = config, bits, shard_count
         self._samples = samples
         self._rate_bits = learning_rate_to_bits(config.schedule.learning_rate)
@@ -138,7 +140,7 @@ class AuditedRun:
         """The trainers' progress and warnings."""
         self.trainers = list(map(self._open_trainer, self.states, participants))
         self.commands: list[Train] = []
-        """Those of the last round."""
+        """The commands of the last round."""
         self.closed: list[ClosedRound] = []
         self.audits = AuditExecutor(self.open_state(Participant(), len(participants)))
         self._snapshot = self.trainers[0].snapshot(Snapshot(0, 0)).offer

@@ -143,7 +143,8 @@ def _measure_local_steps(folder: Path, seed: int, steps: int) -> Result:
 
 def _measure_fleet(folder: Path, seed: int, fleet: _Fleet, optimizer: str, rounds: int) -> Result:
     """Audit all work of every round, in fp32 and in bf16 by turns."""
-    config, options = make_config(optimizer, 8, **fleet.changes, **_seeded(seed)), {}
+    config = make_config(optimizer, 8, **fleet.changes, **_seeded(seed))
+    options: dict[str, Any] = {}
     if fleet.has_lora:
         pretraining = AuditedRun(folder / "pretraining", make_config("muloco", **_seeded(seed)))
         pretraining.play(16)

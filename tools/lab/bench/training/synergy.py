@@ -21,9 +21,9 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from lab.bench.figures import Result, remember
 from lab.bench.report import report
 from lab.bench.speedup.contest import make_config
-from lab.bench.figures import Result, remember
 from lab.simulate_training import Setting, Simulation, train_dense
 from lab.text import make_samples, read_speeches
 from psyche_p2p.cli.options import PATH
