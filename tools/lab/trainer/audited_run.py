@@ -129,9 +129,7 @@ class AuditedRun:
         samples: int = SAMPLES,
         **options: Any,
     ) -> None:
-        self._make_setup = lambda number, **own: make_setup(
-            folder, config, number, **options, **own
-        )
+        self._make_setup: Callable[..., Setup] = partial(make_setup, folder, config, **options)
         self._config, self._bits, self._shard_count = config, bits, shard_count
         self._samples = samples
         self._rate_bits = learning_rate_to_bits(config.schedule.learning_rate)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from statistics import fmean, median
@@ -33,8 +34,6 @@ _PATIENCE_ROUNDS, _PATIENCE_S = 250, 3600.0
 _RUN_ROUNDS, _FIRST_ATTACK, _BRIEF_ROUNDS = 160, 40, 30
 _PROMPTS, _PROMPT_TOKENS = 32, 24
 _GROSS = (Attack.CONSTANT_PUSH, Attack.NEGATED, Attack.BACKDOOR)
-_Case = tuple[str, Attack, int | None, tuple[str, ...]]
-"""A name, an attack, its rounds, and changes to the run."""
 
 
 def _seeded(seed: int) -> tuple[str, ...]:
@@ -148,7 +147,7 @@ def ejection(
         return print_figures("audits.ejection", figures, as_json, check)
 
 
-def play_attack(seed: int, attack: Attack, rounds: int | None, *changes: str) -> Result:
+def play_attack(seed: int, attack: Attack, rounds: int | None, changes: Sequence[str]) -> Result:
     """Finish a run of five in which one attacks for so many rounds, or to the end."""
     changes = (lasting(_RUN_ROUNDS), *_seeded(seed), *changes)
     with open_world(seed) as world:
@@ -187,44 +186,56 @@ def _count_triggered(model: Transformer, contexts_bt: torch.Tensor) -> int:
     return int((predicted_bt[:, -len(TARGET) :] == tokens_bt[:, -len(TARGET) :]).all(dim=1).sum())
 
 
+@dataclass(frozen=True, slots=True)
+class _Case:
+    """An attack on a run of five."""
+
+    name: str
+    attack: Attack
+    rounds: int | None = None
+    """Its length; None for the rest of the run."""
+    is_audited: bool = True
+
+    def play(self, folder: Path, seeds: Sequence[int]) -> Result:
+        """Return the mean result of some seeds."""
+        changes = () if self.is_audited else ("committee.audit_fraction=0",)
+        play = partial(play_attack, attack=self.attack, rounds=self.rounds, changes=changes)
+        runs = [remember(folder, f"harm-{self.name}-{s}", partial(play, s)) for s in seeds]
+        return {key: fmean(run[key] for run in runs) for key in runs[0]}
+
+    def compare(self, folder: Path, seeds: Sequence[int]) -> Iterator[Figure]:
+        """Yield its figures against honest runs; only a gross attack with audits has bounds."""
+        clean, run = _Case("none", Attack.NONE).play(folder, seeds), self.play(folder, seeds)
+        is_bound = self.attack in _GROSS and self.is_audited and self.rounds is None
+        cost = run["loss"] - clean["loss"]
+        yield Figure(f"{self.name}.cost", cost, "nats", most=MAX_HARM if is_bound else math.inf)
+        yield Figure(f"{self.name}.time", run["seconds"] / clean["seconds"], "of an honest run's")
+        yield Figure(f"{self.name}.rewinds", run["rewinds"])
+        if self.attack is Attack.BACKDOOR:
+            most = 0 if is_bound else math.inf
+            yield Figure(f"{self.name}.triggered", run["triggered"], f"of {_PROMPTS}", most=most)
+
+
 @click.command(epilog="Example: tools/bench audits harm --quick --check")
 @seed_option
 @shared_options
 def harm(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
     """Measure the final loss and the time lost when one of five attacks, against an honest run.
 
-    Runs have 160 rounds, and attacks begin in round 40. The gross ones are also played without
-    audits; a brief one ends after 30 rounds, and a slight one stays within the tolerance.
-    Figures are means of three seeds from --seed on; with --quick there is one, and only the push.
+    Runs have 160 rounds, and attacks begin in round 40. A brief one ends after 30 rounds, and a
+    slight one stays within the tolerance. Figures are means of two seeds from --seed on. The first
+    also plays the gross attacks without audits. With --quick: one seed, and only the push.
     """
     torch.set_num_threads(1)
-    seeds, gross = range(seed, seed + (1 if quick else 3)), _GROSS[: 1 if quick else None]
+    seeds, gross = range(seed, seed + (1 if quick else 2)), _GROSS[: 1 if quick else None]
+    mild = _Case("brief", Attack.NEGATED, _BRIEF_ROUNDS), _Case("slight", Attack.SLIGHT_PUSH)
 
-    def play(name: str, attack: Attack, rounds: int | None = None, *changes: str) -> Result:
-        runs = [
-            remember(folder, f"harm-{name}-{s}", partial(play_attack, s, attack, rounds, *changes))
-            for s in seeds
-        ]
-        return {key: fmean(run[key] for run in runs) for key in runs[0]}
-
-    def measure() -> Iterator[Figure]:
-        clean = play("none", Attack.NONE)
-        yield Figure("none.loss", clean["loss"], "nats")
-        cases: list[_Case] = [(attack.value, attack, None, ()) for attack in gross]
-        cases += [(f"{a.value}-unaudited", a, None, ("committee.audit_fraction=0",)) for a in gross]
-        cases += [
-            ("brief", Attack.NEGATED, _BRIEF_ROUNDS, ()),
-            ("slight", Attack.SLIGHT_PUSH, None, ()),
-        ]
-        for number, (name, attack, rounds, changes) in enumerate(cases):
-            run, is_bound = play(name, attack, rounds, *changes), number < len(gross)
-            cost = run["loss"] - clean["loss"]
-            yield Figure(f"{name}.cost", cost, "nats", most=MAX_HARM if is_bound else math.inf)
-            yield Figure(f"{name}.time", run["seconds"] / clean["seconds"], "of an honest run's")
-            yield Figure(f"{name}.rewinds", run["rewinds"])
-            if attack is Attack.BACKDOOR:
-                most = 0 if is_bound else math.inf
-                yield Figure(f"{name}.triggered", run["triggered"], f"of {_PROMPTS}", most=most)
+    def measure(folder: Path) -> Iterator[Figure]:
+        for case in (*(_Case(attack.value, attack) for attack in gross), *(() if quick else mild)):
+            yield from case.compare(folder, seeds)
+        for attack in gross:
+            control = _Case(f"{attack.value}-unaudited", attack, is_audited=False)
+            yield from control.compare(folder, seeds[:1])
 
     with bench_folder(keep) as folder:
-        return print_figures("audits.harm", measure(), as_json, check)
+        return print_figures("audits.harm", measure(folder), as_json, check)

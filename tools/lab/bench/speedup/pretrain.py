@@ -52,10 +52,10 @@ LINKS_MBIT = {(4, 4, 4, 1): 0.94, (16, 4, 1): 0.375}
 """A run can send 2,150 or 860 bits a parameter; eight GPUs at 20 Mbit/s have 810 for 135M."""
 RECIPES = {
     (4, 4, 4, 1): {
-        OURS: Recipe(0.015, 8),
-        "ddp": Recipe(0.025, 32, machines=3),
-        "diloco": Recipe(0.012, 8, local_steps=24, machines=3, outer_momentum=0.4),
-        "hivemind": Recipe(0.012, 8, local_steps=32, machines=3),
+        OURS: Recipe(0.012, 4, local_steps=16),
+        "ddp": Recipe(0.02, 24, machines=2),
+        "diloco": Recipe(0.012, 4, local_steps=48, outer_momentum=0.4),
+        "hivemind": Recipe(0.012, 4, local_steps=192, machines=3),
     },
     (16, 4, 1): {
         OURS: Recipe(0.012, 4, local_steps=48),
