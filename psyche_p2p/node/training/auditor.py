@@ -160,9 +160,8 @@ class Auditor:
         except (StorageError, BlobError):  # a reducer may lack a piece
             return
         able = {work.peer for work, _ in self._list_work(closed.round, closed.round + 1)}
-        suspect = self.suspicion.on_round(
-            closed.round, {p: c for p, c in cosines.items() if p in able}
-        )
+        auditable = {peer: cosine for peer, cosine in cosines.items() if peer in able}
+        suspect = self.suspicion.on_round(closed.round, auditable)
         if suspect is not None and not self.is_hurried:
             _log.info("auditing a suspect", peer=short_id(suspect), round=closed.round)
             self._add_newest(suspect)
@@ -173,10 +172,8 @@ class Auditor:
         while self._unconvicted is None:
             if self._urgent:
                 self._turn.clear()  # `add` has set it only to wake this loop
-                request = self._urgent[0]
-                work = request.work or self._draw(
-                    self._history.closed_count - _DRAWN_ROUNDS, request.peer
-                )
+                request, first = self._urgent[0], self._history.closed_count - _DRAWN_ROUNDS
+                work = request.work or self._draw(first, request.peer)
                 verdict = None if work is None else await self._audit(work, is_urgent=True)
                 self._dispatch(AuditEnded(verdict, self._urgent.popleft()))
             else:
@@ -222,13 +219,10 @@ class Auditor:
         for index in map(RoundIndex, range(max(0, first), end)):
             closed = self._history.round(index)
             delivered = {blob.trainer for blob in closed.work} if closed else set()
+            has_own_targets = not distillation.teachers and needs_targets(distillation, index)
             for slot in (s for s in self._history.slots_of(index) if s.trainer in delivered):
                 works = [Verdict(slot.trainer, index, slot.tier)]
-                if (
-                    slot.teacher
-                    and not distillation.teachers
-                    and needs_targets(distillation, index)
-                ):
+                if slot.teacher and has_own_targets:
                     works.append(Verdict(slot.teacher, index, UNIVERSAL, slot.trainer))
                 for work in works:
                     is_ours = state.principal_of(work.peer) == state.principal_of(self._member.peer)
@@ -294,21 +288,16 @@ class Auditor:
 
     async def _replay(self, verdict: Verdict, work: Work, *, is_urgent: bool) -> Reexecuted | None:
         """Replay turn by turn, anew if the trainer restarts; None if the trainer is convicted."""
-        own = (
-            s.batch.size
-            for s in self._history.slots_of(work.round)
-            if s.trainer == self._member.peer
-        )
-        micro_batch = max(1, sum(own) * _TURN_PERMILLE // WHOLE_PERMILLE)
+        slots = self._history.slots_of(work.round)
+        own = sum(slot.batch.size for slot in slots if slot.trainer == self._member.peer)
+        micro_batch = max(1, own * _TURN_PERMILLE // WHOLE_PERMILLE)
         suspended_in, seconds = None, 0.0
         while not self._is_convicted(verdict):
             is_hurried = is_urgent or self._is_confirming
             turn_s = self._find_longest_turn_s() if is_hurried else await self._wait_for_turn()
             async with self.device:
-                is_resumed, suspended_in = (
-                    suspended_in == self._trainer.restarts,
-                    self._trainer.restarts,
-                )
+                is_resumed = suspended_in == self._trainer.restarts
+                suspended_in = self._trainer.restarts
                 response = await self._trainer.ask(Reexecute(work, turn_s, micro_batch, is_resumed))
             assert isinstance(response, Reexecuted | Suspended), f"{response} to Reexecute"
             seconds += response.seconds
@@ -326,11 +315,8 @@ class Auditor:
                 raise _Displaced
             await self._turn.wait()
             self._turn.clear()
-            now_s, share = (
-                asyncio.get_running_loop().time(),
-                self._member.state.rules.audit_permille,
-            )
-            earned_s = (now_s - self._credited_s) * share / WHOLE_PERMILLE
+            now_s, rules = asyncio.get_running_loop().time(), self._member.state.rules
+            earned_s = (now_s - self._credited_s) * rules.audit_permille / WHOLE_PERMILLE
             self._credit_s = min(self._credit_s + earned_s, self._find_longest_turn_s())
             self._credited_s = now_s
             if self._credit_s > 0 and not self._urgent:
