@@ -26,6 +26,8 @@ PROBE_INTERVAL_ROUNDS = 64
 """A step down that may fail is tried only so long after a step up or a change of bits."""
 _MEASURED_ROUNDS = 3
 """With overlap, one slow round prolongs the turnaround of two."""
+_RARE_AUDITS_PERMILLE = 66
+"""Up to this share, audits take a turn in at most every third round, which the rule ignores."""
 _MIN_GAIN_PERCENT = 4
 """Fewer bits cost quality, so they are kept only if trainers get this much busier."""
 
@@ -37,6 +39,8 @@ def resize(state: State, sealed: SealedRound) -> State:
         return state
     took_ms = state.time_ms - state.head_since_ms
     round_ms = sealed.turnaround_ms // (state.rules.pipeline_depth + 1) or took_ms
+    if state.rules.audit_permille > _RARE_AUDITS_PERMILLE:  # auditing is not waiting
+        round_ms -= round_ms * state.rules.audit_permille // WHOLE_PERMILLE
     is_alone = sum(Role.TRAINER in member.join.roles for member in state.active_members) == 1
     busy = WHOLE_PERMILLE * opened.planned_ms // max(round_ms, opened.planned_ms)
     recent = (*old.busy_permilles, WHOLE_PERMILLE if is_alone else max(1, busy))

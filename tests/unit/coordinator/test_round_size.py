@@ -81,6 +81,14 @@ def test_adamw_lowers_its_bits_and_then_grows_as_far_as_it_may(
     assert start(bit_ms=bit_ms, rounds={"max_batch_growth": growth}).list_changes(16) == expected
 
 
+@pytest.mark.parametrize(("share", "is_resized"), [(0.5, False), (0.05, True)])
+def test_the_time_of_frequent_audits_is_not_taken_for_waiting(
+    share: float, is_resized: bool
+) -> None:
+    run = start("muloco", fixed_ms=TRAIN_MS, committee={"audit_fraction": share})
+    assert (run.list_changes(12) != [(4, 1)]) == is_resized
+
+
 def test_muloco_keeps_two_bits_and_trains_three_times_as_long_as_it_waits() -> None:
     run = start("muloco", bit_ms=TRAIN_MS * 3 // 4)
     assert run.play(8) == [(4, 1)] * 2 + [(2, 1)] * 3 + [(2, 5)] * 3
