@@ -29,6 +29,7 @@ from psyche_p2p.coordinator import (
     state_root,
 )
 from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS
+from psyche_p2p.coordinator.state.committee import select_deciding
 from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import restore_state
 from psyche_p2p.errors import Rejected, WireError
@@ -42,7 +43,8 @@ MAX_CONFIRMATIONS = 64
 
 def list_signers(start: State) -> frozenset[PeerId]:
     """Return the peers that may confirm the end of the epoch that begins in this state."""
-    return frozenset(start.rules.authorities or (voter.peer for voter in start.voters))
+    voters = frozenset(start.rules.authorities or (voter.peer for voter in start.voters))
+    return select_deciding(start, voters)
 
 
 def count_needed(start: State) -> int:

@@ -22,7 +22,7 @@ from psyche_p2p.coordinator.membership import (
 from psyche_p2p.coordinator.rewinds import note_points
 from psyche_p2p.coordinator.state.amendments import enact_amendments
 from psyche_p2p.coordinator.state.budget import is_spent
-from psyche_p2p.coordinator.state.committee import score, select_committee
+from psyche_p2p.coordinator.state.committee import score, select_committee, select_deciding
 from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.replicated import State, new_member
 from psyche_p2p.coordinator.state.require import (
@@ -369,12 +369,14 @@ def _is_enough(state: State, members: tuple[Member, ...]) -> bool:
 
     They must be enough, hold the largest known model, and include a quorum of the current voters.
     Without the last rule a proposer could censor the others' statements and begin alone.
+    With authorities it does not apply, since members then have no part in consensus.
     """
     if state.is_gathering_voters and state.count_ready(members) < state.fewest_applicants:
         return False
     working = [member for member in members if member.status is MemberStatus.ACTIVE]
     entering = {entrant.peer for entrant in state.entrants}
-    incumbents = entering.intersection(voter.peer for voter in state.active_voters)
+    voters = () if state.rules.authorities else state.active_voters
+    incumbents = select_deciding(state, frozenset(v.peer for v in voters if v.peer in entering))
     staying = incumbents.intersection(member.peer for member in working)
     return (
         len(working) >= state.rules.min_members

@@ -5,16 +5,16 @@ those on the committee, else all voters that hold it, else the holders with acce
 
 If holders disagree or fall silent, the voters recount: they reapply the last rounds to the last
 agreed weights, which is deterministic. Of f + 1 matching recounts one is honest, so they override
-the holders.
+the holders. Of two voters, the decider waits for the other only for a while.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from psyche_p2p.coordinator.membership import list_earned
-from psyche_p2p.coordinator.state.committee import get_present
+from psyche_p2p.coordinator.state.committee import find_decider, get_present, select_deciding
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import (
     UNHELD,
@@ -29,6 +29,9 @@ from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import ParamRoot, PeerId, short_id
 from psyche_p2p.wire.commands import CloseEpoch, PeerSignature
 from psyche_p2p.wire.messages import Attestation, Recount
+
+_PARTNER_ROUNDS, _MIN_PARTNER_MS = 4, 10_000
+"""The decider waits for the other voter for so many usual rounds, and at least so long."""
 
 
 def final_attestation(state: State, param_roots: tuple[ParamRoot, ...]) -> Attestation:
@@ -54,10 +57,24 @@ def closing_voters(state: State) -> frozenset[PeerId]:
 
 
 def make_close_epoch(
-    state: State, attestations: Iterable[Signed], recounts: Iterable[Signed]
+    state: State, attestations: Sequence[Signed], recounts: Iterable[Signed]
 ) -> CloseEpoch | None:
     """Build a CloseEpoch from final attestations or recounts; None while they are too few."""
-    return _close_as_reached(state, attestations) or _close_as_recounted(state, recounts)
+    is_disputed = find_decider(state) is not None and _is_disputed(state, attestations)
+    reached = None if is_disputed else _close_as_reached(state, attestations)
+    return reached or _close_as_recounted(state, recounts)
+
+
+def _is_disputed(state: State, attestations: Iterable[Signed]) -> bool:
+    """Return True if two voters attest different roots. Their decider then recounts first."""
+    counts = {peer: state.root_count_of(peer) for peer in _list_vouchers(state)}
+    finals = latest_by_sender(
+        signed
+        for signed in attestations
+        if _is_final(state, signed.message, counts.get(signed.sender))
+    )
+    vectors = (signed.message.param_roots for signed in finals.values())
+    return any(len(set(roots)) > 1 for roots in zip(*vectors, strict=False))
 
 
 def _close_as_reached(state: State, attestations: Iterable[Signed]) -> CloseEpoch | None:
@@ -151,7 +168,16 @@ def _count_needed_recounts(state: State) -> int:
 
 def list_closers(state: State) -> frozenset[PeerId]:
     """Return the closing committee's remaining members, or all vouchers if none remains."""
-    return get_present(state, state.closing_committee) or _list_vouchers(state)
+    closers = get_present(state, state.closing_committee) or _list_vouchers(state)
+    is_late = state.time_ms >= list_closing_times_ms(state)[-1]
+    return select_deciding(state, closers) if is_late else closers
+
+
+def list_closing_times_ms(state: State) -> tuple[int, ...]:
+    """Return the time from which a cooldown may end, and that from which a decider suffices."""
+    earliest_ms = state.phase_since_ms + state.rules.cooldown_ms
+    patience_ms = max(_MIN_PARTNER_MS, _PARTNER_ROUNDS * state.usual_round_ms)
+    return (earliest_ms, earliest_ms + patience_ms) if find_decider(state) else (earliest_ms,)
 
 
 def list_holders(state: State) -> list[frozenset[PeerId]]:

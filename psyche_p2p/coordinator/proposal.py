@@ -24,16 +24,17 @@ from psyche_p2p.coordinator.epochs import (
     ready_statement,
     warm_statement,
 )
-from psyche_p2p.coordinator.final_roots import make_close_epoch
+from psyche_p2p.coordinator.final_roots import list_closing_times_ms, make_close_epoch
 from psyche_p2p.coordinator.membership import has_new_applicant
 from psyche_p2p.coordinator.mempool import HeldBlob, Statements, list_held_blobs
 from psyche_p2p.coordinator.rewinds import make_rewind
 from psyche_p2p.coordinator.rounds import due_times_ms as round_due_times_ms
 from psyche_p2p.coordinator.rounds import (
+    grace_ms,
     require_closable,
 )
 from psyche_p2p.coordinator.shards.settlement import make_settle_round
-from psyche_p2p.coordinator.state.committee import get_present, rank
+from psyche_p2p.coordinator.state.committee import find_decider, get_present, rank
 from psyche_p2p.coordinator.state.replicated import State, state_root
 from psyche_p2p.coordinator.state.rules import (
     MAX_CONTRIBUTIONS,
@@ -112,7 +113,7 @@ def due_times_ms(state: State) -> tuple[int, ...]:
         case Phase.TRAIN:
             return round_due_times_ms(state)
         case Phase.COOLDOWN:
-            return (state.phase_since_ms + state.rules.cooldown_ms,)
+            return list_closing_times_ms(state)
         case _:
             return ()
 
@@ -183,10 +184,21 @@ def _begin_training(state: State, statements: Statements) -> wire.BeginTraining:
 def _close_round(state: State, opened: OpenRound, statements: Statements) -> wire.CloseRound | None:
     command = make_close_round(state, opened, statements)
     try:
-        require_closable(state, command, trust)
+        _, result = require_closable(state, command, trust)
     except Rejected:
         return None
-    return command
+    is_early = state.time_ms - state.head_since_ms < grace_ms(state, result.pace_ms)
+    return None if is_early and _lacks_partner(state, opened, command) else command
+
+
+def _lacks_partner(state: State, opened: OpenRound, command: wire.CloseRound) -> bool:
+    """Return True if one of two voters is responsive, but has not attested an update yet.
+
+    The decider's word suffices for the block. But should it leave, its partner needs the updates.
+    """
+    responsive = {voter.peer for voter in state.active_voters if not voter.silent_rounds}
+    holding = {opened.committee[w.witness] for w in command.witnessings if any(w.held)}
+    return find_decider(state) is not None and not responsive & {*opened.committee} <= holding
 
 
 def _signatures(

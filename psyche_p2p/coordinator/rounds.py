@@ -34,7 +34,7 @@ from psyche_p2p.coordinator.planner import resize
 from psyche_p2p.coordinator.rewinds import note_points
 from psyche_p2p.coordinator.shares import estimate_cost, to_permille
 from psyche_p2p.coordinator.state.budget import settle_samples
-from psyche_p2p.coordinator.state.committee import get_present
+from psyche_p2p.coordinator.state.committee import get_present, select_deciding
 from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.replicated import State, count_known, find_agreed
 from psyche_p2p.coordinator.state.require import (
@@ -213,7 +213,7 @@ def check_close_round(
     _check_witnessings(state, opened, command, present)
     if not is_checked:
         _require_attested(state, opened, command, verify)
-    quorum = compute_quorum(len(present))
+    quorum = _count_needed_holders(state, opened, command, present)
     equivocators = _equivocators(opened, command.contributions)
     able = {member.peer for member in state.members if member.status is not MemberStatus.EJECTED}
     able.difference_update(equivocators)
@@ -241,6 +241,14 @@ def check_close_round(
         turnaround_ms=_find_median(witnessing.turnaround_ms for witnessing in command.witnessings),
         overdue_slot=_find_overdue(command.witnessings),
     )
+
+
+def _count_needed_holders(
+    state: State, opened: OpenRound, command: CloseRound, present: frozenset[PeerId]
+) -> int:
+    """Return the round's quorum. A decider's partner is part of it only if it holds an update."""
+    holding = (opened.committee[w.witness] for w in command.witnessings if any(w.held))
+    return compute_quorum(len(select_deciding(state, present).union(holding)))
 
 
 @lru_cache(maxsize=256)  # most witnesses of a round have the same bitmap

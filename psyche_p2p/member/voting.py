@@ -16,12 +16,12 @@ from psyche_p2p.consensus import (
     WalRecord,
 )
 from psyche_p2p.consensus.run_application import Apply, RunApplication
-from psyche_p2p.coordinator import Sign, State, Statements, compute_quorum
+from psyche_p2p.coordinator import Sign, State, Statements, compute_quorum, due_times_ms
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.misconduct import make_ejection
 from psyche_p2p.coordinator.proposal import is_join_block_allowed
 from psyche_p2p.coordinator.rounds import grace_ms
-from psyche_p2p.coordinator.state.committee import get_present
+from psyche_p2p.coordinator.state.committee import find_decider, get_present, select_deciding
 from psyche_p2p.errors import StorageError
 from psyche_p2p.ids import Height, PeerId, RoundIndex, View
 from psyche_p2p.member.actions import Actions
@@ -101,7 +101,9 @@ class Voting:
 
     def find_awaited(self) -> tuple[PeerId, ...]:
         """Return the silent committee members, if a due block lacks a quorum without them."""
-        state = self._core.state
+        state, decider = self._core.state, find_decider(self._run.state)
+        if decider is not None and decider != self._me:  # this peer's core runs no timers
+            return (decider,) if self._run.is_due(self._actions.now_ms) else ()
         responsive = [
             peer
             for peer in state.committee.members
@@ -219,6 +221,8 @@ class Voting:
             if self._mempool.has_joins and is_join_block_allowed(state, self._run.wall_ms(now_ms)):
                 return True
             return is_late or self._is_witnessed(state.head_round, now_ms)
+        if state.phase is Phase.COOLDOWN:
+            return self._run.wall_ms(now_ms) >= due_times_ms(state)[0]
         return is_late
 
     def _is_witnessed(self, opened: OpenRound, now_ms: int) -> bool:
@@ -228,7 +232,7 @@ class Voting:
         silent. A round that lacks a contribution is not due before its grace period ends.
         """
         state, count = self._run.state, self._mempool.witness_counts.get(opened.round, 0)
-        quorum = compute_quorum(len(get_present(state, opened.committee)))
+        quorum = compute_quorum(len(select_deciding(state, get_present(state, opened.committee))))
         if state.sealed is not None:
             return self._mempool.sharded[opened.round].is_decided(quorum)
         if count < quorum:

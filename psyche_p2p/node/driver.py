@@ -9,6 +9,7 @@ from psyche_p2p import events
 from psyche_p2p.config import run_id
 from psyche_p2p.consensus import IdentitySigner, Persist, SignatureChecker
 from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.errors import TrainingSpoiled
 from psyche_p2p.ids import View
 from psyche_p2p.log import get_logger
@@ -60,7 +61,7 @@ from psyche_p2p.wire import Phase
 LINGER_S = 3.0
 """Time that a peer stays after the run's end, so that others can fetch the last block."""
 _FLUSH_S = 0.2  # for the gossip of this peer's share of the last evaluation
-_LEAVE_TIMEOUT_S = 2.0
+_LEAVE_ATTEMPTS, _LEAVE_INTERVAL_S = 4, 0.5
 _WAL_PRUNE_INTERVAL = 32  # heights
 _log = get_logger(__name__)
 
@@ -302,14 +303,20 @@ class Driver:
         await self._tree.wait(done)
 
     async def leave(self, reason: str) -> None:
-        """Announce that this peer leaves, and wait briefly for a block that records it."""
-        self._dispatch(LeaveRequested(reason))
+        """Announce that this peer leaves, and repeat that briefly until a block records it."""
+        was_decider = find_decider(self._member.state) == self._me
+        self._released.clear()
+        for _ in range(_LEAVE_ATTEMPTS):
+            self._dispatch(LeaveRequested(reason))
+            if not self._is_active(self._member.state):
+                break
+            with suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._released.wait(), _LEAVE_INTERVAL_S)
+                break
         if self._is_active(self._member.state):
-            self._released.clear()
-            try:
-                await asyncio.wait_for(self._released.wait(), _LEAVE_TIMEOUT_S)
-            except asyncio.TimeoutError:
-                _log.info("left before a block recorded it; the run will drop this peer")
+            _log.info("left before a block recorded it")
+        elif was_decider:  # it made that block alone, and its successor needs it
+            await asyncio.sleep(LINGER_S)
 
     def _is_active(self, state: State) -> bool:
         return any(member.peer == self._me for member in state.active_members)

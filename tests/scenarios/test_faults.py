@@ -181,7 +181,7 @@ def test_peer_that_keeps_diverging_withdraws(world: World) -> None:
 
 def test_ctrl_c_leaves_the_run_and_the_newest_weights(world: World) -> None:
     founder, friend = start_run(world, (0, 0))
-    world.until_round(2)
+    world.until(lambda: friend.seen(events.Applied, param_round=3))
     friend.interrupt()
     result = world.until_exit(friend)
     manifest, (_, moments) = open_checkpoint(result.newest).manifest, friend.replica.compute_roots()

@@ -37,7 +37,32 @@ def rank(peers: Iterable[PeerId], seed: bytes, purpose: str, subject: bytes = b"
 @cached_by_identity(maxsize=64)  # this and proposer_order are queried often at each height
 def committee_at(state: State) -> tuple[PeerId, ...]:
     """Return the committee that votes on the next block."""
-    return select_committee(state.rules, state.voters, state.seed)
+    decider = find_decider(state)
+    return (decider,) if decider else select_committee(state.rules, state.voters, state.seed)
+
+
+def find_decider(state: State) -> PeerId | None:
+    """Return the one that decides if the run has exactly two voters, and otherwise None.
+
+    A quorum of two tolerates no Byzantine voter either, and stops whenever one of them sleeps.
+    Being dropped does not unseat a decider that still attests, since its partner can cause that.
+    """
+    if state.rules.authorities or len(state.voters) != 2:
+        return None
+
+    def preference(voter: Member) -> tuple[bool, bool, int, bool, PeerId]:
+        account, is_gone = state.find_account(voter.peer), voter not in state.vouchers
+        is_founder = account is not None and account.is_founder
+        is_trainer = Role.TRAINER in voter.join.roles
+        return is_gone, not is_trainer, voter.join.tier, not is_founder, voter.peer
+
+    return min(state.voters, key=preference).peer
+
+
+def select_deciding(state: State, peers: frozenset[PeerId]) -> frozenset[PeerId]:
+    """Return those of these peers of which a quorum is needed: all, or only the decider."""
+    decider = find_decider(state)
+    return frozenset({decider}) if decider is not None and decider in peers else peers
 
 
 @cached_by_identity(maxsize=64)

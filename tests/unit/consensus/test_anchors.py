@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import fields, replace
 from functools import cache, partial
+from itertools import islice
 
 import pytest
 
@@ -17,13 +18,14 @@ from psyche_p2p.consensus.anchors import (
     verify_anchor,
 )
 from psyche_p2p.coordinator import State, compute_block_hash, encode_state, state_root
+from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.coordinator.state.replicated import genesis_state
 from psyche_p2p.ids import Height, PeerId
 from psyche_p2p.wire import Block, DecidedBlock, decode, encode
 from psyche_p2p.wire.messages import Anchor
 from psyche_p2p.wire.records import StateRecord
 from tests.support.coordinator.epochs import Epochs, make_short_epochs
-from tests.support.coordinator.recorded import certify
+from tests.support.coordinator.recorded import JOINS, certify
 from tests.support.coordinator.world import identity, make_genesis, make_join
 
 
@@ -72,6 +74,20 @@ def test_every_field_of_the_state_is_serialized() -> None:
     assert {spec.name for spec in fields(State)} - {spec.name for spec in fields(StateRecord)} == {
         "rules"
     }, "a field of State belongs in StateRecord, or an anchor loses it"
+
+
+def test_of_two_voters_only_the_decider_confirms_an_anchor() -> None:
+    run = Epochs(make_short_epochs(), dict(islice(JOINS.items(), 2))).play(1)
+    start, (anchor,) = run.states[0], build_anchors(run)
+    checker = SignatureChecker(start.genesis)
+    assert verify_anchor(start, anchor, checker) == run.start_of(1)
+    (partner,) = {voter.peer for voter in start.voters} - {find_decider(start)}
+    decided = decode(DecidedBlock, anchor.confirmations[0])
+    signed = decided.certificate
+    other = certify(run.world, signed.height, signed.view, signed.block_hash, [partner])
+    forged = replace(anchor, confirmations=(encode(replace(decided, certificate=other)),))
+    with pytest.raises(InvalidChain, match="was no voter"):
+        verify_anchor(start, forged, checker)
 
 
 def with_state(anchor: Anchor, change: Callable[[State], State]) -> Anchor:

@@ -1,0 +1,100 @@
+"""Of two voters one decides, so a second machine never stops a run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pytest
+from lab.virtual.machine import Machine
+from lab.virtual.scenes import ADAMW, SHORT_EPOCHS, lasting, list_dropped, order, start_run
+from lab.virtual.world import World
+
+from psyche_p2p.wire.messages import OwnerAction
+
+Step = Callable[[Machine], None]
+
+
+@pytest.mark.parametrize("optimizer", [(), ADAMW], ids=["muloco", "adamw"])
+@pytest.mark.parametrize(
+    ("vanish", "come_back"),
+    [(Machine.close_lid, Machine.open_lid), (Machine.kill, Machine.start)],
+    ids=["lid", "kill"],
+)
+def test_founder_goes_on_without_the_laptop_which_trains_again(
+    world: World, vanish: Step, come_back: Step, optimizer: tuple[str, ...]
+) -> None:
+    founder, laptop = start_run(world, (0, 0), *optimizer)
+    world.until_round(3)
+    world.wait(world.rng.uniform(0, 2))
+    vanish(laptop)
+    for _ in range(4):
+        since_s = world.now_s
+        world.pass_rounds(1)
+        assert world.now_s - since_s < 15
+    assert list_dropped(world) == [laptop]
+    come_back(laptop)
+    back_s = world.now_s
+    world.until_training(founder, laptop)
+    assert world.now_s - back_s < 30
+    world.expect_one_root()
+
+
+def test_founder_ends_the_run_although_the_laptop_died_in_its_last_round(world: World) -> None:
+    founder, laptop = start_run(world, (0, 0), lasting(4))
+    world.until_round(3)
+    laptop.kill()
+    assert world.until_exit(founder).rounds == 4
+
+
+def test_owner_bans_a_machine_that_sleeps(world: World) -> None:
+    founder, laptop = start_run(world, (0, 0))
+    world.until_round(1)
+    laptop.close_lid()
+    laptop.is_honest = False
+    state = order(world, OwnerAction.BAN, peer=laptop.id)
+    assert [voter.peer for voter in state.voters] == [founder.id]
+
+
+def test_laptop_takes_over_from_a_founder_that_leaves_and_hands_back(world: World) -> None:
+    founder, laptop = start_run(world, (0, 0))
+    world.until_round(1)
+    founder.link.loss = 1.0  # the laptop has to fetch the block that makes it the decider
+    founder.interrupt()
+    world.until_exit(founder)
+    world.until_training(laptop)
+    founder.link.loss = 0.0
+    founder.start()
+    world.until_training(founder, laptop)
+    laptop.kill()
+    world.pass_rounds(3)
+
+
+def test_laptop_decides_nothing_alone_and_names_the_machine_it_waits_for(world: World) -> None:
+    founder, laptop = start_run(world, (0, 0), *SHORT_EPOCHS)
+    world.until_round(1)
+    founder.close_lid()
+    world.until(lambda: laptop.has_logged("no quorum"))
+    assert world.last_round == 1
+    founder.open_lid()
+    world.until_training(founder, laptop)
+    world.expect_one_root()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", [0, 1], ids=["founder", "friend"])
+def test_three_voters_become_two_and_three_again(world: World, first: int) -> None:
+    machines = start_run(world, (0, 0, 0), *SHORT_EPOCHS)
+    world.until_round(1)
+    gone, stayers = machines[first], machines[:first] + machines[first + 1 :]
+    gone.kill()
+    world.pass_rounds(12)
+    other = max(stayers, key=lambda machine: (machine is not machines[0], machine.id))
+    other.close_lid()
+    world.pass_rounds(3)
+    other.open_lid()
+    gone.start()
+    world.until_training(*machines)
+    world.pass_rounds(12)  # a newcomer votes from the next epoch on
+    machines[0].kill()  # which only three voters survive
+    world.pass_rounds(3)
+    world.expect_one_root()

@@ -1,0 +1,100 @@
+"""Of two voters one decides: who that is, and what its partner can and cannot do."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from psyche_p2p.coordinator import State, committee_at
+from psyche_p2p.coordinator.final_roots import final_attestation, make_close_epoch
+from psyche_p2p.coordinator.membership import with_accounts, with_members
+from psyche_p2p.coordinator.proposal import make_close_round
+from psyche_p2p.coordinator.state.committee import find_decider
+from psyche_p2p.ids import ParamRoot, PeerId, Tier
+from psyche_p2p.wire import Phase
+from psyche_p2p.wire.records import MemberStatus
+from tests.support.coordinator.closing import commitments_of, head, holding, in_training
+from tests.support.coordinator.world import World, identity, make_config
+
+
+def list_pair(world: World) -> tuple[PeerId, PeerId]:
+    """Return the decider and its partner."""
+    first, second = (voter.peer for voter in world.state.voters)
+    return (first, second) if find_decider(world.state) == first else (second, first)
+
+
+def change(state: State, peer: PeerId, **changes: Any) -> State:
+    member = state.find_member(peer)
+    assert member is not None
+    return with_members(state, {peer: replace(member, **changes)})
+
+
+@pytest.mark.parametrize(("voters", "seats"), [(1, 1), (2, 1), (3, 3), (4, 4)])
+def test_only_a_pair_has_a_decider(voters: int, seats: int) -> None:
+    assert len(committee_at(in_training(voters).state)) == seats
+
+
+def test_larger_model_comes_before_the_founder_and_the_founder_before_the_key() -> None:
+    world = in_training(2)
+    first, second = list_pair(world)
+    account, member = world.state.find_account(first), world.state.find_member(second)
+    assert account is not None
+    assert member is not None
+    state = with_accounts(world.state, [replace(account, is_founder=False)])
+    assert find_decider(state) == second
+    assert find_decider(change(state, second, join=replace(member.join, tier=Tier(1)))) == first
+
+
+def test_decider_that_is_dropped_keeps_its_seat_until_it_is_silent_too() -> None:
+    world = in_training(2)
+    decider, partner = list_pair(world)
+    dropped = change(world.state, decider, status=MemberStatus.DROPPED)
+    assert find_decider(dropped) == decider
+    assert find_decider(change(dropped, decider, silent_rounds=1)) == partner
+
+
+@pytest.mark.parametrize(
+    ("by_decider", "by_partner", "accepted"), [(2, 2, 2), (2, 1, 1), (2, 0, 2), (0, 2, 0)]
+)
+def test_update_needs_the_decider_and_a_partner_that_holds_any(
+    by_decider: int, by_partner: int, accepted: int
+) -> None:
+    world = in_training(2)
+    commitments, counts = commitments_of(world), (by_decider, by_partner)
+    held = zip(list_pair(world), counts, strict=True)
+    attestations = tuple(holding(world, peer, commitments[:count]) for peer, count in held)
+    statements = replace(world.statements(), attestations=attestations)
+    world.wait(world.state.rules.max_round_ms / 1000)
+    state = world.decide(make_close_round(world.state, head(world), statements))
+    assert len(state.closed_rounds[-1].accepted) == accepted
+
+
+def test_decider_ends_an_epoch_alone_after_a_while_unless_its_root_is_disputed() -> None:
+    world = World.start(make_config(), 2)
+    world.run_until(Phase.COOLDOWN)
+    decider, partner = list_pair(world)
+    state, roots = world.state, world.roots_of(decider)
+    late = replace(state, time_ms=state.time_ms + 3_600_000)
+    own = world.sign(decider, final_attestation(state, roots))
+    other = world.sign(partner, final_attestation(state, (*roots[:-1], ParamRoot(b"x" * 32))))
+    assert make_close_epoch(state, [own], []) is None
+    assert make_close_epoch(late, [own], []) is not None
+    assert make_close_epoch(late, [other], []) is None
+    assert make_close_epoch(late, [own, other], []) is None
+
+
+@pytest.mark.parametrize("has_authority", [False, True])
+def test_epoch_begins_without_a_voter_that_died_before_it(has_authority: bool) -> None:
+    authorities = [identity(1).peer_id] if has_authority else []
+    sections: dict[str, Any] = {"run": {"total_rounds": 1000}, "rounds": {"epoch_s": 70.0}}
+    world = World.start(make_config(committee={"authorities": authorities}, **sections), 2)
+    world.run_until(Phase.TRAIN)
+    world.wait(70)
+    world.run_until(Phase.WARMUP)
+    alive = authorities[0] if has_authority else list_pair(world)[0]
+    world.dead = {voter.peer for voter in world.state.voters} - {alive}
+    world.wait(world.state.rules.warmup_ms / 1000)
+    world.run_until(Phase.TRAIN, limit=20)
+    assert [member.peer for member in world.state.active_members] == [alive]
