@@ -103,6 +103,7 @@ async def sync_log(services: RunServices, started_ms: int) -> SyncedLog:
     if any(record.height <= state.height + 1 for record in unpruned):
         wal.note_whole()
     services.follow(state)
+    services.endpoint.gatekeeper.is_synced = True
     _require_welcome(services, state)
     is_founder = config.run.founder == services.local.peer_id
     is_returning = is_founder or replay.is_returning(state, started_ms)

@@ -25,7 +25,7 @@ from psyche_p2p.ids import PeerId, RunId, public_key_from_peer_id, short_id
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.net.ask import Answers, ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.transport.protocol import NotTrusted, UnknownRun
+from psyche_p2p.net.transport.protocol import Busy, NotTrusted, UnknownRun
 from psyche_p2p.node.network.invite_code import DEFAULT_LIFE_MS, make_voucher, open_voucher
 from psyche_p2p.node.options import OWNER_KEY, PeerOptions, parse_name
 from psyche_p2p.wire.messages import Denial, Invitation, SignedInvitation, Ticket, Voucher
@@ -220,14 +220,18 @@ class Gatekeeper:
 
     def __init__(self, rules: Rules, me: PeerId, clock: Clock, inviter: Inviter | None) -> None:
         self.roster = Roster(rules)
+        self.is_synced = False
+        """Until this peer has caught up with the log, its roster may lack revocations and bans."""
         self._signed = rules.run_id + public_key_from_peer_id(me)
         self._clock = clock
         self._inviter = inviter
 
     def require_invited(self, shown: JoinerPass | None) -> None:
-        """Raise NotTrusted unless the caller may download the run's data and parameters."""
+        """Raise NotTrusted or Busy unless the caller may download the run's data and parameters."""
         if not self.roster.rules.is_open and (shown is None or self._find_denial(shown)):
             raise NotTrusted("this run serves only invited peers")
+        if not self.roster.rules.is_open and not self.is_synced:
+            raise Busy("this peer has not caught up with the run yet")
 
     def answer(self, request: AdmissionRequest) -> AdmissionReply:
         """Say whether a join of the caller would be accepted."""

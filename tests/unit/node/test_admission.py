@@ -23,7 +23,7 @@ from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.net.transport.auth import MemberTrust
-from psyche_p2p.net.transport.protocol import NotAdmitted, NotHeld
+from psyche_p2p.net.transport.protocol import Busy, NotAdmitted, NotHeld
 from psyche_p2p.node.network import admission
 from psyche_p2p.node.network.admission import Inviter, Joiner, make_pass
 from psyche_p2p.node.network.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
@@ -63,7 +63,9 @@ class Operator:
 
 
 @asynccontextmanager
-async def hosting(folder: Path, inviter: Inviter | None = None) -> AsyncIterator[Contact]:
+async def hosting(
+    folder: Path, inviter: Inviter | None = None, *, is_synced: bool = True
+) -> AsyncIterator[Contact]:
     statements = StatementPool(RUN, lambda _: True, NO_FRONTIER, lambda _: None)
     served = ServedRun(CONFIG, open_store(folder), statements, CLOCK)
     served.store.add(PARAMETERS)
@@ -73,8 +75,10 @@ async def hosting(folder: Path, inviter: Inviter | None = None) -> AsyncIterator
     try:
         async with (
             TcpTransport() as transport,
-            BulkEndpoint(StreamRpc(transport), credentials, served, CLOCK, inviter=inviter),
+            BulkEndpoint(StreamRpc(transport), credentials, served, CLOCK, inviter=inviter) as bulk,
         ):
+            if is_synced:
+                bulk.gatekeeper.is_synced = True
             yield TcpContact(HOST.pinned, f"127.0.0.1:{transport.ports[Service.JOINERS]}")
     finally:
         await cancel_all(prompting)
@@ -89,6 +93,14 @@ async def test_invited_key_downloads(tmp_path: Path) -> None:
         assert [chunk async for chunk in client.fetch(host, PARAMETERS.blob_hash, [0])]
         with pytest.raises(NotHeld):  # past the gate: this host has no token files
             await client.data(host, RUN, "manifest.txt", 0)
+
+
+async def test_peer_serves_no_ticket_before_it_knows_the_revocations(tmp_path: Path) -> None:
+    async with hosting(tmp_path, is_synced=False) as host, client_of(GUEST, TICKET) as client:
+        with pytest.raises(Busy, match="has not caught up"):
+            await client.data(host, RUN, "manifest.txt", 0)
+        with pytest.raises(Busy, match="has not caught up"):
+            await anext(client.fetch(host, PARAMETERS.blob_hash, [0]))
 
 
 @pytest.mark.parametrize("who", ["no pass", "no ticket", "another's ticket", "another's pass"])

@@ -67,6 +67,7 @@ class TransferPeer:
             async with BulkEndpoint(
                 StreamRpc(paths), self._credentials, self._served, SystemClock()
             ) as bulk:
+                bulk.gatekeeper.is_synced = True
                 yield bulk
 
 
