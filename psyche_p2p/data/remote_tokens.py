@@ -11,6 +11,7 @@ from __future__ import annotations
 import os
 import threading
 import time
+import unicodedata
 from collections import deque
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -255,8 +256,11 @@ def _require_token_files(manifest: Manifest, token_bytes: int) -> None:
         raise DataError(cause, "correct data.token_bytes")
     if not manifest.entries:
         raise DataError("the mirrors' manifest names no files", "prepare the data again")
-    if len({entry.name for entry in manifest.entries}) < len(manifest.entries):
-        raise DataError("the mirrors' manifest names a file twice", "prepare the data again")
+    # macOS and Windows take such names for one file
+    names = {unicodedata.normalize("NFD", entry.name).casefold() for entry in manifest.entries}
+    if len(names) < len(manifest.entries):
+        cause = "the mirrors' manifest names a file twice, or two that differ only in case"
+        raise DataError(cause, "prepare the data again")
     for entry in manifest.entries:
         path = PurePosixPath(entry.name)
         is_plain = str(path) == entry.name and not path.is_absolute() and ".." not in path.parts

@@ -391,6 +391,8 @@ def test_another_corpus_is_refused_and_the_next_mirror_asked(
         ("manifest.txt", 2, "not a relative .bin path"),
         ("a.bin", 3, "a.bin has 3 bytes, not a multiple of 2"),
         ("a.bin", 0, "a.bin has 0 bytes"),
+        ("a.bin A.bin", 2, "differ only in case"),
+        ("\u00e9.bin e\u0301.bin", 2, "names a file twice"),
     ],
     ids=lambda value: str(value)[:20],
 )
@@ -399,7 +401,7 @@ def test_hostile_manifest_is_refused_before_any_write(
 ) -> None:
     other = tmp_path / "other"
     other.mkdir()
-    manifest = Manifest("uint16-le", (ManifestEntry(name, size, bytes(32)),))
+    manifest = Manifest("uint16-le", tuple(ManifestEntry(n, size, bytes(32)) for n in name.split()))
     (other / "manifest.txt").write_bytes(encode_manifest(manifest))
     mirrors, _ = mirrors_of(serve(folder=other))
     with pytest.raises(DataError, match=message):
