@@ -10,6 +10,7 @@ _UNPRINTABLE = re.compile(
     r"\U00040000-\U000e00ff\U000e01f0-\U0010ffff]"
 )
 """Line breaks, bidirectional and invisible controls, space look-alikes, and private use."""
+_TERMINAL_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 def round_off(number: float) -> str:
@@ -46,6 +47,11 @@ def show_bytes(size: float) -> str:
 def make_printable(text: str) -> str:
     """Replace the control and hidden characters of one line of untrusted text."""
     return _UNPRINTABLE.sub("\N{REPLACEMENT CHARACTER}", text)
+
+
+def remove_terminal_controls(text: str) -> str:
+    """Remove what could command a terminal from untrusted prose; keep line breaks and tabs."""
+    return _TERMINAL_CONTROL.sub("", text)
 
 
 def is_printable(text: str) -> bool:

@@ -24,6 +24,7 @@ from psyche_p2p.node.options import RUN_FILE
 from psyche_p2p.runs import infer
 from psyche_p2p.runs.benchmarks import Harness
 from psyche_p2p.runs.progress import Progress
+from psyche_p2p.text import remove_terminal_controls
 
 T = TypeVar("T")
 _LABEL_WIDTH = 19
@@ -248,7 +249,7 @@ def _talk(
 
         def show(text: str) -> None:
             waiting.close()
-            click.echo(text, nl=False)
+            click.echo(remove_terminal_controls(text), nl=False)
 
         prompts = announced(_read_lines() if prompt is None else [prompt])
         if is_chat:

@@ -200,6 +200,17 @@ def test_run_directory_shows_its_result_beside_its_initial_model(
 
 
 @pytest.mark.slow
+def test_generated_text_cannot_command_the_terminal(
+    shell: Shell, nano: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def set_clipboard(*_: object, on_text: Any, **__: object) -> None:
+        on_text("one\n\ttwo\x1b]52;c;ZXZpbA==\x07\r\x9b")
+
+    monkeypatch.setattr("psyche_p2p.runs.infer.generate", set_clipboard)
+    assert shell("generate", nano, "--prompt", "a") == "one\n\ttwo]52;c;ZXZpbA==\n"
+
+
+@pytest.mark.slow
 def test_byte_level_checkpoint_has_a_tokenizer_that_no_run_pins(nano: Path) -> None:
     from transformers import AutoTokenizer  # takes seconds
 
