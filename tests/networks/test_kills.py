@@ -33,6 +33,23 @@ def test_run_goes_on_after_a_trainer_a_daemon_and_a_node_are_killed(tmp_path: Pa
         expect_progress(peers)
 
 
+def test_founder_goes_on_while_the_other_of_two_sleeps(tmp_path: Path) -> None:
+    with found_network(tmp_path, (0, 0), ["members.init_min_members=2"]) as network:
+        founder, laptop = peers = network.peers
+        network.start(laptop)
+        expect_progress(peers)
+
+        processes = (laptop.pid, *children(laptop.pid).values())
+        try:
+            for pid in processes:
+                os.kill(pid, signal.SIGSTOP)
+            expect_progress([founder])
+        finally:
+            for pid in processes:
+                os.kill(pid, signal.SIGCONT)
+        expect_progress(peers)
+
+
 def kill_child(peer: Peer, kind: str) -> None:
     """Kill a peer's trainer or daemon, and wait until the node reports its restart."""
     os.kill(children(peer.pid)[kind], signal.SIGKILL)
