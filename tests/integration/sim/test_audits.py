@@ -75,7 +75,7 @@ def test_founder_of_an_owned_run_convicts_the_only_other_trainer_alone() -> None
     assert list_workers(world) == {0}
 
 
-@pytest.mark.parametrize("peers", [2, 4])
+@pytest.mark.parametrize("peers", [3, 4])
 def test_equivocating_in_the_last_round_changes_nothing_in_the_model(peers: int) -> None:
     world = make_world(peers, 24)
 

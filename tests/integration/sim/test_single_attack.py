@@ -175,4 +175,4 @@ def test_six_members_leave_one_by_one_until_two_are_left() -> None:
         )
     assert world.run(peers * apart_ms + 100).violations == ()
     assert all(later >= earlier + 5 for earlier, later in pairwise(counts))
-    assert set(committee_at(world.peers[0].state)) == {world.peer_id(0), world.peer_id(1)}
+    assert {v.peer for v in world.peers[0].state.voters} == {world.peer_id(0), world.peer_id(1)}
