@@ -223,8 +223,8 @@ def harm(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) 
     """Measure the final loss and the time lost when one of five attacks, against an honest run.
 
     Runs have 160 rounds, and attacks begin in round 40. A brief one ends after 30 rounds, and a
-    slight one stays within the tolerance. Figures are means of two seeds from --seed on. The first
-    also plays the gross attacks without audits. With --quick: one seed, and only the push.
+    slight one adds a tenth of the update's norm. Figures are means of two seeds from --seed on. The
+    first also plays the gross attacks without audits. With --quick: one seed, and only the push.
     """
     torch.set_num_threads(1)
     seeds, gross = range(seed, seed + (1 if quick else 2)), _GROSS[: 1 if quick else None]
