@@ -75,7 +75,7 @@ def test_founder_of_an_owned_run_convicts_the_only_other_trainer_alone() -> None
     assert list_workers(world) == {0}
 
 
-@pytest.mark.parametrize("peers", [3, 4])
+@pytest.mark.parametrize("peers", [2, 3, 4])
 def test_equivocating_in_the_last_round_changes_nothing_in_the_model(peers: int) -> None:
     world = make_world(peers, 24)
 
@@ -89,9 +89,8 @@ def test_equivocating_in_the_last_round_changes_nothing_in_the_model(peers: int)
 
     world.loop.call_at(0, watch)
     state = finish(world)
-    assert [account.peer for account in state.accounts if account.is_banned] == [
-        world.peer_id(peers - 1)
-    ]
+    banned = [] if peers == 2 else [world.peer_id(peers - 1)]  # a decider's partner signs no vote
+    assert [account.peer for account in state.accounts if account.is_banned] == banned
     assert (state.rewinds, state.param_roots) == ((), stub_param_roots(state.closed_count))
     assert all(len(world.monitor.surviving[index]) == peers for index in range(23))
 
