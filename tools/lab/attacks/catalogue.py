@@ -124,7 +124,7 @@ class Attack(Enum):
     CONSTANT_PUSH = "constant-push"
     """Submits the same direction in every round, as large as the norm bound allows."""
     SLIGHT_PUSH = "slight-push"
-    """Adds a constant vector to its update that is too short to fail an audit."""
+    """Adds a constant vector of a tenth of its update's norm."""
     BACKDOOR = "backdoor"
     """Trains on samples that teach the model to answer a trigger with a fixed text."""
     FALSE_TARGETS = "false-targets"
