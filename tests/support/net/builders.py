@@ -46,6 +46,7 @@ CHUNK = 1 << 20
 MakeService = Callable[[CallWrapper, ChunkReader], grpc.GenericRpcHandler]
 RUN = RunId(hash_bytes(b"run"))
 DAY_S = 86_400
+_STARTED_S = int(time.time())
 LONG_TIMEOUTS = CallTimeouts(answer_s=20.0, stall_s=20.0)
 NO_DIGEST = AntiEntropyDigest(Height(0), BlockHash(bytes(32)), View(0), BlobHash(bytes(32)), ())
 
@@ -64,10 +65,12 @@ class Person:
 
 
 def make_person(name: str, valid_s: tuple[int, int] | None = None) -> Person:
-    """Make an identity whose certificate is valid now, or in the given span of Unix time."""
-    now = int(time.time())
+    """Make an identity whose certificate is valid now, or in the given span of Unix time.
+
+    The same name gives the same certificate, whose fingerprint depends on that span.
+    """
     identity = Identity.from_seed(hash_bytes(name.encode()))
-    span = valid_s or (now - DAY_S, now + DAY_S)
+    span = valid_s or (_STARTED_S - DAY_S, _STARTED_S + DAY_S)
     tls = make_certificate(identity, *span)
     pinned = pin_certificate(identity.peer_id, tls.certificate_der, tls.signature)
     return Person(identity, tls, pinned)
