@@ -5,7 +5,8 @@
     |   |-- ConfigError        an invalid run configuration
     |   |   `-- VersionError   a run of another protocol version
     |   |-- IdentityError      a key file that cannot be used
-    |   |-- StorageError       the disk is full, read-only, or holds damaged data
+    |   |-- StorageError       the disk is read-only, or holds damaged data
+    |   |   `-- DiskFull       which a running peer waits out
     |   |-- ModelError         a checkpoint, schema or tensor that does not fit
     |   |   `-- TrainingSpoiled
     |   |       |-- LossDiverged   a loss that is not finite, or far too high
@@ -86,6 +87,10 @@ class StorageError(LocalError):
     """The disk refused, or holds something other than what was written."""
 
     exit_code = ExitCode.STORAGE
+
+
+class DiskFull(StorageError):
+    """The disk, or the user's share of it, has no room."""
 
 
 class ModelError(LocalError):

@@ -185,6 +185,16 @@ class Idle(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class Stalled(Event):
+    """The run waits for something. With an empty cause, it no longer does."""
+
+    NAME: ClassVar[str] = "stalled"
+    cause: str
+    remedy: str
+    """If the run lacks a quorum, how to go on without it; otherwise empty."""
+
+
+@dataclass(frozen=True, slots=True)
 class Metrics(Event):
     """Numbers that this peer measured in a round, or `psyche-peer distill` in a step or batch.
 

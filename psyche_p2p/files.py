@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from psyche_p2p.errors import StorageError
+from psyche_p2p.errors import DiskFull, StorageError
 
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2
@@ -145,7 +145,8 @@ def storage_error(action: str, path: Path, error: OSError | ValueError) -> Stora
     code = error.errno if isinstance(error, OSError) else None
     is_missing = code == errno.ENOENT and action.startswith("cannot read")
     cure = "check the path" if is_missing else _CURES.get(code or 0, "")
-    return StorageError(f"{action} {str(path)!r}: {reason}", cure)
+    kind = DiskFull if code in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG) else StorageError
+    return kind(f"{action} {str(path)!r}: {reason}", cure)
 
 
 def _claim(partial: Path) -> int:

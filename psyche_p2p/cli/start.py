@@ -41,6 +41,7 @@ from psyche_p2p.node.options import (
     RUN_FILE,
     TOKENS_FOLDER,
     PeerOptions,
+    find_host_name,
 )
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.training.checkpoints import TrainedModel
@@ -232,6 +233,7 @@ def read_peer_options(args: dict[str, Any]) -> PeerOptions:
     if args.get("upload"):
         _require_login(args["upload"])
     given = {field.name: args[field.name] for field in fields(PeerOptions) if field.name in args}
+    given["name"] = args["name"] or find_host_name()
     return PeerOptions(**given | _find_hosts(args.get("allowed_hosts", ())) | _parse_helper(args))
 
 

@@ -10,7 +10,7 @@ from psyche_p2p.config import run_id
 from psyche_p2p.consensus import IdentitySigner, Persist, SignatureChecker
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.committee import find_decider
-from psyche_p2p.errors import TrainingSpoiled
+from psyche_p2p.errors import DiskFull, TrainingSpoiled
 from psyche_p2p.ids import View
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import (
@@ -50,13 +50,14 @@ from psyche_p2p.node.reporting import (
     report_step,
 )
 from psyche_p2p.node.services import RunServices
+from psyche_p2p.node.stalls import watch_stalls
 from psyche_p2p.node.sync.catch_up import BlockPuller, watch_anchors
 from psyche_p2p.node.sync.forks import compare_later
 from psyche_p2p.node.tasks import TaskTree, forward
 from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.node.training.local_model import ModelWorker
 from psyche_p2p.node.training.shards import ShardWorker
-from psyche_p2p.wire import Phase
+from psyche_p2p.wire import Phase, Withdraw
 
 LINGER_S = 3.0
 """Time that a peer stays after the run's end, so that others can fetch the last block."""
@@ -143,7 +144,9 @@ class Driver:
             self._dispatcher.emit(event)
         tree.start("anti-entropy", self._run_anti_entropy())
         tree.start("log-watch", self._puller.watch())
-        client = services.endpoint.joiner_client
+        client, home = services.endpoint.joiner_client, services.run.options.home
+        stalls = watch_stalls(self._member, client, services.directory, home, self._dispatch)
+        tree.start("stall-watch", stalls)
         tree.start("anchor-watch", watch_anchors(self._synced.log, client, services.directory))
         if not services.directory.join_endpoints():
             tree.start("fork-check", compare_later(self._synced.log, client, services.directory))
@@ -152,13 +155,25 @@ class Driver:
     async def run(self, finished: asyncio.Event) -> None:
         """Handle inputs until cancelled, and set `finished` once the run is."""
         member, inputs = self._member, self._dispatcher.inputs
-        await self._perform_all(member.start(self._now_ms()))
+        try:
+            await self._perform_all(member.start(self._now_ms()))
+            while True:
+                if member.is_finished:
+                    finished.set()
+                event = await inputs.get()
+                await self._perform_all(member.handle(event, self._now_ms()))
+                inputs.task_done()
+        except DiskFull as error:
+            self._tree.fail(error)
+        await self._send_only_withdrawals()
+
+    async def _send_only_withdrawals(self) -> None:
+        """Let a peer leave that can store nothing; a vote that it might forget must not be sent."""
         while True:
-            if member.is_finished:
-                finished.set()
-            event = await inputs.get()
-            await self._perform_all(member.handle(event, self._now_ms()))
-            inputs.task_done()
+            if isinstance(event := await self._dispatcher.inputs.get(), LeaveRequested):
+                for effect in self._member.handle(event, self._now_ms()):
+                    if isinstance(effect, Send) and isinstance(effect.envelope.message, Withdraw):
+                        self._perform(effect)
 
     async def _perform_all(self, effects: list[Effect]) -> None:
         for effect in effects:

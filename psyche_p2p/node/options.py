@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import shlex
+import socket
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,7 +20,7 @@ from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.ids import MAX_TIER, BlockHash, Height, Helper, Tier
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS
-from psyche_p2p.text import is_printable
+from psyche_p2p.text import is_printable, make_printable
 from psyche_p2p.train.options import Flag, TrainingOptions
 from psyche_p2p.wire.messages import InviteCode
 
@@ -95,6 +96,11 @@ def parse_name(text: str) -> str:
     return text
 
 
+def find_host_name() -> str:
+    """Return this machine's name without its domain, as a peer's name."""
+    return make_printable(socket.gethostname().partition(".")[0])[:MAX_NAME_CHARACTERS]
+
+
 def parse_trusted_block(text: str) -> TrustedBlock:
     """Parse HEIGHT:HASH, or raise ConfigError."""
     height, _, digest = text.partition(":")
@@ -140,7 +146,7 @@ class PeerOptions(TrainingOptions):
     """The directory for this peer's key, block log, blobs and checkpoints. One per peer."""
     assume_yes: Annotated[bool, Flag("--yes")] = False
     """Accept the run's hosts, downloads and disk use without asking: for scripts and services."""
-    name: Annotated[str, Flag(parse=parse_name)] = ""
+    name: Annotated[str, Flag(parse=parse_name, default_text="the host name")] = ""
     """A display name for this peer, visible to the run's other peers."""
     listen: Annotated[
         Listen, Flag(metavar="HOST[:PORT]", parse=parse_listen, default_text=_EVERY_ADDRESS.host)

@@ -13,7 +13,7 @@ from contextlib import AsyncExitStack
 
 from psyche_p2p import events
 from psyche_p2p.config import run_id
-from psyche_p2p.errors import DivergenceError, TrainingSpoiled
+from psyche_p2p.errors import DiskFull, DivergenceError, TrainingSpoiled
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.net.gossip.pubsub import Gossip
 from psyche_p2p.node.connect import LocalPeer, connect
@@ -24,6 +24,7 @@ from psyche_p2p.node.inbox import Dispatcher
 from psyche_p2p.node.log_sync import sync_log
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.services import RunServices, open_run
+from psyche_p2p.node.storage.capacity import count_spare_bytes, wait_for_room, watch_disk
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.sync.catch_up import LeftBehind
 from psyche_p2p.node.tasks import TaskTree, finish_unless, forward
@@ -79,15 +80,24 @@ class Peer:
             spoiled, earlier ones.
         """
         await asyncio.to_thread(self._load_event_history)
-        while True:
-            async with AsyncExitStack() as stack:
-                services = await finish_unless(stop, self._start(stack))
-                try:
-                    return None if services is None else await self._serve(stack, services, stop)
-                except LeftBehind as error:  # a member cannot skip blocks, but a starting peer can
-                    _log.warning("starting again from a later anchor", cause=error.cause)
+        spare_bytes = 0
+        while not stop.is_set():
+            try:
+                async with AsyncExitStack() as stack:
+                    if (services := await finish_unless(stop, self._start(stack))) is not None:
+                        spare_bytes = count_spare_bytes(services.run.config)
+                        return await self._serve(stack, services, stop)
+            except LeftBehind as error:  # a member cannot skip blocks, but a starting peer can
+                _log.warning("starting again from a later anchor", cause=error.cause)
+            except DiskFull as error:
+                if not spare_bytes:
+                    raise
+                _log.warning("this peer has left the run until there is room", cause=str(error))
+                with activity("waiting for free disk space"):
+                    await finish_unless(stop, wait_for_room(self._options.home, spare_bytes))
             self._driver, self._started_ms = None, self._host.clock.time_ms()
             self._dispatcher.inputs = asyncio.Queue()
+        return None
 
     def request_sample(self) -> None:
         """Have the model continue a prompt; ignored until this peer has synced the log."""
@@ -115,11 +125,12 @@ class Peer:
         ended = asyncio.Event()
         tree.start("run", self._take_part(services, tree, ended))
         tree.start("stop", forward(stop, ended))
+        tree.start("disk", watch_disk(self._options.home, count_spare_bytes(services.run.config)))
         try:
             await tree.wait(ended)
-        except DivergenceError:
-            assert self._driver is not None, "only a member can diverge"
-            await self._driver.leave("diverged")  # so that no round waits for this peer
+        except (DivergenceError, DiskFull) as error:
+            if self._driver is not None:  # so that no round waits for this peer
+                await self._driver.leave("disk full" if isinstance(error, DiskFull) else "diverged")
             raise
         except TrainingSpoiled as failure:
             assert self._driver is not None, "only a member trains"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Literal
@@ -16,7 +16,7 @@ from psyche_p2p.coordinator.misconduct import find_misconduct
 from psyche_p2p.coordinator.state.payouts import count_points
 from psyche_p2p.errors import StorageError
 from psyche_p2p.files import write_atomically
-from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
+from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER, get_logger
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.lora import without_adapter
@@ -39,7 +39,6 @@ _LEAVING: dict[MemberStatus, tuple[_Change, str]] = {
     MemberStatus.EJECTED: ("ejected", "proven misconduct, a failed audit, or the owner's order"),
     MemberStatus.WITHDRAWN: ("withdrew", "asked to leave"),
 }
-_MAX_NAMES = 5
 _log = get_logger(__name__)
 _progress_log = get_logger(PROGRESS_LOGGER)
 
@@ -289,6 +288,8 @@ def log_event(event: events.Event, history: RunHistory) -> None:
         case events.Idle():
             remedy = {"remedy": event.remedy} if event.remedy else {}
             _log.info(f"this peer does not train: {event.reason}", cause=event.detail, **remedy)
+        case events.Stalled():
+            _log_stall(event)
         case events.JoinRefused():
             _log.warning("join refused", peer=event.peer, reason=event.reason)
         case events.PeerFaulted():
@@ -302,6 +303,15 @@ def log_event(event: events.Event, history: RunHistory) -> None:
             _log.error("weights diverged; resyncing from peers", rounds=event.param_round)
         case _:
             _log_progress(event, history)
+
+
+def _log_stall(event: events.Stalled) -> None:
+    if event.remedy:
+        _log.warning("run stalled", cause=event.cause, remedy=event.remedy)
+    elif event.cause:
+        _log.info("run stalled", cause=event.cause)
+    else:
+        _log.info("the run goes on")
 
 
 def _log_audit(event: events.Audited, peer: str) -> None:
@@ -349,33 +359,6 @@ def _describe_round(closed: events.RoundClosed, history: RunHistory) -> dict[str
     if history.loss.last is not None and history.loss.last.round == closed.round:
         fields["loss"] = round(history.loss.last.loss, 3)
     return fields | describe_progress(history)
-
-
-def explain_stall(state: State, awaited: Sequence[PeerId]) -> str | None:
-    """Explain why the run is stalled; None if it only needs a little time.
-
-    `awaited` are the offline voters, some of whom are needed for a quorum.
-    """
-    if awaited:
-        names = {member.peer: member.join.name for member in state.members}
-        who = ", ".join(names.get(peer) or short_id(peer) for peer in awaited[:_MAX_NAMES])
-        more = f" and {len(awaited) - _MAX_NAMES} more" if len(awaited) > _MAX_NAMES else ""
-        return f"no quorum until more of these voters are back: {who}{more}"
-    if state.phase is Phase.PAUSED:
-        return "the owner has paused the run"
-    if state.phase is not Phase.WAITING_FOR_MEMBERS or state.enough_since_ms is not None:
-        return None
-    ready, needed = state.count_ready(state.applicants), state.fewest_applicants
-    if ready < needed:
-        key = "min_members" if state.epoch else "init_min_members"
-        who = "invited trainers" if state.is_gathering_voters else "peers"
-        return f"{ready} of {needed} {who} are ready (members.{key})"
-    if not state.has_teacher(state.applicants):
-        return "none of the run's teachers is here (distillation.teachers)"
-    if any(state.is_keeper(applicant.join) for applicant in state.applicants):
-        return "every trainer here is on probation: the run waits for an invited or voting trainer"
-    tier = state.largest_known_tier
-    return f"no peer trains tier {tier}, the largest sub-model: start a peer with that tier"
 
 
 def write_model_card(

@@ -42,6 +42,7 @@ from psyche_p2p.events import (
     RoundResized,
     RunFound,
     Sampled,
+    Stalled,
     Started,
     Stopped,
     Traffic,
@@ -206,6 +207,8 @@ class RunHistory:
     def __init__(self) -> None:
         self.run: RunFound | None = None
         self.phase = ""
+        self.stall: Stalled | None = None
+        """What the run waits for, if anything."""
         self.members: dict[PeerId, Member] = {}
         self.points: dict[PeerId, int] = {}
         """All peers with points, including former members but not ejected ones."""
@@ -275,8 +278,8 @@ class RunHistory:
 
     @property
     def seconds_left(self) -> float | None:
-        """The estimated time to the run's end."""
-        if self.run is None or not self.tokens_per_s:
+        """The estimated time to the run's end; None while it is stalled."""
+        if self.run is None or self.stall or not self.tokens_per_s:
             return None
         return max(0, self.run.total_tokens - self.tokens) / self.tokens_per_s
 
@@ -326,6 +329,8 @@ class RunHistory:
                 self._on_rewound(event)
             case CheckpointWritten():
                 self.checkpoint = event
+            case Stalled():
+                self.stall = event if event.cause else None
             case Metrics():
                 self._on_metrics(event.values)
 
@@ -502,6 +507,7 @@ class PeerHistory:
         match event:
             case Started():
                 self.started, self.paths, self.is_starting = event, PathsChanged((), ()), False
+                self.run_history.stall = None
             case PathsChanged():
                 self.paths = event
             case Continued():

@@ -119,12 +119,16 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int, *, is_report: bool 
     return Summary(
         seen_ms=max(history.seen_ms for history in histories),
         name=seen.run.name if seen.run else "",
-        phase=_PHASES.get(seen.phase, "joining") if is_live or seen.phase == "FINISHED" else "",
+        phase=_describe_phase(seen) if is_live or seen.phase == "FINISHED" else "",
         progress=f"{seen.rounds_closed:,} rounds, {tokens}",
         done=seen.tokens / max(1, budget),
         invitation=seen.invitation if is_live else "",
         facts=facts,
-        figures=[*describe_figures(seen), *(_describe_pace(seen, histories) if is_live else ())],
+        figures=[
+            *(_describe_stall(seen) if is_live else ()),
+            *describe_figures(seen),
+            *(_describe_pace(seen, histories) if is_live else ()),
+        ],
         loss=seen.loss.points(),
         heldout={
             tier: (_name_heldout(seen, tier), curve.points())
@@ -163,9 +167,9 @@ def describe_figures(seen: RunHistory) -> Iterator[Fact]:
     yield from _describe_curve("on general text", seen.general)
     if (last := seen.loss.last) is not None:
         yield Fact(TRAINING_LOSS, f"{last.loss:.3f}", f"in round {last.round:,}")
-    if seen.tokens_per_s:
+    if seen.tokens_per_s and not seen.stall:
         yield Fact("speed", show_count(seen.tokens_per_s), "tokens/s together")
-    if seen.speedup is not None:
+    if seen.speedup is not None and not seen.stall:
         note, tone = "the fastest machine alone", "good" if seen.speedup > 1 else "bad"
         yield Fact("throughput", f"{seen.speedup:.1f} times", note, tone)
     for notice in {n.peer: n for n in seen.notices if n.what == FAILED_AUDIT}.values():
@@ -185,14 +189,27 @@ def describe_progress(seen: RunHistory) -> dict[str, object]:
 
 def describe_wait(history: PeerHistory) -> str:
     """Say what a running peer does while it has no activity of its own."""
-    phase = history.run_history.phase
+    phase, stall = history.run_history.phase, history.run_history.stall
     if history.started is None or history.is_starting:
         return "starting"
+    if stall is not None:
+        return stall.cause
     if phase != "TRAIN":
-        return _PHASES.get(phase, "joining")
+        return _describe_phase(history.run_history)
     if history.started.role == "witness":
         return _STATES["waiting"] if _is_waiting(history) else "verifying updates"
     return "waiting to be given work" if _is_waiting(history) else "waiting for the round to close"
+
+
+def _describe_phase(seen: RunHistory) -> str:
+    return "stalled" if seen.stall and seen.stall.remedy else _PHASES.get(seen.phase, "joining")
+
+
+def _describe_stall(seen: RunHistory) -> Iterator[Fact]:
+    if seen.stall and seen.stall.remedy:
+        yield Fact("stalled", seen.stall.cause, seen.stall.remedy, "bad")
+    elif seen.stall:
+        yield Fact("waiting", seen.stall.cause)
 
 
 def _find_state(history: PeerHistory, now_ms: int) -> str:

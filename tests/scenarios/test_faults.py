@@ -22,7 +22,6 @@ from psyche_p2p import events
 from psyche_p2p.errors import (
     DivergenceError,
     ExitCode,
-    StorageError,
 )
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
@@ -112,15 +111,30 @@ def test_voter_that_lost_its_wal_signs_nothing_that_it_may_have_signed(world: Wo
     assert founder.has_logged("has lost the record of its votes")
 
 
-def test_full_disk_ends_a_peer_which_returns_once_there_is_room(world: World) -> None:
-    _, victim = start_run(world, (0, 0))
+@pytest.mark.parametrize("count", [2, 3])
+def test_peer_with_a_full_disk_withdraws_and_returns_once_there_is_room(
+    world: World, count: int
+) -> None:
+    founder, *_, victim = start_run(world, [0] * count)
     world.until_round(1)
     victim.fill_disk()
-    with pytest.raises(StorageError):
-        world.until_exit(victim)
+    world.until(lambda: founder.seen(events.MemberChanged, peer=victim.id, what="withdrew"), 15)
+    world.pass_rounds(5)
+    assert victim.has_logged("until there is room")
     victim.free_disk()
-    victim.start()
+    back_s = world.now_s
     world.until_training(victim)
+    assert world.now_s - back_s < 30
+    world.expect_one_root()
+
+
+def test_run_of_two_waits_for_a_founder_with_a_full_disk(world: World) -> None:
+    founder, laptop = start_run(world, (0, 0))
+    world.until_round(1)
+    founder.fill_disk()
+    world.until(lambda: laptop.has_logged("waiting for machine-0"), 30)
+    founder.free_disk()
+    world.until_training(founder, laptop)
     world.expect_one_root()
 
 

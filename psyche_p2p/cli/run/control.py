@@ -45,6 +45,7 @@ from psyche_p2p.node.network.invite_code import (
 )
 from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.node.reporting import report_losses
+from psyche_p2p.node.stalls import MOVING, explain_stall
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.home import EVENTS, Home, RunFolder
 from psyche_p2p.node.sync.catch_up import replay_own
@@ -125,7 +126,7 @@ def status(bootstrap: tuple[str, ...], run: str | None, home: Path, as_json: boo
             raise
         report = _read_local_report(run_folder, folder / EVENTS)
     else:
-        report = ask_run(*target, home, _fetch_report)
+        report = ask_run(*target, home, lambda client: fetch_report(client, home.expanduser()))
     if as_json:
         click.echo(json.dumps(report))
     else:
@@ -350,9 +351,12 @@ def withdraw(home: Path, wait_s: float) -> None:
     click.echo(f"the peer in {home} has left")
 
 
-async def _fetch_report(client: LightClient) -> dict[str, Any]:
-    state = await client.look()
-    return report_run(client.config, state, client.heights, client.losses)
+async def fetch_report(client: LightClient, home: Path) -> dict[str, Any]:
+    """Build the status report from the run's peers."""
+    state, here = await client.look(), Home(home)
+    me = here.identity().peer_id if here.knows(client.run_id) else None
+    stall = MOVING if state is None else explain_stall(state, client.heights, me, home)
+    return report_run(client.config, state, client.heights, client.losses, stall)
 
 
 def _read_local_report(run_folder: RunFolder, events: Path) -> dict[str, Any]:

@@ -11,9 +11,10 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import list_unaudited
 from psyche_p2p.coordinator.state.payouts import count_points, get_paid_epoch
-from psyche_p2p.events import RunFound
+from psyche_p2p.events import RunFound, Stalled
 from psyche_p2p.ids import Height, PeerId, short_id
-from psyche_p2p.node.reporting import explain_stall, run_event
+from psyche_p2p.node.reporting import run_event
+from psyche_p2p.node.stalls import MOVING
 from psyche_p2p.observe.run_history import Curve, Point, RunHistory
 from psyche_p2p.observe.summary import describe_figures, describe_setup
 from psyche_p2p.text import make_printable
@@ -29,6 +30,7 @@ def report_run(
     state: State | None,
     heights: Mapping[PeerId, Height],
     losses: Sequence[LossReport] = (),
+    stall: Stalled = MOVING,
 ) -> dict[str, Any]:
     """Build a run's status report. `state` is None before genesis."""
     report: dict[str, Any] = {
@@ -36,19 +38,21 @@ def report_run(
         "owner": config.run.owner,
         "phase": _NOT_BEGUN,
         "standstill": "no peer that answers has the founder's genesis",
+        "remedy": None,
         "answered": dict(sorted(heights.items())),
         "members": [],
         "losses": [asdict(loss) for loss in losses],
     }
     if state is not None:
-        report |= _report_state(state)
+        report |= _report_state(state, stall)
     return report
 
 
-def _report_state(state: State) -> dict[str, Any]:
+def _report_state(state: State, stall: Stalled) -> dict[str, Any]:
     return {
         "phase": state.phase.name,
-        "standstill": explain_stall(state, ()),
+        "standstill": stall.cause or None,
+        "remedy": stall.remedy or None,
         "is_pause_pending": state.is_pause_pending,
         "height": state.height,
         "block_hash": state.block_hash.hex(),
@@ -132,7 +136,7 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
     facts = [(fact.label, make_printable(fact.value)) for fact in describe_setup(seen)]
     facts.append(("phase", phase))
     if report["standstill"]:
-        facts.append(("stalled", report["standstill"]))
+        facts.append(("stalled", "; ".join(filter(None, (report["standstill"], report["remedy"])))))
     if report["phase"] != _NOT_BEGUN:
         facts += [
             ("epoch", str(report["epoch"])),

@@ -37,7 +37,7 @@ from psyche_p2p.coordinator.log_format import (
     peek_anchor,
     unwrap_anchor,
 )
-from psyche_p2p.errors import StorageError, WireError
+from psyche_p2p.errors import DiskFull, StorageError, WireError
 from psyche_p2p.files import storage_error, sync_data, write_atomically
 from psyche_p2p.ids import BlockHash, Height
 from psyche_p2p.log import get_logger
@@ -115,7 +115,7 @@ class BlockLog:
         frame = encode_log_entry(entry)
         try:
             if os.pwrite(self._descriptor, frame, self._index.end) != len(frame):
-                raise StorageError(f"cannot write {str(self.path)!r}", "free some space")
+                raise DiskFull(f"cannot write {str(self.path)!r}", "free some space")
             sync_data(self._descriptor)
         except OSError as error:
             raise storage_error("cannot write", self.path, error) from error

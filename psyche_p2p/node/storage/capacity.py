@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
+import tempfile
+from contextlib import suppress
 from pathlib import Path
 
 from psyche_p2p.blobs import BlobStore
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS, MAX_POINTS
-from psyche_p2p.errors import StorageError
+from psyche_p2p.errors import DiskFull, StorageError
+from psyche_p2p.files import storage_error
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
@@ -24,6 +28,7 @@ _PEERS = 16
 
 That also holds a sharded round of any size: a peer's own update, its group's pieces and the sums.
 """
+_SPARE_BYTES, _DISK_POLL_S = 16 << 20, 2.0
 _FINEST_BITS, _COARSEST_SUM_BITS = 4, 2
 _SCALE_BITS = 0.15  # per parameter: a block's scale, and what zstd leaves above the entropy
 
@@ -76,3 +81,35 @@ def require_room(config: RunConfig, tier: Tier | None, store_bytes: int, folder:
             "free some space there, choose a directory on a larger disk with --home, "
             "or if you gave --store-gb, give more",
         )
+
+
+def count_spare_bytes(config: RunConfig) -> int:
+    """Return the free space that a peer needs for a round, and for leaving in order."""
+    return _SPARE_BYTES + 2 * estimate_update_bytes(config)
+
+
+async def watch_disk(folder: Path, spare_bytes: int) -> None:
+    """Raise DiskFull once less than `spare_bytes` are free, if possible before writes fail."""
+    while True:
+        _require_free(folder, spare_bytes)
+        await asyncio.sleep(_DISK_POLL_S)
+
+
+async def wait_for_room(folder: Path, spare_bytes: int) -> None:
+    """Wait until twice `spare_bytes` are free, so that the peer does not leave again at once."""
+    while True:
+        await asyncio.sleep(_DISK_POLL_S)
+        with suppress(DiskFull):
+            return _require_free(folder, 2 * spare_bytes)
+
+
+def _require_free(folder: Path, size_bytes: int) -> None:
+    try:
+        with tempfile.TemporaryFile(dir=folder, buffering=0) as probe:
+            probe.write(bytes(1 << 12))  # only a write meets a quota
+    except OSError as error:
+        if isinstance(failure := storage_error("cannot write in", folder, error), DiskFull):
+            raise failure from error
+    if (free_bytes := shutil.disk_usage(folder).free) < size_bytes:
+        cause = f"the disk of {str(folder)!r} has only {round_off(free_bytes / 1e6)} MB free"
+        raise DiskFull(cause, "free some space on it")

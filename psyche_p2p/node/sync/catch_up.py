@@ -20,7 +20,6 @@ from psyche_p2p.net.sync.log_fetch import fetch_log
 from psyche_p2p.node.network.bulk_endpoint import BulkEndpoint
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.options import TrustedBlock
-from psyche_p2p.node.reporting import explain_stall
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.sync.forks import require_one_log, require_trusted_block, select_sources
 from psyche_p2p.node.tasks import TaskTree
@@ -156,26 +155,16 @@ class BlockPuller:
             self._tree.start(f"pull-from-{short_id(peer)}", self._pull(peer))
 
     async def watch(self) -> None:
-        """Poll a random join endpoint for blocks while the log is stalled, and log why it is.
+        """Poll a random join endpoint for blocks while the log is stalled.
 
         Members learn of blocks from each other. A peer that was offline for long is no longer a
         member, and the peers in its old log may be gone.
         """
-        logged = suspected = None
         while True:
             height = self._member.state.height
             await asyncio.sleep(_WATCH_S * compute_slowdown(len(self._directory.members())))
-            state = self._member.state
-            missing = None
-            if state.height == height:
-                missing = explain_stall(state, self._member.awaited)
-            if missing == suspected and missing != logged:  # the same cause twice in a row
-                logged = missing
-                if missing is not None:
-                    _log.info("run stalled", cause=missing)
-            suspected = missing
             contacts = sorted(self._directory.join_endpoints())
-            if contacts and state.height == height:
+            if contacts and self._member.state.height == height:
                 self.pull_from(self._endpoint.client.entropy.choice(contacts))
 
     async def _pull(self, peer: PeerId) -> None:

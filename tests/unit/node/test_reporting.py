@@ -11,7 +11,6 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.events import Evaluated, MemberChanged, RoundClosed
 from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.node.reporting import (
-    explain_stall,
     format_generate_command,
     log_event,
     members_event,
@@ -22,7 +21,7 @@ from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import MemberStatus
 from psyche_p2p.wire.requests import LossReport
-from tests.support.coordinator.world import World, identity, make_config, make_join
+from tests.support.coordinator.world import World, make_config
 from tests.support.observe.run_events import ME, OTHER, THIRD, run_events
 
 
@@ -86,18 +85,6 @@ def test_change_of_a_membership_emits_an_event(
     nothing = replace(world.blocks[-1], commands=())
     changes = report_step(with_status(was), with_status(now), nothing)
     assert [event.what for event in changes if isinstance(event, MemberChanged)] == expected
-
-
-def test_stall_names_the_offline_voters() -> None:
-    world = World.start(make_config(), {1: replace(make_join(), name="Anna's PC"), 2: make_join()})
-    world.run_until(Phase.TRAIN)
-    assert explain_stall(world.state, ()) is None
-    cause = explain_stall(
-        world.state, [identity(number).peer_id for number in (1, 2, *range(3, 9))]
-    )
-    assert cause is not None
-    assert "are back: Anna's PC, " in cause
-    assert cause.endswith(" and 3 more")
 
 
 def test_generate_command_matches_the_model_type(tmp_path: Path) -> None:

@@ -84,6 +84,7 @@ class World:
         home = self.folder / f"machine-{len(self.machines)}"
         defaults = PeerOptions(
             home=home,
+            name=home.name,
             tier=None if tier is None else Tier(tier),
             listen=parse_listen("127.0.0.1"),
             device="cpu",

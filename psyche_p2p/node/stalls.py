@@ -1,0 +1,121 @@
+"""Why a run does not move, which machines it waits for, and how it can go on without them."""
+
+from __future__ import annotations
+
+import asyncio
+import shlex
+from collections.abc import Callable, Collection, Iterable
+from pathlib import Path
+
+from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.state.committee import committee_at
+from psyche_p2p.coordinator.state.quorum import compute_quorum
+from psyche_p2p.events import Stalled
+from psyche_p2p.ids import Height, PeerId, short_id
+from psyche_p2p.member.member import Member
+from psyche_p2p.net.ask import ask_peers
+from psyche_p2p.net.bulk.client import BulkClient
+from psyche_p2p.node.network.peer_directory import PeerDirectory
+from psyche_p2p.node.storage.home import DEFAULT_HOME
+from psyche_p2p.wire import Phase, Role
+
+MOVING = Stalled("", "")
+_WATCH_S, _ANSWER_S = 3.0, 5.0
+_MAX_NAMES = 5
+
+
+async def watch_stalls(
+    member: Member,
+    client: BulkClient,
+    directory: PeerDirectory,
+    home: Path,
+    emit: Callable[[Stalled], None],
+) -> None:
+    """Report each change in what the run waits for, until cancelled.
+
+    While no block comes, the voters are called: in a long round no vote would tell of a dead one.
+    A cause counts once it has been seen twice in a row.
+    """
+    reported = suspected = MOVING
+    while True:
+        height, found = member.state.height, MOVING
+        await asyncio.sleep(_WATCH_S * compute_slowdown(len(directory.members())))
+        if member.state.height == height:
+            here = await _call_voters(member.state, client, directory) - set(member.awaited)
+            if member.state.height == height:
+                found = explain_stall(member.state, here | {member.peer}, member.peer, home)
+        if found in (suspected, MOVING) and found != reported:
+            emit(reported := found)
+        suspected = found
+
+
+async def _call_voters(state: State, client: BulkClient, directory: PeerDirectory) -> set[PeerId]:
+    contacts = directory.join_endpoints()
+    answers = await ask_peers(
+        (peer for peer in committee_at(state) if peer in contacts),
+        lambda peer: client.log(contacts[peer], Height(state.height + 1), 1),
+        timeout_s=_ANSWER_S * compute_slowdown(len(contacts)),
+    )
+    return set(answers.results)
+
+
+def explain_stall(
+    state: State, reachable: Collection[PeerId], me: PeerId | None, home: Path
+) -> Stalled:
+    """Say what a run waits for; `MOVING` if it only needs a little time.
+
+    Args:
+        reachable: The peers that answer.
+        me: The peer of this machine, whose home is `home`; None if it has none in the run.
+    """
+    committee = committee_at(state)
+    away = [peer for peer in committee if peer not in reachable]
+    if state.phase is Phase.FINISHED or len(committee) - len(away) >= compute_quorum(
+        len(committee)
+    ):
+        return Stalled(_explain_wait(state), "")
+    remedy = f"to go on without {'it' if len(away) == 1 else 'them'}: {advise_continuing(home)}"
+    holders = [peer for peer in list_whole_holders(state) if peer not in away]
+    if holders and me not in holders:
+        remedy = f"on {name_peers(state, holders[:1])}, {remedy.partition(' --home')[0]}"
+    elif not holders and me is not None:
+        remedy = "only those hold the whole model"
+    return Stalled(f"no quorum: waiting for {name_peers(state, away)}", remedy)
+
+
+def advise_continuing(home: Path) -> str:
+    """Return the command that makes a successor of a home's last run."""
+    is_default = home.expanduser() == DEFAULT_HOME.expanduser()
+    return "psyche-peer run continue" + ("" if is_default else f" --home {shlex.quote(str(home))}")
+
+
+def list_whole_holders(state: State) -> list[PeerId]:
+    """List the members that train tier 0, also those that have left in this epoch."""
+    return [m.peer for m in state.members if Role.TRAINER in m.join.roles and m.join.tier == 0]
+
+
+def name_peers(state: State, peers: Iterable[PeerId]) -> str:
+    """Join the names of some members, which are host names unless their operators chose others."""
+    names = {member.peer: member.join.name for member in state.members}
+    listed = sorted(names.get(peer) or short_id(peer) for peer in peers)
+    more = len(listed) - _MAX_NAMES
+    return ", ".join(listed[:_MAX_NAMES]) + (f" and {more} more" if more > 0 else "")
+
+
+def _explain_wait(state: State) -> str:
+    if state.phase is Phase.PAUSED:
+        return "the owner has paused the run"
+    if state.phase is not Phase.WAITING_FOR_MEMBERS or state.enough_since_ms is not None:
+        return ""
+    ready, needed = state.count_ready(state.applicants), state.fewest_applicants
+    if ready < needed:
+        key = "min_members" if state.epoch else "init_min_members"
+        who = "invited trainers" if state.is_gathering_voters else "peers"
+        return f"{ready} of {needed} {who} are ready (members.{key})"
+    if not state.has_teacher(state.applicants):
+        return "none of the run's teachers is here (distillation.teachers)"
+    if any(state.is_keeper(applicant.join) for applicant in state.applicants):
+        return "every trainer here is on probation: the run waits for an invited or voting trainer"
+    tier = state.largest_known_tier
+    return f"no peer trains tier {tier}, the largest sub-model: start a peer with that tier"

@@ -1,0 +1,84 @@
+"""A run without a quorum says so on every screen within 30 s, and says how to go on."""
+
+from __future__ import annotations
+
+import io
+
+import pytest
+from lab.virtual.machine import Machine
+from lab.virtual.scenes import start_run
+from lab.virtual.world import World
+from rich.console import Console
+
+from psyche_p2p import events
+from psyche_p2p.cli.peer_view import render_status
+from psyche_p2p.cli.run.control import fetch_report
+from psyche_p2p.cli.run.report import run_sheets
+from psyche_p2p.observe.event_log import follow_events
+from psyche_p2p.observe.run_history import PeerHistory
+from psyche_p2p.observe.summary import summarize
+
+_COMMAND = "psyche-peer run continue"
+
+
+def read_screens(world: World, machine: Machine) -> dict[str, str]:
+    """Return the text of the panel, the dashboard's view model, and `run status`."""
+    history, panel = PeerHistory(), io.StringIO()
+    for recorded in follow_events(machine.options.event_log):
+        history.on_event(recorded)
+    Console(file=panel, width=400).print(render_status(history, None, "", 400))
+    page = summarize([history], history.seen_ms)
+    report = world.visit(lambda client: fetch_report(client, machine.options.home))
+    return {
+        "panel": panel.getvalue(),
+        "page": f"{page.phase} {page.figures}",
+        "status": str(run_sheets(report)[0].rows),
+    }
+
+
+@pytest.mark.parametrize("tokens_per_s", [128, 2], ids=["short rounds", "rounds of 100 s"])
+@pytest.mark.parametrize(("count", "names"), [(2, "machine-0"), (4, "machine-0, machine-1")])
+def test_every_screen_names_the_missing_machines_and_the_way_on(
+    world: World, count: int, names: str, tokens_per_s: float
+) -> None:
+    machines = start_run(world, [0] * count)
+    world.until_round(1)
+    lost, left = machines[: count // 2], machines[count // 2 :]
+    for machine in machines:
+        machine.device.tokens_per_s = tokens_per_s
+    world.pass_rounds(1)
+    for machine in lost:
+        machine.close_lid()
+    world.until(lambda: all(m.has_logged(f"waiting for {names}") for m in left), 30)
+    assert all(machine.has_logged(_COMMAND) for machine in left)
+    for screen, text in read_screens(world, left[0]).items():
+        assert "stalled" in text, screen
+        assert f"waiting for {names}" in text, screen
+        assert _COMMAND in text, screen
+        assert "time left" not in text, screen
+        assert "tokens/s together" not in text, screen
+    for machine in lost:
+        machine.open_lid()
+    world.until(lambda: all(not m.seen(events.Stalled)[-1].cause for m in left), 30)
+    assert not any("stalled" in text for text in read_screens(world, left[0]).values())
+
+
+def test_long_round_is_no_stall(world: World) -> None:
+    machines = start_run(world, (0, 0, 0))
+    world.until_round(0)
+    known = [len(machine.seen(events.Stalled)) for machine in machines]
+    for machine in machines:
+        machine.device.tokens_per_s = 2
+    machines.pop().kill()  # two of three are a quorum
+    world.pass_rounds(2)
+    assert not any(
+        e.cause for m, n in zip(machines, known, strict=False) for e in m.seen(events.Stalled)[n:]
+    )
+
+
+def test_machine_without_the_whole_model_names_one_that_has_it(world: World) -> None:
+    *lost, whole, small = start_run(world, (0, 0, 0, 1))
+    world.until_round(1)
+    for machine in lost:
+        machine.kill()
+    world.until(lambda: small.has_logged(f"on {whole}, to go on without them: {_COMMAND}"), 30)
