@@ -42,7 +42,11 @@ _CURES = {
 
 
 def write_atomically(
-    path: Path, data: bytes | Iterator[bytes], *, mode: int = 0o644, replace: bool = True
+    path: Path,
+    data: bytes | Iterator[bytes | memoryview],
+    *,
+    mode: int = 0o644,
+    replace: bool = True,
 ) -> None:
     """Write a file so that a crash at any moment leaves the old content or the new, on disk.
 

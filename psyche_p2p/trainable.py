@@ -36,7 +36,8 @@ from psyche_p2p.model.nn.custom import (
     require_same_buffers,
 )
 from psyche_p2p.node.options import CHECKPOINT_FOLDER
-from psyche_p2p.runs.folder import add_owner, make_run_folder, pin_initial_weights, write_run_file
+from psyche_p2p.node.storage.run_directory import make_run_folder, write_run_file
+from psyche_p2p.runs.create import pin_initial_weights
 from psyche_p2p.train.__main__ import run_trainer
 
 __all__ = ["Trainable", "load_trained", "main"]
@@ -117,7 +118,6 @@ def _make_create(trainable: Trainable) -> click.Command:
         make_run_folder(out)
         write_checkpoint(out / CHECKPOINT_FOLDER, config.model, read_module(module))
         config = pin_initial_weights(config, open_checkpoint(out / CHECKPOINT_FOLDER))
-        config = add_owner(config, out)
         run_file = write_run_file(out, config)
         click.echo(f"run {config.run.name}")
         click.echo(f"begin it with: python {sys.argv[0]} start {run_file.parent}")

@@ -6,6 +6,7 @@ Like the dashboard it reads the event log. Peer-supplied text is never parsed as
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sys
 import threading
@@ -23,7 +24,7 @@ from rich.table import Table
 from rich.text import Text
 from typing_extensions import Self
 
-from psyche_p2p.cli.terminal import confirm, is_foreground
+from psyche_p2p.cli.terminal import is_foreground, prompt
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.log import (
     CONFIGURATION_LOGGER,
@@ -78,7 +79,7 @@ class PeerView(logging.Handler):
         self._console = console
         self._panel = ExitStack()
         self._live: Live | None = None
-        self._is_asking = False
+        self._asking = asyncio.Lock()
         self._logged_s = time.monotonic()
         self._drawing, self._closed = threading.Lock(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="view", daemon=True)
@@ -109,14 +110,11 @@ class PeerView(logging.Handler):
                 # the terminal wraps it, so that a long invite code is copied in one piece
                 self._console.print(Text(line, _STYLES.get(record.levelno, "")), soft_wrap=True)
 
-    async def confirm(self, question: str) -> bool:
-        """Ask a yes/no question, with the view out of its way."""
-        self._is_asking = True
-        try:
+    async def prompt(self, question: str) -> str:
+        """Ask a question, after any earlier one, with the view out of its way."""
+        async with self._asking:
             self._hide()
-            return await confirm(question)
-        finally:
-            self._is_asking = False
+            return await prompt(question)
 
     @property
     def _width(self) -> int:
@@ -126,7 +124,7 @@ class PeerView(logging.Handler):
         while not self._closed.wait(_TICK_S):
             if self._is_live:
                 self._draw(self._read_history())
-            elif time.monotonic() - self._logged_s >= QUIET_S and not self._is_asking:
+            elif time.monotonic() - self._logged_s >= QUIET_S and not self._asking.locked():
                 self._logged_s = time.monotonic()
                 if self._logger.isEnabledFor(logging.INFO):
                     log_status(self._read_history(), current_activity())
@@ -138,7 +136,7 @@ class PeerView(logging.Handler):
     def _draw(self, history: PeerHistory) -> None:
         panel = render_status(history, current_activity(), self.dashboard_url, self._width)
         with self._drawing, suppress(OSError):
-            if self._is_asking or not is_foreground(self._stream):
+            if self._asking.locked() or not is_foreground(self._stream):
                 return
             if self._live is None:
                 live = Live(

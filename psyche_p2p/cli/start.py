@@ -21,8 +21,8 @@ from psyche_p2p.cli.network import (
 )
 from psyche_p2p.cli.options import PATH, Option, make_options, with_options
 from psyche_p2p.cli.peer_view import PeerView
+from psyche_p2p.cli.service import write_service
 from psyche_p2p.cli.terminal import has_terminal
-from psyche_p2p.config import load_run_config
 from psyche_p2p.data.hosts import host_of
 from psyche_p2p.errors import ConfigError, ExitCode, PsycheError
 from psyche_p2p.events import Event, Restarted, Stopped
@@ -36,14 +36,13 @@ from psyche_p2p.node.network.invite_code import (
     trusted_block_of,
 )
 from psyche_p2p.node.options import (
-    BASE_FOLDER,
-    CHECKPOINT_FOLDER,
     RUN_FILE,
-    TOKENS_FOLDER,
     PeerOptions,
     find_host_name,
 )
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.storage.run_directory import add_files_beside
+from psyche_p2p.node.succession.following import read_following, unfollow, write_following
 from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.dashboard import Dashboard
 from psyche_p2p.observe.event_log import EventLog, follow_events
@@ -62,6 +61,7 @@ class _DashboardPort(click.IntRange):
 
 
 _SAMPLE_POLL_S = 0.5
+_WORDS = f"{__name__}.words"
 _log = get_logger(__name__)
 _display_options = with_options(
     click.option(
@@ -107,7 +107,8 @@ def start(directory: Path | None, **args: Any) -> int:
     RUN is the directory that `psyche-peer run create` wrote. Training begins at once, unless the
     run was created with --trainers, and other machines join later with `psyche-peer join`. Without
     RUN, pass a peer's address as --bootstrap: the configuration, block log and weights are then
-    downloaded from peers and verified. Ctrl-C leaves the run gracefully; a second Ctrl-C exits at
+    downloaded from peers and verified, once the run's owner has typed the short code that this
+    command shows. Ctrl-C leaves the run gracefully; a second Ctrl-C exits at
     once. After Ctrl-C and at the end, the trained model is written into RUN, or else into HOME.
 
     \b
@@ -130,24 +131,38 @@ def start(directory: Path | None, **args: Any) -> int:
         args["run_file"] = _find_run_file(directory)
     options = read_peer_options(args | _parse_run_selection(args))
     if options.run_file is not None:
-        options = _add_files_beside(options, options.run_file)
+        options = add_files_beside(options, options.run_file)
     if directory is not None and directory.is_dir():
         options = replace(options, result_dir=directory)
-    return _run(options, args["dashboard_port"], args["track"])
+    return run_peer(options, args["dashboard_port"], args["track"])
 
 
-@click.command(epilog="Example: psyche-peer join psyche:... --tier 1")
+class _Join(click.Command):
+    """A command that keeps its words, which a service repeats."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[_WORDS] = tuple(args)
+        return super().parse_args(ctx, args)
+
+
+@click.command(cls=_Join, epilog="Example: psyche-peer join psyche:... --tier 1")
 @click.argument("invitation", metavar="[psyche:...]", required=False)
 @_peer_options("join")
 @click.option(
     "--witness", is_flag=True, help="Join as a witness: verify contributions, with no model or GPU."
 )
-def join(invitation: str | None, witness: bool, **args: Any) -> int:
+@click.option(
+    "--service",
+    is_flag=True,
+    help="With --follow, in a home that follows already: write a user service that runs this "
+    "command. It declines the runs that it would have to ask about.",
+)
+@click.option("--unfollow", "unfollows", is_flag=True, help="Stop following, and exit.")
+def join(invitation: str | None, witness: bool, service: bool, unfollows: bool, **args: Any) -> int:
     """Join a run as a trainer, with an invite code from its owner.
 
-    Without a code, join the only run on this LAN: its owner is asked once whether to admit this
-    machine. Any machine on the LAN can announce a run, so use a code on an untrusted network. If
-    the LAN has no run, rejoin the last one.
+    Without a code, join the only run on this LAN: this command shows a short code, and the run's
+    owner types it. If the LAN has no run, rejoin the last one.
 
     The code holds the run id, bootstrap addresses, a trusted block and your invitation. The
     configuration, block log and weights are downloaded from peers and verified. Repeat the command
@@ -158,15 +173,47 @@ def join(invitation: str | None, witness: bool, **args: Any) -> int:
 
     Exit codes: as for `psyche-peer start`; 3 also means a corrupted code or refused consent.
     """
-    invited = find_lan_run(args["home"]) if invitation is None else parse_invite_code(invitation)
-    selection = {
-        "bootstrap": addresses_of(invited),
-        "run": invited.run_id.hex(),
-        "trusted_block": trusted_block_of(invited),
-        "invite_code": invited,
-    }
-    role = {"tier": None} if witness else {}
-    return _run(read_peer_options(args | role | selection), args["dashboard_port"], args["track"])
+    options = read_peer_options(args | ({"tier": None} if witness else {}))
+    home = Home(options.home)
+    if unfollows:
+        was_following = read_following(home)
+        unfollow(home)
+        click.echo(f"{options.home} follows no owner{' any more' if was_following else ''}")
+        return ExitCode.OK
+    if (service or options.limits) and not options.follows:
+        raise click.UsageError("--service and --limits are for --follow")
+    following = read_following(home) if options.follows else None
+    if following is not None and options.limits is not None:
+        write_following(home, replace(following, limits=options.limits))
+    if service:
+        return _write_service(options, is_agreed=following is not None and invitation is None)
+    if following is not None and invitation is None:
+        bootstrap = parse_bootstrap(following.addresses)
+        home.pass_on_peer_cache(following.run, bootstrap)
+        options = replace(options, run=following.run or None, bootstrap=bootstrap, assume_yes=False)
+    else:
+        given = None if invitation is None else parse_invite_code(invitation)
+        found = given or find_lan_run(options.home)
+        options = replace(
+            options,
+            bootstrap=addresses_of(found),
+            run=found.run_id.hex(),
+            trusted_block=trusted_block_of(found),
+            invite_code=given,
+        )
+    return run_peer(options, args["dashboard_port"], args["track"])
+
+
+def _write_service(options: PeerOptions, *, is_agreed: bool) -> int:
+    if not is_agreed:
+        raise ConfigError(
+            "a service cannot ask for your consent to follow an owner",
+            "run the command once without --service, and then without a code",
+        )
+    words = [word for word in click.get_current_context().meta[_WORDS] if word != "--service"]
+    path, start_it = write_service(["join", *words], options.home)
+    click.echo(f"wrote {path}\nstart it with: {start_it}")
+    return ExitCode.OK
 
 
 @click.command(
@@ -183,7 +230,7 @@ def witness(**args: Any) -> int:
     Exit codes: as for `psyche-peer start`.
     """
     options = read_peer_options(args | {"tier": None} | _parse_run_selection(args))
-    return _run(options, args["dashboard_port"], args["track"])
+    return run_peer(options, args["dashboard_port"], args["track"])
 
 
 def _find_run_file(directory: Path) -> Path:
@@ -194,24 +241,6 @@ def _find_run_file(directory: Path) -> Path:
             "make one with: psyche-peer run create, or join a run with: psyche-peer join",
         )
     return path
-
-
-def _add_files_beside(options: PeerOptions, run_file: Path) -> PeerOptions:
-    """Default to the files that `run create` put beside the run file, and offer to share those.
-
-    The initial weights of a new model are not looked for: every peer computes them.
-    """
-    config = load_run_config(run_file)
-    checkpoint, tokens, base = map(
-        run_file.with_name, (CHECKPOINT_FOLDER, TOKENS_FOLDER, BASE_FOLDER)
-    )
-    if config.resume.param_root and options.checkpoint is None and checkpoint.is_dir():
-        options = replace(options, checkpoint=checkpoint)
-    if config.data.provider == "tokens" and options.data_dir is None and tokens.is_dir():
-        options = replace(options, data_dir=tokens, share_data=True)
-    if config.model.lora.rank and not options.base and base.is_dir():
-        options = replace(options, base=str(base), share_base=True)
-    return options
 
 
 def _parse_run_selection(args: dict[str, Any]) -> dict[str, Any]:
@@ -277,7 +306,9 @@ def _require_login(repo: str) -> None:
         )
 
 
-def _run(options: PeerOptions, dashboard_port: int | None, tracker: str | None) -> int:
+def run_peer(
+    options: PeerOptions, dashboard_port: int | None = 0, tracker: str | None = None
+) -> int:
     """Run a peer to completion, and record the reason it stopped as its last event."""
     home, wants_sample = Home(options.home), threading.Event()
     # lock first, so as not to write to the event log of a peer that is running there
@@ -317,7 +348,7 @@ def _run(options: PeerOptions, dashboard_port: int | None, tracker: str | None) 
         if trained is not None:
             from psyche_p2p.cli.run.result import conclude  # imports the network, as `Peer` does
 
-            conclude(trained, options.event_log, options.result_dir, merges=options.merges)
+            conclude(trained, options.event_log, trained.result_dir, merges=options.merges)
     if failure is not None:
         raise failure
     return ExitCode.OK
@@ -344,7 +375,12 @@ async def _live(
     with activity("starting"):
         from psyche_p2p.node.peer import Peer  # imported late: it takes a second to load
 
-    peer = Peer(options, SystemHost(), emit, view.confirm if has_terminal() else None)
+    def keep(trained: TrainedModel) -> None:
+        from psyche_p2p.cli.run.result import keep_result
+
+        keep_result(trained, options.event_log)
+
+    peer = Peer(options, SystemHost(), emit, view.prompt if has_terminal() else None, keep)
 
     async def forward_requests() -> None:
         while True:

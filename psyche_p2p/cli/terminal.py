@@ -81,7 +81,7 @@ def show_progress(label: str, total_bytes: int) -> Iterator[OnDone]:
 
 
 def has_terminal() -> bool:
-    """Return True if `confirm` can ask: standard input is a terminal, and this job may read it."""
+    """Return True if `prompt` can ask: standard input is a terminal, and this job may read it."""
     return is_foreground(sys.stdin)
 
 
@@ -95,17 +95,17 @@ def is_foreground(stream: TextIO | None) -> bool:
         return True
 
 
-async def confirm(question: str) -> bool:
-    """Ask a yes/no question at the terminal, without blocking the event loop.
+async def prompt(question: str) -> str:
+    """Ask a question at the terminal, without blocking the event loop.
 
-    Only `y` or `yes`, typed after the question appeared, is consent. Without a terminal the answer
-    is no. The call can be cancelled; callers must not ask two questions at once.
+    Only what is typed after the question appeared counts. Without a terminal the answer is empty.
+    The call can be cancelled; callers must not ask two questions at once.
     """
     if not has_terminal():
-        return False
+        return ""
     loop, terminal, is_readable = asyncio.get_running_loop(), sys.stdin.fileno(), asyncio.Event()
     termios.tcflush(terminal, termios.TCIFLUSH)
-    _write_to_terminal(f"{question} [y/N] ")
+    _write_to_terminal(question)
     loop.add_reader(terminal, is_readable.set)
     answer = b""
     try:
@@ -116,7 +116,7 @@ async def confirm(question: str) -> bool:
         loop.remove_reader(terminal)
         if not answer.endswith(b"\n"):
             _write_to_terminal("\n")
-    return answer.strip().lower() in (b"y", b"yes")
+    return answer.decode(errors="replace").strip()
 
 
 def _write_to_terminal(text: str) -> None:

@@ -225,10 +225,10 @@ def _resume(config: RunConfig) -> Iterator[Problem]:
     if resume.tokens >= total:
         allowed = f"must be below run.total_tokens ({total})"
         yield Problem("resume.tokens", resume.tokens, allowed)
-    for key in ("round", "sample", "tokens"):
+    for key in ("run", "round", "sample", "tokens"):
         value = getattr(resume, key)
         if value and not resume.param_root:
-            yield Problem(f"resume.{key}", value, "must be 0 unless resume.param_root is set")
+            yield Problem(f"resume.{key}", value, "needs resume.param_root")
 
 
 def _members(config: RunConfig) -> Iterator[Problem]:

@@ -69,6 +69,7 @@ PositiveFloat = Annotated[float, Field(gt=0, le=MAX_FLOAT, allow_inf_nan=False)]
 NonNegativeFloat = Annotated[float, Field(ge=0, le=MAX_FLOAT, allow_inf_nan=False)]
 Decay = Annotated[float, Field(ge=0, lt=1, allow_inf_nan=False)]
 Seconds = Annotated[float, Field(gt=0, le=10 * 365 * 86400, allow_inf_nan=False)]
+HashText = Annotated[str, Field(pattern=r"^[0-9a-f]{64}$")]
 PeerIdText = Annotated[str, AfterValidator(_require_peer_id)]
 PeerIds = Annotated[tuple[PeerIdText, ...], Field(strict=False, max_length=256)]
 FilePattern = Annotated[
@@ -120,12 +121,19 @@ class RunSection(Section):
     """
     owner: PeerIdText | Literal[""] = ""
     """The peer id of the owner key, which signs invitations and can pause the run or ban peers.
-    If it is empty in a template whose run needs invitations, the founder becomes the owner.
+    If it is empty in a template that does not list all its founding members or authorities, the
+    owner key of the founder's home is taken.
     """
     founder: PeerIdText | Literal[""] = ""
     """The id of the peer that signs the genesis. Empty in a template: the first peer sets it."""
     nonce: Annotated[str, Field(pattern=r"^([0-9a-f]{32})?$")] = ""
-    """The founder's random number, which makes the run id unique. Empty in a template."""
+    """The founding time and a random number, which make the run id unique. Empty in a template."""
+    signature: Annotated[str, Field(pattern=r"^([0-9a-f]{128})?$")] = ""
+    """The owner's signature of all other values, without which no machine that follows this owner
+    joins. Empty in a template.
+    """
+    revoked: Annotated[tuple[HashText, ...], Field(strict=False, max_length=1024)] = ()
+    """The ids of the owner's standing invitations that were revoked before this run."""
 
 
 class CarriedCredit(Section):
@@ -140,14 +148,16 @@ class CarriedCredit(Section):
 
 
 class ResumeConfig(Section):
-    """The starting point of a run that continues from a checkpoint or a pretrained model.
+    """The starting point of a run that continues another run or a pretrained model.
 
     `run create` and `run continue` write this section. Training from scratch uses the defaults.
     """
 
-    param_root: Annotated[str, Field(pattern=r"^([0-9a-f]{64})?$")] = ""
-    """The param root (hash) of the full model's initial weights. If empty, the weights are
-    initialized from `run.seed`.
+    run: HashText | Literal[""] = ""
+    """The id of the run that this one is the successor of."""
+    param_root: HashText | Literal[""] = ""
+    """The param root (hash) of the full model's initial weights, and in a successor of the
+    optimizer's state too. If empty, the weights are initialized from `run.seed`.
     """
     round: Count = 0
     """The index of the first round: the number of rounds the initial weights were trained for."""
@@ -621,8 +631,8 @@ class RunConfig(Section):
         return not self.run.founder
 
     def as_template(self) -> RunConfig:
-        """Return this configuration without its founder and nonce."""
-        run = self.run.model_copy(update={"founder": "", "nonce": ""})
+        """Return this configuration without its founder, nonce and signature."""
+        run = self.run.model_copy(update={"founder": "", "nonce": "", "signature": ""})
         return self.model_copy(update={"run": run})
 
     @property

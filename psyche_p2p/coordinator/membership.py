@@ -124,7 +124,7 @@ def apply_revoke(state: State, command: Revoke, verify: Verify) -> State:
     if not is_owner and not is_inviter:
         cure = "give the owner's key with --key"
         raise Rejected("only the owner and its inviter can revoke an invitation", cure)
-    if invitation.run_id != state.run_id or not is_authentic(signed):
+    if not roster.is_for_this_run(invitation) or not is_authentic(signed):
         raise Rejected("this is not an invitation to this run")
     record = roster.find_record(invitation)
     if record.is_revoked or state.time_ms >= record.expires_ms:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 from psyche_p2p.config import DataConfig, DataPartConfig, RunConfig
 from psyche_p2p.data.hosts import HostPolicy
@@ -24,12 +25,13 @@ from psyche_p2p.data.samples import (
     TokenSamples,
     load_builtin_samples,
 )
-from psyche_p2p.data.tokens import Progress, open_token_files
+from psyche_p2p.data.tokens import DatasetInfo, Progress, open_token_files
 from psyche_p2p.errors import DataError
 
 BYTE_VALUES = 256
 _ALL_BYTES = 1 << 30
 """Data up to this size is downloaded in full, so that the peers serving it may leave."""
+_HELDOUT_SAMPLES, _MAX_HELDOUT_FRACTION = 32, 0.1
 _COMPARE = "compare with another peer's: psyche-peer data manifest --compare FILE"
 
 
@@ -62,6 +64,27 @@ def load_samples(
 def list_places(data: DataConfig) -> tuple[DataConfig | DataPartConfig, ...]:
     """Return the parts of a data mixture, or the single corpus of another provider."""
     return data.parts or (data,)
+
+
+def describe_tokens(
+    dataset: DatasetInfo, length: int, bos_token_id: int, *, is_served: bool
+) -> dict[str, Any]:
+    """Return the section `[data]` for a prepared dataset, without its pins."""
+    return {
+        "provider": "tokens",
+        "files": ("shard-*.bin",),
+        "token_bytes": dataset.token_bytes,
+        "sequence_length": length,
+        "bos_token_id": bos_token_id,
+        "serve_to_peers": is_served,
+        "heldout_fraction": _choose_heldout(dataset.tokens // length),
+    }
+
+
+def _choose_heldout(samples: int) -> float:
+    """Choose a held-out fraction that can reveal overfitting even on a small dataset."""
+    usual: float = DataConfig.model_fields["heldout_fraction"].default
+    return round(min(_MAX_HELDOUT_FRACTION, max(usual, _HELDOUT_SAMPLES / max(1, samples))), 3)
 
 
 def pin_data(config: RunConfig, samples: SampleSource) -> RunConfig:

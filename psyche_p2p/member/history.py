@@ -95,6 +95,10 @@ class RoundHistory:
         """Return the tokens that this many rounds trained on; 0 if they were pruned."""
         return self._progress.get(param_round, (0, 0))[1]
 
+    def find_position(self, param_round: RoundIndex) -> tuple[int, int] | None:
+        """Return the next sample and the trained tokens after this many rounds, unless pruned."""
+        return self._progress.get(param_round)
+
     def is_certified(self, param_round: RoundIndex, place: int) -> bool:
         """Return True if an honest voter signed this place of the roots after so many rounds."""
         agreed = self._agreed.get(param_round)

@@ -15,35 +15,53 @@ from psyche_p2p import events
 from psyche_p2p.certificate import TlsCertificate
 from psyche_p2p.clock import Clock
 from psyche_p2p.config import RunConfig, load_run_config, run_id
-from psyche_p2p.coordinator import Rules, rules_of
+from psyche_p2p.coordinator import Roster, Rules, rules_of
+from psyche_p2p.coordinator.state.invitations import ANY_RUN
 from psyche_p2p.errors import ConfigError, Rejected
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId, RunId
 from psyche_p2p.net.network import Network
 from psyche_p2p.net.transport.auth import MemberTrust
-from psyche_p2p.node.consent import Confirm, count_pending_bytes, obtain_consent
-from psyche_p2p.node.founding import BEGIN_ANEW, found_run, require_can_found
+from psyche_p2p.node.consent import Prompt, count_pending_bytes, list_terms, obtain_consent
+from psyche_p2p.node.founding import (
+    BEGIN_ANEW,
+    find_owner_key,
+    found_run,
+    get_number,
+    is_announced,
+    require_can_found,
+)
 from psyche_p2p.node.host import Host
 from psyche_p2p.node.inbox import Dispatcher
-from psyche_p2p.node.network.admission import Inviter, Joiner, find_ticket, require_may_found
+from psyche_p2p.node.network.admission import Joiner, find_ticket, require_may_found
+from psyche_p2p.node.network.inviter import Inviter
 from psyche_p2p.node.network.join import (
     find_config,
     find_own_config,
-    find_owner_key,
     require_asked_for,
     require_own_run,
     seek_admission,
 )
+from psyche_p2p.node.network.knock import Knocker
 from psyche_p2p.node.network.peer_directory import PeerDirectory
-from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.options import Limits, PeerOptions, write_options
 from psyche_p2p.node.reporting import run_event
 from psyche_p2p.node.storage.capacity import limit_to_disk
 from psyche_p2p.node.storage.home import Home, RunFolder
+from psyche_p2p.node.storage.records import write_record
+from psyche_p2p.node.succession.following import Following, read_following, write_following
+from psyche_p2p.node.succession.search import (
+    Superseded,
+    inherit_downloads,
+    read_successor,
+    release_unasked_runs,
+)
 from psyche_p2p.node.sync.stopped_run import resolve_run_file
-from psyche_p2p.node.training.checkpoints import has_resume_checkpoint
 from psyche_p2p.node.training.local_model import LocalModel, load_model, settle_helper
 from psyche_p2p.node.training.trainer_client import TrainerClient
 from psyche_p2p.wire.messages import Ticket
+
+_KEPT_ADDRESSES = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +73,8 @@ class LocalPeer:
     certificate: TlsCertificate
     host: Host
     dispatcher: Dispatcher
-    confirm: Confirm | None
-    """Prompt for the operator; None without a terminal."""
+    prompt: Prompt | None
+    """None without a terminal."""
 
     @property
     def clock(self) -> Clock:
@@ -115,7 +133,7 @@ async def connect(stack: AsyncExitStack, local: LocalPeer, options: PeerOptions)
         network = await local.host.enter_network(stack, options, local.identity, emit)
         config = await find_config(network, options, partial(_make_lookup, local, network, trust))
         admission = _load_admission(local, options, config)
-        admission = await _seek_admission(local, options, network, trust, admission)
+        admission = await _seek_admission(local, options, config, network, trust, admission)
         run = await _prepare_run(stack, local, options, config, trainer)
     else:
         admission = _load_admission(local, options, config)
@@ -126,8 +144,10 @@ async def connect(stack: AsyncExitStack, local: LocalPeer, options: PeerOptions)
             lookup = partial(_make_lookup, local, network, trust)
             await require_own_run(network, options, lookup, config)
         if options.bootstrap:
-            admission = await _seek_admission(local, options, network, trust, admission)
-    if _resumes_last_run(local, config):
+            admission = await _seek_admission(local, options, config, network, trust, admission)
+    _record_admission(local, run, admission)
+    last = local.dispatcher.history.run_history.run
+    if last is not None and last.run_id == config.resume.run and config.resume.sample:
         emit(events.Continued(config.resume.round))
     emit(run_event(config))
     return Connection(network, trust, admission, run)
@@ -138,7 +158,9 @@ def _open_run_file(local: LocalPeer, options: PeerOptions, run_file: Path) -> Ru
     home = local.home
     config = resolve_run_file(load_run_config(run_file), run_file, home)
     if config.is_template:
-        config = found_run(config, home, local.host.entropy)
+        config = found_run(config, run_file, home, local.host.entropy, local.clock.time_ms())
+        if (last := home.newest_run()) and config.resume.run.startswith(last.root.name):
+            home.pass_on_peer_cache(run_id(config).hex(), options.bootstrap)
     require_asked_for(config, options.run)
     folder = home.locate_run(run_id(config))
     knows_peers = options.bootstrap or home.read_peer_cache(run_id(config).hex())
@@ -161,10 +183,20 @@ def _make_lookup(
 def _load_admission(local: LocalPeer, options: PeerOptions, config: RunConfig) -> Admission:
     """Find this peer's ticket. A founder has no peers to ask: the rules alone must admit it."""
     rules, now_ms = rules_of(config), local.clock.time_ms()
-    key = find_owner_key(options.run_file, config, local.identity)
-    inviter = (
-        None if key is None else Inviter(key, rules, local.clock, local.host.entropy, local.confirm)
-    )
+    if (successor := read_successor(local.home.locate_run(rules.run_id))) is not None:
+        raise Superseded(config, successor)
+    if (config.resume.run or options.follows) and not is_announced(config):
+        raise Rejected(
+            f"run {config.run.name} is not signed by an owner"
+            + (
+                ", and claims to be a successor"
+                if config.resume.run
+                else ", so it has none to follow"
+            ),
+            "ask the owner for an invite code",
+        )
+    key = find_owner_key(config, local.home, options.run_file)
+    inviter = Inviter(key, rules, local.home, local.clock, local.host.entropy) if key else None
     ticket = find_ticket(options, rules, local.identity, key, now_ms)
     if local.home.locate_run(rules.run_id).read_permit():
         require_can_found(config, options)
@@ -175,24 +207,35 @@ def _load_admission(local: LocalPeer, options: PeerOptions, config: RunConfig) -
 async def _seek_admission(
     local: LocalPeer,
     options: PeerOptions,
+    config: RunConfig,
     network: Network,
     trust: MemberTrust,
     admission: Admission,
 ) -> Admission:
     """Ask the run's peers for admission, unless the owner's key or a local log decides it."""
-    rules, code = admission.rules, options.invite_code
-    has_log, may_apply = local.home.knows(rules.run_id), bool(code and code.lan_token)
-    if admission.inviter is not None or (has_log and not may_apply):
+    rules, ticket, now_ms = admission.rules, admission.ticket, local.clock.time_ms()
+    must_knock = _must_knock(local, options, admission)
+    is_free = ticket is None and Roster(rules).find_denial(local.peer_id, None, now_ms) is None
+    if admission.inviter or (not must_knock and (is_free or local.home.knows(rules.run_id))):
         return admission
-    joiner = Joiner(local.identity, rules, options, admission.ticket)
+    knocker = None
+    if rules.owner is not None and (must_knock or ticket is None):
+        knocker = Knocker(local.peer_id, rules, options.name, must_knock, local.host.entropy)
+    named = frozenset({PeerId(config.run.founder), *(peer.peer for peer in options.bootstrap)})
+    joiner = Joiner(local.identity, rules, named, ticket, knocker, must_knock)
     directory = _make_lookup(local, network, trust, rules.run_id)
-    try:
-        ticket = await seek_admission(network, joiner, directory, local.clock.time_ms())
-    except Rejected:
-        if not has_log:
-            raise
-        return admission
-    return replace(admission, ticket=ticket)
+    return replace(admission, ticket=await seek_admission(network, joiner, directory, now_ms))
+
+
+def _must_knock(local: LocalPeer, options: PeerOptions, admission: Admission) -> bool:
+    """Return True if this peer is about to follow an owner that only a knock can vouch for.
+
+    The operator's own code does so, if it also admits to later runs.
+    """
+    following, code = read_following(local.home), options.invite_code
+    if not options.follows or (following and following.owner == admission.rules.owner):
+        return False
+    return not (code and (admission.rules.is_open or (code.voucher and code.voucher.is_standing)))
 
 
 async def _prepare_run(
@@ -204,8 +247,16 @@ async def _prepare_run(
 ) -> LocalRun:
     """Get the operator's consent, create the run's directory and start loading the model."""
     options = settle_helper(config, options)
-    footprint = await obtain_consent(config, options, local.confirm)
+    footprint = await obtain_consent(config, options, local.prompt, local.clock.time_ms())
     folder = local.home.run_folder(run_id(config))
+    write_options(folder, options)
+    await asyncio.to_thread(inherit_downloads, local.home, config)
+    if options.follows and not folder.consent.exists():
+        await asyncio.to_thread(release_unasked_runs, local.home, folder)
+        following = read_following(local.home)
+        assert following is not None, "no other run is joined unasked"
+        most = following.limits.memory_bytes
+        options = replace(options, max_memory_bytes=min(most, options.max_memory_bytes or most))
     if not options.store_bytes:
         wanted, reserved = footprint.store_bytes, count_pending_bytes(footprint, folder)
         store_bytes = await asyncio.to_thread(limit_to_disk, wanted, folder.store, reserved)
@@ -214,10 +265,21 @@ async def _prepare_run(
     return LocalRun(config, options, folder, model)
 
 
-def _resumes_last_run(local: LocalPeer, config: RunConfig) -> bool:
-    """Return whether the run resumes from a checkpoint of this home's previous run."""
-    last = local.dispatcher.history.run_history.run
-    if last is None or last.run_id == run_id(config).hex():
-        return False
-    folders = (run for run in local.home.known_runs() if last.run_id.startswith(run.root.name))
-    return any(has_resume_checkpoint(folder.checkpoints, config.resume) for folder in folders)
+def _record_admission(local: LocalPeer, run: LocalRun, admission: Admission) -> None:
+    """Keep the ticket for a restart. A follower also notes its owner, and how far it has come."""
+    config, options, ticket = run.config, run.options, admission.ticket
+    if ticket is not None and admission.inviter is None:
+        write_record(run.folder.ticket, ticket)
+    if not options.follows:
+        return
+    following = read_following(local.home)
+    if following is None or following.owner != config.run.owner:
+        terms = tuple(sorted(list_terms(options, run.model.footprint)))
+        following = Following(config.run.owner, options.limits or Limits(), terms, None, ())
+    if ticket is not None and ticket.signed.invitation.run_id == ANY_RUN:
+        following = replace(following, ticket=ticket)
+    if following.run != run_id(config).hex() and following.is_next(config):
+        number, now_ms = get_number(config), local.clock.time_ms()
+        following = replace(following, run=run_id(config).hex(), number=number, since_ms=now_ms)
+    known = dict.fromkeys((*map(str, options.bootstrap), *following.addresses))
+    write_following(local.home, replace(following, addresses=tuple(known)[:_KEPT_ADDRESSES]))

@@ -3,46 +3,89 @@
 from __future__ import annotations
 
 import shutil
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.errors import ConfigError, StorageError
+from psyche_p2p.errors import ConfigError, LocalError, StorageError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.log import get_logger
 from psyche_p2p.node.footprint import Footprint, compute_footprint
-from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.founding import is_announced, locate_owner_key
+from psyche_p2p.node.options import Limits, PeerOptions
 from psyche_p2p.node.reporting import name_model
 from psyche_p2p.node.storage.home import Home, RunFolder
+from psyche_p2p.node.succession.following import Following, read_following
 from psyche_p2p.text import round_off
 
-Confirm: TypeAlias = Callable[[str], Awaitable[bool]]
-"""Asks the operator a yes/no question."""
+Prompt: TypeAlias = Callable[[str], Coroutine[Any, Any, str]]
+"""Asks the operator a question, and returns the line that was typed."""
 _SHOWN_PATTERNS = 4
 _STAT_BLOCK_BYTES = 512
 _log = get_logger(__name__)
 
 
 async def obtain_consent(
-    config: RunConfig, options: PeerOptions, confirm: Confirm | None
+    config: RunConfig, options: PeerOptions, prompt: Prompt | None, now_ms: int
 ) -> Footprint:
     """Return the run's footprint once the operator has accepted it.
 
     The run's directory is created only then, and records the answer. The operator is asked again
-    only if other options add a host, a download or a local directory to the footprint. A run file
-    is the operator's own choice, and needs no confirmation unless it contacts a web server.
+    only if other options add a host, a download or a local directory to the footprint. A run file,
+    or a run that this home's owner key has signed, is the operator's own choice, and needs no
+    confirmation unless it contacts a web server. Nor does a run within what a follower agreed to.
 
     Args:
-        confirm: None if the peer has no terminal.
+        prompt: None if the peer has no terminal.
 
     Raises:
         ConfigError: The operator declined, or cannot be asked and did not give --yes.
         StorageError: The downloads do not fit on the disk.
     """
     footprint, home = compute_footprint(config, options), Home(options.home)
-    folder = home.locate_run(run_id(config))
+    folder, prefix = home.locate_run(run_id(config)), run_id(config).hex()
+    _require_free_space(config, options, footprint, folder)
+    terms, accepted = list_terms(options, footprint), _read_terms(folder)
+    stated = {f"{prefix} {term}" for term in terms}  # the directory's name has a part of the id
+    summary = list(describe_footprint(config, options, footprint))
+    following = read_following(home) if options.follows else None
+    if options.follows and (following is None or following.owner != config.run.owner):
+        limits = options.limits or Limits()
+        summary.append(f"follows:  this owner into later runs, unasked within {limits} (--limits)")
+    elif stated <= accepted:
+        return footprint
+    elif following is not None and following.is_next(config):
+        if not (excess := following.list_excess(config, footprint, terms, now_ms)):
+            home.run_folder(run_id(config))
+            return footprint
+        summary.append(f"exceeds:  what you agreed to follow with: {', '.join(excess)}")
+    is_signed_here = is_announced(config) and locate_owner_key(config, home, None) is not None
+    if not (options.run_file or is_signed_here) or options.follows or footprint.hosts.public:
+        await _ask(summary, options, prompt)
+    home.run_folder(run_id(config))
+    write_atomically(folder.consent, "".join(f"{t}\n" for t in sorted(stated | accepted)).encode())
+    return footprint
+
+
+def is_agreed(following: Following, config: RunConfig, options: PeerOptions, now_ms: int) -> bool:
+    """Return True if a follower would join a run unasked."""
+    try:
+        footprint = compute_footprint(config, options)
+    except LocalError:
+        return False
+    return not following.list_excess(config, footprint, list_terms(options, footprint), now_ms)
+
+
+async def confirm(prompt: Prompt, question: str) -> bool:
+    """Ask a yes-or-no question. Only `y` or `yes` is consent."""
+    return (await prompt(f"{question} [y/N] ")).strip().lower() in ("y", "yes")
+
+
+def _require_free_space(
+    config: RunConfig, options: PeerOptions, footprint: Footprint, folder: RunFolder
+) -> None:
     pending_bytes = count_pending_bytes(footprint, folder)
     pending_bytes += count_missing(footprint.weights_bytes, folder.store)
     free_bytes = shutil.disk_usage(options.home).free
@@ -52,16 +95,6 @@ async def obtain_consent(
             f"{str(options.home)!r} has {_show_bytes(free_bytes)} free",
             "free some space, or choose a directory on a larger disk with --home",
         )
-    terms, accepted = _list_terms(config, options, footprint), _read_terms(folder)
-    if terms <= accepted:
-        return footprint
-    if options.run_file is None or footprint.hosts.public:
-        await _ask(list(describe_footprint(config, options, footprint)), options, confirm)
-    home.run_folder(run_id(config))
-    write_atomically(
-        folder.consent, "".join(f"{term}\n" for term in sorted(terms | accepted)).encode()
-    )
-    return footprint
 
 
 def count_pending_bytes(footprint: Footprint, folder: RunFolder) -> int:
@@ -75,7 +108,8 @@ def describe_footprint(
 ) -> Iterator[str]:
     """Yield the lines that the operator reads before accepting a run."""
     yield f"run:      {config.run.name} (id {run_id(config).hex()[:16]})"
-    yield f"owner:    {config.run.owner or 'none'}"
+    is_claimed = config.run.owner and not is_announced(config)
+    yield f"owner:    {config.run.owner or 'none'}{' (not signed by it)' if is_claimed else ''}"
     yield f"model:    {name_model(config)}"
     yield f"contacts: {_describe_hosts(footprint)}"
     yield f"download: {_describe_downloads(footprint)}"
@@ -96,9 +130,9 @@ def describe_footprint(
         yield f"serves:   {' and '.join(served)}, to every machine that may join the run"
 
 
-async def _ask(summary: Sequence[str], options: PeerOptions, confirm: Confirm | None) -> None:
-    if confirm is not None and not options.assume_yes:
-        if not await confirm("\n".join([*summary, "Join this run?"])):
+async def _ask(summary: Sequence[str], options: PeerOptions, prompt: Prompt | None) -> None:
+    if prompt is not None and not options.assume_yes:
+        if not await confirm(prompt, "\n".join([*summary, "Join this run?"])):
             raise ConfigError(
                 "you declined the run, and nothing was downloaded",
                 "repeat the command to be asked again",
@@ -109,11 +143,12 @@ async def _ask(summary: Sequence[str], options: PeerOptions, confirm: Confirm | 
     if not options.assume_yes:
         raise ConfigError(
             "joining this run needs your consent, and there is no terminal to ask at",
-            "run the command in a terminal once, or add --yes",
+            "run the command in a terminal once"
+            + (", or raise --limits" if options.follows else ", or add --yes"),
         )
 
 
-def _list_terms(config: RunConfig, options: PeerOptions, footprint: Footprint) -> frozenset[str]:
+def list_terms(options: PeerOptions, footprint: Footprint) -> frozenset[str]:
     """List what accepting the footprint permits. The run id fixes all sizes."""
     terms = ["join", *(f"contact {host}" for host in footprint.hosts.public)]
     terms += ["train"] * (not options.is_witness)
@@ -121,8 +156,7 @@ def _list_terms(config: RunConfig, options: PeerOptions, footprint: Footprint) -
     terms += ["download base model"] * bool(footprint.base_bytes)
     if footprint.local_patterns and options.data_dir is not None:
         terms.append(f"read {str(options.data_dir.resolve())!r}")
-    prefix = run_id(config).hex()  # the directory's name holds only a part of the id
-    return frozenset(f"{prefix} {term}" for term in terms)
+    return frozenset(terms)
 
 
 def _read_terms(folder: RunFolder) -> frozenset[str]:

@@ -75,7 +75,7 @@ def restore_member(services: RunServices, synced: SyncedLog) -> Member:
     if not wal.is_whole:
         _log.warning(
             "this peer has lost the record of its votes: it votes again once others decide a block",
-            cure="if the run needs its vote, go on from a checkpoint: psyche-peer run continue",
+            cure="if the run needs its vote, go on in a successor: psyche-peer run continue",
         )
     may_be_lost = synced.is_returning and bool(state.open_rounds)
     commitments = synced.commitments.load(may_be_lost=may_be_lost)
@@ -236,7 +236,7 @@ class Driver:
             _log.debug("joining peers can verify the run with this block", trusted_block=str(block))
             services.advertiser.publish_invite_code(block)
         elif inviter is not None and (
-            inviter.take_spent_voucher(state.roster)
+            inviter.is_voucher_spent(state.roster)
             or _count_awaited(state) > _count_awaited(step.before)  # an invitee has left
         ):
             services.advertiser.publish_invite_code(block, _count_awaited(state))

@@ -1,58 +1,110 @@
-"""Founding: how a template becomes a run with exactly one genesis.
+"""Founding: how a template becomes a run with exactly one genesis, announced by its owner.
 
-The run id covers the founder's key and a random nonce. Drawing the nonce leaves a permit in the
-founder's home. A peer signs a genesis only if it finds that permit, and deletes it before any other
-peer sees the genesis. No key and no run file can restore it, so a founder that has lost its log
-can only fetch the log again, or found a run with another id.
+The run id covers the founder's key and a nonce. Drawing the nonce leaves a permit in the founder's
+home. A peer signs a genesis only if it finds that permit, and deletes it before any other peer sees
+the genesis. No key and no run file can restore it, so a founder that has lost its log can only
+fetch the log again, or found a run with another id.
+
+Anyone can name an owner in a configuration. The owner's signature in it announces the run as the
+owner's own, and the nonce, which begins with the time, numbers these announcements.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import re
 from pathlib import Path
+from typing import Any
 
-from psyche_p2p.config import RunConfig, load_run_config, run_id
+from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config, run_id
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.files import storage_error, write_atomically
+from psyche_p2p.identity import Identity, load_key, verify
+from psyche_p2p.ids import PeerId
 from psyche_p2p.node.options import RUN_FILE, PeerOptions
-from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.storage.home import OWNER_KEY, Home
+from psyche_p2p.node.storage.issued import Issued
 
 BEGIN_ANEW = "delete run.founder and run.nonce from the run file to begin another run"
 _JOIN_INSTEAD = "to join a run that has begun, use: psyche-peer join"
-_NONCE_BYTES = 16
+_FOUNDING_KEYS = ("revoked", "signature", "nonce", "founder", "owner")
+_TIME_BYTES, _RANDOM_BYTES = 6, 10
+_ANNOUNCEMENT_CONTEXT = "run-announcement"
 _RUN_HEADER = re.compile(r"^[ \t]*\[[ \t]*run[ \t]*\].*\n", re.MULTILINE)
 
 
-def found_run(template: RunConfig, home: Home, entropy: random.Random) -> RunConfig:
+def found_run(
+    template: RunConfig, run_file: Path | None, home: Home, entropy: random.Random, now_ms: int
+) -> RunConfig:
     """Make a run of a template, and permit this home's peer to sign its genesis.
 
-    A founding that was interrupted before its genesis is taken up again: joiners may be waiting.
+    Without an owner in the template, the run gets this home's, unless it names all its voters. A
+    founding that was interrupted before its genesis is taken up again: joiners may be waiting.
     """
-    founder = home.identity().peer_id
+    founder, members = home.identity().peer_id, template.members
+    is_listed = founder in members.allowlist and len(members.allowlist) >= members.init_min_members
+    if not (template.run.owner or template.committee.authorities or is_listed):
+        template = _with_run(template, owner=home.owner_key(entropy).peer_id)
+    key = find_owner_key(template, home, run_file)
+    revoked = {*template.run.revoked, *Issued(home).list_revoked(template.run.owner)}
+
+    def fill(nonce: str) -> RunConfig:
+        values = {"founder": founder, "nonce": nonce, "revoked": tuple(sorted(revoked))}
+        return sign_run(_with_run(template, **values), key)
+
     for folder in home.list_runs():
-        if nonce := folder.read_permit():
-            config = fill_template(template, founder, nonce)
-            if home.locate_run(run_id(config)) == folder:
-                return config
-    config = fill_template(template, founder, entropy.randbytes(_NONCE_BYTES).hex())
+        if (nonce := folder.read_permit()) and home.locate_run(run_id(fill(nonce))) == folder:
+            return fill(nonce)
+    config = fill((now_ms.to_bytes(_TIME_BYTES, "big") + entropy.randbytes(_RANDOM_BYTES)).hex())
     home.run_folder(run_id(config)).write_permit(config.run.nonce)
     return config
 
 
-def fill_template(template: RunConfig, founder: str, nonce: str) -> RunConfig:
-    """Return the configuration of the run that this founder makes with this nonce.
+def sign_run(config: RunConfig, owner: Identity | None) -> RunConfig:
+    """Return the run with its owner's signature; without the key, with none."""
+    blank = _with_run(config, signature="")
+    if owner is None:
+        return blank
+    signature = owner.sign(_ANNOUNCEMENT_CONTEXT, canonical_bytes(blank))
+    return _with_run(config, signature=signature.hex())
 
-    If the run needs invitations and has no owner to sign them, the founder becomes its owner.
-    """
-    members, owner = template.members, template.run.owner
-    is_listed = founder in members.allowlist and len(members.allowlist) >= members.init_min_members
-    begins_alone = members.open and members.init_min_members == 1
-    if not (owner or template.committee.authorities or is_listed or begins_alone):
-        owner = founder
-    run = template.run.model_copy(update={"founder": founder, "nonce": nonce, "owner": owner})
-    return template.model_copy(update={"run": run})
+
+def is_announced(config: RunConfig) -> bool:
+    """Return True if the owner that a run names has signed it."""
+    signed, signature = canonical_bytes(sign_run(config, None)), bytes.fromhex(config.run.signature)
+    return verify(PeerId(config.run.owner), _ANNOUNCEMENT_CONTEXT, signed, signature)
+
+
+def is_successor(config: RunConfig, earlier: RunConfig) -> bool:
+    """Return True if the owner of `earlier` has announced that this run replaces it."""
+    is_claimed = (config.resume.run, config.run.owner) == (run_id(earlier).hex(), earlier.run.owner)
+    return is_claimed and is_announced(config)
+
+
+def get_number(config: RunConfig) -> int:
+    """Return a run's number among its owner's announcements: its founding time in ms."""
+    return int(config.run.nonce[: 2 * _TIME_BYTES], 16)
+
+
+def locate_owner_key(config: RunConfig, home: Home, run_file: Path | None) -> Path | None:
+    """Return the file with the key of a run's owner, if it is in this home or by the run file."""
+    beside = [] if run_file is None else [run_file.with_name(OWNER_KEY)]
+    paths = (path for path in (home.owner_path, *beside, home.key_path) if path.exists())
+    return next((path for path in paths if load_key(path).peer_id == config.run.owner), None)
+
+
+def find_owner_key(config: RunConfig, home: Home, run_file: Path | None) -> Identity | None:
+    """Load the key that `locate_owner_key` finds."""
+    path = locate_owner_key(config, home, run_file)
+    return None if path is None else load_key(path)
+
+
+def copy_founding(founded: RunConfig, config: RunConfig) -> RunConfig:
+    """Return `config` with what the founding of another run has filled in, to compare the two."""
+    values = {key: getattr(founded.run, key) for key in _FOUNDING_KEYS}
+    return _with_run(config, **values | {"owner": config.run.owner or founded.run.owner})
 
 
 def require_can_found(config: RunConfig, options: PeerOptions) -> None:
@@ -75,7 +127,7 @@ def records_founding(run_file: Path) -> bool:
 
 
 def record_founding(run_file: Path, config: RunConfig) -> None:
-    """Write the founder and the nonce into a run directory's file, keeping its comments.
+    """Write what the founding has filled in into a run directory's file, keeping its comments.
 
     From then on the directory, and every copy of it, names this run and founds no other.
     """
@@ -86,10 +138,14 @@ def record_founding(run_file: Path, config: RunConfig) -> None:
         text = run_file.read_text(encoding="utf-8")
     except OSError as error:
         raise storage_error("cannot read", run_file, error) from error
-    for key in ("nonce", "founder", "owner"):
+    for key in _FOUNDING_KEYS:
         if (value := getattr(config.run, key)) != getattr(stated, key):
-            text = re.sub(rf"(?m)^[ \t]*{key}[ \t]*=.*\n?", "", text)
-            text, headers = _RUN_HEADER.subn(rf'\g<0>{key} = "{value}"\n', text, count=1)
+            text = re.sub(rf"(?m)^[ \t]*{key}[ \t]*=\s*(\[[^]]*\])?.*\n?", "", text)
+            text, headers = _RUN_HEADER.subn(rf"\g<0>{key} = {json.dumps(value)}\n", text, count=1)
             if not headers:
                 raise ConfigError(f"{run_file} has no line [run]", "put the run's keys below one")
     write_atomically(run_file, text.encode())
+
+
+def _with_run(config: RunConfig, **values: Any) -> RunConfig:
+    return config.model_copy(update={"run": config.run.model_copy(update=values)})

@@ -22,6 +22,7 @@ from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig, DaemonDied, DaemonEvent
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr, require_address
 from psyche_p2p.net.libp2p.ports import can_listen
+from psyche_p2p.net.mdns import discover_on_lan
 from psyche_p2p.net.network import Libp2pNetwork, Network
 from psyche_p2p.node.network.find_run import parse_run_id
 from psyche_p2p.node.options import PeerOptions
@@ -54,6 +55,9 @@ class Host(Protocol):
         self, stack: AsyncExitStack, bootstrap: Sequence[Multiaddr], guest: Identity
     ) -> Network:
         """Go online with outbound connections only, for the life of `stack`."""
+
+    async def find_on_lan(self) -> list[str]:
+        """Return the invite codes that machines on the LAN advertise, unverified."""
 
     def make_trainer(self, command: Sequence[str] = ()) -> TrainerLink:
         """Return a new trainer, not started yet; `command` replaces the shipped program."""
@@ -113,6 +117,9 @@ class SystemHost:
         config = DaemonConfig(guest, listen=_OUTBOUND_ONLY, is_private=True)
         daemon = await stack.enter_async_context(Daemon(config))
         return Libp2pNetwork(await stack.enter_async_context(Discovery(daemon, bootstrap)))
+
+    async def find_on_lan(self) -> list[str]:
+        return await discover_on_lan()
 
     def make_trainer(self, command: Sequence[str] = ()) -> TrainerLink:
         return TrainerProcess(None, command or TRAINER)

@@ -10,25 +10,28 @@ import math
 import shlex
 import socket
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 from psyche_p2p.coordinator.state.rules import MAX_NAME_CHARACTERS
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.ids import MAX_TIER, BlockHash, Height, Helper, Tier
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
-from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS
+from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS, RunFolder
+from psyche_p2p.node.storage.records import read_record, write_record
 from psyche_p2p.text import is_printable, make_printable
 from psyche_p2p.train.options import Flag, TrainingOptions
 from psyche_p2p.wire.messages import InviteCode
 
-OWNER_KEY, CHECKPOINT_FOLDER, TOKENS_FOLDER = "owner.key", "checkpoint", "tokens"
+CHECKPOINT_FOLDER, SNAPSHOT_FILE, TOKENS_FOLDER = "checkpoint", "snapshot.blob", "tokens"
 BASE_FOLDER, RUN_FILE = "base", "run.toml"
-"""Names of the files that `run create` puts into a run directory, where `start` finds them."""
+"""Names of the files in a new run directory, where `start` finds them."""
 MODEL_FOLDER, ADAPTER_FOLDER = "model", "adapter"
 """Names of the result that a peer leaves in a run's directory."""
+_GB = 10**9
+_OF_ONE_START = ("run", "trusted_block", "invite_code", "checkpoint", "assume_yes", "follows")
 _TRAINERS, _WITHOUT_CODE = ("start", "join"), ("start", "witness")
 
 
@@ -63,6 +66,34 @@ class TrustedBlock:
 
     def __str__(self) -> str:
         return f"{self.height}:{self.block_hash.hex()}"
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """The most that a run may take if a follower is to join it unasked."""
+
+    memory_bytes: int = 8 * _GB
+    disk_bytes: int = 100 * _GB
+    download_bytes: int = 10 * _GB
+    hours: float = 24.0
+
+    def __str__(self) -> str:
+        sizes = (self.memory_bytes, self.disk_bytes, self.download_bytes)
+        memory, disk, download = (f"{size / _GB:g}" for size in sizes)
+        return f"memory={memory},disk={disk},download={download},hours={self.hours:g}"
+
+
+def parse_limits(text: str) -> Limits:
+    """Parse limits such as memory=12,hours=8, with sizes in GB, or raise ConfigError."""
+    values: dict[str, Any] = {}
+    for name, _, number in (part.partition("=") for part in text.split(",")):
+        value = 0.0
+        with suppress(ValueError):
+            value = float(number)
+        if name not in ("memory", "disk", "download", "hours") or not 0 < value < 1e9:
+            raise ConfigError(f"--limits {text!r} is not understood", f"write it like {Limits()}")
+        values |= {name: value} if name == "hours" else {f"{name}_bytes": round(value * _GB)}
+    return Limits(**values)
 
 
 def parse_listen(text: str) -> Listen:
@@ -146,6 +177,15 @@ class PeerOptions(TrainingOptions):
     """The directory for this peer's key, block log, blobs and checkpoints. One per peer."""
     assume_yes: Annotated[bool, Flag("--yes")] = False
     """Accept the run's hosts, downloads and disk use without asking: for scripts and services."""
+    follows: Annotated[bool, Flag("--follow", only=("join",))] = False
+    """Also join this owner's later runs and successors, unasked within --limits, and wait for the
+    next when a run is over.
+    """
+    limits: Annotated[
+        Limits | None,
+        Flag(metavar="KEY=N,...", parse=parse_limits, default_text=str(Limits()), only=("join",)),
+    ] = None
+    """With --follow: the GB and hours that a run may take without asking."""
     name: Annotated[str, Flag(parse=parse_name, default_text="the host name")] = ""
     """A display name for this peer, visible to the run's other peers."""
     listen: Annotated[
@@ -199,7 +239,7 @@ class PeerOptions(TrainingOptions):
     # The commands derive the rest from their arguments and the environment.
     bootstrap: tuple[Multiaddr, ...] = ()
     invite_code: InviteCode | None = None
-    """The code that this peer was given or found on the LAN; it may carry an invitation."""
+    """The code that the operator has given; it may carry an invitation."""
     helper: Helper | None = None
     """The part that a helper trains; `tier`, which it holds, is then 0."""
     result_dir: Path | None = None
@@ -225,3 +265,23 @@ class PeerOptions(TrainingOptions):
     def event_log(self) -> Path:
         """The file of the peer's events."""
         return self.events or self.home / EVENTS
+
+
+def write_options(folder: RunFolder, options: PeerOptions) -> None:
+    """Remember how a peer takes part in a run, for the run's successor."""
+    paths = {
+        name: path.absolute()
+        for name in ("run_file", "data_dir", "result_dir", "events")
+        if (path := getattr(options, name)) is not None
+    }
+    base = (
+        str(Path(options.base).absolute()) if options.base and Path(options.base).is_dir() else ""
+    )
+    lasting = replace(options, **paths, base=base or options.base)
+    write_record(folder.options, lasting, omitted=_OF_ONE_START)
+
+
+def read_options(folder: RunFolder) -> PeerOptions | None:
+    """Return the options that a peer last had in a run; its home may have moved since."""
+    options = read_record(PeerOptions, folder.options)
+    return None if options is None else replace(options, home=folder.home)

@@ -2,23 +2,29 @@
 
     connect -> Connection, open_run -> RunServices, sync_log -> SyncedLog, Driver.run
 
-All decisions within a run are made by the sans-IO `member.Member`.
+All decisions within a run are made by the sans-IO `member.Member`. The stages begin again for a
+successor, for a followed owner's next run, and when a full disk has room again.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AsyncExitStack
+from dataclasses import replace
+from functools import partial
+from typing import Any
 
 from psyche_p2p import events
-from psyche_p2p.config import run_id
-from psyche_p2p.errors import DiskFull, DivergenceError, TrainingSpoiled
+from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.errors import DiskFull, DivergenceError, PsycheError, TrainingSpoiled, Unavailable
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.net.gossip.pubsub import Gossip
-from psyche_p2p.node.connect import LocalPeer, connect
-from psyche_p2p.node.consent import Confirm
+from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.node.connect import LocalPeer, LocalRun, connect
+from psyche_p2p.node.consent import Prompt, confirm, is_agreed
 from psyche_p2p.node.driver import Driver, restore_member
+from psyche_p2p.node.founding import get_number, is_successor
 from psyche_p2p.node.host import Host
 from psyche_p2p.node.inbox import Dispatcher
 from psyche_p2p.node.log_sync import sync_log
@@ -26,6 +32,22 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.services import RunServices, open_run
 from psyche_p2p.node.storage.capacity import count_spare_bytes, wait_for_room, watch_disk
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.succession.following import (
+    Following,
+    LimitReached,
+    read_following,
+    watch_hours,
+    write_following,
+)
+from psyche_p2p.node.succession.search import (
+    Superseded,
+    choose_options,
+    find_later_run,
+    look_for_next_run,
+    move_options,
+    retire_predecessor,
+)
+from psyche_p2p.node.succession.successor import Predecessor, make_successor
 from psyche_p2p.node.sync.catch_up import LeftBehind
 from psyche_p2p.node.tasks import TaskTree, finish_unless, forward
 from psyche_p2p.node.training.checkpoints import TrainedModel
@@ -41,17 +63,29 @@ _LASTING_EVENTS = (
     events.CheckpointWritten,
 )
 """The events that a peer's reports still need when they are old."""
+_LEAVING_REASONS: dict[type[PsycheError], str] = {
+    DivergenceError: "diverged",
+    DiskFull: "disk full",
+    Superseded: "moves to a later run",
+    LimitReached: "its agreed hours are over",
+}
+_POLL_S = 1.0
 _log = get_logger(__name__)
 
 
+class _Abandoned(Unavailable):
+    """The operator has chosen to go on without the machines that the run waits for."""
+
+
 class Peer:
-    """One peer of one run.
+    """One machine's peer: of one run, its successors, and the later runs of an owner it follows.
 
     Args:
         options: The operator's settings. The caller must hold the lock of `options.home`.
         host: Provides clock, entropy, network and trainers.
         emit: Receives every event.
-        confirm: Asks the operator a yes-or-no question; None without a terminal.
+        prompt: Asks the operator; None without a terminal.
+        keep: Receives, on a thread, the result of each run after which a follower goes on.
     """
 
     driver_type = Driver
@@ -62,41 +96,44 @@ class Peer:
         options: PeerOptions,
         host: Host,
         emit: Callable[[events.Event], None],
-        confirm: Confirm | None = None,
+        prompt: Prompt | None = None,
+        keep: Callable[[TrainedModel], None] = lambda _: None,
     ) -> None:
         self._options = options
+        self._home = Home(options.home)
         self._host = host
         self._dispatcher = Dispatcher(host.clock, emit)
-        self._confirm = confirm
-        self._started_ms = host.clock.time_ms()
+        self._prompt = prompt
+        self._keep = keep
+        self._run: LocalRun | None = None
+        """The run that was last connected to."""
+        self._refused: set[str | None] = set()
+        """The runs that a follower does not try again."""
         self._driver: Driver | None = None
         """None until the block log is synced."""
 
     async def run(self, stop: asyncio.Event) -> TrainedModel | None:
-        """Take part until the run is finished or `stop` is set. Unrecoverable errors propagate.
+        """Take part until there is no further run or `stop` is set. Unrecoverable errors propagate.
 
         Returns:
             The newest weights, or None if this peer has none that were trained. If training is
             spoiled, earlier ones.
         """
         await asyncio.to_thread(self._load_event_history)
-        spare_bytes = 0
         while not stop.is_set():
+            is_waiting = self._options.follows and self._options.run is None
+            if is_waiting and await finish_unless(stop, self._await_next_run()) is None:
+                break
             try:
-                async with AsyncExitStack() as stack:
-                    if (services := await finish_unless(stop, self._start(stack))) is not None:
-                        spare_bytes = count_spare_bytes(services.run.config)
-                        return await self._serve(stack, services, stop)
-            except LeftBehind as error:  # a member cannot skip blocks, but a starting peer can
-                _log.warning("starting again from a later anchor", cause=error.cause)
-            except DiskFull as error:
-                if not spare_bytes:
-                    raise
-                _log.warning("this peer has left the run until there is room", cause=str(error))
-                with activity("waiting for free disk space"):
-                    await finish_unless(stop, wait_for_room(self._options.home, spare_bytes))
-            self._driver, self._started_ms = None, self._host.clock.time_ms()
-            self._dispatcher.inputs = asyncio.Queue()
+                result = await self._take_part_in_run(stop)
+            except (LeftBehind, LimitReached, DiskFull, Superseded, _Abandoned) as change:
+                await finish_unless(stop, self._adapt(change))
+            except PsycheError as error:
+                self._pass_over(error)
+            else:
+                if stop.is_set() or self._read_following() is None:
+                    return result
+                await self._end_followed_run(result)
         return None
 
     def request_sample(self) -> None:
@@ -108,42 +145,179 @@ class Peer:
         for recorded in skim_events(self._options.event_log, _LASTING_EVENTS):
             self._dispatcher.history.on_event(recorded)
 
+    # Between runs
+
+    async def _adapt(self, change: PsycheError) -> None:
+        """Prepare for another start of the stages."""
+        if isinstance(change, LeftBehind):  # a member cannot skip blocks, but a starting peer can
+            _log.warning("starting again from a later anchor", cause=change.cause)
+        elif isinstance(change, LimitReached):
+            _log.info("asking for consent again", cause=change.cause)
+        elif isinstance(change, Superseded):
+            _log.info("moving to the owner's later run", cause=change.cause)
+            retire_predecessor(self._home, change.later)
+            self._options = move_options(self._options, change.earlier, change.later)
+        elif self._run is None:
+            raise change
+        elif isinstance(change, DiskFull):
+            _log.warning("this peer has left the run until there is room", cause=str(change))
+            with activity("waiting for free disk space"):
+                await wait_for_room(self._options.home, count_spare_bytes(self._run.config))
+        else:
+            with activity("rebuilding the last state"):
+                earlier = await asyncio.to_thread(Predecessor.read, self._run.folder)
+                made = await make_successor(earlier, self._options, self._host)
+            _log.info(made.describe(earlier))
+            self._options = made.options
+
+    def _read_following(self) -> Following | None:
+        return read_following(self._home) if self._options.follows else None
+
+    def _pass_over(self, error: PsycheError) -> None:
+        """Let a follower wait for another run than one that it cannot or may not take part in."""
+        if self._read_following() is None or self._is_first_join:
+            raise error
+        _log.warning("this run is passed over", run=self._options.run, cause=str(error))
+        if not isinstance(error, Unavailable):
+            self._refused.add(self._options.run)
+        self._options = replace(self._options, run=None)
+
+    @property
+    def _is_first_join(self) -> bool:
+        """True while the run that the operator has named is not joined: its errors are theirs."""
+        return self._run is None and self._options.invite_code is not None
+
+    async def _end_followed_run(self, result: TrainedModel | None) -> None:
+        if result is not None:
+            await asyncio.to_thread(self._keep, result)
+        self._refused.add(self._options.run)
+        if (following := self._read_following()) and following.run == self._options.run:
+            write_following(self._home, replace(following, run="", number=following.number + 1))
+        self._options = replace(self._options, run=None)
+
+    async def _await_next_run(self) -> RunConfig | None:
+        """Move to the followed owner's next run; None if the operator unfollows meanwhile."""
+        _log.info("waiting for the owner's next run")
+        with activity("waiting for the owner's next run"):
+            while (following := self._read_following()) is not None:
+                wants = partial(self._is_next, following)
+                if found := await look_for_next_run(self._host, self._home, following, wants):
+                    earlier = self._run.config if self._run else None
+                    moved = move_options(self._options, earlier, found[0])
+                    self._options = replace(moved, bootstrap=found[1])
+                    return found[0]
+        return None
+
+    def _is_next(self, following: Following, config: RunConfig) -> bool:
+        return following.is_next(config) and run_id(config).hex() not in self._refused
+
+    # Within a run
+
+    async def _take_part_in_run(self, stop: asyncio.Event) -> TrainedModel | None:
+        self._driver, self._dispatcher.inputs = None, asyncio.Queue()
+        started_ms = self._host.clock.time_ms()
+        async with AsyncExitStack() as stack:
+            services = await finish_unless(stop, self._start(stack))
+            return (
+                None if services is None else await self._serve(stack, services, started_ms, stop)
+            )
+
     async def _start(self, stack: AsyncExitStack) -> RunServices:
-        home = Home(self._options.home)
+        home, host = self._home, self._host
         identity = home.identity()
-        certificate = home.certificate(identity, self._host.clock)
-        local = LocalPeer(home, identity, certificate, self._host, self._dispatcher, self._confirm)
+        certificate = home.certificate(identity, host.clock)
+        local = LocalPeer(home, identity, certificate, host, self._dispatcher, self._prompt)
         with activity("connecting"):
             connection = await connect(stack, local, self._options)
+            self._run = connection.run
             return await open_run(stack, local, connection)
 
     async def _serve(
-        self, stack: AsyncExitStack, services: RunServices, stop: asyncio.Event
+        self, stack: AsyncExitStack, services: RunServices, started_ms: int, stop: asyncio.Event
     ) -> TrainedModel | None:
         tree = await stack.enter_async_context(TaskTree())
         await _start_network_tasks(stack, services, tree)
         ended = asyncio.Event()
-        tree.start("run", self._take_part(services, tree, ended))
+        tree.start("run", self._drive(services, tree, started_ms, ended))
         tree.start("stop", forward(stop, ended))
-        tree.start("disk", watch_disk(self._options.home, count_spare_bytes(services.run.config)))
+        watches = [tree.start(name, watch) for name, watch in self._list_watches(services)]
         try:
             await tree.wait(ended)
-        except (DivergenceError, DiskFull) as error:
+        except (DivergenceError, DiskFull, Superseded, LimitReached) as error:
             if self._driver is not None:  # so that no round waits for this peer
-                await self._driver.leave("disk full" if isinstance(error, DiskFull) else "diverged")
+                await self._driver.leave(_LEAVING_REASONS[type(error)])
             raise
         except TrainingSpoiled as failure:
             assert self._driver is not None, "only a member trains"
             return await self._driver.give_up(failure)
+        finally:
+            await cancel_all(watches)
         return None if self._driver is None else await self._driver.shut_down(stop)
 
-    async def _take_part(self, services: RunServices, tree: TaskTree, ended: asyncio.Event) -> None:
+    async def _drive(
+        self, services: RunServices, tree: TaskTree, started_ms: int, ended: asyncio.Event
+    ) -> None:
         with activity("catching up with the run"):
-            synced = await sync_log(services, self._started_ms)
+            synced = await sync_log(services, started_ms)
+        retire_predecessor(self._home, services.run.config)
         driver = self.driver_type(services, synced, restore_member(services, synced), tree)
         driver.start()
         self._driver = driver
         await driver.run(ended)
+
+    def _list_watches(
+        self, services: RunServices
+    ) -> Iterator[tuple[str, Coroutine[Any, Any, None]]]:
+        """Yield the tasks that end this peer's part in a run that is not finished."""
+        run, following = services.run, self._read_following()
+        yield "disk", watch_disk(run.options.home, count_spare_bytes(run.config))
+        if run.config.run.owner:
+            yield "later-runs", self._watch_later_runs(services)
+        if self._prompt is not None and run.options.tier == 0:
+            yield "offer", self._offer_successor(self._prompt)
+        if following is not None and not run.folder.consent.exists():
+            yield "hours", watch_hours(following, self._host.clock)
+
+    async def _watch_later_runs(self, services: RunServices) -> None:
+        """Raise Superseded for the owner's successor, or a later run that may be joined unasked."""
+        config, now_ms = services.run.config, self._host.clock.time_ms
+
+        def wants(other: RunConfig) -> bool:
+            if is_successor(other, config):
+                return True
+            following = self._read_following()
+            if following is None or get_number(other) <= get_number(config):
+                return False
+            options = choose_options(self._options, config, other)
+            return self._is_next(following, other) and is_agreed(
+                following, other, options, now_ms()
+            )
+
+        me = services.local.peer_id
+        raise Superseded(config, await find_later_run(services.network, self._host, me, wants))
+
+    async def _offer_successor(self, prompt: Prompt) -> None:
+        """Ask once in each stall for lack of a quorum whether to go on; the stall may end first."""
+        history = self._dispatcher.history
+
+        async def until(is_stalled: bool) -> str:
+            while True:
+                stall = history.run_history.stall
+                if bool(stall and stall.remedy) == is_stalled:
+                    return stall.cause if stall else ""
+                await asyncio.sleep(_POLL_S)
+
+        while True:
+            question = f"The run has {await until(True)}. Go on without, in a successor run?"
+            asking = asyncio.create_task(confirm(prompt, question))
+            ending = asyncio.create_task(until(False))
+            try:
+                await asyncio.wait((asking, ending), return_when=asyncio.FIRST_COMPLETED)
+                if asking.done() and asking.result():
+                    raise _Abandoned("the operator goes on without a quorum")
+                await ending
+            finally:
+                await cancel_all([asking, ending])
 
 
 async def _start_network_tasks(
@@ -166,4 +340,4 @@ async def _start_network_tasks(
     tree.start("traffic", network.report_traffic(local.dispatcher.emit))
     tree.start("advertiser", services.advertiser.run())
     if services.admission.inviter is not None:
-        tree.start("invitations", services.admission.inviter.run())
+        tree.start("knocks", services.admission.inviter.doorman.run(local.prompt))

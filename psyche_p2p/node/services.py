@@ -21,6 +21,7 @@ from psyche_p2p.node.connect import Admission, Connection, LocalPeer, LocalRun
 from psyche_p2p.node.inbox import Inbox
 from psyche_p2p.node.network.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
 from psyche_p2p.node.network.invite_code import (
+    choose_addresses,
     describe_voucher,
     format_invite_code,
     make_invite_code,
@@ -105,9 +106,11 @@ class Advertiser:
             log(f"this code {describe_voucher(voucher)}: psyche-peer join {secret}")
         elif members.open:
             log(f"others join with: psyche-peer join {text}")
+        if inviter is not None and location.multiaddrs:
+            address = choose_addresses(location.multiaddrs)[0]
+            log(f"or without a code: psyche-peer start --bootstrap {address}")
         if self._advertise_on_lan is not None:
-            token = b"" if inviter is None else inviter.lan_token
-            self._advertise_on_lan(format_invite_code(replace(code, lan_token=token)))
+            self._advertise_on_lan(text)
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +141,8 @@ class RunServices:
                 member=state.principal_of(me),
             )
         gatekeeper.roster = state.roster
+        if self.admission.inviter is not None:
+            self.admission.inviter.follow(state.roster)
 
     def make_join(self, ready: Ready | None) -> Join:
         """Build this peer's join request, with its current speed and its ticket."""
@@ -163,7 +168,7 @@ async def open_run(stack: AsyncExitStack, local: LocalPeer, connection: Connecti
             served,
             local.clock,
             options.parameters_bytes_per_s,
-            admission.inviter,
+            admission.inviter.doorman if admission.inviter else None,
         )
     )
     book = endpoint.swarm.book

@@ -84,10 +84,11 @@ def explain_stall(
     return Stalled(f"no quorum: waiting for {name_peers(state, away)}", remedy)
 
 
-def advise_continuing(home: Path) -> str:
-    """Return the command that makes a successor of a home's last run."""
+def advise_continuing(home: Path, directory: Path | None = None) -> str:
+    """Return the command that makes a successor of a directory's run, or of a home's last."""
+    words = ["psyche-peer", "run", "continue", *([str(directory)] if directory else [])]
     is_default = home.expanduser() == DEFAULT_HOME.expanduser()
-    return "psyche-peer run continue" + ("" if is_default else f" --home {shlex.quote(str(home))}")
+    return shlex.join(words if is_default else [*words, "--home", str(home)])
 
 
 def list_whole_holders(state: State) -> list[PeerId]:

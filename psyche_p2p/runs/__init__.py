@@ -1,7 +1,7 @@
 """The Python API for creating, resuming, auditing and evaluating runs. The CLI builds on it.
 
 - `create`: `create_run`, `create_run_from_data`
-- `resume`: `resume_from_checkpoint`
+- `resume`: `find_predecessor`, `continue_run`
 - `audit`: `audit_run`
 - `infer`: `find_checkpoint`, `load_checkpoint`, `evaluate`, `generate`, `chat`
 - `benchmarks`: `Harness`

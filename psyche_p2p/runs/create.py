@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.config import RunConfig, load_run_config
-from psyche_p2p.config.load import with_changes
+from psyche_p2p.config.load import check_run_config, with_changes
 from psyche_p2p.data.load import Downloads, load_samples, pin_data
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.data.prepare.documents import find_sources
@@ -28,10 +28,11 @@ from psyche_p2p.data.samples import SampleSource, without_prediction
 from psyche_p2p.data.tokens import TOKENIZER, DatasetInfo, read_dataset_info
 from psyche_p2p.errors import ConfigError, DataError, ModelError, ResourceError
 from psyche_p2p.files import write_atomically
-from psyche_p2p.identity import Identity, load_key, save_key
 from psyche_p2p.ids import BatchInterval, ParamRoot
+from psyche_p2p.model.checkpoint.base_model import find_base_of, merge_adapter, write_merged
+from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
+from psyche_p2p.model.checkpoint.peft import is_adapter
 from psyche_p2p.model.checkpoint.pretrained import (
-    find_model,
     require_same_loss,
     sort_ffn_by_importance,
     take_first_layers,
@@ -49,8 +50,14 @@ from psyche_p2p.model.spec.tokenizer_files import (
     with_eos_token,
 )
 from psyche_p2p.model.spec.tokenizer_settings import sanitize_settings
-from psyche_p2p.node.options import BASE_FOLDER, CHECKPOINT_FOLDER, OWNER_KEY, TOKENS_FOLDER
+from psyche_p2p.node.options import BASE_FOLDER, CHECKPOINT_FOLDER, TOKENS_FOLDER
 from psyche_p2p.node.storage.capacity import estimate_update_bytes
+from psyche_p2p.node.storage.run_directory import (
+    link_beside,
+    make_run_folder,
+    require_free_name,
+    write_run_file,
+)
 from psyche_p2p.runs.defaults import (
     LORA_OPTIMIZER,
     OPTIMIZER_KEY,
@@ -60,15 +67,7 @@ from psyche_p2p.runs.defaults import (
     make_default_config,
     with_optimizer,
 )
-from psyche_p2p.runs.folder import (
-    add_owner,
-    link_beside,
-    make_run_folder,
-    pin_initial_weights,
-    require_free_name,
-    with_members,
-    write_run_file,
-)
+from psyche_p2p.runs.infer import find_checkpoint
 from psyche_p2p.runs.lora_defaults import (
     DEFAULT_RANK,
     add_lora,
@@ -84,7 +83,7 @@ from psyche_p2p.train.devices.memory import available_bytes
 from psyche_p2p.train.ipc.formats import require_possible_size
 
 _MANIFEST = "manifest.txt"
-_INTERRUPTED_CONTENT = frozenset({TOKENS_FOLDER, OWNER_KEY, _MANIFEST})
+_INTERRUPTED_CONTENT = frozenset({TOKENS_FOLDER, _MANIFEST})
 """The most that an interrupted `create_run_from_data` leaves behind. Other files are the user's."""
 _IMPORTANCE_TOKENS = 4096
 _MODEL_COPIES = 2
@@ -153,9 +152,9 @@ def create_run(
     if pretrained is not None and not with_checkpoint:
         raise ConfigError("peers cannot compute pretrained weights", "omit `with_checkpoint`")
     _require_usable(out)
-    base = None if pretrained is None else _open_pretrained(pretrained, lora_rank, progress)
+    base = None if pretrained is None else _open_pretrained(pretrained, out, lora_rank, progress)
     config = load_run_config(Path(run_file), None if base is None else base.config)
-    config = with_members(config.as_template(), trainers, is_open=is_open)
+    config = _with_members(config.as_template(), trainers, is_open=is_open)
     file_optimizer = config.optimizer.name
     config = with_changes(config, choices.changes)
     if lora_rank is None:
@@ -215,11 +214,9 @@ def create_run_from_data(
     """
     _require_usable(out)
     find_sources([data])  # fail on a wrong path before the model is downloaded
-    base = _open_pretrained(pretrained, lora_rank, progress)
-    key = out / OWNER_KEY  # left by an interrupted call
-    owner = load_key(key) if key.exists() else Identity.generate()
+    base = _open_pretrained(pretrained, out, lora_rank, progress)
     description = "" if private_data else _describe_run(base, data)
-    spec = RunSpec(out.name, description, owner, trainers or 1, not private_data, is_open)
+    spec = RunSpec(out.name, description, trainers or 1, not private_data, is_open)
     draft = _draft_from_data(base, data, out, spec, lora_rank, choices, progress)
     return _write_run(out, draft, None if lora_rank is None else base, progress)
 
@@ -245,7 +242,6 @@ def _write_run(
     manifest = draft.samples.manifest
     write_atomically(out / _MANIFEST, encode_manifest(manifest))
     root, config = _write_initial_weights(out, draft)
-    config = add_owner(config, out)
     run_file = write_run_file(out, config)
     if lora_base is not None:
         link_beside(out, BASE_FOLDER, lora_base.folder)
@@ -257,10 +253,20 @@ def _require_usable(out: Path) -> None:
         require_free_name(out)
 
 
-def _open_pretrained(source: str, rank: int | None, progress: Progress) -> Checkpoint:
-    """Open a pretrained model, downloading it if needed, and record its hub name in its config."""
+def _open_pretrained(source: str, out: Path, rank: int | None, progress: Progress) -> Checkpoint:
+    """Open a model, an adapter or a run's result, and record a hub name in its config.
+
+    An adapter is merged into its base model, as OUT-base.
+    """
     progress.on_step(f"opening {source}")
-    base = open_checkpoint(find_model(source))
+    found = find_checkpoint(source)
+    folder = found.folder
+    if is_adapter(folder):
+        adapted = open_checkpoint(found.adapted or find_base_of(folder))
+        merged, folder = merge_adapter(folder, adapted), out.with_name(f"{out.name}-base")
+        write_merged(folder, *merged, adapted, replace=(folder / MANIFEST_FILE).exists())
+        progress.on_message(f"the adapter is merged into its base model as {folder}")
+    base = open_checkpoint(folder)
     _require_memory(base, rank)
     name = "" if Path(source).expanduser().is_dir() else source
     pretrained = base.config.pretrained.model_copy(update={"name": name})
@@ -317,8 +323,6 @@ def _draft_from_data(
         if rank is None:
             eos_id = find_answer_end(path) if plan.has_chats else None
             draft = _add_weights(draft, base, None, progress, eos_id=eos_id)
-    if not (out / OWNER_KEY).exists():
-        save_key(spec.owner, out / OWNER_KEY)
     return draft
 
 
@@ -499,3 +503,19 @@ def _write_initial_weights(out: Path, draft: _Draft) -> tuple[ParamRoot, RunConf
     if not draft.is_computable:
         config = pin_initial_weights(config, open_checkpoint(folder))
     return root, config
+
+
+def _with_members(config: RunConfig, trainers: int | None, *, is_open: bool) -> RunConfig:
+    """Apply `--trainers` and `--open`. An open run begins alone: it awaits only invitees."""
+    members = config.members.model_dump()
+    if is_open:
+        members |= {"open": True, "init_min_members": config.members.min_members}
+    if trainers is not None:
+        members["init_min_members"] = trainers
+    return check_run_config(config.model_dump() | {"members": members}, "the new run")
+
+
+def pin_initial_weights(config: RunConfig, checkpoint: Checkpoint) -> RunConfig:
+    """Pin the checkpoint's param root in `[resume]`, so the run starts from these weights."""
+    root = {"param_root": checkpoint.compute_roots(config.model)[-1].hex()}
+    return config.model_copy(update={"resume": config.resume.model_copy(update=root)})

@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from psyche_p2p.config import DataConfig, ModelConfig, RunConfig
+from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.config.load import apply_changes, check_run_config, with_changes
 from psyche_p2p.config.rules import has_tiers
 from psyche_p2p.config.schema import MAX_INTEGER
+from psyche_p2p.data.load import describe_tokens
 from psyche_p2p.data.tokens import DatasetInfo
-from psyche_p2p.identity import Identity
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.runs.plan import BASE_BATCH, CHECKPOINTS
 
@@ -29,7 +29,6 @@ _MAX_LENGTH, _MIN_LENGTH, _MIN_CHAT_LENGTH = 1024, 32, 256
 _MIN_SAMPLES = 64
 """A small dataset gets a shorter sequence length, so that it has at least this many samples."""
 _BYTES_PER_TOKEN = 4
-_HELDOUT_SAMPLES, _MAX_HELDOUT_FRACTION = 32, 0.1
 _CHECKPOINT_BYTES = 20e9
 """All of a run's checkpoints are kept if they fit in this: the last may not be the best."""
 
@@ -40,7 +39,6 @@ class RunSpec:
 
     name: str
     description: str
-    owner: Identity
     trainers: int
     serve_to_peers: bool
     is_open: bool = False
@@ -78,19 +76,10 @@ def make_default_config(
             "name": _to_run_name(spec.name),
             "description": spec.description,
             "total_tokens": MAX_INTEGER,
-            "owner": spec.owner.peer_id,
         },
         "members": {"init_min_members": spec.trainers, "open": spec.is_open},
         "model": model.model_dump() | {"max_tier": int(has_half)},
-        "data": {
-            "provider": "tokens",
-            "files": ("shard-*.bin",),
-            "token_bytes": dataset.token_bytes,
-            "sequence_length": length,
-            "bos_token_id": bos_token_id,
-            "serve_to_peers": spec.serve_to_peers,
-            "heldout_fraction": _choose_heldout(dataset.tokens // length),
-        },
+        "data": describe_tokens(dataset, length, bos_token_id, is_served=spec.serve_to_peers),
         "checkpoint": {"keep": CHECKPOINTS if _fit_checkpoints(model) else 3},
     }
     config = check_run_config(apply_changes(values, changes), "the new run")
@@ -115,12 +104,6 @@ def _choose_learning_rate(config: RunConfig, *, is_pretrained: bool) -> float:
     else:
         rate = _SCRATCH_RATE_TIMES_WIDTH[name] / model.hidden_size
     return float(f"{rate:.1g}")
-
-
-def _choose_heldout(samples: int) -> float:
-    """Choose a held-out fraction that can reveal overfitting even on a small dataset."""
-    usual: float = DataConfig.model_fields["heldout_fraction"].default
-    return round(min(_MAX_HELDOUT_FRACTION, max(usual, _HELDOUT_SAMPLES / max(1, samples))), 3)
 
 
 def _fit_checkpoints(model: ModelConfig) -> bool:

@@ -1,197 +1,176 @@
-"""Create a run that continues from a checkpoint of an earlier run (`run continue`).
+"""`run continue`: make the directory of a run's successor, perhaps with other data.
 
-No peer is left to extend the earlier run's block log, so the result is a new run with a new id.
 To unpause a live run, its owner uses `run resume`.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import asyncio
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
-from psyche_p2p.config import RunConfig
-from psyche_p2p.config.load import check_run_config
-from psyche_p2p.config.schema import MAX_CREDITS, CarriedCredit
-from psyche_p2p.consensus.anchors import verify_entries
-from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.log_format import begin_log
-from psyche_p2p.coordinator.state.payouts import VestingHistory, count_points, get_paid_epoch
-from psyche_p2p.errors import ConfigError, ModelError, VersionError
-from psyche_p2p.ids import ParamRoot, PeerId
-from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointOrigin
-from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
-from psyche_p2p.model.spec.param_root import bind_roots
+from psyche_p2p.blobs import read_dense, read_layout
+from psyche_p2p.config import RunConfig, load_run_config, run_id
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.data.load import describe_tokens, load_samples, pin_data
+from psyche_p2p.data.prepare.encoders import ByteEncoder, Encoder, find_bos_token, load_encoder
+from psyche_p2p.data.prepare.shards import plan_preparation, prepare
+from psyche_p2p.data.tokens import TOKENIZER, read_dataset_info
+from psyche_p2p.errors import ConfigError
+from psyche_p2p.files import map_file
+from psyche_p2p.model.spec.tokenizer_files import split_tokenizer_files
+from psyche_p2p.node.host import Host, SystemHost
 from psyche_p2p.node.options import (
-    ADAPTER_FOLDER,
-    BASE_FOLDER,
-    CHECKPOINT_FOLDER,
-    MODEL_FOLDER,
-    OWNER_KEY,
     RUN_FILE,
+    SNAPSHOT_FILE,
     TOKENS_FOLDER,
+    PeerOptions,
+    read_options,
 )
-from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.home import Home, RunFolder
-from psyche_p2p.node.sync.stopped_run import apply_receipts
-from psyche_p2p.runs.folder import link_beside, make_run_folder, write_run_file
+from psyche_p2p.node.succession.search import read_successor
+from psyche_p2p.node.succession.successor import Predecessor, Successor, make_successor
+from psyche_p2p.node.sync.stopped_run import find_original
+from psyche_p2p.runs.progress import SILENT, Progress
+
+_NEW_DATA_PASSES = 3
 
 
 @dataclass(frozen=True, slots=True)
-class ResumedRun:
-    """A new run directory whose run starts from an earlier run's checkpoint."""
+class Continuation:
+    """How a successor differs from its predecessor; by default, in nothing."""
 
-    config: RunConfig
-    run_file: Path
-    origin: CheckpointOrigin
-    """The earlier run, and the block and round of the checkpoint."""
-    has_log: bool
-    """True if the earlier run's log was found: members, points and amendments carry over."""
-    is_linked: bool
-    """True if the checkpoint is a run directory's result, whose files the new one links to."""
+    out: Path | None = None
+    """The run directory to create."""
+    key_path: Path | None = None
+    """The owner's key, if it is neither in the home nor in the earlier run's directory."""
+    at_most: int | None = None
+    """Go on from the state after at most so many rounds."""
+    tokens: int | None = None
+    """The budget from now on."""
+    passes: float | None = None
+    """The budget from now on, in passes over the data."""
+    data: str | None = None
+    """Other data to train on: a file, a directory or a URL."""
+    name: str | None = None
 
 
-def resume_from_checkpoint(
-    checkpoint: Path,
-    out: Path,
-    *,
-    total_tokens: int | None = None,
-    name: str | None = None,
-    home: Path | None = None,
-) -> ResumedRun:
-    """Create a run that continues an earlier run's weights, schedule and data position.
+def find_predecessor(source: Path | None, home: Path) -> Predecessor:
+    """Read the run of a directory or of a model in it, or else a home's last run.
 
-    Args:
-        checkpoint: A checkpoint that a tier 0 peer wrote during the earlier run.
-        out: The run directory to create.
-        total_tokens: The new token budget, including the tokens already trained.
-        name: The new run's name.
-        home: A peer's home with the earlier run's log, if that is not beside the checkpoint.
-
-    Returns:
-        The new configuration, the path of its file, and the checkpoint's origin.
+    A run that has a successor in this home stands for that one.
 
     Raises:
-        ConfigError: No tokens remain, or the name is invalid.
-        ModelError: The checkpoint has no origin, is a slice, or differs from the agreed weights.
-        StorageError: `out` exists, or a file cannot be read or written.
-        VersionError: The earlier run used another protocol version.
+        ConfigError: This home has no such run.
     """
-    opened = open_checkpoint(checkpoint)
-    origin = _require_origin(opened)
-    root = _require_agreed(opened, origin)
-    state, carried = _replay_earlier_run(checkpoint, origin, home)
-    config = _make_config(origin, root, state, carried, total_tokens, name)
-    make_run_folder(out)
-    earlier = checkpoint.absolute().parent
-    is_linked = checkpoint.name in (MODEL_FOLDER, ADAPTER_FOLDER) and (earlier / RUN_FILE).exists()
-    if is_linked:
-        link_beside(out, CHECKPOINT_FOLDER, checkpoint)
-        for part in (TOKENS_FOLDER, BASE_FOLDER, OWNER_KEY):
-            if (earlier / part).exists():
-                link_beside(out, part, earlier / part)
-    return ResumedRun(config, write_run_file(out, config), origin, state is not None, is_linked)
-
-
-def _require_origin(checkpoint: Checkpoint) -> CheckpointOrigin:
-    manifest = checkpoint.manifest
-    if manifest is not None and manifest.version_mismatch:
-        raise VersionError(
-            f"{str(checkpoint.folder)!r}: {manifest.version_mismatch}",
-            "begin a new run from its weights: psyche-peer run create --from CHECKPOINT",
-        )
-    origin = None if manifest is None else manifest.origin
-    if origin is None:
-        raise ModelError(
-            f"{str(checkpoint.folder)!r} does not record the run that it came from",
-            f"use a checkpoint that a peer wrote, whose {MANIFEST_FILE} has an origin",
-        )
-    return origin
-
-
-def _require_agreed(checkpoint: Checkpoint, origin: CheckpointOrigin) -> ParamRoot:
-    """Return the root of a checkpoint's weights, which must be the log's full model."""
-    if checkpoint.is_sliced:
-        raise ModelError(
-            f"{str(checkpoint.folder)!r} is the slice of tier {checkpoint.held_tier}: the rest of "
-            "the model is not in it",
-            "use the checkpoint of a peer at tier 0",
-        )
-    weight_roots = checkpoint.compute_roots(origin.config.model)
-    is_linked = len(origin.optimizer_roots) == len(weight_roots)
-    roots = bind_roots(weight_roots, origin.optimizer_roots if is_linked else ())
-    if roots != origin.param_roots:
-        raise ModelError(
-            f"{str(checkpoint.folder)!r} holds param root {roots[-1].hex()}, the log of its run "
-            f"named {origin.param_roots[-1].hex()} at height {origin.height}",
-            "it was modified after it was written: use another checkpoint",
-        )
-    return weight_roots[-1]
-
-
-def _replay_earlier_run(
-    folder: Path, origin: CheckpointOrigin, home: Path | None
-) -> tuple[State | None, tuple[CarriedCredit, ...]]:
-    """Replay the log beside the checkpoint or in the home; return its state and members' points."""
-    places = [RunFolder(folder.resolve().parent.parent)]
-    places += [Home(home.expanduser()).locate_run(origin.run_id)] if home else []
-    for place in (place for place in places if place.log.is_file()):
-        history = VestingHistory()
-        with copied_log(place.log) as log:
-            state = begin_log(log.head)
-            states = verify_entries(state, log.entries())
-            for state in states:
-                history.on_state(state)
-        state = apply_receipts(place, state)
-        if state.run_id == origin.run_id:
-            paid = history.count_vested(state, get_paid_epoch(state))
-            return state, tuple(
-                CarriedCredit(peer=peer, points=points, paid=paid[peer])
-                for peer, points in count_points(state).most_common(MAX_CREDITS)
-            )
-    return None, origin.config.resume.credits
-
-
-def _make_config(
-    origin: CheckpointOrigin,
-    root: ParamRoot,
-    state: State | None,
-    carried: tuple[CarriedCredit, ...],
-    tokens: int | None,
-    name: str | None,
-) -> RunConfig:
-    values = origin.config.as_template().model_dump()
-    if state is not None:
-        values["members"] |= _carry_over_members(state)
-        for amendment in state.amendments:
-            values["run"]["total_tokens"] = amendment.total_tokens or values["run"]["total_tokens"]
-            rate = amendment.learning_rate or values["schedule"]["learning_rate"]
-            values["schedule"]["learning_rate"] = rate
-    values["resume"] = {
-        "param_root": root.hex(),
-        "round": origin.param_round,
-        "sample": origin.first_sample,
-        "tokens": origin.tokens,
-        "credits": tuple(credit.model_dump() for credit in carried),
-    }
-    values["data"]["manifest"] = origin.data_manifest.hex()
-    if tokens is not None:
-        values["run"]["total_tokens"] = tokens
-    if name is not None:
-        values["run"]["name"] = name
-    total = values["run"]["total_tokens"]
-    if origin.tokens >= total:
+    here = Home(home)
+    folder = here.newest_run() if source is None else _locate(source, here)
+    if folder is None or not folder.log.exists():
+        what = "no run" if source is None else f"no run of {str(source)!r}"
         raise ConfigError(
-            f"the checkpoint has had {origin.tokens:,} tokens, and the run has {total:,} in all",
-            "set a higher total with --tokens",
+            f"{str(home)!r} has {what}",
+            "give the peer's --home, or train on from a model with: psyche-peer run create --from",
         )
-    return check_run_config(values, "the continued run")
+    while (later := read_successor(folder)) is not None and here.knows(run_id(later)):
+        folder = here.locate_run(run_id(later))
+    return Predecessor.read(folder)
 
 
-def _carry_over_members(state: State) -> dict[str, tuple[PeerId, ...]]:
-    """Merge the log's bans and invitations into the member lists. Authorities stay admitted."""
-    rules = state.rules
-    banned = {account.peer for account in state.accounts if account.is_banned}
-    invited = {account.peer for account in state.accounts if account.is_invited}
-    allowlist = (rules.allowlist | invited) - banned
-    denylist = (rules.denylist | banned) - invited - allowlist - set(rules.authorities)
-    return {"allowlist": tuple(sorted(allowlist)), "denylist": tuple(sorted(denylist))}
+def continue_run(
+    earlier: Predecessor, wish: Continuation, progress: Progress = SILENT, host: Host | None = None
+) -> Successor:
+    """Write the directory of a successor, from the last state of a stopped peer.
+
+    Args:
+        earlier: The run in the peer's home, which the caller must have locked.
+        wish: The budget and the data.
+        progress: Progress callbacks.
+        host: This machine.
+
+    Raises:
+        ConfigError: A budget in passes cannot be computed, or the name is invalid.
+        DataError: The new data is unusable.
+        ModelError: This machine does not hold the whole model.
+        Rejected: The key is not the owner's.
+        StorageError: The directory exists, or a file cannot be read or written.
+    """
+    progress.on_step("rebuilding the last state")
+    options = read_options(earlier.folder) or PeerOptions(home=earlier.folder.home)
+    change = partial(_change, wish, earlier, options, progress)
+    making = make_successor(
+        earlier, options, host or SystemHost(), wish.out, wish.key_path, wish.at_most, change
+    )
+    return asyncio.run(making)
+
+
+def _locate(source: Path, home: Home) -> RunFolder | None:
+    for place in (source, *source.absolute().parents[:2]):
+        if (place / RUN_FILE).is_file():
+            return home.locate_run(run_id(find_original(load_run_config(place / RUN_FILE), home)))
+        if RunFolder(place).log.is_file():
+            return RunFolder(place.absolute())
+    return None
+
+
+def _change(
+    wish: Continuation,
+    earlier: Predecessor,
+    options: PeerOptions,
+    progress: Progress,
+    config: RunConfig,
+    out: Path,
+) -> RunConfig:
+    passes = wish.passes
+    if wish.data is not None:
+        base = Path(options.base) if Path(options.base, TOKENIZER).exists() else earlier.folder.base
+        config = _replace_data(
+            config, wish.data, base if config.model.lora.rank else None, out, progress
+        )
+        passes = passes or _NEW_DATA_PASSES
+    tokens = wish.tokens or (passes and count_pass_tokens(config, passes))
+    changes: dict[str, object] = {"run.name": wish.name or config.run.name}
+    if tokens:
+        changes["run.total_tokens"] = config.resume.tokens + tokens
+    return with_changes(config, changes)
+
+
+def count_pass_tokens(config: RunConfig, passes: float) -> int:
+    """Return the tokens of so many passes over a run's data; ConfigError if it is not known."""
+    data = config.data
+    if data.provider not in ("tokens", "http") or not data.size_bytes:
+        raise ConfigError("the size of this run's data is not known here", "give --tokens")
+    return max(
+        1, round(passes * (data.size_bytes // data.token_bytes) * (1 - data.heldout_fraction))
+    )
+
+
+def _replace_data(
+    config: RunConfig, data: str, base: Path | None, out: Path, progress: Progress
+) -> RunConfig:
+    """Tokenize data into the successor's directory, with the model's own tokenizer."""
+    with TemporaryDirectory() as temporary:
+        path = (base or _unpack_tokenizer(out / SNAPSHOT_FILE, Path(temporary))) / TOKENIZER
+        encoder: Encoder = load_encoder(path, None) if path.exists() else ByteEncoder()
+        plan = plan_preparation([data], encoder)
+        if plan.has_chats:
+            plan = replace(plan, sample_tokens=config.data.sequence_length)
+        progress.report_skipped(plan.left_out)
+        with progress.track_bytes("preparing", plan.size_bytes) as on_done:
+            prepare(plan, out / TOKENS_FOLDER, on_done=on_done)
+        bos_token_id = find_bos_token(path) if path.exists() and not plan.has_chats else 0
+    dataset, old = read_dataset_info(out / TOKENS_FOLDER), config.data
+    is_private = bool(old.files) and not old.serve_to_peers
+    values = describe_tokens(dataset, old.sequence_length, bos_token_id, is_served=not is_private)
+    model = config.run.description.partition(", fine-tuned on ")[0]
+    config = config.model_copy(update={"data": type(old).model_validate(values)})
+    config = with_changes(config, {"resume.sample": 0, "run.description": model})
+    return pin_data(config, load_samples(config, out / TOKENS_FOLDER))
+
+
+def _unpack_tokenizer(snapshot: Path, folder: Path) -> Path:
+    _, files = split_tokenizer_files(read_dense(read_layout(map_file(snapshot))))
+    for name, content in files.items():
+        (folder / name).write_bytes(content)
+    return folder

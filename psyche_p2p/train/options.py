@@ -111,8 +111,8 @@ class TrainingOptions:
     teacher_api: Annotated[Literal["vllm", "sglang"], Flag()] = "vllm"
     """The API of the inference server in --teacher."""
     checkpoint: Annotated[Path | None, Flag(metavar="DIR", only=("start",))] = None
-    """The initial weights, for the founder of a run that starts from a pretrained model or
-    continues another run.
+    """The initial weights, for the founder of a run that starts from a pretrained model; of a
+    successor, its snapshot.blob.
     """
     load_strategy: Annotated[Literal["auto", "universal", "sliced"], Flag(only=("start",))] = "auto"
     """The required form of the initial weights. universal: the full model, which is sliced to

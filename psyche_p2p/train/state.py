@@ -13,6 +13,7 @@ from torch import Tensor
 
 from psyche_p2p.blobs import (
     BlobStore,
+    Expectation,
     Origin,
     SealedBlob,
     read_dense,
@@ -25,6 +26,7 @@ from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.manifest import require_manifest
 from psyche_p2p.data.samples import NoSamples, NumberedSamples, SampleSource
 from psyche_p2p.errors import ModelError, ResourceError
+from psyche_p2p.files import map_file, storage_error
 from psyche_p2p.ids import (
     BatchInterval,
     BlobHash,
@@ -223,7 +225,8 @@ def open_training_state(
     refuse_tf32(count_parameters(trained[0].model, trained[1]))
     plan = _plan_memory(config, setup, device, is_sharded=launch is not None)
     require_host_memory(config, tier, only_applies=setup.only_applies)
-    checkpoint = _open_checkpoint(config, setup.checkpoint)
+    snapshot = setup.checkpoint if config.resume.run else None
+    checkpoint = None if snapshot else _open_checkpoint(config, setup.checkpoint)
     if config.model.lora.rank:
         model = load_adapted(config, checkpoint, plan.base, device)
     else:
@@ -234,7 +237,7 @@ def open_training_state(
         engine = _open_alone(config, setup, model, devices, plan)
     else:
         engine = _open_sharded(config, model, device, launch)
-    return TrainingState(
+    state = TrainingState(
         config=config,
         options=setup,
         peer=PeerId(setup.peer),
@@ -251,6 +254,20 @@ def open_training_state(
         teacher=None if setup.only_applies else open_run_teacher(config, setup, device, plan.base),
         helper=setup.helper,
     )
+    return state if snapshot is None else _inherit_state(state, snapshot)
+
+
+def _inherit_state(state: TrainingState, path: Path) -> TrainingState:
+    """Load a successor's initial state, which is a snapshot of its predecessor's whole model."""
+    config = state.config
+    try:
+        data = map_file(path)
+    except OSError as error:
+        raise storage_error("cannot read", path, error) from error
+    expected = expect_parameters(config, Tier(0), RoundIndex(config.resume.round), len(data))
+    expected = replace(expected, run_id=RunId(bytes.fromhex(config.resume.run)))
+    _load_snapshot(state, data, expected, repr(str(path)), None)
+    return replace(state, first_roots=state.replica.compute_roots()[0])
 
 
 def _plan_memory(
@@ -389,14 +406,19 @@ def load_parameters(state: TrainingState, blob: BlobHash, rounds: int | None = N
     """
     data = state.store.read(blob)
     expected = expect_parameters(state.config, state.tier, None, len(data))
-    reasons = validate_blob(data, expected)
-    if reasons:
-        raise ModelError(f"blob {short_id(blob)} is not this peer's parameters: {reasons[0]}")
+    _load_snapshot(state, data, expected, f"blob {short_id(blob)}", rounds)
+
+
+def _load_snapshot(
+    state: TrainingState, data: memoryview, expected: Expectation, name: str, rounds: int | None
+) -> None:
+    if reasons := validate_blob(data, expected):
+        raise ModelError(f"{name} is not this peer's parameters: {reasons[0]}")
     view = read_layout(data)
     arrays, files = split_tokenizer_files(read_dense(view))
     require_sanitized(files)
     state.tokenizer_files.update(files)
-    state.replica.load(arrays, state.tier, view.header.round if rounds is None else rounds)
+    state.replica.load(arrays, view.header.tier, view.header.round if rounds is None else rounds)
 
 
 def _load_samples(config: RunConfig, setup: Setup, trainable: Trainable | None) -> SampleSource:

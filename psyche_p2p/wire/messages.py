@@ -399,6 +399,7 @@ class Voucher:
     expires_ms: int
     uses: int
     signature: Signature
+    is_standing: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -410,8 +411,6 @@ class InviteCode:
     height: Height | None
     block_hash: BlockHash | None
     voucher: Voucher | None = None
-    lan_token: bytes = b""
-    """Sent only by mDNS: it lets a peer on the LAN ask the owner for an invitation."""
 
 
 @dataclass(frozen=True, slots=True)

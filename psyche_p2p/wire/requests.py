@@ -93,13 +93,31 @@ class JoinerPass:
 
 
 @dataclass(frozen=True, slots=True)
+class Knock:
+    """A request for an invitation: a SPAKE2 message and, once it is answered, proof of the key."""
+
+    name: str
+    pake: bytes
+    proof: bytes
+    is_follower: bool
+
+
+@dataclass(frozen=True, slots=True)
+class KnockAnswer:
+    """The owner's SPAKE2 message, its proof of the key, and its signature of the exchange."""
+
+    pake: bytes
+    proof: bytes
+    signature: Signature
+
+
+@dataclass(frozen=True, slots=True)
 class AdmissionRequest:
     """A joining peer's question whether a join of its key would be accepted."""
 
     run_id: RunId
     shown: JoinerPass
-    name: str
-    lan_token: bytes
+    knock: Knock | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +127,7 @@ class AdmissionReply:
     denial: Denial | None = None
     is_pending: bool = False
     granted: SignedInvitation | None = None
+    answer: KnockAnswer | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,7 +46,6 @@ def test_bad_invitations_are_refused_and_nothing_is_written(world: World) -> Non
     signed, _ = open_voucher(code.run_id, revoked)
     world.visit(lambda client: revoke_invitation(client, world.owner, signed, world.timeline, 60))
     for reason, voucher in {
-        "is not invited": None,
         "is used up": used.voucher,
         "has been revoked": revoked,
         "has expired": make_voucher(code.run_id, world.owner, 1000, 1, world.rng),

@@ -17,13 +17,9 @@ from lab.virtual.scenes import (
 from lab.virtual.world import World, open_world
 
 from psyche_p2p import events
-from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.errors import (
-    ExitCode,
-)
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
-from tests.support.cli.shell import run
 from tests.support.model.pretrained_models import make_pretrained_run
 
 _ROUNDS = 8
@@ -85,21 +81,6 @@ def test_named_teacher_scores_its_students_rollouts(world: World) -> None:
     )
     finish(world, students)
     assert all(student.has_logged("distillation stats") for student in students)
-
-
-def test_finished_run_goes_on_from_a_checkpoint_that_only_its_founder_has(world: World) -> None:
-    (founder,) = start_run(world, [0], lasting(_ROUNDS))
-    (result,), again = finish(world, [founder]), world.folder / "again"
-    assert run("run", "continue", result.newest, "--tokens", 10**6, "--out", again) == ExitCode.OK
-    world.create_run(load_run_config(again / "run.toml"), founder)
-    founder.start(checkpoint=result.newest)
-    joiner = world.join(world.add(tier=1))
-    world.until_training(founder, joiner)
-    world.expect_one_root()
-    assert founder.seen(events.Continued, param_round=_ROUNDS), "its curves go on"
-    firsts = [e.batch_start for m in world.machines for e in m.seen(events.Trained, round=_ROUNDS)]
-    assert min(firsts) == 12 * _ROUNDS
-    assert joiner.seen(events.Resynced)
 
 
 @pytest.mark.slow

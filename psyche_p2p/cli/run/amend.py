@@ -17,7 +17,8 @@ from psyche_p2p.config.schema import MAX_INTEGER
 from psyche_p2p.coordinator import State
 from psyche_p2p.errors import ConfigError, Rejected
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.sync.stopped_run import advise_continuing
+from psyche_p2p.node.sync.stopped_run import advise_lengthening
+from psyche_p2p.runs.resume import count_pass_tokens
 from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder
 
@@ -66,7 +67,7 @@ def amend(**args: Any) -> None:
     if finished := target.find_finished():
         _, config, state = finished
         home, tokens = Home(args["home"].expanduser()), _compute_budget(args, config, state)
-        advice = advise_continuing(state, home, tokens)
+        advice = advise_lengthening(state, home, tokens)
         raise Rejected("the run is finished, and cannot be amended", advice)
 
     def make_order(config: RunConfig, state: State) -> OwnerOrder:
@@ -96,10 +97,7 @@ def _check_options(args: dict[str, Any]) -> None:
 
 def _compute_budget(args: dict[str, Any], config: RunConfig, state: State) -> int | None:
     if args["passes"]:
-        if config.data.provider not in ("tokens", "http") or not config.data.size_bytes:
-            raise ConfigError("the size of this run's data is not known here", "give --tokens")
-        tokens = config.data.size_bytes // config.data.token_bytes
-        return round(float(args["passes"]) * tokens * (1 - config.data.heldout_fraction))
+        return count_pass_tokens(config, args["passes"])
     if args["minutes"]:
         samples = max(
             (sum(blob.batch.size for blob in closed.accepted) for closed in state.closed_rounds),

@@ -1,4 +1,4 @@
-"""`psyche-peer run status|pause|resume|ban|rewind|invite|revoke|withdraw`: administer a run."""
+"""`psyche-peer run status|pause|resume|ban|rewind|withdraw`: administer a run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -20,30 +19,17 @@ from psyche_p2p.cli.network import (
     bootstrap_option,
     find_run,
     home_option,
-    parse_bootstrap,
     run_option,
 )
 from psyche_p2p.cli.options import PATH, with_options
 from psyche_p2p.cli.run.report import report_run, run_sheets
 from psyche_p2p.cli.terminal import print_sheets
 from psyche_p2p.clock import SystemClock
-from psyche_p2p.coordinator.state.invitations import MAX_USES
-from psyche_p2p.errors import ConfigError, IdentityError, Rejected, ResourceError, Unavailable
+from psyche_p2p.errors import IdentityError, ResourceError, Unavailable
 from psyche_p2p.identity import Identity, load_key
 from psyche_p2p.ids import PeerId, RoundIndex, public_key_from_peer_id
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.node.host import SystemHost
-from psyche_p2p.node.network.invite_code import (
-    DEFAULT_LIFE_MS,
-    addresses_of,
-    describe_voucher,
-    format_invite_code,
-    make_invite_code,
-    make_voucher,
-    open_voucher,
-    parse_invite_code,
-)
-from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.node.reporting import report_losses
 from psyche_p2p.node.stalls import MOVING, explain_stall
 from psyche_p2p.node.storage.block_log import copied_log
@@ -53,17 +39,14 @@ from psyche_p2p.node.sync.light_client import (
     Bookmarks,
     LightClient,
     give_order,
-    require_owner,
-    revoke_invitation,
     visit,
 )
 from psyche_p2p.observe.event_log import follow_events
 from psyche_p2p.observe.run_history import PeerHistory
-from psyche_p2p.wire.messages import InviteCode, OwnerAction, OwnerOrder, Phase
+from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Phase
 
 START_FIRST = "start the run's peer and repeat this, or name a running one: --home or --bootstrap"
 _POLL_S = 0.1
-_DAY_MS = 86_400_000
 ResultT = TypeVar("ResultT")
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 wait_option = click.option(
@@ -79,26 +62,17 @@ run_home_option = home_option(
     "The home directory of this machine's peer. Its run is the default without --bootstrap, and "
     "it caches the last verified block."
 )
-_key = click.option(
+key_option = click.option(
     "--key",
     "key_path",
     type=PATH,
-    required=True,
     metavar="FILE",
-    help="The key of the run's owner (run.owner).",
+    help="The key of the run's owner.  [default: HOME/owner.key]",
 )
-
-
-_owners_options = with_options(
-    bootstrap_option, run_option, _key, wait_option, run_home_option, json_option
+owners_options = with_options(
+    bootstrap_option, run_option, key_option, wait_option, run_home_option, json_option
 )
 """The options of the owner's commands, which work from any machine."""
-_inviters_key = click.option(
-    "--key", "key_path", type=PATH, metavar="FILE", help="The key of the run's owner (run.owner)."
-)
-_inviters_options = with_options(
-    bootstrap_option, run_option, _inviters_key, wait_option, run_home_option, json_option
-)
 
 
 @click.command(
@@ -133,8 +107,8 @@ def status(bootstrap: tuple[str, ...], run: str | None, home: Path, as_json: boo
         print_sheets(run_sheets(report), sys.stdout)
 
 
-@click.command(epilog="Example: psyche-peer run pause --key owner.key --bootstrap /ip4/...")
-@_owners_options
+@click.command(epilog="Example: psyche-peer run pause")
+@owners_options
 def pause(**args: Any) -> None:
     """Pause a run, as its owner.
 
@@ -143,11 +117,11 @@ def pause(**args: Any) -> None:
     Exit codes: 6: no such run, or the command was not committed in time. 7: the key is not the
     owner's, or there is nothing to pause.
     """
-    _submit_command(OwnerAction.PAUSE, **args)
+    submit_command(OwnerAction.PAUSE, **args)
 
 
-@click.command(epilog="Example: psyche-peer run resume --key owner.key --bootstrap /ip4/...")
-@_owners_options
+@click.command(epilog="Example: psyche-peer run resume")
+@owners_options
 def resume(**args: Any) -> None:
     """Resume a paused run or cancel a pending pause, as the run's owner.
 
@@ -155,12 +129,10 @@ def resume(**args: Any) -> None:
 
     Exit codes: as for `psyche-peer run pause`.
     """
-    _submit_command(OwnerAction.RESUME, **args)
+    submit_command(OwnerAction.RESUME, **args)
 
 
-@click.command(
-    epilog="Example: psyche-peer run ban 12D3KooW... --key owner.key --bootstrap /ip4/..."
-)
+@click.command(epilog="Example: psyche-peer run ban 12D3KooW...")
 @click.argument("peer")
 @click.option(
     "--failed-round",
@@ -168,7 +140,7 @@ def resume(**args: Any) -> None:
     metavar="ROUND",
     help="A round in which it cheated. The run is then rewound, as after a conviction.",
 )
-@_owners_options
+@owners_options
 def ban(peer: str, failed_round: RoundIndex | None, **args: Any) -> None:
     """Ban PEER from a run permanently, as the run's owner. PEER need not have joined yet.
 
@@ -177,12 +149,12 @@ def ban(peer: str, failed_round: RoundIndex | None, **args: Any) -> None:
 
     Exit codes: as for `psyche-peer run pause`.
     """
-    _submit_command(OwnerAction.BAN, _parse_peer(peer), failed_round, **args)
+    submit_command(OwnerAction.BAN, parse_peer(peer), failed_round, **args)
 
 
-@click.command(epilog="Example: psyche-peer run rewind 200 --key my-run/owner.key")
+@click.command(epilog="Example: psyche-peer run rewind 200")
 @click.argument("to_round", metavar="ROUND", type=click.IntRange(0))
-@_owners_options
+@owners_options
 def rewind(to_round: RoundIndex, **args: Any) -> None:
     """Return a run to its last rewind point at or before ROUND, as its owner.
 
@@ -192,134 +164,7 @@ def rewind(to_round: RoundIndex, **args: Any) -> None:
 
     Exit codes: as for `psyche-peer run pause`.
     """
-    _submit_command(OwnerAction.REWIND, None, to_round, **args)
-
-
-@click.command(epilog="Example: psyche-peer run invite --key my-run/owner.key --uses 3")
-@click.argument("peer", required=False)
-@click.option(
-    "--delegate",
-    is_flag=True,
-    help="Invite further machines of your own, with the key of this machine's peer.",
-)
-@click.option(
-    "--uses",
-    type=click.IntRange(1, MAX_USES),
-    default=1,
-    show_default=True,
-    help="The number of machines that the code admits.",
-)
-@click.option(
-    "--days",
-    type=click.FloatRange(0, 3650, min_open=True),
-    default=DEFAULT_LIFE_MS / _DAY_MS,
-    show_default=True,
-    help="Days until the code expires. Machines that it has admitted stay.",
-)
-@_inviters_options
-def invite(
-    peer: str | None, delegate: bool, uses: int, days: float, key_path: Path | None, **args: Any
-) -> None:
-    """Print an invite code, with which another machine runs `psyche-peer join CODE`.
-
-    With the owner's --key, each use admits a full member with its own voting rights. Treat the code
-    like a password, and give each person their own. With --delegate, a full member invites further
-    machines of its own: they share its vote and its slot in a round, and earn points for it.
-
-    With PEER, the owner admits that peer id as a full member without a code, even if it was banned
-    or is in members.denylist.
-
-    Exit codes: as for `psyche-peer run pause`.
-    """
-    if delegate == (key_path is not None) or (delegate and peer is not None):
-        raise click.UsageError("give either the owner's --key, or --delegate without a PEER")
-    if peer is not None and key_path is not None:
-        _submit_command(OwnerAction.INVITE, _parse_peer(peer), key_path=key_path, **args)
-        return
-    home: Path = args["home"]
-    key = _load_inviter_key(key_path, home)
-    addresses, run = find_run(args["bootstrap"], args["run"], home, trust_lan=False)
-    code = ask_run(
-        addresses,
-        run,
-        home,
-        lambda client: _locate_as_inviter(client, addresses, key, is_owner=not delegate),
-    )
-    expires_ms = SystemClock().time_ms() + round(days * _DAY_MS)
-    voucher = make_voucher(code.run_id, key, expires_ms, uses)
-    text = format_invite_code(replace(code, voucher=voucher))
-    if args["as_json"]:
-        values = {"run_id": code.run_id.hex(), "code": text, "uses": uses, "expires_ms": expires_ms}
-        click.echo(json.dumps(values | {"is_for_delegates": delegate}))
-        return
-    role = "your delegate" if delegate else "a full member"
-    click.echo(f"this code {describe_voucher(voucher)}, each as {role}:", err=True)
-    click.echo(f"psyche-peer join {text}")
-
-
-@click.command(epilog="Example: psyche-peer run revoke psyche:... --key my-run/owner.key")
-@click.argument("text", metavar="CODE")
-@with_options(bootstrap_option, _inviters_key, wait_option, run_home_option, json_option)
-def revoke(
-    text: str,
-    bootstrap: tuple[str, ...],
-    key_path: Path | None,
-    wait_s: float,
-    home: Path,
-    as_json: bool,
-) -> None:
-    """Revoke the remaining uses of the invite code CODE.
-
-    The owner can revoke any code with --key. Without it, this machine's peer revokes a code that it
-    created for its delegates. Machines that the code has admitted stay, and are listed; remove them
-    with `psyche-peer run ban`.
-
-    Exit codes: as for `psyche-peer run pause`.
-    """
-    code = parse_invite_code(text)
-    if code.voucher is None:
-        raise ConfigError("this invite code holds no invitation", "there is nothing to revoke")
-    key, (signed, _) = _load_inviter_key(key_path, home), open_voucher(code.run_id, code.voucher)
-    addresses = parse_bootstrap(bootstrap) or addresses_of(code)
-    result = ask_run(
-        addresses,
-        code.run_id.hex(),
-        home,
-        lambda client: revoke_invitation(client, key, signed, SystemClock(), wait_s),
-    )
-    admitted = result.state.roster.find_record(signed.invitation).admitted
-    values = {"run_id": code.run_id.hex(), "height": result.height, "admitted": admitted}
-    line = f"revoked at height {result.height}; it has admitted {', '.join(admitted) or 'no peer'}"
-    click.echo(json.dumps(values) if as_json else line)
-
-
-async def _locate_as_inviter(
-    client: LightClient, addresses: tuple[Multiaddr, ...], key: Identity, *, is_owner: bool
-) -> InviteCode:
-    """Check that the run would honour this key's invitations, and return its public code."""
-    if is_owner:
-        require_owner(client.config, key)
-    state = await client.look()
-    if not is_owner and (state is None or not state.roster.is_full_member(key.peer_id)):
-        raise Rejected(
-            f"this machine's peer is not a full member of run {client.config.run.name}",
-            "only a peer that the owner invited can have delegates, once the run has begun",
-        )
-    trusted_block = TrustedBlock(state.height, state.block_hash) if state and state.height else None
-    code = make_invite_code(client.run_id, addresses, trusted_block)
-    assert code is not None, "the run was found through these addresses"
-    return code
-
-
-def _load_inviter_key(key_path: Path | None, home: Path) -> Identity:
-    """Load the owner's key, or without a path the key of this machine's peer."""
-    if key_path is not None:
-        return load_owner_key(key_path)
-    path = Home(home.expanduser()).key_path
-    if not path.exists():
-        cure = "give its directory with --home, or the owner's key with --key"
-        raise IdentityError(f"no peer has ever run in {str(home)!r}", cure)
-    return load_key(path)
+    submit_command(OwnerAction.REWIND, None, to_round, **args)
 
 
 @click.command(epilog="Example: psyche-peer run withdraw --home ~/.psyche-p2p")
@@ -333,22 +178,28 @@ def withdraw(home: Path, wait_s: float) -> None:
     Exit codes: 6: it did not exit in time. 10: no peer is running there.
     """
     folder = Home(home.expanduser())
-    process = folder.runner()
-    if process is None:
+    if folder.runner() is None:
         raise ResourceError(
             f"no peer is running in {str(home)!r}", "give its directory with --home"
         )
+    stop_peer(folder, wait_s)
+    click.echo(f"the peer in {home} has left")
+
+
+def stop_peer(home: Home, wait_s: float) -> None:
+    """Send Ctrl-C to a home's peer, if it has one, and wait until it has exited."""
+    if (process := home.runner()) is None:
+        return
     with suppress(ProcessLookupError):  # it has just exited
         os.kill(process, signal.SIGINT)
     give_up_at = time.monotonic() + wait_s
-    while folder.runner() == process:
+    while home.runner() == process:
         if time.monotonic() > give_up_at:
             raise Unavailable(
                 f"process {process} was asked to leave and has not exited after {wait_s:.0f} s",
                 "wait longer, or press Ctrl-C twice where it runs",
             )
         time.sleep(_POLL_S)
-    click.echo(f"the peer in {home} has left")
 
 
 async def fetch_report(client: LightClient, home: Path) -> dict[str, Any]:
@@ -372,20 +223,20 @@ def _read_local_report(run_folder: RunFolder, events: Path) -> dict[str, Any]:
     return report
 
 
-def _submit_command(
+def submit_command(
     action: OwnerAction,
     peer: PeerId | None = None,
     round_index: RoundIndex | None = None,
     *,
     bootstrap: tuple[str, ...],
     run: str | None,
-    key_path: Path,
+    key_path: Path | None,
     wait_s: float,
     home: Path,
     as_json: bool,
 ) -> None:
     """Submit an owner command, wait until it is committed, and print the result."""
-    key, (addresses, run) = load_owner_key(key_path), find_live_run(bootstrap, run, home)
+    key, (addresses, run) = load_owner_key(key_path, home), find_live_run(bootstrap, run, home)
     order = OwnerOrder(action, SystemClock().time_ms(), peer, round=round_index)
     result = ask_run(addresses, run, home, lambda client: give_order(client, key, order, wait_s))
     values = {
@@ -427,14 +278,18 @@ def find_live_run(
         raise Unavailable(cause, START_FIRST) from error
 
 
-def load_owner_key(path: Path) -> Identity:
+def load_owner_key(path: Path | None, home: Path) -> Identity:
+    """Load the owner's key from a file, by default the home's."""
+    path = path or Home(home.expanduser()).owner_path
     if not path.exists():
-        cure = "use the one that run create wrote beside run.toml: my-run/owner.key"
+        cure = (
+            "it is owner.key in the home of the run's founder: give its --home, or a copy as --key"
+        )
         raise IdentityError(f"there is no key {str(path)!r}", cure)
     return load_key(path)
 
 
-def _parse_peer(text: str) -> PeerId:
+def parse_peer(text: str) -> PeerId:
     try:
         public_key_from_peer_id(PeerId(text))
     except ValueError as error:

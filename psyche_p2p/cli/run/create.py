@@ -62,8 +62,8 @@ class _Request:
     "--from",
     "pretrained",
     metavar="MODEL",
-    help="The pretrained model to fine-tune: a directory or a Hugging Face hub name. It replaces "
-    "the [model] section of FILE, except for max_tier.",
+    help="The model to fine-tune: a Hugging Face hub name, or the directory of a model, an adapter "
+    "or a run. It replaces the [model] section of FILE, except for max_tier.",
 )
 @click.option(
     "--data",
@@ -160,7 +160,6 @@ def create(as_json: bool, **options: Any) -> None:
       checkpoint/   the initial weights (not with --lora-rank)
       tokens/       the tokenized dataset (with --data)
       base          a link to MODEL (with --lora-rank)
-      owner.key     the key that invites, bans and pauses: keep it private
 
     Every peer can compute randomly initialized weights itself. If the run has pretrained weights or
     a tokenizer, its first peer needs checkpoint/, and the others download it. Peers need an
@@ -170,7 +169,7 @@ def create(as_json: bool, **options: Any) -> None:
     _require_consistent(request)
     click.echo(f"creating {request.out}", err=True)
     with show_activity("starting") as relabel:
-        run = _create_run(request, _show_through(relabel))
+        run = _create_run(request, show_through(relabel))
     if as_json:
         click.echo(json.dumps(_describe_run(run)))
         return
@@ -195,7 +194,7 @@ def _require_consistent(request: _Request) -> None:
         raise click.UsageError("--no-checkpoint: the founder needs the checkpoint of --from.")
 
 
-def _show_through(relabel: Callable[[str], None]) -> Progress:
+def show_through(relabel: Callable[[str], None]) -> Progress:
     """Return callbacks that share the activity's line, and print messages above it."""
 
     def track_bytes(label: str, total: int) -> Tracker:

@@ -23,7 +23,7 @@ _LAZY = {
     ),
     "continue": LazyCommand(
         "psyche_p2p.cli.run.resume:continue_run",
-        "Create a run that continues from another run's checkpoint.",
+        "Go on with a stalled, interrupted or finished run.",
     ),
     "status": LazyCommand(
         "psyche_p2p.cli.run.control:status", "Show a run's progress and members."
@@ -41,9 +41,9 @@ _LAZY = {
         "psyche_p2p.cli.run.control:rewind", "Return a run to an earlier state (owner)."
     ),
     "invite": LazyCommand(
-        "psyche_p2p.cli.run.control:invite", "Create an invite code for a member or a delegate."
+        "psyche_p2p.cli.run.invitations:invite", "Create or list invite codes, or admit a machine."
     ),
-    "revoke": LazyCommand("psyche_p2p.cli.run.control:revoke", "Revoke an invite code."),
+    "revoke": LazyCommand("psyche_p2p.cli.run.invitations:revoke", "Revoke an invite code."),
     "withdraw": LazyCommand(
         "psyche_p2p.cli.run.control:withdraw", "Stop this machine's peer gracefully."
     ),

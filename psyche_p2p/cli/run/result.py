@@ -14,6 +14,7 @@ from psyche_p2p.errors import LossDiverged, PsycheError
 from psyche_p2p.log import get_logger, is_json
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER
 from psyche_p2p.node.reporting import format_generate_command
+from psyche_p2p.node.stalls import advise_continuing
 from psyche_p2p.node.storage.home import DEFAULT_HOME
 from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.dashboard import write_report
@@ -66,6 +67,16 @@ def conclude(
         click.echo(json.dumps({**counts, "unaudited": trained.unaudited, **paths}))
 
 
+def keep_result(trained: TrainedModel, events: Path) -> None:
+    """Write a follower's result into its home, and log where it is."""
+    try:
+        write_report([events], trained.home / _REPORT)
+        paths = ", ".join(map(str, export_result(trained, trained.home, merges=False)))
+        _log.info("result written", path=paths)
+    except PsycheError as error:
+        _log.warning("the result is incomplete", cause=str(error))
+
+
 def _write(trained: TrainedModel, events: Path, out: Path, *, merges: bool) -> Iterator[Path]:
     """Write the parts of the result. The activity's line is gone whenever one is yielded."""
     write_report([events], out / _REPORT)
@@ -113,15 +124,14 @@ def _advise(
         yield "Resume", "repeat the same command"
     if not is_founder:
         return
-    more = f"--tokens {2 * max(trained.tokens, history.run.total_tokens if history.run else 0)}"
-    if (home := trained.home.parents[1]) != DEFAULT_HOME.expanduser():
-        more += f" --home {_quote(home)}"
+    home = trained.home.parents[1]
     if trained.is_finished:
-        source = _quote(adapter or model or trained.newest)
-        again = _quote(Path(f"{out}-longer"))
-        yield "Train longer", f"psyche-peer run continue {source} {more} --out {again}"
-    else:
-        yield "Train longer", f"once it runs again: psyche-peer run amend {_quote(out)} {more}"
+        yield "Train longer", advise_continuing(home, out)
+        return
+    more = f"--tokens {2 * max(trained.tokens, history.run.total_tokens if history.run else 0)}"
+    if home != DEFAULT_HOME.expanduser():
+        more += f" --home {_quote(home)}"
+    yield "Train longer", f"once it runs again: psyche-peer run amend {_quote(out)} {more}"
 
 
 def _describe_change(curve: Curve) -> str:

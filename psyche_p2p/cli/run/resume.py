@@ -1,93 +1,98 @@
-"""`psyche-peer run continue`: create a run that starts from another run's checkpoint."""
+"""`psyche-peer run continue`: go on from a run's last state, in its successor."""
 
 from __future__ import annotations
 
 import json
 import shlex
-from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import click
 
+from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.config import MembersConfig
-from psyche_p2p.model.checkpoint.peft import read_base_name
-from psyche_p2p.node.options import TOKENS_FOLDER
-from psyche_p2p.runs.resume import resume_from_checkpoint
+from psyche_p2p.cli.run.control import key_option, stop_peer
+from psyche_p2p.cli.run.create import show_through
+from psyche_p2p.cli.start import run_peer
+from psyche_p2p.config.schema import MAX_INTEGER
+from psyche_p2p.errors import ExitCode
+from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.storage.run_directory import require_free_name
+from psyche_p2p.node.succession.successor import Predecessor, find_successors_key
+from psyche_p2p.runs import resume
+
+_STOP_S = 300.0
 
 
-@click.command(
-    "continue",
-    epilog="Example: psyche-peer run continue HOME/runs/RUN/checkpoints/round-00000300 --out again",
-)
-@click.argument("folder", metavar="CHECKPOINT", type=PATH)
-@click.option("--out", type=PATH, required=True, help="The run directory to create.")
+@click.command("continue", epilog="Example: psyche-peer run continue my-run --passes 2")
+@click.argument("source", metavar="[RUN]", type=PATH, required=False)
 @click.option(
-    "--tokens",
-    type=click.IntRange(1),
-    help="The token budget, including the tokens already trained.  [default: unchanged]",
+    "--passes",
+    type=click.FloatRange(0, 1e9, min_open=True),
+    help="The budget from now on, in passes over the data.  [default: the rest; of a finished "
+    "run, as much again; with --data, 3]",
 )
-@click.option("--name", help="The new run's name.  [default: unchanged]")
-@home_option("A peer's home with the earlier run's log, if CHECKPOINT has been moved out of it.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
+@click.option(
+    "--tokens", type=click.IntRange(1, MAX_INTEGER // 2), help="The budget from now on, in tokens."
+)
+@click.option("--data", metavar="SOURCE", help="Other data to train on, as for `run create`.")
+@click.option(
+    "--round",
+    "at_most",
+    type=click.IntRange(0),
+    help="Go on from an earlier state: the last one kept with at most so many rounds.",
+)
+@key_option
+@click.option("--out", type=PATH, help="The run directory to create.  [default: RUN-2, or in HOME]")
+@click.option("--name", help="The successor's name.  [default: unchanged]")
+@click.option("--no-start", is_flag=True, help="Only write the directory, for `psyche-peer start`.")
+@home_option("The home directory of this machine's peer.")
+@click.option("--json", "as_json", is_flag=True, help="Describe the successor in one JSON object.")
 def continue_run(
-    folder: Path, out: Path, tokens: int | None, name: str | None, home: Path, as_json: bool
-) -> None:
-    """Create a run that continues from CHECKPOINT, written by a peer of an earlier run.
+    source: Path | None, home: Path, no_start: bool, as_json: bool, **wishes: Any
+) -> int:
+    """Go on training a run that is stalled, interrupted or finished, without the other machines.
 
-    Use this when that run is finished, or none of its peers is left. The round number, learning
-    rate schedule and data position carry over. The checkpoint's files are verified, and its weights
-    are checked against the param root in the earlier run's log.
+    RUN is its directory; the default is the last run of this machine's peer, which is stopped if it
+    is running. The command rebuilds the last weights and the optimizer's state, makes a successor
+    run with a new id, and trains in it with the options that the peer had.
 
-    OUT/run.toml can be edited until the run starts. Members, points and amendments carry over if
-    the earlier run's log is beside CHECKPOINT or in --home. The founder needs the checkpoint
-    (`psyche-peer start --checkpoint`); the others download the weights from it.
+    With the owner's key, the successor replaces the run: members that return move to it, and bans
+    and points carry over. Without it, the successor is this machine's own, and others join it with
+    its invite code.
 
-    Exit codes: 3: no tokens remain, or --name is invalid. 8: CHECKPOINT was not written by a peer,
-    is not the full model, or does not match the log.
+    Exit codes: as for `psyche-peer start`; 8 also means that this machine does not hold the whole
+    model, and the message names one that does.
     """
-    run = resume_from_checkpoint(folder, out, total_tokens=tokens, name=name, home=home)
-    config, origin, path = run.config, run.origin, run.run_file
+    wish, home = resume.Continuation(**wishes), home.expanduser()
+    if wish.passes and wish.tokens:
+        raise click.UsageError("give only one of --tokens and --passes")
+    earlier = resume.find_predecessor(source, home)
+    here = Home(earlier.folder.home)
+    earlier.require_whole_model()  # all that can be checked before the peer is stopped
+    find_successors_key(earlier, here, wish.key_path)
+    if wish.out is not None:
+        require_free_name(wish.out)
+    if here.runner() is not None:
+        click.echo("stopping this machine's peer", err=True)
+        stop_peer(here, _STOP_S)
+    with here.locked(), show_activity("starting") as relabel:
+        earlier = Predecessor.read(earlier.folder)
+        made = resume.continue_run(earlier, wish, show_through(relabel))
+    start, budget = made.config.resume, made.config.run.total_tokens
     values = {
-        "name": config.run.name,
-        "continues": origin.run_id.hex(),
-        "height": origin.height,
-        "round": origin.param_round,
-        "tokens": origin.tokens,
-        "param_root": config.resume.param_root,
-        "run_file": str(path),
+        "name": made.config.run.name,
+        "continues": start.run,
+        "round": start.round,
+        "tokens": start.tokens,
+        "total_tokens": budget,
+        "is_owners": made.config.run.owner == earlier.config.run.owner,
+        "run_file": str(made.options.run_file),
     }
-    if as_json:
-        click.echo(json.dumps(values))
-        return
-    click.echo(f"run {config.run.name}")
-    click.echo(
-        f"continues run {values['continues']} after {origin.param_round} rounds and "
-        f"{origin.tokens:,} tokens, as block {origin.height} agreed"
-    )
-    for line in _describe_members(origin.config.members, config.members, has_log=run.has_log):
-        click.echo(line)
-    if run.is_linked and (config.data.provider != "tokens" or (out / TOKENS_FOLDER).exists()):
-        click.echo(f"begin it with: psyche-peer start {shlex.quote(str(out))}")
-        return
-    flags = f" --base {read_base_name(folder)}" if config.model.lora.rank else ""
-    flags += " --data-dir TOKENS" if config.data.provider == "tokens" else ""
-    if config.data.serve_to_peers:
-        flags += " --share-data" + " --share-base" * bool(config.model.lora.rank)
-    click.echo(
-        f"begin it with: psyche-peer start --run-file {path} --checkpoint {folder}{flags} --tier 0"
-    )
-    if config.data.provider == "tokens":
-        click.echo(
-            "TOKENS is the directory with all of the old run's data, which its first machine had"
-        )
-
-
-def _describe_members(old: MembersConfig, new: MembersConfig, *, has_log: bool) -> Iterator[str]:
-    if not has_log:
-        yield "the old run's log was not found (--home): its bans, points and amendments are lost"
-    banned = {*new.denylist} - {*old.denylist}
-    invited = {*new.allowlist} - {*old.allowlist} | {*old.denylist} - {*new.denylist}
-    if banned or invited:
-        yield f"carried over from the old run's log: {len(banned)} banned, {len(invited)} invited"
+    click.echo(json.dumps(values) if as_json else made.describe(earlier))
+    if not no_start:
+        return run_peer(made.options)
+    if not as_json:
+        click.echo(f"begin it with: psyche-peer start {shlex.quote(str(made.options.result_dir))}")
+    return ExitCode.OK

@@ -15,6 +15,7 @@ from psyche_p2p.cli.run.control import (
     ask_run,
     find_live_run,
     json_option,
+    key_option,
     load_owner_key,
     run_home_option,
     wait_option,
@@ -24,9 +25,9 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.identity import Identity
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
-from psyche_p2p.node.options import OWNER_KEY, RUN_FILE
+from psyche_p2p.node.options import RUN_FILE
 from psyche_p2p.node.storage.block_log import read_log_head
-from psyche_p2p.node.storage.home import Home, RunFolder
+from psyche_p2p.node.storage.home import OWNER_KEY, Home, RunFolder
 from psyche_p2p.node.sync.light_client import LightClient, give_order, require_begun
 from psyche_p2p.node.sync.stopped_run import find_original, read_local_state
 from psyche_p2p.wire import Envelope, Phase
@@ -34,13 +35,7 @@ from psyche_p2p.wire.messages import OwnerOrder
 
 run_target_options = with_options(
     click.argument("directory", metavar="[RUN_DIR]", type=PATH, required=False),
-    click.option(
-        "--key",
-        "key_path",
-        type=PATH,
-        metavar="FILE",
-        help="The key of the run's owner.  [default: RUN_DIR/owner.key]",
-    ),
+    key_option,
     bootstrap_option,
     run_option,
     wait_option,
@@ -59,11 +54,9 @@ class RunTarget:
         self._run_file = path / RUN_FILE if path and path.is_dir() else path
 
     def load_key(self) -> Identity:
-        if self._args["key_path"] is None and self._run_file is not None:
-            return load_owner_key(self._run_file.with_name(OWNER_KEY))
-        if self._args["key_path"] is None:
-            raise click.UsageError("give the run's directory, or its owner's key with --key")
-        return load_owner_key(self._args["key_path"])
+        beside = self._run_file and self._run_file.with_name(OWNER_KEY)
+        given = self._args["key_path"] or (beside if beside and beside.exists() else None)
+        return load_owner_key(given, self._args["home"])
 
     def find_folder(self) -> RunFolder | None:
         """Return this home's directory of the run, unless --bootstrap names other peers."""

@@ -5,7 +5,8 @@ matching secret. A joining peer signs its own peer id with that secret, so the `
 join, which the whole run can read, admits no other key (docs/reference/protocol.md, "Admission").
 
 The owner's invitations make full members. A full member's invitations make its delegates: further
-machines that share its vote, its slot and its account. Delegates cannot invite.
+machines that share its vote, its slot and its account. Delegates cannot invite. A *standing*
+invitation names no run, and holds in every run of the owner that signed it.
 """
 
 from __future__ import annotations
@@ -15,13 +16,15 @@ from dataclasses import dataclass, replace
 from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.errors import Rejected
-from psyche_p2p.hashing import hash_parts
+from psyche_p2p.hashing import DIGEST_BYTES, hash_parts
 from psyche_p2p.identity import Identity, verify
-from psyche_p2p.ids import BlobHash, PeerId, public_key_from_peer_id, short_id
+from psyche_p2p.ids import BlobHash, PeerId, RunId, public_key_from_peer_id, short_id
 from psyche_p2p.wire.codec import encode
 from psyche_p2p.wire.messages import Denial, Invitation, SignedInvitation, Ticket
 from psyche_p2p.wire.records import Account, InvitationRecord
 
+ANY_RUN = RunId(bytes(DIGEST_BYTES))
+"""The run id in a standing invitation."""
 MAX_USES = 256
 MAX_DELEGATES = 128
 """Lifetime limit on one member's delegate keys: each takes a permanent account."""
@@ -157,10 +160,16 @@ class Roster:
             raise Rejected(f"{short_id(peer)} is a delegate, and joins once the run has begun")
         return admitted
 
+    def is_for_this_run(self, invitation: Invitation) -> bool:
+        """Return True if an invitation names this run, or is a standing one of its owner."""
+        is_standing = invitation.run_id == ANY_RUN and invitation.inviter == self.rules.owner
+        return is_standing or invitation.run_id == self.rules.run_id
+
     def find_record(self, invitation: Invitation) -> InvitationRecord:
         """Return the log's record of an invitation, or a blank one if it has none."""
         wanted = compute_invitation_id(invitation)
-        blank = InvitationRecord(wanted, invitation.inviter, invitation.expires_ms, (), False)
+        is_revoked = wanted in self.rules.revoked
+        blank = InvitationRecord(wanted, invitation.inviter, invitation.expires_ms, (), is_revoked)
         return next((record for record in self.invitations if record.id == wanted), blank)
 
     def with_record(self, changed: InvitationRecord, time_ms: int) -> Roster:
@@ -173,7 +182,7 @@ class Roster:
         invitation = ticket.signed.invitation
         inviter = self.accounts.find(invitation.inviter)
         is_owners = invitation.inviter == self.rules.owner
-        if invitation.run_id != self.rules.run_id:
+        if not self.is_for_this_run(invitation):
             return Denial.OTHER_RUN
         if not is_owners and not self.is_full_member(invitation.inviter):
             return Denial.NOT_AN_INVITER

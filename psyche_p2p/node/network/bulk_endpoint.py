@@ -43,7 +43,8 @@ from psyche_p2p.net.transport.auth import (
     PassGate,
 )
 from psyche_p2p.net.transport.protocol import NotHeld
-from psyche_p2p.node.network.admission import Gatekeeper, Inviter, make_pass
+from psyche_p2p.node.network.admission import Gatekeeper, make_pass
+from psyche_p2p.node.network.knock import Doorman
 from psyche_p2p.node.reporting import report_losses
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.wire import DecidedBlock, Phase, encode
@@ -148,7 +149,7 @@ class BulkEndpoint:
         served: ServedRun,
         clock: Clock,
         parameters_bytes_per_s: float = math.inf,
-        inviter: Inviter | None = None,
+        doorman: Doorman | None = None,
     ) -> None:
         own, trust, offers = credentials.certificate, credentials.trust, served.offers
         reader = ChunkReader(served.store)
@@ -156,7 +157,7 @@ class BulkEndpoint:
         cache = ChunkCache(CACHED_BYTES)  # shared: members may fetch all that joining peers may
         member_calls = CallWrapper(MemberGate(trust), CallLimiter(CallLimits()), clock)
         identity, limiter = credentials.identity, CallLimiter(JOINER_LIMITS)
-        self.gatekeeper = Gatekeeper(rules_of(served.config), identity.peer_id, clock, inviter)
+        self.gatekeeper = Gatekeeper(rules_of(served.config), identity.peer_id, clock, doorman)
         joiner_calls = CallWrapper(AddressGate(), limiter, clock)
         invited_calls = CallWrapper(PassGate(self.gatekeeper.require_invited), limiter, clock)
         members = member_service(

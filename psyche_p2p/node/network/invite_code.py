@@ -9,7 +9,7 @@ from itertools import chain, zip_longest
 from random import Random
 
 from psyche_p2p.clock import SYSTEM_ENTROPY
-from psyche_p2p.coordinator.state.invitations import sign_invitation
+from psyche_p2p.coordinator.state.invitations import ANY_RUN, sign_invitation
 from psyche_p2p.errors import ConfigError, Unavailable, VersionError, WireError
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.identity import Identity
@@ -24,7 +24,7 @@ from psyche_p2p.wire.messages import Endpoint, Invitation, InviteCode, SignedInv
 SCHEME = "psyche:"
 _PREFIX = re.compile(rf"{SCHEME}({VERSION_PATTERN}):")
 """The start of an invite code in every protocol version; the rest may change with the version."""
-DEFAULT_LIFE_MS = 7 * 86_400_000
+DEFAULT_LIFE_MS, STANDING_LIFE_MS = 7 * 86_400_000, 365 * 86_400_000
 _SECRET_BYTES = 16
 _CHECK_BYTES = 4
 _MAX_CHARACTERS = 1500  # of a message of 1 KiB
@@ -65,13 +65,27 @@ def make_voucher(
     """Sign a new invitation that any holder of the returned voucher can redeem."""
     secret = entropy.randbytes(_SECRET_BYTES)
     invitation = Invitation(run_id, inviter.peer_id, _derive_key(secret).peer_id, expires_ms, uses)
-    signature = sign_invitation(invitation, inviter).signature
-    return Voucher(inviter.peer_id, secret, expires_ms, uses, signature)
+    return as_voucher(sign_invitation(invitation, inviter), secret)
+
+
+def as_voucher(signed: SignedInvitation, secret: bytes) -> Voucher:
+    """Pack an invitation and the secret of its key for an invite code."""
+    terms = signed.invitation
+    is_standing = terms.run_id == ANY_RUN
+    return Voucher(
+        terms.inviter, secret, terms.expires_ms, terms.uses, signed.signature, is_standing
+    )
+
+
+def invite_by_name(run_id: RunId, owner: Identity, peer: PeerId, now_ms: int) -> SignedInvitation:
+    """Sign an invitation whose key is the peer's own, so that no secret has to travel."""
+    life_ms = STANDING_LIFE_MS if run_id == ANY_RUN else DEFAULT_LIFE_MS
+    return sign_invitation(Invitation(run_id, owner.peer_id, peer, now_ms + life_ms, 1), owner)
 
 
 def open_voucher(run_id: RunId, voucher: Voucher) -> tuple[SignedInvitation, Identity]:
     """Return a voucher's invitation, unverified, and the key pair that redeems it."""
-    key = _derive_key(voucher.secret)
+    key, run_id = _derive_key(voucher.secret), ANY_RUN if voucher.is_standing else run_id
     invitation = Invitation(run_id, voucher.inviter, key.peer_id, voucher.expires_ms, voucher.uses)
     return SignedInvitation(invitation, voucher.signature), key
 
@@ -80,6 +94,7 @@ def describe_voucher(voucher: Voucher) -> str:
     """Say for how many machines and until when a voucher is valid."""
     until = datetime.fromtimestamp(voucher.expires_ms / 1000, timezone.utc)
     machines = "1 machine" if voucher.uses == 1 else f"{voucher.uses} machines"
+    machines += " to every run of this owner" * voucher.is_standing
     return f"admits {machines} until {until:%Y-%m-%d %H:%M} UTC"
 
 
@@ -124,14 +139,9 @@ def choose_run(texts: Iterable[str]) -> InviteCode:
         except ConfigError as error:
             _log.debug("a LAN peer's invite code is invalid", cause=error.cause)
             continue
-        codes = (by_run.get(invitation.run_id), invitation)
-        # a LAN token belongs to the first endpoint
-        ordered = sorted(filter(None, codes), key=lambda code: not code.lan_token)
-        endpoints = tuple(endpoint for code in ordered for endpoint in code.endpoints)
-        token = ordered[0].lan_token
-        by_run[invitation.run_id] = InviteCode(
-            invitation.run_id, endpoints, None, None, None, token
-        )
+        known = by_run.get(invitation.run_id)
+        endpoints = (*(known.endpoints if known else ()), *invitation.endpoints)
+        by_run[invitation.run_id] = InviteCode(invitation.run_id, endpoints, None, None)
     if not by_run and mismatch is not None:
         raise VersionError(f"a run was found, but {mismatch.cause}", mismatch.cure)
     if not by_run:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
-from pathlib import Path
 from random import Random
 from typing import Literal
 
@@ -13,20 +12,19 @@ from psyche_p2p import events
 from psyche_p2p.certificate import TlsCertificate
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.canonical import list_differences
-from psyche_p2p.coordinator import Roster
 from psyche_p2p.errors import ConfigError, LocalError, ModelError
-from psyche_p2p.identity import Identity, load_key
 from psyche_p2p.ids import BlobHash, RunId, SchemaHash, Signature, Tier
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.inputs import Speed
 from psyche_p2p.model.spec.schema import describe_schema_difference, model_schema, schema_hash
 from psyche_p2p.net.network import Network
 from psyche_p2p.net.streams.paths import MAX_ADDRESSES
+from psyche_p2p.node.founding import copy_founding
 from psyche_p2p.node.network.admission import Joiner
 from psyche_p2p.node.network.find_run import describe, fetch_config, find_run, parse_run_id
 from psyche_p2p.node.network.invite_code import choose_addresses
 from psyche_p2p.node.network.peer_directory import PeerDirectory
-from psyche_p2p.node.options import OWNER_KEY, PeerOptions
+from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.train.ipc.messages import Ready
@@ -36,22 +34,6 @@ from psyche_p2p.wire.messages import Role, Ticket
 _log = get_logger(__name__)
 
 
-def find_owner_key(run_file: Path | None, config: RunConfig, own: Identity) -> Identity | None:
-    """Return the owner's key if it is this peer's own, or next to the run file."""
-    if own.peer_id == config.run.owner:
-        return own
-    path = None if run_file is None else run_file.with_name(OWNER_KEY)
-    if path is None or not config.run.owner or not path.exists():
-        return None
-    key = load_key(path)
-    if key.peer_id != config.run.owner:
-        raise ConfigError(
-            f"the key in {str(path)!r} is of {key.peer_id}, the run's owner is {config.run.owner}",
-            "move the file away, or put the owner's there",
-        )
-    return key
-
-
 async def require_own_run(
     network: Network,
     options: PeerOptions,
@@ -59,7 +41,7 @@ async def require_own_run(
     config: RunConfig,
 ) -> None:
     """Raise an error if the run file would start a second run under a name that is taken."""
-    is_chosen = options.run == run_id(config).hex()
+    is_chosen = options.run == run_id(config).hex() or bool(config.resume.run)
     if options.bootstrap and not is_chosen and not Home(options.home).knows(run_id(config)):
         await require_no_namesake(network, directory_of, config)
 
@@ -92,9 +74,6 @@ async def seek_admission(
     network: Network, joiner: Joiner, directory: PeerDirectory, now_ms: int
 ) -> Ticket | None:
     """Check with the run's peers that this peer may join, and return the ticket to join with."""
-    me, rules = joiner.identity.peer_id, joiner.rules
-    if joiner.ticket is None and Roster(rules).find_denial(me, None, now_ms) is None:
-        return None
     await directory.refresh_with_retries()
     async with network.rpc.make_client() as client:
         return await joiner.seek_admission(
@@ -186,9 +165,7 @@ def explain_difference(ours: RunConfig, theirs: RunConfig) -> LocalError:
         cause = f"schema mismatch: {run} has {hashes[0]}, the run file {hashes[1]}"
         return ModelError(f"{cause}; {field}", _CURE)
     cause = f"{run} has been founded already, as {run_id(theirs).hex()}"
-    differences = list_differences(theirs.as_template(), ours.as_template())
-    if ours.run.owner == ours.run.founder:  # the file need not name this owner
-        differences.pop("run.owner", None)
+    differences = list_differences(theirs, copy_founding(theirs, ours))
     if not differences:
         return ConfigError(cause, _CURE)
     key, (there_value, here_value) = next(iter(differences.items()))

@@ -1,10 +1,14 @@
 """A peer's home directory: its key, its certificate's validity, and a directory for each run.
 
 peer.key          the identity (generated at the first start)
+owner.key         the key that owns the runs founded here (generated with the first)
+following.json    the owner that this home follows, and the limits agreed to
+invitations/      the invitations issued here, and typed codes that wait for their knock
 certificate       first valid day of the TLS certificate, which is derived from it and the key
 lock              locked while a peer runs here; holds its pid
 runs/<run id>/    log, wal (and wal.incomplete while votes may be missing), commitments, store/,
                   checkpoints/, consent, speed.json, *.receipt, and the downloads: data/ and base/
+                  options.json: the peer's options; successor: the run that has replaced this one
                   founding: the permit to sign the genesis, until the founder has used it
 events.jsonl      the event log
 page-port         the dashboard's last port
@@ -21,6 +25,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from random import Random
 
 from psyche_p2p.certificate import TlsCertificate, make_certificate
 from psyche_p2p.clock import Clock
@@ -31,7 +36,7 @@ from psyche_p2p.ids import RunId
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 
 DEFAULT_HOME = Path("~/.psyche-p2p")
-EVENTS = "events.jsonl"
+EVENTS, OWNER_KEY = "events.jsonl", "owner.key"
 _PERMIT = "founding"
 _DAY_S = 86400
 _PID_BYTES = 32
@@ -44,6 +49,10 @@ class RunFolder:
     """The paths of a peer's files for one run."""
 
     root: Path
+
+    @property
+    def home(self) -> Path:
+        return self.root.parents[1]
 
     @property
     def log(self) -> Path:
@@ -79,6 +88,21 @@ class RunFolder:
     def consent(self) -> Path:
         """The terms that the operator accepted for this run."""
         return self.root / "consent"
+
+    @property
+    def options(self) -> Path:
+        """The options with which the peer last took part."""
+        return self.root / "options.json"
+
+    @property
+    def ticket(self) -> Path:
+        """The invitation that a knock has won."""
+        return self.root / "ticket.json"
+
+    @property
+    def successor(self) -> Path:
+        """The configuration of the run by which the owner has replaced this one."""
+        return self.root / "successor"
 
     @property
     def speed(self) -> Path:
@@ -169,6 +193,28 @@ class Home:
             save_key(Identity.generate(), path)
         return load_key(path)
 
+    @property
+    def owner_path(self) -> Path:
+        return self._root / OWNER_KEY
+
+    def owner_key(self, entropy: Random) -> Identity:
+        """Load the key that owns this home's runs, generating it for the first."""
+        if not self.owner_path.exists():
+            save_key(Identity.generate(entropy), self.owner_path)
+        return load_key(self.owner_path)
+
+    @property
+    def following(self) -> Path:
+        return self._root / "following.json"
+
+    @property
+    def invitations(self) -> Path:
+        return self._root / "invitations"
+
+    def locate_code(self, tag: str) -> Path:
+        """Return the file in which a typed code waits for the knock with this tag."""
+        return self.invitations / f"{tag}.code"
+
     def certificate(self, identity: Identity, clock: Clock) -> TlsCertificate:
         """Return the TLS certificate, which stays the same across restarts until renewal."""
         path, today = self._root / "certificate", clock.time_ms() // 1000 // _DAY_S
@@ -233,11 +279,11 @@ class Home:
         machine = _read_text(Path("/etc/machine-id")).strip()
         return f"{self._root.stat().st_ino}-{machine}"
 
-    def read_peer_cache(self, network: str) -> tuple[Multiaddr, ...]:
-        """Return the cached peer addresses, if they were stored for the same `network`."""
+    def read_peer_cache(self, network: str | None) -> tuple[Multiaddr, ...]:
+        """Return the cached peer addresses, unless they were stored for another `network`."""
         first, *lines = _read_text(self._root / "met-peers").splitlines() or [""]
         addresses = []
-        for line in lines if first == network else ():
+        for line in lines if network in (first, None) else ():
             with suppress(ValueError):  # damaged
                 addresses.append(parse_multiaddr(line))
         return tuple(address for address in addresses if address.peer)
@@ -245,6 +291,10 @@ class Home:
     def write_peer_cache(self, network: str, addresses: Sequence[Multiaddr]) -> None:
         text = "\n".join([network, *map(str, addresses), ""])
         write_atomically(self._root / "met-peers", text.encode())
+
+    def pass_on_peer_cache(self, network: str, more: Sequence[Multiaddr] = ()) -> None:
+        """Let a later run of the same group begin with the peers of the last one."""
+        self.write_peer_cache(network, tuple(dict.fromkeys((*self.read_peer_cache(None), *more))))
 
     def knows(self, run_id: RunId) -> bool:
         """Return whether this home has a block log of the run."""

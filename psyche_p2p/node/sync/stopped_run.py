@@ -19,8 +19,9 @@ from psyche_p2p.coordinator.log_format import BrokenLog
 from psyche_p2p.coordinator.state.payouts import mark_paid
 from psyche_p2p.errors import ConfigError, Rejected, StorageError, VersionError, WireError
 from psyche_p2p.files import write_atomically
-from psyche_p2p.node.founding import fill_template, records_founding
+from psyche_p2p.node.founding import copy_founding, records_founding
 from psyche_p2p.node.options import RUN_FILE
+from psyche_p2p.node.stalls import advise_continuing
 from psyche_p2p.node.storage.block_log import copied_log, read_log_head
 from psyche_p2p.node.storage.home import DEFAULT_HOME, Home, RunFolder
 from psyche_p2p.node.sync.catch_up import replay_own
@@ -70,14 +71,13 @@ def find_original(config: RunConfig, home: Home) -> RunConfig:
     """Return the configuration with which a run file's run began in this home, else `config`.
 
     The file may have been edited. Its run is recognized by the nonce, and that of a template by
-    name, owner and first round; the last tells it from a run that `run continue` made.
+    name, predecessor and, if it names one, owner.
     """
 
-    def identify(of: RunConfig) -> tuple[str, str, int] | str:
+    def identify(of: RunConfig) -> tuple[str, str, str] | str:
         if not config.is_template:
             return of.run.nonce
-        is_implied = not config.run.owner and of.run.owner == of.run.founder
-        return of.run.name, "" if is_implied else of.run.owner, of.resume.round
+        return of.run.name, config.run.owner and of.run.owner, of.resume.run
 
     folders = [] if home.knows(run_id(config)) else home.known_runs()
     for folder in sorted(folders, key=lambda run: -run.log.stat().st_mtime):
@@ -99,8 +99,7 @@ def resolve_run_file(config: RunConfig, run_file: Path, home: Home) -> RunConfig
     original = find_original(config, home)
     if original is config:
         return config
-    filled = fill_template(config, original.run.founder, original.run.nonce)
-    edits = list_differences(original, filled)
+    edits = list_differences(original, copy_founding(original, config))
     if not edits:
         return original
     state = read_local_state(home.locate_run(run_id(original)))
@@ -115,17 +114,17 @@ def resolve_run_file(config: RunConfig, run_file: Path, home: Home) -> RunConfig
     )
 
 
-def advise_continuing(state: State, home: Home, tokens: int | None) -> str:
+def advise_lengthening(state: State, home: Home, total_tokens: int | None) -> str:
     """Return the remedy for a finished run that should have been longer."""
-    last = home.locate_run(state.run_id).find_latest_checkpoint() or "CHECKPOINT"
-    command = f"psyche-peer run continue {shlex.quote(str(last))} --tokens {tokens or 'N'}"
-    return f"train on in a new run: {command} --out DIR"
+    more = max(0, (total_tokens or 0) - state.trained_tokens)
+    command = advise_continuing(home.key_path.parent) + f" --tokens {more}" * bool(more)
+    return f"train on in its successor: {command}"
 
 
 def _advise(state: State, edits: dict[str, Any], run_file: Path, home: Home) -> str:
     anew = "to start anew, change run.name too"
     if state.phase is Phase.FINISHED:
-        advice = advise_continuing(state, home, edits.get("run.total_tokens"))
+        advice = advise_lengthening(state, home, edits.get("run.total_tokens"))
         return f"{anew}; that run is finished, so {advice}"
     if state.rules.owner is None:
         return f"undo that, since only a run with an owner can be amended; {anew}"

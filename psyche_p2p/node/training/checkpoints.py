@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from psyche_p2p.config import ResumeConfig, RunConfig
+from psyche_p2p.config import RunConfig
 from psyche_p2p.errors import PsycheError, StorageError, TrainingSpoiled
 from psyche_p2p.files import storage_error, sync_folder, write_atomically
 from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Tier
@@ -32,7 +32,7 @@ from psyche_p2p.model.checkpoint.manifest import (
     read_manifest,
 )
 from psyche_p2p.model.spec.json_file import read_json_object
-from psyche_p2p.model.spec.param_root import bind_roots, extend_root
+from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.observe.run_history import RunHistory
 
 _PUBLISHED = re.compile(r"round-(\d{8,})")
@@ -104,6 +104,8 @@ class TrainedModel:
     """The memory that an export may take; 0 for all that is free."""
     unaudited: tuple[PeerId, ...] = ()
     """The trainers of a finished run whose work no member could audit."""
+    result_dir: Path | None = None
+    """The run's directory, if the operator has one."""
     failure: TrainingSpoiled | None = None
     """The reason to stop, if training was spoiled; `newest` is then an earlier checkpoint."""
 
@@ -309,7 +311,7 @@ class Checkpoints:
         return undone + older[: max(0, len(older) + 1 - self._config.checkpoint.keep)]
 
     def _place(self, applied: RoundIndex) -> Path:
-        return _place(self._folder, applied)
+        return self._folder / f"round-{applied:08}"
 
 
 def _rank(losses: Mapping[Path, _Losses]) -> dict[Path, tuple[bool, bool]]:
@@ -323,18 +325,6 @@ def _rank(losses: Mapping[Path, _Losses]) -> dict[Path, tuple[bool, bool]]:
         )
         for path, found in losses.items()
     }
-
-
-def has_resume_checkpoint(folder: Path, resume: ResumeConfig) -> bool:
-    """Return whether `resume` names one of the checkpoints in another run's directory."""
-    manifest = read_manifest(_place(folder, RoundIndex(resume.round)))
-    if manifest is None or manifest.origin is None:
-        return False
-    return extend_root(manifest.param_root, manifest.suffix_roots).hex() == resume.param_root
-
-
-def _place(folder: Path, applied: RoundIndex) -> Path:
-    return folder / f"round-{applied:08}"
 
 
 def _round_of(published: Path) -> RoundIndex:

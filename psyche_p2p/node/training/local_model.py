@@ -356,6 +356,7 @@ class ModelWorker:
             base=Path(ready.base) if ready is not None and ready.base else None,
             is_finished=self._member.is_finished and rounds == history.closed_count,
             max_memory_bytes=model.setup.max_memory_bytes,
+            result_dir=model.options.result_dir,
             unaudited=tuple(list_unaudited(self._member.state)) if self._member.is_finished else (),
         )
 
@@ -371,7 +372,11 @@ def settle_helper(config: RunConfig, options: PeerOptions) -> PeerOptions:
         return options
     tier, model, distillation = options.helper.tier, config.model, config.distillation
     tier_width(model, tier)  # raises for a tier that the run lacks
-    if options.checkpoint is not None and _is_sliced(options.checkpoint, model):
+    if (
+        options.checkpoint is not None
+        and options.checkpoint.is_dir()
+        and _is_sliced(options.checkpoint, model)
+    ):
         cause = "the checkpoint is sliced, and a helper needs the FFN suffix"
     elif distillation.enabled or distillation.suffix_gate.enabled or model.learned_gate_tier:
         cause = "this run has distillation or a suffix gate"
@@ -394,7 +399,7 @@ def require_checkpoint(config: RunConfig, ready: Ready) -> None:
     if not wanted:
         raise ConfigError(
             f"run {config.run.name} initializes its weights from its seed, not from a checkpoint",
-            "create a run that resumes from it: psyche-peer run continue CHECKPOINT --out DIR",
+            "create a run that starts from it: psyche-peer run create --from CHECKPOINT",
         )
     if len(roots) > config.model.max_tier and roots[-1].hex() != wanted:
         raise ModelError(

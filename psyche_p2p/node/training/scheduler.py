@@ -523,7 +523,8 @@ class TrainerScheduler:
         )
 
     async def _restore_from_peers(self) -> bool:
-        await self._load(await self._source.fetch())
+        await self._load(offer := await self._source.fetch())
+        self._snapshots.add(offer, self._list_points())  # the others may not be back
         return True
 
     async def _load(self, offer: ParameterOffer, rounds: RoundIndex | None = None) -> None:

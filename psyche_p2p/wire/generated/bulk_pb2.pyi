@@ -122,26 +122,48 @@ class JoinerPass(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., ticket: _Optional[_Union[_membership_pb2.Ticket, _Mapping]] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class AdmissionRequest(_message.Message):
-    __slots__ = ("run_id", "shown", "name", "lan_token")
+    __slots__ = ("run_id", "shown", "knock")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SHOWN_FIELD_NUMBER: _ClassVar[int]
-    NAME_FIELD_NUMBER: _ClassVar[int]
-    LAN_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    KNOCK_FIELD_NUMBER: _ClassVar[int]
     run_id: bytes
     shown: JoinerPass
+    knock: Knock
+    def __init__(self, run_id: _Optional[bytes] = ..., shown: _Optional[_Union[JoinerPass, _Mapping]] = ..., knock: _Optional[_Union[Knock, _Mapping]] = ...) -> None: ...
+
+class Knock(_message.Message):
+    __slots__ = ("name", "pake", "proof", "is_follower")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    PAKE_FIELD_NUMBER: _ClassVar[int]
+    PROOF_FIELD_NUMBER: _ClassVar[int]
+    IS_FOLLOWER_FIELD_NUMBER: _ClassVar[int]
     name: str
-    lan_token: bytes
-    def __init__(self, run_id: _Optional[bytes] = ..., shown: _Optional[_Union[JoinerPass, _Mapping]] = ..., name: _Optional[str] = ..., lan_token: _Optional[bytes] = ...) -> None: ...
+    pake: bytes
+    proof: bytes
+    is_follower: bool
+    def __init__(self, name: _Optional[str] = ..., pake: _Optional[bytes] = ..., proof: _Optional[bytes] = ..., is_follower: _Optional[bool] = ...) -> None: ...
+
+class KnockAnswer(_message.Message):
+    __slots__ = ("pake", "proof", "signature")
+    PAKE_FIELD_NUMBER: _ClassVar[int]
+    PROOF_FIELD_NUMBER: _ClassVar[int]
+    SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    pake: bytes
+    proof: bytes
+    signature: bytes
+    def __init__(self, pake: _Optional[bytes] = ..., proof: _Optional[bytes] = ..., signature: _Optional[bytes] = ...) -> None: ...
 
 class AdmissionReply(_message.Message):
-    __slots__ = ("denial", "is_pending", "granted")
+    __slots__ = ("denial", "is_pending", "granted", "answer")
     DENIAL_FIELD_NUMBER: _ClassVar[int]
     IS_PENDING_FIELD_NUMBER: _ClassVar[int]
     GRANTED_FIELD_NUMBER: _ClassVar[int]
+    ANSWER_FIELD_NUMBER: _ClassVar[int]
     denial: _membership_pb2.Denial
     is_pending: bool
     granted: _membership_pb2.SignedInvitation
-    def __init__(self, denial: _Optional[_Union[_membership_pb2.Denial, str]] = ..., is_pending: _Optional[bool] = ..., granted: _Optional[_Union[_membership_pb2.SignedInvitation, _Mapping]] = ...) -> None: ...
+    answer: KnockAnswer
+    def __init__(self, denial: _Optional[_Union[_membership_pb2.Denial, str]] = ..., is_pending: _Optional[bool] = ..., granted: _Optional[_Union[_membership_pb2.SignedInvitation, _Mapping]] = ..., answer: _Optional[_Union[KnockAnswer, _Mapping]] = ...) -> None: ...
 
 class DataRequest(_message.Message):
     __slots__ = ("run_id", "name", "start")

@@ -42,31 +42,31 @@ class Endpoint(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., addresses: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Voucher(_message.Message):
-    __slots__ = ("inviter", "secret", "expires_ms", "uses", "signature")
+    __slots__ = ("inviter", "secret", "expires_ms", "uses", "signature", "is_standing")
     INVITER_FIELD_NUMBER: _ClassVar[int]
     SECRET_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
     USES_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
+    IS_STANDING_FIELD_NUMBER: _ClassVar[int]
     inviter: bytes
     secret: bytes
     expires_ms: int
     uses: int
     signature: bytes
-    def __init__(self, inviter: _Optional[bytes] = ..., secret: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., uses: _Optional[int] = ..., signature: _Optional[bytes] = ...) -> None: ...
+    is_standing: bool
+    def __init__(self, inviter: _Optional[bytes] = ..., secret: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., uses: _Optional[int] = ..., signature: _Optional[bytes] = ..., is_standing: _Optional[bool] = ...) -> None: ...
 
 class InviteCode(_message.Message):
-    __slots__ = ("run_id", "endpoints", "height", "block_hash", "voucher", "lan_token")
+    __slots__ = ("run_id", "endpoints", "height", "block_hash", "voucher")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     ENDPOINTS_FIELD_NUMBER: _ClassVar[int]
     HEIGHT_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASH_FIELD_NUMBER: _ClassVar[int]
     VOUCHER_FIELD_NUMBER: _ClassVar[int]
-    LAN_TOKEN_FIELD_NUMBER: _ClassVar[int]
     run_id: bytes
     endpoints: _containers.RepeatedCompositeFieldContainer[Endpoint]
     height: int
     block_hash: bytes
     voucher: Voucher
-    lan_token: bytes
-    def __init__(self, run_id: _Optional[bytes] = ..., endpoints: _Optional[_Iterable[_Union[Endpoint, _Mapping]]] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., voucher: _Optional[_Union[Voucher, _Mapping]] = ..., lan_token: _Optional[bytes] = ...) -> None: ...
+    def __init__(self, run_id: _Optional[bytes] = ..., endpoints: _Optional[_Iterable[_Union[Endpoint, _Mapping]]] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., voucher: _Optional[_Union[Voucher, _Mapping]] = ...) -> None: ...

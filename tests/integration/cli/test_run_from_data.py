@@ -15,7 +15,6 @@ from torch import Tensor
 
 from psyche_p2p.cli.main import cli
 from psyche_p2p.cli.run.group import run
-from psyche_p2p.cli.start import _add_files_beside
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.errors import ConfigError, DataError, ModelError, ResourceError, StorageError
@@ -24,6 +23,7 @@ from psyche_p2p.model.checkpoint import reader as checkpoint
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_tensor
 from psyche_p2p.node.footprint import compute_footprint
+from psyche_p2p.node.storage.run_directory import add_files_beside
 from psyche_p2p.runs import create as run_create
 from psyche_p2p.runs import measure
 from tests.support.data.tokenizers_here import TEXT
@@ -66,10 +66,10 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
         config.resume.param_root
     )
     assert (out / "checkpoint" / "chat_template.jinja").exists() is False
-    beside = _add_files_beside(options_of(tmp_path, tier=0), out / "run.toml")
+    beside = add_files_beside(options_of(tmp_path, tier=0), out / "run.toml")
     assert (beside.checkpoint, beside.data_dir) == (out / "checkpoint", out / "tokens")
     assert compute_footprint(config, beside).serves_data
-    elsewhere = _add_files_beside(options_of(tmp_path, tier=0, data_dir=tmp_path), out / "run.toml")
+    elsewhere = add_files_beside(options_of(tmp_path, tier=0, data_dir=tmp_path), out / "run.toml")
     assert not compute_footprint(config, elsewhere).serves_data
     assert load_samples(config, beside.data_dir).manifest.digest.hex() == config.data.manifest
     again = create(model, tmp_path / "books", out)

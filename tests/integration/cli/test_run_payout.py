@@ -11,16 +11,19 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.config import load_run_config, run_id
+from psyche_p2p.config import run_id
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.identity import save_key
-from psyche_p2p.node.founding import fill_template
+from psyche_p2p.ids import RoundIndex
+from psyche_p2p.node.founding import copy_founding
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.succession import successor
+from psyche_p2p.runs.resume import find_predecessor
 from psyche_p2p.wire import Phase, open_envelope, seal
 from tests.support.cli import shell
-from tests.support.cli.stopped_run import CONFIG, ROUND, StoppedRun
+from tests.support.cli.stopped_run import CONFIG, OWNER, ROUND, StoppedRun
 from tests.support.coordinator.world import identity, param_roots
-from tests.unit.cli.test_run_continue import write_taken
 
 
 @pytest.fixture
@@ -127,18 +130,16 @@ def test_points_and_what_was_paid_survive_run_continue(
 ) -> None:
     def resume(name: str) -> list[dict[str, Any]]:
         """Finish a run that continues this one, and return the shares of its statement."""
-        options = ("--tokens", 8 * ROUND, "--out", name, "--home", finished.home)
-        assert shell.run("run", "continue", taken, *options) == ExitCode.OK
-        config = load_run_config(tmp_path / name / "run.toml")
-        config = fill_template(config, CONFIG.run.founder, "1" * 32)
-        stub = {"param_root": param_roots(0)[-1].hex()}  # as in test geneses
-        config = config.model_copy(update={"resume": config.resume.model_copy(update=stub)})
+        earlier = find_predecessor(finished.folder, finished.home)
+        last = successor._Recovered(RoundIndex(6), param_roots(0)[-1], 0, 6 * ROUND)
+        template = successor._plan(earlier, last, identity(1).peer_id, OWNER.peer_id)
+        config = with_changes(copy_founding(CONFIG, template), {"run.total_tokens": 8 * ROUND})
+        (tmp_path / name).mkdir()
         again = StoppedRun.create(tmp_path / name, Phase.FINISHED, 8, config)
         capsys.readouterr()
         assert again.call("payout", "--amount", 1, "--json") == ExitCode.OK
         return list(json.loads(capsys.readouterr().out)["statement"]["shares"])
 
-    taken = write_taken(tmp_path / "model", config=CONFIG, rounds=6)
     first = json.loads(Path("statement.json").read_text())["shares"]
     unpaid = resume("unpaid")
     assert finished.call("payout", "--paid", "statement.json") == ExitCode.OK

@@ -15,7 +15,7 @@ from psyche_p2p.node.options import TrustedBlock
 def write_code(
     run_id: RunId, addresses: Iterable[str], known: TrustedBlock | None = None, **fields: Any
 ) -> str:
-    """Return the code of a run at these addresses; `fields` add a voucher or a LAN token."""
+    """Return the code of a run at these addresses; `fields` may add a voucher."""
     code = make_invite_code(run_id, map(parse_multiaddr, addresses), known)
     assert code is not None
     return format_invite_code(replace(code, **fields))

@@ -22,6 +22,7 @@ from psyche_p2p.cli import peer_view
 from psyche_p2p.cli.peer_view import PeerView, render_status
 from psyche_p2p.events import Evaluated, Event, MembersListed, Recorded, Restarted
 from psyche_p2p.log import PROGRESS_LOGGER, ROOT_LOGGER, Activity, activity, get_logger
+from psyche_p2p.node.consent import confirm
 from psyche_p2p.observe.run_history import PeerHistory
 from tests.support.observe.run_events import resume, run_events, to_lines
 
@@ -119,7 +120,7 @@ def test_terminal_gets_the_panel_which_gives_way_to_a_question(
         os.write(keyboard, b"y\n")
 
     async def ask(view: PeerView) -> bool:
-        return (await asyncio.gather(view.confirm("Admit?"), asyncio.to_thread(answer)))[0]
+        return (await asyncio.gather(confirm(view.prompt, "Admit?"), asyncio.to_thread(answer)))[0]
 
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setattr(peer_view, "_TICK_S", 0.2)

@@ -40,9 +40,9 @@ class Operator:
         self._agrees = agrees
         self.questions: list[str] = []
 
-    async def __call__(self, question: str) -> bool:
+    async def __call__(self, question: str) -> str:
         self.questions.append(question)
-        return self._agrees
+        return "y" if self._agrees else "n"
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ async def test_question_shows_the_whole_footprint(options: PeerOptions) -> None:
     owner, operator = identity(1).peer_id, Operator(agrees=True)
     data = mixture(HTTP | PIN, PARQUET | PIN)
     config = make_config(run={"name": "friendly", "owner": owner}, model=LORA, data=data)
-    await obtain_consent(config, replace(options, data_dir=Path("/datasets")), operator)
+    await obtain_consent(config, replace(options, data_dir=Path("/datasets")), operator, 0)
     (question,) = operator.questions
     for expected in (
         "run:      friendly",
@@ -90,29 +90,31 @@ async def test_operator_is_asked_again_only_for_more(options: PeerOptions) -> No
         ({"tier": None}, 3),
     ]
     for changes, question_count in steps:
-        await obtain_consent(config, replace(options, **changes), operator)
+        await obtain_consent(config, replace(options, **changes), operator, 0)
         assert len(operator.questions) == question_count, changes
-    await obtain_consent(config, options, None)  # a service needs no --yes from now on
-    await obtain_consent(make_config(), options, operator)
+    await obtain_consent(config, options, None, 0)  # a service needs no --yes from now on
+    await obtain_consent(make_config(), options, operator, 0)
     assert len(operator.questions) == 4
 
 
 async def test_without_consent_nothing_is_written(options: PeerOptions) -> None:
     with pytest.raises(ConfigError, match="you declined the run"):
-        await obtain_consent(make_config(), options, Operator(agrees=False))
+        await obtain_consent(make_config(), options, Operator(agrees=False), 0)
     with pytest.raises(ConfigError, match=r"no terminal to ask at; .* add --yes"):
-        await obtain_consent(make_config(), options, None)
+        await obtain_consent(make_config(), options, None, 0)
     assert is_untouched(options)
-    await obtain_consent(make_config(), replace(options, assume_yes=True), Operator(agrees=False))
+    await obtain_consent(
+        make_config(), replace(options, assume_yes=True), Operator(agrees=False), 0
+    )
     assert not is_untouched(options)
 
 
 async def test_run_file_needs_consent_only_for_web_servers(options: PeerOptions) -> None:
     founder = replace(options, run_file=Path("run.toml"))
-    await obtain_consent(make_config(), founder, None)
+    await obtain_consent(make_config(), founder, None, 0)
     for config in (make_config(data=HTTP | PIN), make_config(model=LORA)):
         with pytest.raises(ConfigError, match="needs your consent"):
-            await obtain_consent(config, founder, None)
+            await obtain_consent(config, founder, None, 0)
 
 
 @pytest.mark.parametrize(
@@ -129,7 +131,7 @@ async def test_download_larger_than_the_disk_is_refused(
     options: PeerOptions, sections: dict[str, Any]
 ) -> None:
     with pytest.raises(StorageError, match=r"^run nano downloads .* GB, .* free; .* --home$"):
-        await obtain_consent(make_config(**sections), replace(options, assume_yes=True), None)
+        await obtain_consent(make_config(**sections), replace(options, assume_yes=True), None, 0)
     assert is_untouched(options)
 
 
@@ -144,9 +146,9 @@ async def test_restart_needs_space_only_for_the_rest(
     with (data / "a.bin").open("wb") as file:
         file.truncate(3 << 20)
     with pytest.raises(StorageError):
-        await obtain_consent(config, options, operator)
+        await obtain_consent(config, options, operator, 0)
     (data / "a.bin").write_bytes(b"x" * (2 << 20))
-    await obtain_consent(config, options, operator)
+    await obtain_consent(config, options, operator, 0)
 
 
 @pytest.mark.parametrize(
@@ -168,7 +170,7 @@ async def test_unpinned_data_is_refused_whatever_the_operator_allows(
 ) -> None:
     willing = replace(options, data_dir=Path("/datasets"), share_data=True, assume_yes=True)
     with pytest.raises(ConfigError, match=f"does not pin its .* data: {missing} is not set"):
-        await obtain_consent(make_config(data=data), willing, None)
+        await obtain_consent(make_config(data=data), willing, None, 0)
     assert is_untouched(options)
 
 

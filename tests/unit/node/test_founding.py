@@ -13,7 +13,13 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.errors import ConfigError, Rejected
 from psyche_p2p.identity import save_key
-from psyche_p2p.node.founding import fill_template, found_run, record_founding, require_can_found
+from psyche_p2p.node.founding import (
+    found_run,
+    get_number,
+    is_announced,
+    record_founding,
+    require_can_found,
+)
 from psyche_p2p.node.network.admission import require_may_found
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.storage.home import Home
@@ -22,6 +28,7 @@ from tests.support.coordinator.world import identity, make_config, make_head, ma
 from tests.support.node.builders import options_of, write_run_file
 
 ME, OTHER = identity(1).peer_id, identity(2).peer_id
+NOW_MS = 1_800_000_000_000
 TEMPLATE = make_config(members={"open": False}).as_template()
 
 
@@ -33,7 +40,7 @@ def home(tmp_path: Path) -> Home:
 
 def begin(home: Home) -> RunConfig:
     """Found a run, and use its permit."""
-    config = found_run(TEMPLATE, home, random.Random(0))
+    config = found_run(TEMPLATE, None, home, random.Random(0), NOW_MS)
     folder = home.locate_run(run_id(config))
     BlockLog.create(folder.log, make_head(config, {1: make_join()})).close()
     folder.delete_permit()
@@ -42,16 +49,16 @@ def begin(home: Home) -> RunConfig:
 
 def test_one_key_and_one_template_make_a_new_id_each_time(home: Home) -> None:
     first = run_id(begin(home))
-    assert run_id(found_run(TEMPLATE, home, random.Random(1))) != first
+    assert run_id(found_run(TEMPLATE, None, home, random.Random(1), NOW_MS)) != first
     assert not home.locate_run(first).read_permit()
 
 
 def test_interrupted_founding_keeps_its_id_unless_the_template_changed(home: Home) -> None:
     entropy = random.Random(0)
-    first = found_run(TEMPLATE, home, entropy)
-    assert found_run(TEMPLATE, home, entropy) == first
+    first = found_run(TEMPLATE, None, home, entropy, NOW_MS)
+    assert found_run(TEMPLATE, None, home, entropy, NOW_MS) == first
     edited = with_changes(TEMPLATE, {"run.seed": 7})
-    assert found_run(edited, home, entropy).run.nonce != first.run.nonce
+    assert found_run(edited, None, home, entropy, NOW_MS).run.nonce != first.run.nonce
 
 
 def test_template_resumes_its_run_but_a_new_run_directory_does_not(
@@ -60,13 +67,15 @@ def test_template_resumes_its_run_but_a_new_run_directory_does_not(
     config = begin(home)
     assert resolve_run_file(TEMPLATE, tmp_path / "nano.toml", home) == config
     assert resolve_run_file(TEMPLATE, tmp_path / "run.toml", home).is_template
-    successor = with_changes(TEMPLATE, {"resume.param_root": "1" * 64, "resume.round": 2})
+    successor = with_changes(TEMPLATE, {"resume.param_root": "1" * 64, "resume.run": "2" * 64})
     assert resolve_run_file(successor, tmp_path / "nano.toml", home) == successor
 
 
 @pytest.mark.parametrize("name", ["run.toml", "nano.toml"])
-def test_only_a_run_directory_records_its_founding(tmp_path: Path, name: str) -> None:
-    path, config = write_run_file(TEMPLATE, tmp_path / name), fill_template(TEMPLATE, ME, "1" * 32)
+def test_only_a_run_directory_records_its_founding(home: Home, tmp_path: Path, name: str) -> None:
+    path = write_run_file(TEMPLATE, tmp_path / name)
+    revoking = with_changes(TEMPLATE, {"run.revoked": ["1" * 64, "2" * 64]})
+    config = found_run(revoking, path, home, random.Random(0), NOW_MS)
     path.write_text(f"# mine\n{path.read_text()}")
     record_founding(path, config)
     assert load_run_config(path) == (config if name == "run.toml" else TEMPLATE)
@@ -76,16 +85,29 @@ def test_only_a_run_directory_records_its_founding(tmp_path: Path, name: str) ->
 @pytest.mark.parametrize(
     ("changes", "owner"),
     [
-        ({}, ME),
+        ({}, "the home's"),
         ({"run.owner": OTHER}, OTHER),
-        ({"members.open": True}, ""),
-        ({"members.open": True, "members.init_min_members": 2}, ME),
+        ({"members.open": True}, "the home's"),
         ({"members.allowlist": [ME, OTHER], "members.init_min_members": 2}, ""),
-        ({"members.allowlist": [ME, OTHER], "members.init_min_members": 3}, ME),
+        ({"members.allowlist": [ME, OTHER], "members.init_min_members": 3}, "the home's"),
     ],
 )
-def test_founder_owns_a_run_that_needs_invitations(changes: dict[str, Any], owner: str) -> None:
-    assert fill_template(with_changes(TEMPLATE, changes), ME, "1" * 32).run.owner == owner
+def test_home_owns_and_signs_a_run_that_does_not_name_its_voters(
+    home: Home, changes: dict[str, Any], owner: str
+) -> None:
+    config = found_run(with_changes(TEMPLATE, changes), None, home, random.Random(0), NOW_MS)
+    is_homes = owner == "the home's"
+    assert config.run.owner == (home.owner_key(random.Random(1)).peer_id if is_homes else owner)
+    assert is_announced(config) == is_homes
+
+
+def test_one_key_announces_a_homes_runs_with_rising_numbers(home: Home) -> None:
+    first = begin(home)
+    second = found_run(TEMPLATE, None, home, random.Random(1), NOW_MS + 1)
+    assert first.run.owner == second.run.owner != ME
+    assert (get_number(first), get_number(second)) == (NOW_MS, NOW_MS + 1)
+    for change in ({"run.nonce": second.run.nonce}, {"run.seed": 7}, {"run.founder": OTHER}):
+        assert not is_announced(with_changes(first, change))
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from lab.localnet.display import Display, Lines, laggards
 from lab.localnet.outcome import Outcome, evaluate_run
 from lab.localnet.peer import Peer, Tally, end_all
 from lab.localnet.plan import Plan, identity_of, list_mirror_hosts, write_run_file
+from psyche_p2p.clock import SystemClock
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.identity import save_key
@@ -67,7 +68,13 @@ class LocalNetwork:
     def assemble(self) -> list[Peer]:
         """Create every peer's home directory and key, and found the run; no peer is started."""
         self.peers = [self._make_peer(number) for number in range(self.plan.peers)]
-        self.config = found_run(self.config, Home(self.peers[0].home), random.SystemRandom())
+        self.config = found_run(
+            self.config,
+            None,
+            Home(self.peers[0].home),
+            random.SystemRandom(),
+            SystemClock().time_ms(),
+        )
         write_run_file(self.config, self.folder / RUN_FILE)
         return self.peers
 

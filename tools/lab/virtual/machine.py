@@ -55,6 +55,10 @@ class Machine:
         """If False, the world's invariants neither protect nor believe this machine."""
         self.driver_type = Driver
         self.log: list[str] = []
+        self.operator: Callable[[str], str | None] | None = None
+        """Answers a prompt, or leaves it open with None. Without one there is no terminal."""
+        self.results: list[TrainedModel] = []
+        """What a follower has kept of the runs that it has finished."""
         self.process: asyncio.Task[Any] | None = None
         """The main task of the current process; None while the machine is off."""
         self._internet = internet
@@ -173,6 +177,9 @@ class Machine:
     ) -> VirtualNetwork:
         return VirtualNetwork(self._internet, guest.peer_id, self.port, self.entropy)
 
+    async def find_on_lan(self) -> list[str]:
+        return []
+
     def make_trainer(self, _command: Sequence[str] = ()) -> VirtualTrainer:
         self._trainer = VirtualTrainer(self.device, self.options.home)
         return self._trainer
@@ -185,9 +192,17 @@ class Machine:
                 self._report(self, event)
 
         with EventLog.open(self.options.event_log, self.clock) as event_log:
-            peer = Peer(self.options, self, emit)
+            prompt = None if self.operator is None else self._prompt
+            peer = Peer(self.options, self, emit, prompt, self.results.append)
             peer.driver_type = self.driver_type
             return await peer.run(self._interrupted)
+
+    async def _prompt(self, question: str) -> str:
+        assert self.operator is not None, "the machine has a terminal"
+        self.log.append(f"{self.clock.now_s:8.3f} PROMPT {question}")
+        while (answer := self.operator(question)) is None:  # noqa: ASYNC110
+            await asyncio.sleep(1)
+        return answer
 
     def _on_unhandled(self, _loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         self._report(self, context.get("exception") or RuntimeError(context["message"]))

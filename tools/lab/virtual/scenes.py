@@ -17,7 +17,9 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import Height, ParamRoot
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
+from psyche_p2p.node.options import PeerOptions, read_options
 from psyche_p2p.node.storage.block_log import copied_log
+from psyche_p2p.node.succession.successor import Predecessor, make_successor
 from psyche_p2p.node.sync.light_client import give_order
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 
@@ -71,6 +73,22 @@ def play_smoke(world: World) -> None:
     victim.start()
     world.until_training(founder, victim, small)
     world.expect_one_root()
+
+
+def continue_on(world: World, machine: Machine, **wishes: Any) -> RunConfig:
+    """Do what `psyche-peer run continue` does on a machine that is off; return the successor."""
+    folder = machine.open_home().newest_run()
+    options = folder and read_options(folder)
+    assert folder is not None, f"{machine} has been in a run"
+    assert isinstance(options, PeerOptions), "and has kept its options"
+    machine.launch(make_successor(Predecessor.read(folder), options, machine, **wishes))
+    machine.options = world.until_exit(machine).options
+    machine.start()
+    run_file = machine.options.run_file
+    assert run_file is not None, "it founds the successor"
+    world.until(lambda: "founder = " in run_file.read_text())
+    world.point_code_at(config := load_run_config(run_file), machine)
+    return config
 
 
 def list_dropped(world: World) -> list[Machine]:

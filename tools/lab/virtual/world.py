@@ -19,13 +19,15 @@ from lab.virtual.network import Internet
 from psyche_p2p import events
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.coordinator.state.invitations import ANY_RUN
 from psyche_p2p.files import allow_open_files
 from psyche_p2p.identity import Identity, save_key
 from psyche_p2p.ids import Tier
 from psyche_p2p.log import ROOT_LOGGER, HumanFormatter
 from psyche_p2p.node.founding import found_run
 from psyche_p2p.node.network.invite_code import addresses_of, make_invite_code, make_voucher
-from psyche_p2p.node.options import OWNER_KEY, RUN_FILE, PeerOptions, parse_listen
+from psyche_p2p.node.options import RUN_FILE, PeerOptions, parse_listen
+from psyche_p2p.node.storage.home import OWNER_KEY
 from psyche_p2p.node.sync.light_client import LightClient, visit
 from psyche_p2p.wire.messages import InviteCode
 
@@ -55,12 +57,15 @@ class World:
         self.owner = Identity.generate(self.rng)
         self.machines: list[Machine] = []
         self.rounds: dict[int, events.RoundClosed] = {}
-        """The rounds that any honest machine has seen closed."""
+        """The rounds of the newest run that any honest machine has seen closed."""
         self.trace: list[tuple[float, Machine, events.Event]] = []
         """The course of the run, which is the same for the same seed."""
         self._internet = Internet()
         self._code: InviteCode | None = None
-        self._roots: dict[tuple[int, int], str] = {}
+        self._runs: dict[Machine, str] = {}
+        """The id of the run that each machine is in."""
+        self._closed: dict[str, dict[int, events.RoundClosed]] = {}
+        self._roots: dict[tuple[str, int, int], str] = {}
         self._news: list[tuple[Machine, events.Event | BaseException]] = []
 
     @property
@@ -102,16 +107,22 @@ class World:
     def create_run(self, template: RunConfig, founder: Machine) -> RunConfig:
         """Give `founder` the directory of a new run that belongs to `self.owner`."""
         owned = with_changes(template, {"run.owner": self.owner.peer_id})
-        config = found_run(owned, founder.open_home(), founder.entropy)
-        write_run_file(config, self.folder / RUN_FILE)
-        founder.options = replace(founder.options, run_file=self.folder / RUN_FILE)
-        self._code = make_invite_code(run_id(config), (founder.address,), None)
+        path, now_ms = self.folder / RUN_FILE, self.timeline.time_ms()
+        config = found_run(owned, path, founder.open_home(), founder.entropy, now_ms)
+        write_run_file(config, path)
+        founder.options = replace(founder.options, run_file=path, run=None)
+        self.point_code_at(config, founder)
         return config
 
-    def invite(self) -> InviteCode:
+    def point_code_at(self, config: RunConfig, machine: Machine) -> None:
+        """Make this the run that invitations and visits are for."""
+        self._code = make_invite_code(run_id(config), (machine.address,), None)
+
+    def invite(self, *, is_standing: bool = False) -> InviteCode:
         """Return a code with the owner's invitation for one machine."""
         expires_ms = self.timeline.time_ms() + _YEAR_MS
-        voucher = make_voucher(self.code.run_id, self.owner, expires_ms, 1, self.rng)
+        run = ANY_RUN if is_standing else self.code.run_id
+        voucher = make_voucher(run, self.owner, expires_ms, 1, self.rng)
         return replace(self.code, voucher=voucher)
 
     def join(self, machine: Machine, code: InviteCode | None = None) -> Machine:
@@ -225,19 +236,24 @@ class World:
             machine, news = self._news.pop(0)
             if isinstance(news, BaseException):
                 raise AssertionError(f"a task of {machine} has failed unnoticed") from news
+            if isinstance(news, events.RunFound):
+                self._runs[machine] = news.run_id
+                if news.run_id not in self._closed:
+                    self.rounds = self._closed[news.run_id] = {}
             if isinstance(news, _TRACED):
                 self.trace.append((self.now_s, machine, news))
-            if machine.is_honest and not self._is_safe(news):
+            if machine.is_honest and not self._is_safe(machine, news):
                 raise AssertionError(f"an invariant is broken: {machine} reports {news}")
 
-    def _is_safe(self, event: events.Event) -> bool:
+    def _is_safe(self, machine: Machine, event: events.Event) -> bool:
         """Check an honest machine's event against all earlier ones, and remember it."""
+        run = self._runs.get(machine, "")
         match event:
             case events.RoundClosed():
-                return self.rounds.setdefault(event.round, event) == event
+                return self._closed[run].setdefault(event.round, event) == event
             case events.Applied() | events.RootAgreed():
                 return all(
-                    self._roots.setdefault((event.param_round, level), root) == root
+                    self._roots.setdefault((run, event.param_round, level), root) == root
                     for level, root in enumerate(event.roots)
                     if int(root, 16)  # zeros stand for a tier that no member holds
                 )

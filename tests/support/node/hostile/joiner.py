@@ -159,16 +159,16 @@ class Machine:
     async def _begin(
         self, config: RunConfig, options: PeerOptions, permitted: Permissions
     ) -> Setup:
-        async def confirm(question: str) -> bool:
+        async def confirm(question: str) -> str:
             if not question.replace("\n", "").isprintable():
                 permitted.violations.append(f"message: {question!r:.300}")
             permitted.summary = question
             if re.search("^reads: ", question, re.MULTILINE):
                 permitted.data_directory = str(options.data_dir)
             permitted.private_addresses = (PRIVATE_ADDRESS,) * len(options.allowed_hosts)
-            return True
+            return "y"
 
-        await obtain_consent(config, options, confirm)
+        await obtain_consent(config, options, confirm, 0)
         directory = Home(self.home).run_folder(run_id(config))
         async with AsyncExitStack() as stack:
             model = await load_model(stack, config, options, directory, identity(2).peer_id, None)

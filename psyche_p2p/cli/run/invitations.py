@@ -1,0 +1,272 @@
+"""`psyche-peer run invite` and `run revoke`: let machines in, and void invitations."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from dataclasses import replace
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import Any
+
+import click
+
+from psyche_p2p.cli.network import bootstrap_option, find_run, parse_bootstrap
+from psyche_p2p.cli.options import with_options
+from psyche_p2p.cli.run.control import (
+    START_FIRST,
+    ask_run,
+    json_option,
+    key_option,
+    load_owner_key,
+    owners_options,
+    parse_peer,
+    run_home_option,
+    submit_command,
+    wait_option,
+)
+from psyche_p2p.cli.terminal import Sheet, print_sheets
+from psyche_p2p.clock import SystemClock
+from psyche_p2p.coordinator.state.invitations import ANY_RUN, MAX_USES
+from psyche_p2p.errors import ConfigError, IdentityError, Rejected, Unavailable
+from psyche_p2p.identity import Identity, load_key
+from psyche_p2p.net.libp2p.multiaddr import Multiaddr
+from psyche_p2p.node.network.invite_code import (
+    DEFAULT_LIFE_MS,
+    SCHEME,
+    STANDING_LIFE_MS,
+    addresses_of,
+    describe_voucher,
+    format_invite_code,
+    make_invite_code,
+    make_voucher,
+    open_voucher,
+    parse_invite_code,
+)
+from psyche_p2p.node.network.knock import TypedCode, admit, parse_knock_code
+from psyche_p2p.node.options import TrustedBlock
+from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.storage.issued import SHORT_ID_DIGITS, Issued, IssuedInvitation
+from psyche_p2p.node.sync.light_client import LightClient, require_owner, revoke_invitation
+from psyche_p2p.node.sync.stopped_run import read_local_state
+from psyche_p2p.wire.messages import InviteCode, OwnerAction
+
+_DAY_MS = 86_400_000
+
+
+@click.command(
+    epilog="Example: psyche-peer run invite --uses 3, or: psyche-peer run invite 7KQ2-M9XD"
+)
+@click.argument("whom", metavar="[CODE|PEER]", required=False)
+@click.option(
+    "--standing",
+    is_flag=True,
+    help="Admit to all of this owner's runs, for machines that `join --follow`.",
+)
+@click.option(
+    "--delegate",
+    is_flag=True,
+    help="Invite further machines of your own, with the key of this machine's peer.",
+)
+@click.option(
+    "--uses",
+    type=click.IntRange(1, MAX_USES),
+    default=1,
+    show_default=True,
+    help="The number of machines that the code admits to a run.",
+)
+@click.option(
+    "--days",
+    type=click.FloatRange(0, 3650, min_open=True),
+    help="Days until the code expires. Machines that it has admitted stay.  "
+    "[default: 7; 365 with --standing]",
+)
+@click.option("--list", "lists", is_flag=True, help="List this home's unexpired invitations.")
+@owners_options
+def invite(
+    whom: str | None,
+    standing: bool,
+    delegate: bool,
+    uses: int,
+    days: float | None,
+    lists: bool,
+    **args: Any,
+) -> None:
+    """Print an invite code, with which another machine runs `psyche-peer join CODE`.
+
+    Each use of the owner's code admits a full member with its own voting rights. Treat the code
+    like a password, and give each person their own. With --delegate, a full member invites further
+    machines of its own: they share its vote and its slot in a round, and earn points for it.
+
+    With CODE, the short one that a joining machine shows, the owner's running peer admits that
+    machine. With PEER, the owner admits that peer id, even if it was banned or is in
+    members.denylist.
+
+    Exit codes: as for `psyche-peer run pause`; 7 also means a wrong CODE.
+    """
+    home, now_ms = Home(args["home"].expanduser()), SystemClock().time_ms()
+    if delegate and (args["key_path"] or whom or standing):
+        raise click.UsageError("--delegate takes no --key, --standing, CODE or PEER")
+    if lists:
+        _print_issued(home, now_ms, as_json=args["as_json"])
+    elif whom is None:
+        life_ms = round(days * _DAY_MS) if days else (DEFAULT_LIFE_MS, STANDING_LIFE_MS)[standing]
+        _print_code(args, now_ms + life_ms, uses, is_standing=standing, is_delegate=delegate)
+    elif (typed := parse_knock_code(whom, now_ms)) is not None:
+        _admit(home, replace(typed, is_standing=typed.is_standing or standing), args["as_json"])
+    else:
+        submit_command(OwnerAction.INVITE, parse_peer(whom), **args)
+
+
+def _print_code(
+    args: dict[str, Any], expires_ms: int, uses: int, *, is_standing: bool, is_delegate: bool
+) -> None:
+    home: Path = args["home"]
+    key = _load_peer_key(home) if is_delegate else load_owner_key(args["key_path"], home)
+    addresses, run = find_run(args["bootstrap"], args["run"], home, trust_lan=False)
+    code = ask_run(
+        addresses,
+        run,
+        home,
+        lambda client: _locate_as_inviter(client, addresses, key, is_owner=not is_delegate),
+    )
+    voucher = make_voucher(ANY_RUN if is_standing else code.run_id, key, expires_ms, uses)
+    role = "your delegate" if is_delegate else "a full member"
+    signed, _ = open_voucher(code.run_id, voucher)
+    Issued(Home(home.expanduser())).add(IssuedInvitation(signed, f"a code for {role}"))
+    text = format_invite_code(replace(code, voucher=voucher))
+    if args["as_json"]:
+        values = {"run_id": code.run_id.hex(), "code": text, "uses": uses, "expires_ms": expires_ms}
+        click.echo(json.dumps(values | {"is_for_delegates": is_delegate}))
+        return
+    click.echo(f"this code {describe_voucher(voucher)}, each as {role}:", err=True)
+    click.echo(f"psyche-peer join {text}{' --follow' * is_standing}")
+
+
+def _admit(home: Home, code: TypedCode, as_json: bool) -> None:
+    if home.runner() is None:
+        raise Unavailable("no peer is running in this home to hear the knock", START_FIRST)
+    name = asyncio.run(admit(home, code, SystemClock()))
+    line = f"{name} is admitted{', also to your later runs' * code.is_standing}"
+    click.echo(json.dumps({"name": name, "is_standing": code.is_standing}) if as_json else line)
+
+
+def _print_issued(home: Home, now_ms: int, *, as_json: bool) -> None:
+    folder = home.newest_run()
+    roster = None if folder is None else read_local_state(folder).roster
+    rows = []
+    for entry in Issued(home):
+        if now_ms >= (invitation := entry.signed.invitation).expires_ms:
+            continue
+        is_current = roster is not None and roster.is_for_this_run(invitation)
+        record = roster.find_record(invitation) if roster and is_current else None
+        until = datetime.fromtimestamp(invitation.expires_ms / 1000, timezone.utc)
+        rows.append(
+            {
+                "id": entry.id[:SHORT_ID_DIGITS],
+                "run": "every run"
+                if invitation.run_id == ANY_RUN
+                else invitation.run_id.hex()[:16],
+                "issued": entry.note,
+                "used": f"{len(record.admitted) if record else '?'} of {invitation.uses}",
+                "until": "revoked" if entry.is_revoked else f"{until:%Y-%m-%d %H:%M} UTC",
+            }
+        )
+    if as_json or not rows:
+        click.echo(json.dumps({"invitations": rows}) if as_json else "no invitations")
+        return
+    table = tuple(tuple(row.values()) for row in rows)
+    print_sheets([Sheet("invitations", tuple(rows[0]), table)], sys.stdout)
+
+
+@click.command(epilog="Example: psyche-peer run revoke 3fa9c210")
+@click.argument("text", metavar="CODE|ID")
+@with_options(bootstrap_option, key_option, wait_option, run_home_option, json_option)
+def revoke(
+    text: str,
+    bootstrap: tuple[str, ...],
+    key_path: Path | None,
+    wait_s: float,
+    home: Path,
+    as_json: bool,
+) -> None:
+    """Revoke the remaining uses of an invite code, or of an ID from `run invite --list`.
+
+    The owner can revoke any code, and a member those that it has made for its delegates. Machines
+    that the code has admitted stay in this run, and are listed; remove them with `psyche-peer run
+    ban`. A standing invitation is also void in the runs that this home founds from now on.
+
+    Exit codes: as for `psyche-peer run pause`.
+    """
+    here = Home(home.expanduser())
+    code, entry = _find_invitation(text, Issued(here))
+    invitation = entry.signed.invitation
+    is_own = here.key_path.exists() and here.identity().peer_id == invitation.inviter
+    key = _load_peer_key(home) if is_own and not key_path else load_owner_key(key_path, home)
+    if invitation.run_id == ANY_RUN and key.peer_id == invitation.inviter:
+        Issued(here).revoke(entry)
+        if not (bootstrap or code or here.runner()):
+            line = "revoked from the next run on; for a stopped run, repeat this once it is up"
+            click.echo(json.dumps({"height": None}) if as_json else line)
+            return
+    if code is None:
+        named = None if invitation.run_id == ANY_RUN else invitation.run_id.hex()
+        addresses, run = find_run(bootstrap, named, home, trust_lan=False)
+    else:
+        addresses, run = parse_bootstrap(bootstrap) or addresses_of(code), code.run_id.hex()
+    result = ask_run(
+        addresses,
+        run,
+        home,
+        lambda client: revoke_invitation(client, key, entry.signed, SystemClock(), wait_s),
+    )
+    Issued(here).revoke(entry)
+    admitted = result.state.roster.find_record(invitation).admitted
+    values = {"run_id": result.state.run_id.hex(), "height": result.height, "admitted": admitted}
+    line = f"revoked at height {result.height}; it has admitted {', '.join(admitted) or 'no peer'}"
+    click.echo(json.dumps(values) if as_json else line)
+
+
+def _find_invitation(text: str, issued: Issued) -> tuple[InviteCode | None, IssuedInvitation]:
+    """Return an invitation, and the code that says where its run is unless it is a standing one."""
+    if not text.startswith(SCHEME):
+        matching = [entry for entry in issued if entry.id.startswith(text)]
+        if len(matching) != 1 or len(text) < SHORT_ID_DIGITS:
+            cause = f"{text[:40]!r} is no invitation of this home"
+            raise ConfigError(
+                cause, "give an invite code, or an id from: psyche-peer run invite --list"
+            )
+        return None, matching[0]
+    if (code := parse_invite_code(text)).voucher is None:
+        raise ConfigError("this invite code holds no invitation", "there is nothing to revoke")
+    given = IssuedInvitation(open_voucher(code.run_id, code.voucher)[0], "elsewhere")
+    entry = next((entry for entry in issued if entry.id == given.id), given)
+    return None if code.voucher.is_standing else code, entry
+
+
+async def _locate_as_inviter(
+    client: LightClient, addresses: tuple[Multiaddr, ...], key: Identity, *, is_owner: bool
+) -> InviteCode:
+    """Check that the run would honour this key's invitations, and return its public code."""
+    if is_owner:
+        require_owner(client.config, key)
+    state = await client.look()
+    if not is_owner and (state is None or not state.roster.is_full_member(key.peer_id)):
+        raise Rejected(
+            f"this machine's peer is not a full member of run {client.config.run.name}",
+            "only a peer that the owner invited can have delegates, once the run has begun",
+        )
+    trusted_block = TrustedBlock(state.height, state.block_hash) if state and state.height else None
+    code = make_invite_code(client.run_id, addresses, trusted_block)
+    assert code is not None, "the run was found through these addresses"
+    return code
+
+
+def _load_peer_key(home: Path) -> Identity:
+    path = Home(home.expanduser()).key_path
+    if not path.exists():
+        raise IdentityError(
+            f"no peer has ever run in {str(home)!r}", "give its directory with --home"
+        )
+    return load_key(path)

@@ -1,0 +1,89 @@
+"""`psyche-peer join --follow --service`: a user service that follows an owner from the login on."""
+
+from __future__ import annotations
+
+import json
+import os
+import plistlib
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from psyche_p2p.errors import ExitCode
+from psyche_p2p.files import storage_error, write_atomically
+
+_NAME = "psyche-peer"
+_FINAL = (ExitCode.USAGE, ExitCode.CONFIG, ExitCode.IDENTITY)
+"""The exit codes that another start cannot mend."""
+_KEPT_VARIABLES = (
+    "HF_ENDPOINT",
+    "HF_HOME",
+    "HF_HUB_OFFLINE",
+    "CUDA_VISIBLE_DEVICES",
+    "PSYCHE_UPNP",
+)
+_RESTART_S, _STOP_S = 30, 120
+
+
+def write_service(arguments: Sequence[str], home: Path) -> tuple[Path, str]:
+    """Write a service that runs `psyche-peer` with these arguments, in the current directory.
+
+    Returns:
+        Its file, and the command that starts it.
+    """
+    command = [str(Path(sys.executable).with_name(_NAME)), *arguments]
+    variables = {name: os.environ[name] for name in _KEPT_VARIABLES if name in os.environ}
+    if sys.platform == "darwin":
+        path = Path.home() / "Library" / "LaunchAgents" / f"{_NAME}.plist"
+        text, start = _format_agent(command, variables, home), f"launchctl load -w {path}"
+    else:
+        folder = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
+        path = folder / "systemd" / "user" / f"{_NAME}.service"
+        text = format_unit(command, variables).encode()
+        start = f"systemctl --user enable --now {_NAME} && loginctl enable-linger"
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise storage_error("cannot create", path.parent, error) from error
+    write_atomically(path, text)
+    return path, start
+
+
+def format_unit(command: Sequence[str], variables: dict[str, str]) -> str:
+    """Return a systemd unit."""
+
+    def quote(word: str) -> str:
+        return json.dumps(word, ensure_ascii=False).replace("%", "%%")
+
+    lines = (
+        "[Unit]",
+        "Description=psyche-p2p: train in an owner's runs",
+        "[Service]",
+        f"ExecStart={' '.join(quote(word).replace('$', '$$') for word in command)}",
+        f"WorkingDirectory={str(Path.cwd()).replace('%', '%%')}",
+        *(f"Environment={quote(f'{name}={value}')}" for name, value in variables.items()),
+        "Restart=on-failure",
+        f"RestartSec={_RESTART_S}",
+        f"RestartPreventExitStatus={' '.join(str(code.value) for code in _FINAL)}",
+        "KillMode=mixed",  # the peer needs its trainer and its daemon to leave in order
+        f"TimeoutStopSec={_STOP_S}",
+        "[Install]",
+        "WantedBy=default.target",
+    )
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _format_agent(command: Sequence[str], variables: dict[str, str], home: Path) -> bytes:
+    return plistlib.dumps(
+        {
+            "Label": _NAME,
+            "ProgramArguments": list(command),
+            "WorkingDirectory": str(Path.cwd()),
+            "EnvironmentVariables": variables,
+            "RunAtLoad": True,
+            "KeepAlive": {"SuccessfulExit": False},
+            "ThrottleInterval": _RESTART_S,
+            "ExitTimeOut": _STOP_S,
+            "StandardErrorPath": str(home.absolute() / "service.log"),
+        }
+    )

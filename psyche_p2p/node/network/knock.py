@@ -1,0 +1,270 @@
+"""Knocking: a machine without an invitation shows a short code, and the run's owner types it.
+
+    joiner                                        owner's peer
+    Knock(A), until it is answered          ->
+                                            <-    KnockAnswer(B, proof), once the code is typed
+    Knock(A, proof)                         ->
+                                            <-    an invitation for the joiner's key
+
+A and B are the messages of SPAKE2 (M. Abdalla and D. Pointcheval, 2005; RFC 9382), whose password
+is the code's second half, and whose identities are the joiner's key and the run id, which covers
+the owner's key. The first half is a public hash of the knock, and only selects it. Each side uses a
+code once, so a machine in the middle has one guess among 2^20, and nothing to search offline.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hmac
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from random import Random
+from typing import Any
+
+from psyche_p2p.clock import Clock
+from psyche_p2p.coordinator import Rules
+from psyche_p2p.coordinator.state.rules import MAX_NAME_CHARACTERS
+from psyche_p2p.errors import Rejected, Unavailable
+from psyche_p2p.hashing import hash_parts
+from psyche_p2p.identity import Identity, verify
+from psyche_p2p.ids import PeerId, RunId, short_id
+from psyche_p2p.log import get_logger
+from psyche_p2p.node.consent import Prompt
+from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.storage.records import read_record, write_record
+from psyche_p2p.node.tasks import finish_unless
+from psyche_p2p.text import make_printable
+from psyche_p2p.wire.messages import Denial, SignedInvitation
+from psyche_p2p.wire.requests import AdmissionReply, Knock, KnockAnswer
+
+_ALPHABET = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"  # Crockford's base 32
+_LOOK_ALIKES = str.maketrans("OIL", "011")
+_HALF = 4
+_FOLLOW = "-FOLLOW"
+_CODE = re.compile(rf"([{_ALPHABET}]{{{_HALF}}})[- ]?([{_ALPHABET}]{{{_HALF}}})")
+_ANSWER_CONTEXT = "knock-answer"
+_MAX_CODES = 3
+"""Codes that a joiner tries: each gives a false owner one guess."""
+_CODE_LIFE_S, _POLL_S = 30.0, 0.2
+_PROMPT_S = 120.0
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 15.0, 3600.0
+_WAIT = AdmissionReply(Denial.NOT_INVITED, is_pending=True)
+_log = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class TypedCode:
+    """A code that the owner has typed, which waits in the home for its knock."""
+
+    tag: str
+    password: str
+    is_standing: bool
+    """True if the machine is also invited to the owner's later runs."""
+    expires_ms: int
+    admitted: str | None = None
+    """The machine's name once it has proven the code; empty if the code was wrong."""
+
+
+def parse_knock_code(text: str, now_ms: int) -> TypedCode | None:
+    """Read a code such as 7KQ2-M9XD or 7KQ2-M9XD-FOLLOW; None for any other text."""
+    text = text.strip().upper()
+    halves = _CODE.fullmatch(text.removesuffix(_FOLLOW).translate(_LOOK_ALIKES))
+    if halves is None:
+        return None
+    expires_ms = now_ms + round(1000 * _CODE_LIFE_S)
+    return TypedCode(halves[1], halves[2], text.endswith(_FOLLOW), expires_ms)
+
+
+async def admit(home: Home, code: TypedCode, clock: Clock) -> str:
+    """Hand a typed code to the owner's peer in this home, and return the admitted machine's name.
+
+    Raises:
+        Rejected: The code is wrong.
+        Unavailable: No machine knocks with this code.
+    """
+    path = home.locate_code(code.tag)
+    write_record(path, code)
+    try:
+        while clock.time_ms() < code.expires_ms:
+            await asyncio.sleep(_POLL_S)
+            if (found := read_record(TypedCode, path)) and found.admitted is not None:
+                if not found.admitted:
+                    raise Rejected("that code is wrong", "type the new one that the machine shows")
+                return found.admitted
+    finally:
+        path.unlink(missing_ok=True)
+    raise Unavailable("no machine knocks with that code", "check it on the joining machine")
+
+
+class Knocker:
+    """The joiner's side."""
+
+    def __init__(self, me: PeerId, rules: Rules, name: str, follows: bool, entropy: Random) -> None:
+        self._me = me
+        self._rules = rules
+        self._entropy = entropy
+        self._codes = 0
+        self.knock = Knock(name, b"", b"", follows)
+        """The message to repeat."""
+        self.code = ""
+        self.is_confirmed = False
+        """True once the run's owner has proven that it knows the code."""
+        self._pake: Any = None
+        self.draw_code()
+
+    def draw_code(self) -> None:
+        """Begin with a new code, or raise Rejected after too many."""
+        from spake2 import SPAKE2_A
+
+        if self._codes == _MAX_CODES:
+            cause = f"the code was wrong {_MAX_CODES} times"
+            raise Rejected(cause, "if it was typed correctly, this run is not your owner's")
+        self._codes += 1
+        password = "".join(self._entropy.choices(_ALPHABET, k=_HALF))
+        self._pake = _begin(SPAKE2_A, password, self._me, self._rules.run_id, self._entropy)
+        self.knock = replace(self.knock, pake=self._pake.start(), proof=b"")
+        self.code = f"{_compute_tag(self._me, self.knock)}-{password}"
+        self.code += _FOLLOW * self.knock.is_follower
+
+    def on_answer(self, answer: KnockAnswer) -> None:
+        """Use the first answer that the run's owner has signed: no other peer may spend a code."""
+        owner, signed = self._rules.owner, self.knock.pake + answer.pake + answer.proof
+        if self.knock.proof or not (
+            owner and verify(owner, _ANSWER_CONTEXT, signed, answer.signature)
+        ):
+            return
+        key = _finish(self._pake, answer.pake, self._entropy)
+        self.is_confirmed = hmac.compare_digest(answer.proof, _prove(key, "owner"))
+        self.knock = replace(self.knock, proof=_prove(key, "joiner"))
+
+
+@dataclass(slots=True)
+class _Guess:
+    """The one exchange that a typed code allows."""
+
+    code: TypedCode
+    peer: PeerId
+    key: bytes
+    reply: AdmissionReply
+
+
+class Doorman:
+    """The owner's side. It keeps nothing of a knock until the owner has typed its code."""
+
+    def __init__(
+        self,
+        owner: Identity,
+        run_id: RunId,
+        home: Home,
+        clock: Clock,
+        entropy: Random,
+        invite: Callable[[PeerId, str, bool], SignedInvitation],
+    ) -> None:
+        """`invite` signs an invitation for a key and its name, perhaps a standing one."""
+        self._owner = owner
+        self._run_id = run_id
+        self._home = home
+        self._clock = clock
+        self._entropy = entropy
+        self._invite = invite
+        self._guesses: dict[str, _Guess] = {}
+        self._news = asyncio.Queue[tuple[str, PeerId, Knock]](1)
+        self._told = ""
+        """The tag of the last knock that the operator was told of."""
+        self._has_code = asyncio.Event()
+
+    def on_knock(self, peer: PeerId, knock: Knock) -> AdmissionReply:
+        """Answer a knock of a peer that has proven its key."""
+        tag = _compute_tag(peer, knock)
+        if (guess := self._guesses.get(tag)) is None:
+            code = read_record(TypedCode, self._home.locate_code(tag))
+            if code is None or not code.password or code.expires_ms <= self._clock.time_ms():
+                if tag != self._told and not self._news.full():
+                    self._news.put_nowait((tag, peer, knock))
+                return _WAIT
+            write_record(self._home.locate_code(tag), replace(code, password=""))
+            guess = self._guesses[tag] = self._begin_guess(code, peer, knock)
+            self._has_code.set()
+        if guess.peer == peer and guess.reply.answer is not None and knock.proof:
+            self._end_guess(guess, knock)
+        return guess.reply if guess.peer == peer else _WAIT
+
+    async def run(self, prompt: Prompt | None) -> None:
+        """Tell the operator of knocks, ever more rarely while the operator types no code."""
+        pause_s = _FIRST_PAUSE_S
+        while True:
+            self._told, peer, knock = await self._news.get()
+            self._has_code.clear()
+            who = f"{_name(peer, knock)} asks to join"
+            who += f" (with a code that ends in {_FOLLOW}, your later runs too)" * knock.is_follower
+            _log.info(f"{who}; admit it with the code that it shows: psyche-peer run invite CODE")
+            with suppress(asyncio.TimeoutError):
+                if prompt is not None:
+                    asking = finish_unless(self._has_code, prompt(f"{who}. Its code, or Enter: "))
+                    await self._use_typed(await asyncio.wait_for(asking, _PROMPT_S) or "")
+            with suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(self._has_code.wait(), pause_s)
+            is_heeded = self._has_code.is_set()
+            pause_s = _FIRST_PAUSE_S if is_heeded else min(2 * pause_s, _LONGEST_PAUSE_S)
+            while not self._news.empty():  # it may have stopped knocking meanwhile
+                self._news.get_nowait()
+
+    async def _use_typed(self, text: str) -> None:
+        cause = "that is no code; it looks like 7KQ2-M9XD" if text else ""
+        if (code := parse_knock_code(text, self._clock.time_ms())) is not None:
+            try:
+                await admit(self._home, code, self._clock)
+                cause = ""
+            except (Rejected, Unavailable) as error:
+                cause = str(error)
+        if cause:
+            _log.warning("no machine was admitted", cause=cause)
+            self._told = ""  # ask again
+            self._has_code.set()
+
+    def _begin_guess(self, code: TypedCode, peer: PeerId, knock: Knock) -> _Guess:
+        from spake2 import SPAKE2_B
+
+        pake = _begin(SPAKE2_B, code.password, peer, self._run_id, self._entropy)
+        ours: bytes = pake.start()
+        key = _finish(pake, knock.pake, self._entropy)
+        proof = _prove(key, "owner")
+        answer = KnockAnswer(
+            ours, proof, self._owner.sign(_ANSWER_CONTEXT, knock.pake + ours + proof)
+        )
+        return _Guess(code, peer, key, replace(_WAIT, answer=answer))
+
+    def _end_guess(self, guess: _Guess, knock: Knock) -> None:
+        code, name, guess.reply = guess.code, "", _WAIT
+        if hmac.compare_digest(knock.proof, _prove(guess.key, "joiner")):
+            name = _name(guess.peer, knock)
+            guess.reply = AdmissionReply(granted=self._invite(guess.peer, name, code.is_standing))
+            _log.info("machine admitted", name=name, to_later_runs=code.is_standing)
+        write_record(self._home.locate_code(code.tag), replace(code, password="", admitted=name))
+
+
+def _name(peer: PeerId, knock: Knock) -> str:
+    return make_printable(knock.name[:MAX_NAME_CHARACTERS]) or short_id(peer)
+
+
+def _begin(side: Any, password: str, joiner: PeerId, run_id: RunId, entropy: Random) -> Any:
+    return side(password.encode(), idA=joiner.encode(), idB=run_id, entropy_f=entropy.randbytes)
+
+
+def _finish(pake: Any, theirs: bytes, entropy: Random) -> bytes:
+    """Return the shared key; for a malformed message, one that no other party has."""
+    try:
+        return bytes(pake.finish(theirs))
+    except Exception:  # noqa: BLE001 - the library raises four unrelated kinds for a bad point
+        return entropy.randbytes(32)
+
+
+def _prove(key: bytes, side: str) -> bytes:
+    return hash_parts("knock-proof", key, side.encode())
+
+
+def _compute_tag(peer: PeerId, knock: Knock) -> str:
+    digest = hash_parts("knock-tag", peer.encode(), knock.pake)
+    return "".join(_ALPHABET[byte % len(_ALPHABET)] for byte in digest[:_HALF])

@@ -1,0 +1,70 @@
+"""A run directory: the run file, and beside it the files that its founder trains with."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+from psyche_p2p.config import RunConfig, load_run_config, toml_lines
+from psyche_p2p.errors import StorageError
+from psyche_p2p.files import storage_error, write_atomically
+from psyche_p2p.node.options import (
+    BASE_FOLDER,
+    CHECKPOINT_FOLDER,
+    RUN_FILE,
+    SNAPSHOT_FILE,
+    TOKENS_FOLDER,
+    PeerOptions,
+)
+
+_PREFACE = """\
+# The values of this run that differ from the defaults; `psyche-peer run show FILE` lists all.
+# Every value is part of the run id, so edit this file only before the run begins."""
+
+
+def require_free_name(out: Path) -> None:
+    """Raise StorageError if `out` already exists."""
+    if out.exists():
+        cure = "choose another name, or move the old directory away"
+        raise StorageError(f"{str(out)!r} exists already", cure)
+
+
+def make_run_folder(out: Path) -> None:
+    """Create the run directory. Raise StorageError if it already exists."""
+    require_free_name(out)
+    try:
+        out.mkdir(parents=True)
+    except OSError as error:
+        raise storage_error("cannot create", out, error) from error
+
+
+def write_run_file(folder: Path, config: RunConfig) -> Path:
+    """Write run.toml with the values that differ from the defaults, and return its path."""
+    path = folder / RUN_FILE
+    write_atomically(path, "\n".join((_PREFACE, *toml_lines(config, is_brief=True), "")).encode())
+    return path
+
+
+def link_beside(folder: Path, name: str, source: Path) -> None:
+    """Link a model, dataset or key beside the run file, where `start` finds it by this name."""
+    try:
+        (folder / name).symlink_to(source.resolve())
+    except OSError as error:
+        raise storage_error("cannot create", folder / name, error) from error
+
+
+def add_files_beside(options: PeerOptions, run_file: Path) -> PeerOptions:
+    """Default to the files that were put beside the run file, and offer to share those.
+
+    The initial weights of a new model are not looked for: every peer computes them.
+    """
+    config = load_run_config(run_file)
+    weights = SNAPSHOT_FILE if config.resume.run else CHECKPOINT_FOLDER
+    checkpoint, tokens, base = map(run_file.with_name, (weights, TOKENS_FOLDER, BASE_FOLDER))
+    if config.resume.param_root and options.checkpoint is None and checkpoint.exists():
+        options = replace(options, checkpoint=checkpoint)
+    if config.data.provider == "tokens" and options.data_dir is None and tokens.is_dir():
+        options = replace(options, data_dir=tokens, share_data=True)
+    if config.model.lora.rank and not options.base and base.is_dir():
+        options = replace(options, base=str(base), share_base=True)
+    return options

@@ -1,0 +1,1 @@
+"""What outlives a run: its successor, and the machines that follow its owner."""

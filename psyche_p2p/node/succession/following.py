@@ -1,0 +1,98 @@
+"""Following an owner: what the operator has agreed to once, for all of that owner's later runs."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+from psyche_p2p.clock import Clock
+from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.errors import ResourceError
+from psyche_p2p.files import storage_error
+from psyche_p2p.node.footprint import Footprint
+from psyche_p2p.node.founding import get_number, is_announced
+from psyche_p2p.node.options import Limits
+from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.storage.records import read_record, write_record
+from psyche_p2p.text import show_bytes
+from psyche_p2p.wire.messages import Ticket
+
+_HOUR_MS, _POLL_S = 3_600_000, 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Following:
+    """The owner that a home follows."""
+
+    owner: str
+    limits: Limits
+    terms: tuple[str, ...]
+    """The hosts, local directories and roles that were agreed to."""
+    ticket: Ticket | None
+    """The standing invitation."""
+    addresses: tuple[str, ...]
+    """Where the owner's runs were found."""
+    run: str = ""
+    """The id of the last run that was joined; empty once it is finished."""
+    number: int = 0
+    """The least number of a run that may still be joined, so that none can be replayed."""
+    since_ms: int = 0
+    """The time at which `run` was joined."""
+
+    @property
+    def until_ms(self) -> int:
+        """The time at which the agreed hours in `run` are over."""
+        return self.since_ms + round(self.limits.hours * _HOUR_MS)
+
+    def is_next(self, config: RunConfig) -> bool:
+        """Return True for the run that was joined last, and the owner's later announcements."""
+        is_owners = config.run.owner == self.owner and is_announced(config)
+        return is_owners and get_number(config) >= self.number
+
+    def list_excess(
+        self, config: RunConfig, footprint: Footprint, terms: frozenset[str], now_ms: int
+    ) -> list[str]:
+        """List what a run needs beyond the agreement."""
+        limits, excess = (
+            self.limits,
+            sorted(t for t in terms.difference(self.terms) if not t.startswith("download")),
+        )
+        for name, need, limit in (
+            ("memory", footprint.memory_bytes, limits.memory_bytes),
+            ("disk", footprint.disk_bytes, limits.disk_bytes),
+            ("download", footprint.download_bytes, limits.download_bytes),
+        ):
+            if need > limit:
+                excess.append(f"{show_bytes(need)} of {name} (limit {show_bytes(limit)})")
+        if run_id(config).hex() == self.run and now_ms >= self.until_ms:
+            excess.append(f"more than {limits.hours:g} hours")
+        return excess
+
+
+class LimitReached(ResourceError):
+    """A run that was joined unasked has had the hours that were agreed."""
+
+
+async def watch_hours(following: Following, clock: Clock) -> None:
+    """Raise LimitReached in time, by the wall clock: it goes on while the machine sleeps."""
+    while True:
+        if (left_ms := following.until_ms - clock.time_ms()) <= 0:
+            raise LimitReached(f"the run has had its {following.limits.hours:g} hours")
+        await asyncio.sleep(min(_POLL_S, left_ms / 1000))
+
+
+def read_following(home: Home) -> Following | None:
+    """Return the owner that a home follows, if any."""
+    return read_record(Following, home.following)
+
+
+def write_following(home: Home, following: Following) -> None:
+    write_record(home.following, following)
+
+
+def unfollow(home: Home) -> None:
+    """Forget the owner. A running peer finishes its run, and joins no other."""
+    try:
+        home.following.unlink(missing_ok=True)
+    except OSError as error:
+        raise storage_error("cannot remove", home.following, error) from error

@@ -1,0 +1,317 @@
+"""A successor: a new run that goes on from the last state of another that this machine can reach.
+
+One run id never has two histories, so a run that cannot or should not go on gets a new id. Its
+state is rebuilt as after a crash, from a snapshot and the updates since, and checked against the
+earlier run's log. That needs no other peer, and no orderly stop.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass, replace
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+from psyche_p2p.blobs import BlobStore
+from psyche_p2p.config import RunConfig, canonical_bytes, run_id
+from psyche_p2p.config.load import check_run_config
+from psyche_p2p.config.schema import MAX_CREDITS
+from psyche_p2p.consensus.anchors import verify_entries
+from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.log_format import begin_log
+from psyche_p2p.coordinator.rewinds import find_point
+from psyche_p2p.coordinator.state.payouts import VestingHistory, count_points, get_paid_epoch
+from psyche_p2p.errors import ModelError
+from psyche_p2p.files import write_atomically
+from psyche_p2p.identity import load_key
+from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex, Tier
+from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.node.founding import locate_owner_key
+from psyche_p2p.node.host import Host
+from psyche_p2p.node.options import (
+    BASE_FOLDER,
+    RUN_FILE,
+    SNAPSHOT_FILE,
+    TOKENS_FOLDER,
+    PeerOptions,
+    read_options,
+)
+from psyche_p2p.node.stalls import list_whole_holders, name_peers
+from psyche_p2p.node.storage.block_log import copied_log
+from psyche_p2p.node.storage.capacity import choose_store_bytes
+from psyche_p2p.node.storage.home import OWNER_KEY, Home, RunFolder
+from psyche_p2p.node.storage.run_directory import (
+    add_files_beside,
+    link_beside,
+    make_run_folder,
+    write_run_file,
+)
+from psyche_p2p.node.sync.catch_up import replay_own
+from psyche_p2p.node.sync.light_client import require_owner
+from psyche_p2p.node.sync.stopped_run import apply_receipts
+from psyche_p2p.node.training.snapshots import find_parameters_fault, read_offers
+from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLink
+from psyche_p2p.train.ipc import messages
+from psyche_p2p.wire.requests import ParameterOffer
+
+
+@dataclass(frozen=True, slots=True)
+class Predecessor:
+    """A run as a peer's home has it."""
+
+    folder: RunFolder
+    config: RunConfig
+    state: State
+    history: RoundHistory
+    data_manifest: bytes
+    credits: tuple[dict[str, Any], ...]
+
+    @classmethod
+    def read(cls, folder: RunFolder) -> Predecessor:
+        history, vesting = RoundHistory(), VestingHistory()
+        with copied_log(folder.log) as log:
+            state = apply_receipts(folder, replay_own(log, history.on_state))
+            for earlier in verify_entries(begin_log(log.head), log.entries()):
+                vesting.on_state(earlier)
+        paid = vesting.count_vested(state, get_paid_epoch(state))
+        carried = tuple(
+            {"peer": peer, "points": points, "paid": paid[peer]}
+            for peer, points in count_points(state).most_common(MAX_CREDITS)
+        )
+        return cls(folder, log.head.config, state, history, log.head.genesis.data_manifest, carried)
+
+    def require_whole_model(self) -> None:
+        """Raise ModelError, with a machine that holds the whole model, unless this one does."""
+        if not any(offer.tier == 0 for offer in read_offers(self.folder.snapshots)):
+            holders = name_peers(self.state, list_whole_holders(self.state))
+            raise ModelError(
+                f"this machine does not hold the whole model of run {self.config.run.name}",
+                f"run this command on {holders or 'a machine that has trained tier 0'}",
+            )
+
+
+@dataclass(frozen=True, slots=True)
+class Successor:
+    """A successor's template, and the options with which this machine founds it."""
+
+    config: RunConfig
+    options: PeerOptions
+
+    def describe(self, earlier: Predecessor) -> str:
+        start, run = self.config.resume, self.config.run
+        whose = "members that return move to it"
+        if run.owner != earlier.config.run.owner:
+            whose = "without the owner's key it is this machine's own, which others can join"
+        return (
+            f"{self.options.result_dir} goes on after {start.round:,} of "
+            f"{earlier.state.closed_count:,} rounds, for {run.total_tokens - start.tokens:,} more "
+            f"tokens; {whose}"
+        )
+
+
+async def make_successor(
+    earlier: Predecessor,
+    options: PeerOptions,
+    host: Host,
+    out: Path | None = None,
+    key_path: Path | None = None,
+    at_most: int | None = None,
+    change: Callable[[RunConfig, Path], RunConfig] = lambda config, _: config,
+) -> Successor:
+    """Write a successor's directory. No peer may be running in the home.
+
+    Args:
+        options: Those of the peer in the earlier run.
+        key_path: The key of the earlier run's owner, if it is not where a peer finds it.
+        at_most: The most rounds of the earlier run to keep.
+        change: Edits the template, and may add files to the directory.
+    """
+    home, out = Home(options.home), out or _choose_directory(earlier.config, options)
+    earlier.require_whole_model()
+    key_path = find_successors_key(earlier, home, key_path)
+    owner = home.owner_key(host.entropy) if key_path is None else load_key(key_path)
+    make_run_folder(out)
+    with ExitStack() as undo:
+        undo.callback(shutil.rmtree, out, ignore_errors=True)
+        recovered = await _recover_state(earlier, out, host.make_trainer, at_most)
+        config = change(_plan(earlier, recovered, home.identity().peer_id, owner.peer_id), out)
+        write_run_file(out, config)
+        options = _settle_options(options, config, out, key_path)
+        undo.pop_all()
+    return Successor(config, options)
+
+
+def find_successors_key(earlier: Predecessor, home: Home, given: Path | None) -> Path | None:
+    """Return the file with the key of a run's owner, if any; Rejected if `given` is another."""
+    if given is not None:
+        require_owner(earlier.config, load_key(given))
+        return given
+    options = read_options(earlier.folder)
+    return locate_owner_key(earlier.config, home, options.run_file if options else None)
+
+
+@dataclass(frozen=True, slots=True)
+class _Recovered:
+    """A replicated state, and its place in the data and the budget."""
+
+    rounds: RoundIndex
+    root: ParamRoot
+    sample: int
+    tokens: int
+
+
+async def _recover_state(
+    earlier: Predecessor,
+    out: Path,
+    make_trainer: Callable[[], TrainerLink],
+    at_most: int | None,
+) -> _Recovered:
+    """Write the newest state that can be rebuilt, of at most so many rounds, into a directory.
+
+    Raises:
+        ModelError: This machine has no such state, or its weights differ from the log's.
+    """
+    config, state, history = earlier.config, earlier.state, earlier.history
+    store_bytes = 2 * choose_store_bytes(config)  # so that nothing is evicted
+    store, last = BlobStore.open(earlier.folder.store, store_bytes), state.closed_count
+    if state.rewind_target is not None:
+        last = find_point(state, state.rewind_target).round
+    last = RoundIndex(last if at_most is None else min(last, at_most))
+    offer = _find_snapshot(earlier, store, last)
+    rounds = _find_reach(history, store, offer.param_round, last)
+    setup = messages.Setup(
+        config=canonical_bytes(config).decode(),
+        store=str(earlier.folder.store),
+        store_bytes=store_bytes,
+        peer=config.run.founder,
+        tier=Tier(0),
+        device="cpu",
+        only_applies=True,
+    )
+    async with TrainerClient(make_trainer, setup) as trainer:
+        await trainer.started()
+        done = await trainer.ask(messages.Load(offer.blob_hash))
+        for index in map(RoundIndex, range(offer.param_round, rounds)):
+            closed = history.round(index)
+            assert closed is not None, "it is within reach"
+            done = await trainer.ask(messages.Apply(closed))
+            assert isinstance(done, messages.Applied), f"{done} has no roots"
+            if history.find_difference({RoundIndex(index + 1): done.roots}):
+                cause = f"after {index + 1} rounds the weights here differ from the log's"
+                raise ModelError(cause, "run this command on another machine")
+        made = await trainer.ask(messages.Snapshot(rounds, Tier(0)))
+    assert isinstance(done, messages.Loaded | messages.Applied), f"{done} has no roots"
+    assert isinstance(made, messages.Snapshotted), f"{made} is no snapshot"
+    write_atomically(out / SNAPSHOT_FILE, iter([store.read(made.offer.blob_hash)]))
+    point = find_point(state, rounds)
+    position = point.data_index, point.trained_samples * state.rules.sequence_length
+    return _Recovered(rounds, done.roots[-1], *history.find_position(rounds) or position)
+
+
+def _find_snapshot(earlier: Predecessor, store: BlobStore, last: RoundIndex) -> ParameterOffer:
+    history = earlier.history
+    for offer in read_offers(earlier.folder.snapshots):
+        is_usable = offer.tier == 0 and store.has(offer.blob_hash) and offer.param_round <= last
+        is_usable = is_usable and not history.is_undone(offer.param_round)
+        if is_usable and not find_parameters_fault(
+            store, earlier.config, offer, history.agreed_roots
+        ):
+            return offer
+    raise ModelError(
+        f"this machine has no snapshot of run {earlier.config.run.name} up to round {last}",
+        "use another machine, or begin anew from a model: psyche-peer run create --from DIR",
+    )
+
+
+def _find_reach(
+    history: RoundHistory, store: BlobStore, first: RoundIndex, last: RoundIndex
+) -> RoundIndex:
+    """Return the rounds that the stored updates lead to from a snapshot, up to `last`."""
+    for index in map(RoundIndex, range(first, last)):
+        closed = history.round(index)
+        if closed is None or history.is_undone(RoundIndex(index + 1)):
+            return index
+        blobs = closed.sums if closed.groups else closed.accepted
+        if not all(store.has(blob.blob_hash) for blob in blobs):
+            return index
+    return last
+
+
+def _plan(earlier: Predecessor, recovered: _Recovered, me: PeerId, owner: PeerId) -> RunConfig:
+    """Return the template of a successor that this machine can begin alone.
+
+    It has the earlier run's amendments, members, bans and points. Its budget is what was left,
+    or as much again as a finished run had.
+    """
+    config, state, rules = earlier.config, earlier.state, earlier.state.rules
+    values = config.as_template().model_dump()
+    left = rules.total_tokens - recovered.tokens
+    more = left if left > 0 else rules.total_tokens - config.resume.tokens
+    banned = {account.peer for account in state.accounts if account.is_banned}
+    invited = {account.peer for account in state.accounts if account.is_invited}
+    members = (rules.allowlist | invited | {*rules.authorities}) - banned
+    revoked = (record.id.hex() for record in state.invitations if record.is_revoked)
+    values["run"] |= {
+        "owner": owner,
+        "total_tokens": recovered.tokens + more,
+        "revoked": sorted({*config.run.revoked, *revoked}),
+    }
+    values["members"] |= {
+        "init_min_members": 1,
+        "min_members": 1,
+        "allowlist": sorted(members),
+        "denylist": sorted((rules.denylist | banned) - members - {me}),
+    }
+    values["committee"]["authorities"] = [me] if rules.authorities else []
+    values["schedule"]["learning_rate"] = rules.schedule.learning_rate
+    values["data"]["manifest"] = earlier.data_manifest.hex()
+    values["resume"] = {
+        "run": run_id(config).hex(),
+        "param_root": recovered.root.hex(),
+        "round": recovered.rounds,
+        "sample": recovered.sample,
+        "tokens": recovered.tokens,
+        "credits": earlier.credits,
+    }
+    return check_run_config(values, "the successor")
+
+
+def _choose_directory(earlier: RunConfig, options: PeerOptions) -> Path:
+    """Name a successor's directory: beside its predecessor's, or else in the home."""
+    first = options.result_dir or options.home / "continued" / earlier.run.name
+    stem, _, number = first.name.rpartition("-")
+    name = stem if earlier.resume.run and number.isdigit() else first.name
+    return next(path for n in count(2) if not (path := first.with_name(f"{name}-{n}")).exists())
+
+
+def _settle_options(
+    options: PeerOptions, config: RunConfig, out: Path, key_path: Path | None
+) -> PeerOptions:
+    """Link the earlier run's local files into a successor's directory, and return its options.
+
+    `start` shares what it finds in that directory, so files that were not shared are not linked.
+    """
+    is_private = not config.data.serve_to_peers
+    if (out / TOKENS_FOLDER).exists():
+        options = replace(options, data_dir=None)
+    elif options.data_dir is not None and (options.share_data or is_private):
+        link_beside(out, TOKENS_FOLDER, options.data_dir)
+    if options.base and Path(options.base).is_dir() and (options.share_base or is_private):
+        link_beside(out, BASE_FOLDER, Path(options.base))
+    if key_path is not None and key_path != Home(options.home).owner_path:
+        link_beside(out, OWNER_KEY, key_path)
+    moved = replace(
+        options,
+        run=None,
+        run_file=out / RUN_FILE,
+        result_dir=out,
+        checkpoint=None,
+        trusted_block=None,
+        invite_code=None,
+        follows=False,
+        assume_yes=True,  # it contacts no host that its predecessor did not
+    )
+    return add_files_beside(moved, out / RUN_FILE)

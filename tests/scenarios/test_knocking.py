@@ -1,0 +1,137 @@
+"""A machine without an invitation knocks, and the owner types the code that it shows."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from lab.virtual.machine import Machine
+from lab.virtual.scenes import lasting, start_run, tiny_run
+from lab.virtual.world import World
+
+from psyche_p2p import events
+from psyche_p2p.errors import Rejected
+from psyche_p2p.node.network.knock import admit, parse_knock_code
+from psyche_p2p.node.storage.issued import Issued
+from psyche_p2p.node.succession.following import read_following
+from psyche_p2p.node.sync.light_client import require_begun
+
+
+def read_code(machine: Machine) -> str | None:
+    """Return the newest code on a machine's screen."""
+    return next(reversed(re.findall(r"owner types (\S+)", "\n".join(machine.log))), None)
+
+
+def type_code(world: World, owners: Machine, text: str) -> str:
+    """Do what `psyche-peer run invite CODE` does."""
+    code = parse_knock_code(text, world.timeline.time_ms())
+    assert code is not None
+    terminal = world.add(None)
+    terminal.launch(admit(owners.open_home(), code, world.timeline))
+    name: str = world.until_exit(terminal)
+    return name
+
+
+def knock(world: World, founder: Machine, tier: int | None = 0) -> Machine:
+    """Start `psyche-peer start --bootstrap ADDRESS --tier 0`, or `witness`."""
+    machine = world.add(tier)
+    machine.start(bootstrap=(founder.address,))
+    return machine
+
+
+def mistype(code: str) -> str:
+    return code[:-1] + ("3" if code.endswith("2") else "2")
+
+
+def test_owner_types_the_code_at_its_prompt_or_in_a_command(world: World) -> None:
+    founder = world.add()
+    founder.operator = lambda _: read_code(trainer)
+    world.start_run(tiny_run())
+    trainer = knock(world, founder)
+    world.until_training(founder, trainer)
+    assert founder.has_logged(f"PROMPT {trainer} asks to join")
+    assert founder.has_logged(f"start --bootstrap {founder.address}")
+    founder.operator = lambda _: None
+    witness = knock(world, founder, None)
+    code = world.until(lambda: read_code(witness))
+    assert code is not None
+    assert not (witness.options.home / "runs").exists()
+    assert type_code(world, founder, code.lower().replace("0", "o")) == str(witness)
+    world.until(lambda: len(witness.seen(events.RoundClosed)) > 3)
+    assert world.visit(require_begun).roster.is_full_member(witness.id)
+    assert {f"to {trainer}", f"to {witness}"} < {e.note for e in Issued(founder.open_home())}
+
+
+def test_knock_is_not_repeated_after_a_restart(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    joiner = knock(world, founder)
+    joiner.device.start_s = 20
+    type_code(world, founder, str(world.until(lambda: read_code(joiner))))
+    world.until(lambda: joiner.seen(events.Started))
+    joiner.kill()
+    joiner.log.clear()
+    joiner.start()
+    world.until_training(joiner)
+    assert read_code(joiner) is None
+
+
+def test_wrong_code_is_spent_and_three_end_the_joiner(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    joiner, codes = knock(world, founder), list[str | None]([None])
+    for _ in range(3):
+        world.until(lambda: read_code(joiner) not in codes)
+        codes.append(code := str(read_code(joiner)))
+        joiner.is_honest = False
+        with pytest.raises(Rejected, match=r"code \w+ wrong"):
+            type_code(world, founder, mistype(code))
+    with pytest.raises(Rejected, match="the code was wrong 3 times"):
+        world.until_exit(joiner)
+    assert [entry.note for entry in Issued(founder.open_home())] == ["printed by the peer"]
+
+
+@pytest.mark.parametrize("is_standing", [True, False])
+def test_follower_knocks_once_if_the_owner_types_all_of_its_code(
+    world: World, is_standing: bool
+) -> None:
+    (founder,) = start_run(world, [0], lasting(12))
+    follower = world.join(world.add(follows=True), world.invite())  # for this run only
+    code = str(world.until(lambda: read_code(follower)))
+    assert code.endswith("-FOLLOW")
+    assert read_following(follower.open_home()) is None, "the owner's key is not confirmed yet"
+    type_code(world, founder, code if is_standing else code.removesuffix("-FOLLOW"))
+    world.until(lambda: follower.results)
+    founder.kill()
+    world.create_run(tiny_run(), founder)
+    founder.start()
+    if not is_standing:
+        world.until(lambda: read_code(follower) != code)
+        type_code(world, founder, str(read_code(follower)))
+    world.until_training(follower)
+
+
+def test_false_owner_of_an_open_run_on_the_lan_is_not_followed(world: World) -> None:
+    (impostor,) = start_run(world, [0], "members.open=true")
+    follower = world.add(follows=True)
+    follower.start(bootstrap=(impostor.address,), run=world.code.run_id.hex())
+    code = str(world.until(lambda: read_code(follower)))
+    with pytest.raises(Rejected, match="that code is wrong"):  # it sees the first half only
+        type_code(world, impostor, mistype(code.removesuffix("-FOLLOW")))
+    world.wait(30)
+    assert read_following(follower.open_home()) is None
+
+
+def test_run_whose_owner_is_away_refuses_a_stranger(world: World) -> None:
+    founder, member, third = start_run(world, (0, 0, 0))
+    world.until_training(founder, member, third)
+    founder.kill()
+    with pytest.raises(Rejected, match="is not invited"):
+        world.until_exit(knock(world, member))
+
+
+def test_restart_prints_the_same_code(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    world.until_round(0)
+    founder.kill()
+    founder.start()
+    world.until_training(founder)
+    assert len(list(Issued(founder.open_home()))) == 1

@@ -1,0 +1,224 @@
+"""A run that lacks a quorum, was interrupted or is finished goes on in its successor."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from lab.localnet.plan import write_run_file
+from lab.virtual.machine import Machine
+from lab.virtual.scenes import ADAMW, continue_on, lasting, order, start_run, tiny_run
+from lab.virtual.world import World, open_world
+
+from psyche_p2p import events
+from psyche_p2p.config import run_id
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.errors import ModelError, Rejected
+from psyche_p2p.identity import Identity, save_key
+from psyche_p2p.node import connect
+from psyche_p2p.node.founding import is_announced
+from psyche_p2p.node.storage.home import OWNER_KEY
+from psyche_p2p.wire.messages import OwnerAction
+
+_ROUNDS = 24
+
+
+def find_run(machine: Machine) -> str:
+    return machine.seen(events.RunFound)[-1].run_id
+
+
+def find_last_loss(machine: Machine) -> float:
+    return machine.seen(events.Evaluated, tier=0)[-1].loss
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [2, 4])
+def test_survivor_goes_on_and_ends_like_an_undisturbed_run(
+    world: World, optimizer: tuple[str, ...], count: int
+) -> None:
+    changes = (*optimizer, lasting(_ROUNDS), "rounds.max_batch_growth=1")
+    with open_world(world.seed) as calm:
+        undisturbed, *_ = start_run(calm, [0] * count, *changes)
+        calm.until_exit(undisturbed)
+    machines = start_run(world, [0] * count, *changes)
+    world.until_round(_ROUNDS - 7)
+    lost, (survivor, *others) = machines[: count // 2], machines[count // 2 :]
+    for machine in lost:
+        machine.kill()
+    world.until(lambda: survivor.has_logged("no quorum"), 30)
+    closed, roots = (applied := survivor.seen(events.Applied)[-1]).param_round, applied.roots
+    assert closed >= world.last_round, "at most the founder's last block has not arrived"
+    survivor.kill()
+    config = continue_on(world, survivor, key_path=world.folder / OWNER_KEY)
+    assert config.resume.round == closed
+    assert config.resume.param_root == roots[-1], "which covers the optimizer's state"
+    world.until_training(survivor, *others)
+    result = world.until_exit(survivor)
+    assert (result.is_finished, result.tokens) == (True, config.run.total_tokens)
+    assert survivor.seen(events.Continued, param_round=closed), "its curves go on"
+    if optimizer == ADAMW:  # a step of `muloco` depends on the number of trainers
+        assert find_last_loss(survivor) == pytest.approx(find_last_loss(undisturbed), abs=0.01)
+
+
+def test_owners_successor_carries_bans_and_retires_the_run_on_a_machine_that_returns(
+    world: World,
+) -> None:
+    founder, laptop = start_run(world, (0, 0))
+    world.until_round(2)
+    banned = world.add()
+    banned.is_honest = False
+    order(world, OwnerAction.BAN, peer=banned.id)
+    old = find_run(founder)
+    founder.kill()
+    laptop.kill()
+    continue_on(world, laptop, key_path=world.folder / OWNER_KEY)
+    world.until_training(laptop)
+    founder.start()
+    world.until(lambda: find_run(founder) != old)
+    world.until_training(founder, laptop)
+    world.expect_one_root()
+    with pytest.raises(Rejected, match="is blocked"):
+        world.until_exit(world.join(banned))
+    founder.kill()
+    known = len(founder.seen(events.RunFound, run_id=old))
+    founder.start()
+    world.until_training(founder)
+    assert len(founder.seen(events.RunFound, run_id=old)) == known, "it is never started again"
+
+
+def test_successor_without_the_owners_key_is_its_makers_and_no_follower_joins_it(
+    world: World,
+) -> None:
+    founder, second, maker = (world.add() for _ in range(3))
+    world.start_run(tiny_run())
+    follower = world.add()
+    follower.options = replace(follower.options, follows=True)
+    world.until_training(world.join(follower, world.invite(is_standing=True)))
+    old = find_run(founder)
+    for machine in (founder, second, maker):
+        machine.kill()
+    config = continue_on(world, maker)
+    assert config.run.owner not in ("", world.owner.peer_id)
+    assert is_announced(config)
+    world.until_training(maker)
+    world.wait(60)
+    assert find_run(follower) == old
+
+
+def test_successor_that_falsely_claims_the_owner_is_refused(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    founder, member = start_run(world, (0, 0))
+    world.until_training(founder, member)
+    old, forger = find_run(founder), world.add()
+    claims = {
+        "run.owner": world.owner.peer_id,
+        "run.founder": forger.id,
+        "run.nonce": "f" * 32,
+        "run.signature": forger.identity.sign("run-announcement", b"").hex(),
+        "resume.run": old,
+        "resume.param_root": "1" * 64,
+        "members.allowlist": [forger.id, member.id],
+    }
+    forged = with_changes(tiny_run(), claims)
+    monkeypatch.setattr(connect, "is_announced", lambda _: True)
+    forger.is_honest, forger.device.start_s = False, 10**6  # it only has to describe the run
+    write_run_file(forged, world.folder / "forged.toml")
+    forger.start(run_file=world.folder / "forged.toml", bootstrap=(founder.address,))
+    world.until(lambda: forger.seen(events.Started))
+    monkeypatch.undo()
+    world.wait(30)
+    assert {find_run(founder), find_run(member)} == {old}
+    victim = world.add()
+    victim.start(bootstrap=(forger.address,), run=run_id(forged).hex())
+    with pytest.raises(Rejected, match="is not signed by an owner, and claims to be a successor"):
+        world.until_exit(victim)
+
+
+def test_stalled_peer_offers_to_go_on_and_withdraws_the_offer(world: World) -> None:
+    founder, laptop = world.add(), world.add()
+    laptop.operator = lambda _: None
+    world.start_run(tiny_run())
+    world.until_round(2)
+    old = find_run(laptop)
+    founder.close_lid()
+    world.until(lambda: laptop.has_logged("waiting for machine-0. Go on without"), 30)
+    founder.open_lid()
+    world.until_training(founder, laptop)
+    laptop.operator = lambda _: "y"
+    world.wait(5)
+    assert find_run(laptop) == old
+    founder.kill()
+    world.until(lambda: find_run(laptop) != old, 45)
+    world.until_training(laptop)
+
+
+def test_last_machine_is_lost_after_the_founder_has_left(world: World) -> None:
+    founder, laptop = start_run(world, (0, 0))
+    world.until_round(2)
+    founder.interrupt()
+    rounds = world.until_exit(founder).rounds
+    laptop.kill()
+    assert continue_on(world, founder).resume.round >= rounds
+    world.until_training(founder)
+
+
+def test_finished_run_gets_as_much_again_from_a_machine_that_joined_late(world: World) -> None:
+    (founder,) = start_run(world, [0], *ADAMW, lasting(44))
+    world.until_round(33)
+    late = world.join(world.add())
+    rounds = world.until_exit(late).rounds
+    assert late.seen(events.Resynced)
+    world.until_exit(founder)
+    config = continue_on(world, late)
+    assert (config.resume.round, config.run.total_tokens) == (rounds, 2 * config.resume.tokens)
+    world.owner = late.open_home().owner_key(world.rng)
+    world.until_training(late, small := world.join(world.add(1)))
+    world.expect_one_root()
+    assert small.seen(events.Resynced)
+    first = late.seen(events.Trained, round=rounds)[0]
+    assert first.batch_start * 32 == config.resume.tokens, "the data goes on where it ended"
+
+
+def test_successor_can_begin_at_an_earlier_round(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    world.until_round(6)
+    founder.kill()
+    start = continue_on(world, founder, at_most=3).resume
+    assert start.param_root == founder.seen(events.Applied, param_round=3)[0].roots[-1]
+    assert (start.round, start.sample, start.tokens) == (3, 36, 36 * 32)
+    world.until_training(founder)
+
+
+def test_successor_honours_a_rewind_that_was_ordered(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    world.until_round(3)
+    order(world, OwnerAction.PAUSE)
+    world.until(lambda: founder.seen(events.PhaseEntered, phase="PAUSED"))
+    order(world, OwnerAction.REWIND, round=2)
+    founder.kill()
+    assert continue_on(world, founder).resume.round == 0
+
+
+def test_machine_without_the_whole_model_names_one_that_has_it(world: World) -> None:
+    founder, small = start_run(world, (0, 1))
+    world.until_round(1)
+    small.kill()
+    with pytest.raises(ModelError, match=f"does not hold the whole .* on {founder}$"):
+        continue_on(world, small)
+
+
+def test_wrong_key_and_a_damaged_update_leave_no_successor(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    world.until_round(3)
+    founder.kill()
+    save_key(Identity.generate(world.rng), world.folder / "other.key")
+    with pytest.raises(Rejected, match="obeys"):
+        continue_on(world, founder, key_path=world.folder / "other.key")
+    for blob in founder.options.home.glob("runs/*/store/**/*"):
+        if blob.is_file() and blob.stat().st_size > 100_000:
+            blob.chmod(0o600)
+            blob.write_bytes(blob.read_bytes()[:-1] + b"?")
+    with pytest.raises(ModelError, match="has no snapshot"):
+        continue_on(world, founder)
+    assert not list(founder.options.home.glob("continued/*"))
