@@ -112,7 +112,7 @@ async def _serve(config: DaemonConfig, peers: tuple[Multiaddr, ...], as_json: bo
         for line in lines:
             click.echo(line)
         _log.info("ready", peer=daemon.peer_id)
-        carrying = asyncio.create_task(carry_runs(daemon, discovery), name="carrier")
+        carrying = asyncio.create_task(carry_runs(discovery), name="carrier")
         carrying.add_done_callback(report_bug)
         stack.push_async_callback(cancel_all, [carrying])
         await _report(discovery.paths)

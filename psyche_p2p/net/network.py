@@ -14,7 +14,8 @@ from psyche_p2p.ids import PeerId, RunId
 from psyche_p2p.net.bulk.rpc import Rpc, StreamRpc
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.dht.records import FoundPeer, FoundRun
-from psyche_p2p.net.gossip.pubsub import DaemonMesh, Mesh
+from psyche_p2p.net.gossip.mesh import Meshes, StreamMesh
+from psyche_p2p.net.gossip.pubsub import Mesh
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.streams.paths import Paths
 from psyche_p2p.net.traffic import TrafficMeter
@@ -71,8 +72,8 @@ class Network(Protocol):
     def locate(self) -> Location:
         """Return this peer's current addresses."""
 
-    def prefer(self, members: frozenset[PeerId]) -> None:
-        """Give each of these peers connection limits of its own; other callers share theirs."""
+    def prefer(self, members: frozenset[PeerId], admitted: frozenset[PeerId] | None) -> None:
+        """Give each member connection limits of its own, and be a hub only for the `admitted`."""
 
     def watch_paths(self, on_new_path: Callable[[PeerId], None]) -> None:
         """Call `on_new_path` whenever a peer becomes reachable in another way."""
@@ -88,9 +89,10 @@ class Libp2pNetwork:
         self.discovery = discovery
         self.rpc = StreamRpc(discovery.paths)
         self._paths = discovery.paths
+        self._meshes = Meshes(discovery.paths)
 
     def open_mesh(self, run_id: RunId) -> Mesh:
-        return DaemonMesh(self._paths.host.daemon, run_id)
+        return StreamMesh(self._meshes, run_id)
 
     def locate(self) -> Location:
         peer, own, hubs = (
@@ -100,8 +102,8 @@ class Libp2pNetwork:
         )
         return Location(peer, tuple(own.addresses()), own.port, own.is_hub, tuple(hubs))
 
-    def prefer(self, members: frozenset[PeerId]) -> None:
-        self._paths.host.members = members
+    def prefer(self, members: frozenset[PeerId], admitted: frozenset[PeerId] | None) -> None:
+        self._paths.host.members, self._paths.admitted = members, admitted
 
     def watch_paths(self, on_new_path: Callable[[PeerId], None]) -> None:
         self._paths.on_new_path.append(on_new_path)

@@ -133,7 +133,8 @@ class RunServices:
     def follow(self, state: State) -> None:
         """Update which peers are trusted and served."""
         self.directory.follow(state)
-        self.network.prefer(self.directory.established())
+        admitted = None if state.rules.is_open else self.directory.participants()
+        self.network.prefer(self.directory.established(), admitted)
         gatekeeper, me = self.endpoint.gatekeeper, self.local.peer_id
         if state.is_delegate(me) and gatekeeper.roster.accounts.find(me) is None:
             _log.info(

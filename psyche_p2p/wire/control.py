@@ -13,7 +13,6 @@ from psyche_p2p.ids import PeerId, peer_id_from_bytes, peer_id_to_bytes
 from psyche_p2p.wire.generated import control_pb2 as pb
 
 _Type = pb.ControlRequest.Type
-_PubSubType = pb.PubSubRequest.Type
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,19 +32,9 @@ class DaemonResponse:
     peer: PeerId | None
     """The daemon's own id."""
     addresses: tuple[bytes, ...]
-    peers: tuple[PeerId, ...]
-    """The peers that subscribe to a topic. Only Ed25519 peers are listed."""
     connections: tuple[tuple[PeerId, bytes], ...]
     """The peer and the remote address of each connection."""
     stream: StreamInfo | None
-
-
-@dataclass(frozen=True, slots=True)
-class GossipMessage:
-    """A message of a topic; the daemon has checked that `author` signed it."""
-
-    author: PeerId
-    data: bytes
 
 
 def identify_request() -> bytes:
@@ -86,21 +75,6 @@ def list_peers_request() -> bytes:
     return _encode(pb.ControlRequest(type=_Type.LIST_PEERS))
 
 
-def list_topic_peers_request(topic: str) -> bytes:
-    """Encode a request for the connected peers that subscribe to a topic."""
-    return _pubsub(pb.PubSubRequest(type=_PubSubType.LIST_TOPIC_PEERS, topic=topic))
-
-
-def publish_request(topic: str, data: bytes) -> bytes:
-    """Encode a request to publish to a topic."""
-    return _pubsub(pb.PubSubRequest(type=_PubSubType.PUBLISH, topic=topic, data=data))
-
-
-def subscribe_request(topic: str) -> bytes:
-    """Encode a request to stream a topic's messages over this connection until it closes."""
-    return _pubsub(pb.PubSubRequest(type=_PubSubType.SUBSCRIBE, topic=topic))
-
-
 def decode_response(data: bytes) -> DaemonResponse:
     """Decode the daemon's response. Raises WireError if it is malformed."""
     try:
@@ -112,7 +86,6 @@ def decode_response(data: bytes) -> DaemonResponse:
         error=(proto.error.message or "no reason given") if is_error else None,
         peer=_peer_or_none(proto.identify.peer),
         addresses=tuple(proto.identify.addresses),
-        peers=tuple(peer for raw in proto.pubsub.peers if (peer := _peer_or_none(raw))),
         connections=tuple(
             (peer, b"".join(entry.addresses))
             for entry in proto.peers
@@ -130,21 +103,8 @@ def decode_stream_info(data: bytes) -> StreamInfo:
     raise WireError(WireCode.MALFORMED, "not a stream of an Ed25519 peer")
 
 
-def decode_gossip(data: bytes) -> GossipMessage:
-    """Decode a gossip message. Raises WireError if it is malformed or its author not Ed25519."""
-    try:
-        proto = pb.GossipMessage.FromString(data)
-        return GossipMessage(author=peer_id_from_bytes(proto.author), data=proto.data)
-    except (DecodeError, ValueError) as error:
-        raise WireError(WireCode.MALFORMED, "not a gossip message of an Ed25519 peer") from error
-
-
 def _encode(request: pb.ControlRequest) -> bytes:
     return request.SerializeToString(deterministic=True)
-
-
-def _pubsub(request: pb.PubSubRequest) -> bytes:
-    return _encode(pb.ControlRequest(type=_Type.PUBSUB, pubsub=request))
 
 
 def _stream_or_none(proto: pb.StreamInfo) -> StreamInfo | None:

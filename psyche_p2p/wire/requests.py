@@ -1,6 +1,6 @@
-"""Point-to-point requests and responses: the bulk plane and hubs.
+"""Point-to-point requests and responses: the bulk plane, hubs, and the streams of gossip.
 
-One dataclass for each message in proto/psyche/v1/bulk.proto and hub.proto.
+One dataclass for each message in proto/psyche/v1/bulk.proto, hub.proto and gossip.proto.
 """
 
 from __future__ import annotations
@@ -237,3 +237,26 @@ class Introduction:
     peer: PeerId
     address: bytes
     service: Service | None
+
+
+# Gossip
+
+GOSSIP_PROTOCOL = "/psyche/gossip/1"
+
+
+@dataclass(frozen=True, slots=True)
+class Subscription:
+    """A request for a run's gossip, but for that of the authors which the sender hears directly."""
+
+    run_id: RunId
+    heard: tuple[PeerId, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class GossipFrame:
+    """An envelope, signed by the peer that first broadcast it, whose rate limit it counts for."""
+
+    author: PeerId
+    time_ms: int
+    data: bytes
+    signature: Signature

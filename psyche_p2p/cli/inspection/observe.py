@@ -23,9 +23,7 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.config import run_id as id_of_run
 from psyche_p2p.errors import ExitCode, ResourceError, WireError
 from psyche_p2p.hashing import DIGEST_BYTES
-from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId, RunId, short_id
-from psyche_p2p.net.gossip.pubsub import topic_of
 from psyche_p2p.net.libp2p.multiaddr import EXAMPLE, Multiaddr, require_peer_address
 from psyche_p2p.wire import Envelope, Vote, VoteStep, open_envelope
 
@@ -47,7 +45,7 @@ def _parse_run_id(
     return RunId(raw)
 
 
-@click.command(epilog=f"Example: psyche-peer observe --config configs/nano.toml --peer {EXAMPLE}")
+@click.command(epilog=f"Example: psyche-peer observe --config my-run/run.toml --peer {EXAMPLE}")
 @click.option("--config", "config_path", type=PATH, metavar="FILE", help="The run's configuration.")
 @click.option(
     "--run-id", callback=_parse_run_id, metavar="HEX", help="The run id, in place of --config."
@@ -139,7 +137,7 @@ class ObservedRun:
     _seen: OrderedDict[bytes, None] = field(default_factory=OrderedDict)
 
     def on_message(self, data: bytes) -> ObservedMessage | None:
-        """Verify a message of the run's topic. Return None if it is invalid or a duplicate."""
+        """Verify a message of the run. Return None if it is invalid or a duplicate."""
         try:
             envelope = open_envelope(data, self.run_id)
         except WireError as error:
@@ -170,7 +168,7 @@ def _watch(
     # these need the observer extra, and cannot share a process with hivemind
     import trio
 
-    from psyche_p2p.observe.libp2p_observer import GossipListener
+    from psyche_p2p.observe.libp2p_observer import listen_to_gossip
 
     def on_message(data: bytes) -> None:
         message = observed.on_message(data)
@@ -180,11 +178,10 @@ def _watch(
             scope.cancel()
 
     async def main() -> None:
-        peer = GossipListener(Identity.generate(), topic_of(observed.run_id), peers, on_message)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_cancel_on_signal, scope)
             with scope:
-                await peer.run()
+                await listen_to_gossip(observed.run_id, list(map(str, peers)), on_message)
             nursery.cancel_scope.cancel()
 
     scope = trio.CancelScope()

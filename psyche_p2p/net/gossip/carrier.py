@@ -1,7 +1,6 @@
 """A bootstrap peer's part in the runs of its network: it forwards their gossip and is their hub.
 
-Gossipsub forwards a topic only through subscribers, so without this, two peers that reach only the
-bootstrap peer would never hear each other.
+Without this, two peers that reach only the bootstrap peer would never hear each other.
 """
 
 from __future__ import annotations
@@ -9,11 +8,11 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from psyche_p2p.errors import PsycheError, Unavailable
+from psyche_p2p.errors import PsycheError
 from psyche_p2p.ids import RunId
 from psyche_p2p.net.dht.discovery import Discovery
-from psyche_p2p.net.gossip.pubsub import topic_of
-from psyche_p2p.net.libp2p.daemon import Daemon
+from psyche_p2p.net.gossip.mesh import Meshes, StreamMesh
+from psyche_p2p.net.gossip.pubsub import ACCEPTED, Gossip
 from psyche_p2p.net.tasks import cancel_all
 
 MAX_RUNS = 64
@@ -21,9 +20,9 @@ _POLL_S = 1.0
 _LOOKUP_S = 3.0
 
 
-async def carry_runs(daemon: Daemon, discovery: Discovery) -> None:
+async def carry_runs(discovery: Discovery) -> None:
     """Carry the listed runs until cancelled. A run keeps its slot: listings are free to forge."""
-    carried: dict[RunId, asyncio.Task[None]] = {}
+    meshes, carried = Meshes(discovery.paths), dict[RunId, asyncio.Task[None]]()
     try:
         while True:
             with suppress(PsycheError):
@@ -31,14 +30,14 @@ async def carry_runs(daemon: Daemon, discovery: Discovery) -> None:
                 over = [run for run, task in carried.items() if run not in listed or task.done()]
                 await cancel_all([carried.pop(run) for run in over])
                 for run in [run for run in listed if run not in carried][: MAX_RUNS - len(carried)]:
-                    carried[run] = asyncio.create_task(_carry(daemon, discovery, run))
+                    carried[run] = asyncio.create_task(_carry(meshes, discovery, run))
             await asyncio.sleep(_POLL_S)
     finally:
         await cancel_all(carried.values())
 
 
-async def _carry(daemon: Daemon, discovery: Discovery, run_id: RunId) -> None:
-    """Subscribe to a run's topic until the daemon dies, and keep its peers known to the hub."""
+async def _carry(meshes: Meshes, discovery: Discovery, run_id: RunId) -> None:
+    """Forward a run's signed envelopes, and keep its peers known to the hub."""
 
     async def look_up() -> None:
         while True:
@@ -46,11 +45,11 @@ async def _carry(daemon: Daemon, discovery: Discovery, run_id: RunId) -> None:
                 await discovery.lookup(run_id)
             await asyncio.sleep(_LOOKUP_S)
 
+    mesh, me = StreamMesh(meshes, run_id, is_eager=False), discovery.paths.host.daemon.peer_id
     looking = asyncio.create_task(look_up())
     try:
-        with suppress(Unavailable):
-            async with daemon.control.subscribe(topic_of(run_id)) as messages:
-                async for _ in messages:
-                    pass
+        async with Gossip(mesh, me, run_id, lambda _: ACCEPTED) as gossip:
+            while True:
+                await gossip.receive()
     finally:
         await cancel_all([looking])

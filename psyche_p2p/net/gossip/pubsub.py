@@ -1,7 +1,7 @@
-"""A run's gossipsub topic: broadcasts signed envelopes and validates incoming ones.
+"""A run's gossip: broadcasts signed envelopes and validates incoming ones.
 
-Delivery is best-effort (the daemon drops messages that are not read in time); anti-entropy recovers
-the ones that matter. Messages are at most 64 KiB.
+Delivery is best-effort (messages that are not read in time are dropped); anti-entropy recovers the
+ones that matter. Messages are at most 64 KiB.
 """
 
 from __future__ import annotations
@@ -9,19 +9,16 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Protocol
 
 from typing_extensions import Self
 
 from psyche_p2p.consensus import DUPLICATE_MS
-from psyche_p2p.errors import Unavailable, WireCode, WireError
+from psyche_p2p.errors import WireCode, WireError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import PeerId, RunId, short_id
 from psyche_p2p.log import get_logger
-from psyche_p2p.net.libp2p.control import Publisher
-from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.net.limits import TokenBucket
 from psyche_p2p.net.tasks import end_tasks
 from psyche_p2p.wire import MAX_ENVELOPE_BYTES, Envelope, Join, open_envelope
@@ -29,7 +26,6 @@ from psyche_p2p.wire.envelope import Outcome
 from psyche_p2p.wire.messages import OwnerOrder, Revocation, WarmupDone
 
 INBOX_MESSAGES = 1024
-RETRY_S = 0.05
 BAN_CHECK_S = 1.0
 # A peer with a newer protocol version is not penalized.
 _UNPENALIZED = (WireCode.UNKNOWN_VERSION, WireCode.UNKNOWN_KIND)
@@ -75,11 +71,6 @@ class GossipLimits:
     ban_s: float = 300.0
 
 
-def topic_of(run_id: RunId) -> str:
-    """Return a run's topic name (docs/reference/protocol.md, "Gossip")."""
-    return f"psyche-p2p/v1/{run_id.hex()}"
-
-
 def everyone_is_a_member(_: PeerId) -> bool:
     """Give every author its own rate limit; for runs whose members are not known yet."""
     return True
@@ -101,57 +92,19 @@ def validate_sender(envelope: Envelope, owner: str, *, is_member: bool) -> Valid
 
 
 class Mesh(Protocol):
-    """The subscribers of one topic, which forward its messages without validating them."""
+    """The peers that exchange one run's gossip."""
 
     async def publish(self, data: bytes) -> None:
-        """Broadcast a message; raise Unavailable if this peer is offline."""
+        """Broadcast a message."""
 
-    async def listen(self, on_message: Callable[[PeerId, bytes], Awaitable[None]]) -> None:
-        """Pass each message and its author to `on_message`, until cancelled."""
+    async def listen(self, on_message: Callable[[PeerId, bytes], Awaitable[bool]]) -> None:
+        """Pass on each message with its author until cancelled, and forward those accepted."""
 
     async def peers(self) -> frozenset[PeerId]:
         """Return the connected subscribers."""
 
     async def disconnect(self, peers: frozenset[PeerId]) -> None:
         """Close the connections to banned peers."""
-
-    def close(self) -> None:
-        """Stop publishing."""
-
-
-class DaemonMesh:
-    """A run's `Mesh` in the libp2p daemon's gossipsub."""
-
-    def __init__(self, daemon: Daemon, run_id: RunId) -> None:
-        self._daemon = daemon
-        self._topic = topic_of(run_id)
-        self._publisher = Publisher()
-
-    async def publish(self, data: bytes) -> None:
-        await self._publisher.publish(self._daemon.control, self._topic, data)
-
-    async def listen(self, on_message: Callable[[PeerId, bytes], Awaitable[None]]) -> None:
-        """Subscribe to the topic, and resubscribe after each daemon restart."""
-        while True:
-            await self._daemon.running()
-            with suppress(Unavailable):
-                async with self._daemon.control.subscribe(self._topic) as messages:
-                    async for message in messages:
-                        await on_message(message.author, message.data)
-            await asyncio.sleep(RETRY_S)
-
-    async def peers(self) -> frozenset[PeerId]:
-        return await self._daemon.control.topic_peers(self._topic)
-
-    async def disconnect(self, peers: frozenset[PeerId]) -> None:
-        with suppress(Unavailable):
-            control = self._daemon.control
-            for peer in peers & await control.connected_peers():
-                _log.warning("disconnecting a peer banned for invalid gossip", peer=peer)
-                await control.disconnect(peer)
-
-    def close(self) -> None:
-        self._publisher.close()
 
 
 class Gossip:
@@ -180,11 +133,11 @@ class Gossip:
         return self._filter.banned(asyncio.get_running_loop().time())
 
     async def peers(self) -> frozenset[PeerId]:
-        """Return the connected peers that subscribe to the run's topic."""
+        """Return the connected peers that subscribe to this one's gossip."""
         return await self._mesh.peers()
 
     async def pass_on(self, data: bytes) -> None:
-        """Broadcast a sealed envelope of any sender; raise Unavailable if the daemon is down."""
+        """Broadcast a sealed envelope of any sender."""
         if len(data) > MAX_ENVELOPE_BYTES:
             raise ValueError(f"{len(data)} bytes, at most {MAX_ENVELOPE_BYTES} may be gossiped")
         await self._mesh.publish(data)
@@ -206,7 +159,6 @@ class Gossip:
     async def __aexit__(self, *_: object) -> None:
         await end_tasks(self._tasks)
         self._tasks.clear()
-        self._mesh.close()
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """Forward a background task's exception, such as a validator bug, to `receive`."""
@@ -218,9 +170,9 @@ class Gossip:
     async def _listen(self) -> None:
         await self._mesh.listen(self._on_message)
 
-    async def _on_message(self, author: PeerId, data: bytes) -> None:
+    async def _on_message(self, author: PeerId, data: bytes) -> bool:
         if author == self._me:
-            return  # the daemon sends us our own messages as well
+            return False
         now = asyncio.get_running_loop().time()
         validation, envelope = self._filter.on_message(author, data, now)
         if envelope is not None:
@@ -229,6 +181,7 @@ class Gossip:
             _log.debug("gossip rejected", author=short_id(author), reason=validation.reason)
             if self.banned:
                 self._has_offenders.set()
+        return envelope is not None
 
     async def _disconnect_banned(self) -> None:
         """Disconnect banned authors, also when they reconnect."""
@@ -245,10 +198,10 @@ class Gossip:
 class GossipFilter:
     """Sans-IO validation, rate limiting and banning for incoming gossip.
 
-    The daemon forwards any message that its author signed, so all checks happen here: size, rate
-    and duplicates first, then the envelope's signature, then the run's validator. An author with
-    too many rejections is banned temporarily. Each member has its own budget and all non-members
-    share one, so Sybil identities gain nothing. `now` is any monotonic time in seconds.
+    Only what passes here is forwarded. Size, rate and duplicates are checked first, then the
+    envelope's signature, then the run's validator. An author with too many rejections is banned
+    temporarily. Each member has its own budget and all non-members share one, so Sybil identities
+    gain nothing. `now` is any monotonic time in seconds.
     """
 
     def __init__(

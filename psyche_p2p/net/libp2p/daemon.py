@@ -2,7 +2,7 @@
 
 The daemon dies with this process (net/libp2p/launch.py). If it dies alone, requests in flight fail
 as their sockets close, and it is restarted with the same key and ports; `running()` waits for that.
-Callers restore other state (subscriptions, records) for each new `generation`. A daemon that hangs
+Callers restore other state (handlers, records) for each new `generation`. A daemon that hangs
 or outgrows its memory limit is killed.
 """
 
@@ -353,12 +353,7 @@ def _command(
         "id": str(folder / _KEY_FILE),
         "hostAddrs": _joined((*listen, *(address.as_quic for address in listen))),
         "announceAddrs": _joined(announced),
-        "pubsub": "1",
-        "pubsubRouter": "gossipsub",
-        "pubsubSign": "1",
-        "pubsubSignStrict": "1",
-        "gossipsubHeartbeatInterval": "1s",
-        "gossipsubHeartbeatInitialDelay": "100ms",
+        "pubsub": "0",
         "dhtServer": str(int(not config.is_private)),
         "dhtClient": str(int(config.is_private)),
         "connManager": "1",

@@ -32,7 +32,7 @@ from psyche_p2p.net.streams.host import Host, PeerStream
 from psyche_p2p.net.streams.own_address import OwnAddress
 from psyche_p2p.net.streams.stream import STREAM_ERRORS, Handler, Stream
 from psyche_p2p.net.tasks import cancel_all, report_bug, spawn
-from psyche_p2p.wire.requests import HubRequest, Introduction, Service
+from psyche_p2p.wire.requests import GOSSIP_PROTOCOL, HubRequest, Introduction, Service
 
 TICK_S = 1.0
 SILENT_TICKS = {True: 7, False: 30}
@@ -113,7 +113,9 @@ class Paths:
         self._services: dict[Service | None, tuple[Handler, CallLimiter]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self.host = Host(daemon)
-        self.hub = hubs.Hub(self.host, self._listed.__contains__)
+        self.hub = hubs.Hub(self.host, self._is_relayed)
+        self.admitted: frozenset[PeerId] | None = None
+        """The participants of an invited run; any stranger can list itself in the DHT."""
         self.own = OwnAddress(self.host, self._is_known, is_seed=not self._seeds)
         self.on_new_path: list[Callable[[PeerId], None]] = []
         """Called when a peer is reached anew, so that earlier failures no longer count."""
@@ -124,7 +126,7 @@ class Paths:
         self.hub.start()
         self.host.handle(hubs.INTRODUCE_PUNCH, self._on_punch, CallLimiter(hubs.PUNCH_LIMITS))
         self.host.handle(hubs.INTRODUCE_SPLICE, self._on_spliced, CallLimiter(_SPLICED_LIMITS))
-        self._spawn(self.host.run([*_SERVICES.values(), *hubs.HUB_PROTOCOLS]))
+        self._spawn(self.host.run([*_SERVICES.values(), *hubs.HUB_PROTOCOLS, GOSSIP_PROTOCOL]))
         self._spawn(self.own.run())
         self._spawn(self._supervise())
         return self
@@ -217,11 +219,15 @@ class Paths:
         addresses = dict.fromkeys((*self._bootstrap, *learned))
         return sorted(addresses, key=lambda address: address.peer not in self.host.connections)
 
+    def is_trusted(self, peer: PeerId) -> bool:
+        """Return True for an established member of the run, and for a bootstrap peer."""
+        return peer in self.host.members or peer in self._seeds
+
+    def _is_relayed(self, peer: PeerId) -> bool:
+        return peer in (self._listed if self.admitted is None else self.admitted)
+
     def _is_known(self, peer: PeerId) -> bool:
         return peer in self._listed or peer in self._seeds
-
-    def _is_trusted(self, peer: PeerId) -> bool:
-        return peer in self.host.members or peer in self._seeds
 
     def _is_hub(self, peer: PeerId) -> bool:
         return peer in self._seeds or (peer in self._listed and self._listed[peer].is_hub)
@@ -240,7 +246,7 @@ class Paths:
 
         def rank(peer: PeerId) -> tuple[float, bool, bool, PeerId]:
             failed_at_s = self._route(peer).failed_as_hub_at_s
-            return failed_at_s, not self._is_trusted(peer), not self._is_hub(peer), peer
+            return failed_at_s, not self.is_trusted(peer), not self._is_hub(peer), peer
 
         known = [peer for peer in self.host.connections if peer != target and self._is_known(peer)]
         return sorted(known, key=rank)[:_ASKED_HUBS]
@@ -300,7 +306,7 @@ class Paths:
         """Dial a caller, if a chosen hub asks. A peer that can be dialed has no need to."""
         introduction = await stream.receive(Introduction)
         stream.abort()
-        is_chosen = self._is_trusted(stream.peer) or stream.peer in self._choose_hubs()
+        is_chosen = self.is_trusted(stream.peer) or stream.peer in self._choose_hubs()
         if is_chosen and not self.own.is_hub:
             peer = introduction.peer
             observed = hubs.require_observable(introduction.address, stream)
@@ -341,7 +347,7 @@ class Paths:
         introduction, caller = await stream.receive(Introduction), None
         if introduction.service not in self._services:
             return
-        if self._is_trusted(stream.peer):
+        if self.is_trusted(stream.peer):
             caller = introduction.peer
             with suppress(PsycheError):  # the hub's own LAN shares the hub's limits
                 observed = hubs.require_observable(introduction.address, stream)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 
-from psyche_p2p.errors import Unavailable
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.gossip.pubsub import Gossip
 from psyche_p2p.net.gossip.statement_pool import StatementPool
@@ -35,8 +34,4 @@ class Outbox:
     async def run(self, gossip: Gossip) -> None:
         """Gossip queued envelopes until cancelled."""
         while True:
-            data = await self._waiting.get()
-            try:
-                await gossip.pass_on(data)
-            except Unavailable as error:
-                _log.debug("not gossiped", cause=str(error))
+            await gossip.pass_on(await self._waiting.get())

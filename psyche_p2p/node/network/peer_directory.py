@@ -85,6 +85,10 @@ class PeerDirectory:
             for peer in wanted:
                 self.notify_moved(peer)
 
+    def participants(self) -> frozenset[PeerId]:
+        """Return the members, and the peers whose joins the log holds."""
+        return frozenset(self._wanted)
+
     def established(self) -> frozenset[PeerId]:
         """Return the participants that are more than guests, which any identity can become."""
         return frozenset(self._wanted) - self._trust.guests

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14libp2p/control.proto\x12\x0epsyche.control\"\xc4\x03\n\x0e\x43ontrolRequest\x12\x31\n\x04type\x18\x01 \x01(\x0e\x32#.psyche.control.ControlRequest.Type\x12/\n\x07\x63onnect\x18\x02 \x01(\x0b\x32\x1e.psyche.control.ConnectRequest\x12\x36\n\x0bstream_open\x18\x03 \x01(\x0b\x32!.psyche.control.StreamOpenRequest\x12<\n\x0estream_handler\x18\x04 \x01(\x0b\x32$.psyche.control.StreamHandlerRequest\x12\x35\n\ndisconnect\x18\x07 \x01(\x0b\x32!.psyche.control.DisconnectRequest\x12-\n\x06pubsub\x18\x08 \x01(\x0b\x32\x1d.psyche.control.PubSubRequest\"r\n\x04Type\x12\x0c\n\x08IDENTIFY\x10\x00\x12\x0b\n\x07\x43ONNECT\x10\x01\x12\x0f\n\x0bSTREAM_OPEN\x10\x02\x12\x12\n\x0eSTREAM_HANDLER\x10\x03\x12\x0e\n\nLIST_PEERS\x10\x05\x12\x0e\n\nDISCONNECT\x10\x07\x12\n\n\x06PUBSUB\x10\x08\"D\n\x0e\x43onnectRequest\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x11\n\taddresses\x18\x02 \x03(\x0c\x12\x11\n\ttimeout_s\x18\x03 \x01(\x03\"G\n\x11StreamOpenRequest\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x11\n\tprotocols\x18\x02 \x03(\t\x12\x11\n\ttimeout_s\x18\x03 \x01(\x03\"O\n\x14StreamHandlerRequest\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0c\x12\x11\n\tprotocols\x18\x02 \x03(\t\x12\x13\n\x0bis_balanced\x18\x03 \x01(\x08\"=\n\nStreamInfo\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\x0c\x12\x10\n\x08protocol\x18\x03 \x01(\t\"!\n\x11\x44isconnectRequest\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\"\x98\x01\n\rPubSubRequest\x12\x30\n\x04type\x18\x01 \x01(\x0e\x32\".psyche.control.PubSubRequest.Type\x12\r\n\x05topic\x18\x02 \x01(\t\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"8\n\x04Type\x12\x14\n\x10LIST_TOPIC_PEERS\x10\x01\x12\x0b\n\x07PUBLISH\x10\x02\x12\r\n\tSUBSCRIBE\x10\x03\"\xc7\x02\n\x0f\x43ontrolResponse\x12\x32\n\x04type\x18\x01 \x01(\x0e\x32$.psyche.control.ControlResponse.Type\x12*\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x1b.psyche.control.ErrorDetail\x12*\n\x06stream\x18\x03 \x01(\x0b\x32\x1a.psyche.control.StreamInfo\x12/\n\x08identify\x18\x04 \x01(\x0b\x32\x1d.psyche.control.PeerAddresses\x12,\n\x05peers\x18\x06 \x03(\x0b\x32\x1d.psyche.control.PeerAddresses\x12.\n\x06pubsub\x18\x07 \x01(\x0b\x32\x1e.psyche.control.PubSubResponse\"\x19\n\x04Type\x12\x06\n\x02OK\x10\x00\x12\t\n\x05\x45RROR\x10\x01\"\x1e\n\x0b\x45rrorDetail\x12\x0f\n\x07message\x18\x01 \x01(\t\"0\n\rPeerAddresses\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x11\n\taddresses\x18\x02 \x03(\x0c\"/\n\x0ePubSubResponse\x12\x0e\n\x06topics\x18\x01 \x03(\t\x12\r\n\x05peers\x18\x02 \x03(\x0c\"L\n\rGossipMessage\x12\x0e\n\x06\x61uthor\x18\x01 \x01(\x0c\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\r\n\x05seqno\x18\x03 \x01(\x0c\x12\x0e\n\x06topics\x18\x04 \x03(\t')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14libp2p/control.proto\x12\x0epsyche.control\"\x89\x03\n\x0e\x43ontrolRequest\x12\x31\n\x04type\x18\x01 \x01(\x0e\x32#.psyche.control.ControlRequest.Type\x12/\n\x07\x63onnect\x18\x02 \x01(\x0b\x32\x1e.psyche.control.ConnectRequest\x12\x36\n\x0bstream_open\x18\x03 \x01(\x0b\x32!.psyche.control.StreamOpenRequest\x12<\n\x0estream_handler\x18\x04 \x01(\x0b\x32$.psyche.control.StreamHandlerRequest\x12\x35\n\ndisconnect\x18\x07 \x01(\x0b\x32!.psyche.control.DisconnectRequest\"f\n\x04Type\x12\x0c\n\x08IDENTIFY\x10\x00\x12\x0b\n\x07\x43ONNECT\x10\x01\x12\x0f\n\x0bSTREAM_OPEN\x10\x02\x12\x12\n\x0eSTREAM_HANDLER\x10\x03\x12\x0e\n\nLIST_PEERS\x10\x05\x12\x0e\n\nDISCONNECT\x10\x07\"D\n\x0e\x43onnectRequest\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x11\n\taddresses\x18\x02 \x03(\x0c\x12\x11\n\ttimeout_s\x18\x03 \x01(\x03\"G\n\x11StreamOpenRequest\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x11\n\tprotocols\x18\x02 \x03(\t\x12\x11\n\ttimeout_s\x18\x03 \x01(\x03\"O\n\x14StreamHandlerRequest\x12\x0f\n\x07\x61\x64\x64ress\x18\x01 \x01(\x0c\x12\x11\n\tprotocols\x18\x02 \x03(\t\x12\x13\n\x0bis_balanced\x18\x03 \x01(\x08\"=\n\nStreamInfo\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\x0c\x12\x10\n\x08protocol\x18\x03 \x01(\t\"!\n\x11\x44isconnectRequest\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\"\x97\x02\n\x0f\x43ontrolResponse\x12\x32\n\x04type\x18\x01 \x01(\x0e\x32$.psyche.control.ControlResponse.Type\x12*\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x1b.psyche.control.ErrorDetail\x12*\n\x06stream\x18\x03 \x01(\x0b\x32\x1a.psyche.control.StreamInfo\x12/\n\x08identify\x18\x04 \x01(\x0b\x32\x1d.psyche.control.PeerAddresses\x12,\n\x05peers\x18\x06 \x03(\x0b\x32\x1d.psyche.control.PeerAddresses\"\x19\n\x04Type\x12\x06\n\x02OK\x10\x00\x12\t\n\x05\x45RROR\x10\x01\"\x1e\n\x0b\x45rrorDetail\x12\x0f\n\x07message\x18\x01 \x01(\t\"0\n\rPeerAddresses\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12\x11\n\taddresses\x18\x02 \x03(\x0c')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -32,33 +32,25 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'libp2p.control_pb2', _globa
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_CONTROLREQUEST']._serialized_start=41
-  _globals['_CONTROLREQUEST']._serialized_end=493
-  _globals['_CONTROLREQUEST_TYPE']._serialized_start=379
-  _globals['_CONTROLREQUEST_TYPE']._serialized_end=493
-  _globals['_CONNECTREQUEST']._serialized_start=495
-  _globals['_CONNECTREQUEST']._serialized_end=563
-  _globals['_STREAMOPENREQUEST']._serialized_start=565
-  _globals['_STREAMOPENREQUEST']._serialized_end=636
-  _globals['_STREAMHANDLERREQUEST']._serialized_start=638
-  _globals['_STREAMHANDLERREQUEST']._serialized_end=717
-  _globals['_STREAMINFO']._serialized_start=719
-  _globals['_STREAMINFO']._serialized_end=780
-  _globals['_DISCONNECTREQUEST']._serialized_start=782
-  _globals['_DISCONNECTREQUEST']._serialized_end=815
-  _globals['_PUBSUBREQUEST']._serialized_start=818
-  _globals['_PUBSUBREQUEST']._serialized_end=970
-  _globals['_PUBSUBREQUEST_TYPE']._serialized_start=914
-  _globals['_PUBSUBREQUEST_TYPE']._serialized_end=970
-  _globals['_CONTROLRESPONSE']._serialized_start=973
-  _globals['_CONTROLRESPONSE']._serialized_end=1300
-  _globals['_CONTROLRESPONSE_TYPE']._serialized_start=1275
-  _globals['_CONTROLRESPONSE_TYPE']._serialized_end=1300
-  _globals['_ERRORDETAIL']._serialized_start=1302
-  _globals['_ERRORDETAIL']._serialized_end=1332
-  _globals['_PEERADDRESSES']._serialized_start=1334
-  _globals['_PEERADDRESSES']._serialized_end=1382
-  _globals['_PUBSUBRESPONSE']._serialized_start=1384
-  _globals['_PUBSUBRESPONSE']._serialized_end=1431
-  _globals['_GOSSIPMESSAGE']._serialized_start=1433
-  _globals['_GOSSIPMESSAGE']._serialized_end=1509
+  _globals['_CONTROLREQUEST']._serialized_end=434
+  _globals['_CONTROLREQUEST_TYPE']._serialized_start=332
+  _globals['_CONTROLREQUEST_TYPE']._serialized_end=434
+  _globals['_CONNECTREQUEST']._serialized_start=436
+  _globals['_CONNECTREQUEST']._serialized_end=504
+  _globals['_STREAMOPENREQUEST']._serialized_start=506
+  _globals['_STREAMOPENREQUEST']._serialized_end=577
+  _globals['_STREAMHANDLERREQUEST']._serialized_start=579
+  _globals['_STREAMHANDLERREQUEST']._serialized_end=658
+  _globals['_STREAMINFO']._serialized_start=660
+  _globals['_STREAMINFO']._serialized_end=721
+  _globals['_DISCONNECTREQUEST']._serialized_start=723
+  _globals['_DISCONNECTREQUEST']._serialized_end=756
+  _globals['_CONTROLRESPONSE']._serialized_start=759
+  _globals['_CONTROLRESPONSE']._serialized_end=1038
+  _globals['_CONTROLRESPONSE_TYPE']._serialized_start=1013
+  _globals['_CONTROLRESPONSE_TYPE']._serialized_end=1038
+  _globals['_ERRORDETAIL']._serialized_start=1040
+  _globals['_ERRORDETAIL']._serialized_end=1070
+  _globals['_PEERADDRESSES']._serialized_start=1072
+  _globals['_PEERADDRESSES']._serialized_end=1120
 # @@protoc_insertion_point(module_scope)

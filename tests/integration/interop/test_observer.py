@@ -1,4 +1,4 @@
-"""Interoperability of gossipsub: the py-libp2p observer verifies what go-libp2p peers publish."""
+"""Interoperability: the py-libp2p observer verifies what go-libp2p peers publish."""
 
 from __future__ import annotations
 
@@ -16,13 +16,10 @@ import pytest
 
 from psyche_p2p import wire
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.ids import BlockHash, Height, PeerId, RunId, View, peer_id_to_bytes
-from psyche_p2p.net.gossip.pubsub import ACCEPTED
+from psyche_p2p.ids import BlockHash, Height, RunId, View
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.wire import encode_frame
-from psyche_p2p.wire.control import decode_response
-from psyche_p2p.wire.framing import read_frame
-from tests.support.net.gossip import SigningGossip
+from tests.support.net.gossip import SigningGossip, gossip_of
 from tests.support.net.real import daemons, kill, until
 
 pytestmark = [
@@ -76,7 +73,7 @@ class Observed:
 async def observed_alice() -> AsyncIterator[Observed]:
     async with (
         daemons("alice") as (alice,),
-        SigningGossip(alice, RUN, lambda _: ACCEPTED) as gossip,
+        gossip_of(alice, RUN) as gossip,
         observer([alice]) as process,
     ):
         observed = Observed(alice, gossip, process, count())
@@ -105,13 +102,14 @@ async def publish_until_seen(
 async def test_observer_verifies_daemon_gossip() -> None:
     async with (
         daemons("alice", "bob") as (alice, bob),
-        SigningGossip(alice, RUN, lambda _: ACCEPTED) as at_alice,
-        SigningGossip(bob, RUN, lambda _: ACCEPTED) as at_bob,
+        gossip_of(alice, RUN) as at_alice,
+        gossip_of(bob, RUN) as at_bob,
         observer([alice]) as process,
     ):
         await publish_until_seen(process, at_alice, range(1000, 1200))
         await publish_until_seen(process, at_bob, range(2000, 2200))  # two hops away
-        await at_bob.pass_on(b"junk")
+        await at_bob.pass_on(b"junk")  # which is not forwarded
+        await at_alice.pass_on(b"junk")
         sent = [
             await publisher.publish(precommit(height))
             for height in range(10)
@@ -133,29 +131,12 @@ async def test_observer_verifies_daemon_gossip() -> None:
         assert json.loads(errors.splitlines()[-1])["refused"] == {"malformed": 1}
 
 
-async def open_stream(
-    daemon: Daemon, peer: PeerId, protocol: str
-) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-    """Open a libp2p stream to a peer, by upgrading a connection to the daemon."""
-    reader, writer = await asyncio.open_unix_connection(str(daemon.control.path))
-    target, protocol_id = encode_frame(peer_id_to_bytes(peer)), encode_frame(protocol.encode())
-    request = b"\x1a" + encode_frame(b"\x0a" + target + b"\x12" + protocol_id)
-    writer.write(encode_frame(b"\x08\x02" + request))  # STREAM_OPEN of p2pd.proto
-    answer = decode_response(await read_frame(reader.readexactly, 1024))
-    assert answer.error is None
-    return reader, writer
-
-
 async def test_observer_survives_garbage_frame() -> None:
     async with observed_alice() as alice:
-        (its_id,) = await alice.daemon.control.connected_peers()
-        for _ in range(3):
-            reader, writer = await open_stream(alice.daemon, its_id, "/meshsub/1.1.0")
-            writer.write(encode_frame(b"\xff" * 20))
-            await writer.drain()
-            assert await reader.read() == b""  # the observer has closed it
-            writer.close()
-        await alice.wait_until_observed()
+        for garbage in (encode_frame(b"\xff" * 20), b"\xff" * 20):
+            for subscriber in alice.gossip.mesh._subscribers.values():
+                subscriber.send(garbage)
+            await alice.wait_until_observed()
         assert alice.process.returncode is None
 
 

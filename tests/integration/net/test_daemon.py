@@ -91,24 +91,13 @@ async def test_pending_requests_fail_when_daemon_dies() -> None:
     async with daemon_of("alice") as daemon, daemon_of("bob") as silent:
         control, generation = daemon.control, daemon.generation
 
-        subscribed = asyncio.Event()
-
-        async def listen() -> None:
-            async with control.subscribe("topic") as messages:
-                subscribed.set()
-                async for _ in messages:
-                    pass
-
         os.kill(_pid(silent), signal.SIGSTOP)
-        waiting = [
-            asyncio.create_task(listen()),
-            asyncio.create_task(control.connect(silent.peer_id, silent.listen)),
-        ]
-        await subscribed.wait()
+        waiting = [asyncio.create_task(control.connect(silent.peer_id, silent.listen))]
+        await control.identify()  # so the earlier request has arrived too
         kill(daemon)
         await daemon.stopped(generation)
         results = await asyncio.gather(*waiting, return_exceptions=True)
-        assert [type(result) for result in results] == [Unavailable, Unavailable]
+        assert [type(result) for result in results] == [Unavailable]
 
 
 def test_daemon_dies_with_its_parent() -> None:

@@ -16,7 +16,7 @@ import pytest
 
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.errors import ConfigError, ResourceError, Unavailable
-from psyche_p2p.ids import RunId, Signature, Tier
+from psyche_p2p.ids import EpochIndex, RunId, Signature, Tier
 from psyche_p2p.net.dht import storage as dht_storage
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.dht.node import MAX_KEYS_PER_CALL, Dht, DHTNode, PeerID, dht_pb2
@@ -27,12 +27,11 @@ from psyche_p2p.net.dht.records import (
     subkey_of,
 )
 from psyche_p2p.net.gossip.carrier import carry_runs
-from psyche_p2p.net.gossip.pubsub import topic_of
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.tasks import cancel_all
-from psyche_p2p.wire import PeerRecord, Role, encode
-from psyche_p2p.wire.control import publish_request
+from psyche_p2p.wire import PeerRecord, Role, Withdraw, encode
+from tests.support.net.gossip import SigningGossip, gossip_of
 from tests.support.net.real import (
     LOOPBACK,
     daemon_of,
@@ -576,7 +575,7 @@ async def test_bootstrap_peer_carries_gossip_between_peers_that_reach_only_it() 
     async with AsyncExitStack() as stack:
         seed = await stack.enter_async_context(daemon_of("seed"))
         at_seed = await stack.enter_async_context(discovery_of(seed))
-        carrying = asyncio.create_task(carry_runs(seed, at_seed))
+        carrying = asyncio.create_task(carry_runs(at_seed))
         stack.push_async_callback(cancel_all, [carrying])
         hidden = partial(DaemonConfig, listen=LOOPBACK, announce=(NOWHERE,), is_private=True)
         alice, bob = [
@@ -586,14 +585,15 @@ async def test_bootstrap_peer_carries_gossip_between_peers_that_reach_only_it() 
         at_alice = await stack.enter_async_context(discovery_of(alice, address_of(seed)))
         await at_alice.announce(RUN, record(()), LIFE_S, "a run")
         await bob.control.connect(seed.peer_id, seed.listen)
-        heard = await stack.enter_async_context(bob.control.subscribe(topic_of(RUN)))
-        hearing = asyncio.ensure_future(anext(heard))
+        speaker = await stack.enter_async_context(SigningGossip(at_alice.paths, RUN))
+        listener = await stack.enter_async_context(gossip_of(bob, RUN))
+        hearing = asyncio.ensure_future(listener.receive())
         stack.push_async_callback(cancel_all, [hearing])
 
         async def is_heard() -> bool:
-            await alice.control.ask(publish_request(topic_of(RUN), b"hello"))
+            await speaker.publish(Withdraw(EpochIndex(0), "hello", time.time_ns() // 1000))
             return hearing.done()
 
         await until(is_heard)
-        assert hearing.result().author == alice.peer_id
+        assert hearing.result().sender == alice.peer_id
         assert not await is_connected(alice, bob)

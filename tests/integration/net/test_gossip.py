@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+from dataclasses import replace
 from itertools import count
 
 import pytest
 
 from psyche_p2p import wire
-from psyche_p2p.errors import Unavailable
+from psyche_p2p.errors import Unavailable, WireError
 from psyche_p2p.ids import BatchInterval, BlobHash, RunId
 from psyche_p2p.net.gossip.pubsub import (
     ACCEPTED,
@@ -20,8 +22,10 @@ from psyche_p2p.net.gossip.pubsub import (
     reject,
 )
 from psyche_p2p.net.libp2p.daemon import Daemon
-from tests.support.net.gossip import SigningGossip
-from tests.support.net.real import daemons, identity_of, kill, until
+from psyche_p2p.net.streams.host import Host
+from psyche_p2p.wire.requests import GOSSIP_PROTOCOL, GossipFrame, Subscription
+from tests.support.net.gossip import SigningGossip, gossip_of
+from tests.support.net.real import daemon_of, daemons, identity_of, kill, until
 
 RUN = RunId(b"r" * 32)
 BATCH, TRAINER, HASH = BatchInterval(0, 1), identity_of("alice").peer_id, BlobHash(bytes(32))
@@ -47,7 +51,7 @@ async def gossips(*names: str) -> AsyncIterator[tuple[list[Daemon], list[Signing
     async with daemons(*names) as started, AsyncExitStack() as stack:
         limits = GossipLimits(max_strikes=3)
         peers = [
-            await stack.enter_async_context(SigningGossip(daemon, RUN, reject_withdrawals, limits))
+            await stack.enter_async_context(gossip_of(daemon, RUN, reject_withdrawals, limits))
             for daemon in started
         ]
         await form_mesh(peers)
@@ -59,7 +63,7 @@ async def _has_peers(gossip: SigningGossip, count: int) -> bool:
 
 
 async def form_mesh(peers: Sequence[SigningGossip]) -> None:
-    """Publish probes until all peers reach each other: gossipsub grafts only at a heartbeat."""
+    """Publish probes until all peers reach each other."""
     probes = count(FIRST_PROBE)
     unlinked = {(sender, listener) for sender in peers for listener in peers} - {
         (peer, peer) for peer in peers
@@ -138,8 +142,7 @@ async def test_gossip_resumes_after_daemon_kill() -> None:
     async with gossips("alice", "bob") as ((alice, bob), (at_alice, at_bob)):
         kill(alice)
         await alice.stopped(0)
-        with pytest.raises(Unavailable):
-            await at_alice.publish(vote(1))
+        await at_alice.publish(vote(1))  # lost
         await alice.running(after_generation=0)
         await alice.control.connect(bob.peer_id, bob.listen)
         await form_mesh([at_alice, at_bob])
@@ -167,8 +170,8 @@ async def test_validator_exception_reaches_the_receiver() -> None:
 
     async with (
         daemons("alice", "bob") as (alice, bob),
-        SigningGossip(alice, RUN, broken) as at_alice,
-        SigningGossip(bob, RUN, accept_all) as at_bob,
+        gossip_of(alice, RUN, broken) as at_alice,
+        gossip_of(bob, RUN, accept_all) as at_bob,
     ):
         await until(lambda: _has_peers(at_bob, 1))
         await until(lambda: _publish_until_broken(at_bob, at_alice))
@@ -179,6 +182,66 @@ async def test_validator_exception_reaches_the_receiver() -> None:
 async def _publish_until_broken(sender: SigningGossip, listener: SigningGossip) -> bool:
     await sender.publish(vote(time.monotonic_ns()))
     return not listener._inbox.empty()
+
+
+async def test_only_valid_messages_are_forwarded_and_only_to_peers_that_lack_them() -> None:
+    async with gossips("alice", "bob", "carol") as ((_, bob, _), peers), daemon_of("dave") as dave:
+        at_alice, at_bob, at_carol = peers
+        await dave.control.connect(bob.peer_id, bob.listen)
+        with closing(await Host(dave).open(bob.peer_id, GOSSIP_PROTOCOL)) as stream:
+            await stream.send(Subscription(RUN, ()))
+            assert await stream.read() == wire.encode_frame(b"")
+            await until(lambda: _knows_that(at_bob, at_carol, hears=at_alice))
+            to_carol = count_frames(at_bob, at_carol)
+            await at_alice.publish(wire.Withdraw(epoch=1, reason="", nonce=1))  # type: ignore[arg-type]
+            sent = await at_alice.publish(vote(1))
+            frame = await stream.receive(GossipFrame)
+            assert (frame.data, to_carol) == (sent.raw, [])
+
+
+def count_frames(sender: SigningGossip, receiver: SigningGossip) -> list[bytes]:
+    """Return a list that receives the frames which one peer sends to another from now on."""
+    subscriber, frames = sender.mesh._subscribers[receiver._me], list[bytes]()
+
+    class Counted(deque[bytes]):
+        def append(self, frame: bytes) -> None:
+            frames.append(frame)
+            super().append(frame)
+
+    subscriber.frames = Counted(subscriber.frames)
+    return frames
+
+
+async def _knows_that(peer: SigningGossip, other: SigningGossip, hears: SigningGossip) -> bool:
+    return hears._me in peer.mesh._subscribers[other._me].heard
+
+
+async def test_neighbour_can_neither_replay_nor_forge_an_authors_frames() -> None:
+    async with gossips("alice", "bob") as (_, (alice, bob)):
+        frames = count_frames(alice, bob)
+        await alice.publish(vote(1))
+        assert await heights(bob, 1) == {1}
+        (raw,) = wire.FrameDecoder(1 << 10).feed(frames[0])
+        frame = wire.decode(GossipFrame, raw)
+        assert bob.mesh._open_frame(raw) is None
+        bob.mesh._seen.clear()
+        assert bob.mesh._open_frame(wire.encode(replace(frame, time_ms=1))) is None
+        with pytest.raises(WireError, match="did not sign"):
+            bob.mesh._open_frame(wire.encode(replace(frame, time_ms=frame.time_ms + 1)))
+
+
+async def test_stranger_finds_no_gossipsub_and_its_flood_is_slowed() -> None:
+    async with gossips("alice", "bob") as ((alice, _), (at_alice, at_bob)), daemon_of("eve") as eve:
+        await eve.control.connect(alice.peer_id, alice.listen)
+        with pytest.raises(Unavailable, match="protocols not supported"):
+            await Host(eve).open(alice.peer_id, "/meshsub/1.1.0")
+        news = wire.encode_frame(wire.encode(Subscription(RUN, ())))
+        with closing(await Host(eve).open(alice.peer_id, GOSSIP_PROTOCOL)) as stream:
+            with pytest.raises(asyncio.TimeoutError):  # 35 MB, which would take an hour
+                await asyncio.wait_for(stream.write(news * 10**6), 1)
+            await at_bob.publish(vote(7))
+            assert await heights(at_alice, 1) == {7}
+        assert alice.generation == 0
 
 
 async def test_closing_ends_every_task() -> None:

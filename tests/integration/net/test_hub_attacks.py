@@ -137,6 +137,10 @@ async def test_hub_serves_only_its_runs_and_dials_no_named_peer() -> None:
         assert not await absent.daemon.control.connected_peers()
         hub.paths.learn(friend.peer, ())
         assert await is_granted(hubs.SPLICE, friend)
+        hub.paths.admitted = frozenset({hub.peer})
+        assert not await is_granted(hubs.SPLICE, friend), (
+            "in an invited run a listing is not enough"
+        )
 
 
 async def test_punch_flood_is_bounded_and_a_member_still_gets_through(

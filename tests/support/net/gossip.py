@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+
 from psyche_p2p.ids import RunId
-from psyche_p2p.net.gossip.pubsub import DaemonMesh, Gossip, GossipLimits, Validator
+from psyche_p2p.net.gossip.mesh import Meshes, StreamMesh
+from psyche_p2p.net.gossip.pubsub import ACCEPTED, Gossip, GossipLimits, Validator
 from psyche_p2p.net.libp2p.daemon import Daemon
+from psyche_p2p.net.streams.paths import Paths
 from psyche_p2p.wire import Envelope, open_envelope, seal
 
 
 class SigningGossip(Gossip):
     def __init__(
-        self, daemon: Daemon, run_id: RunId, validate: Validator, limits: GossipLimits | None = None
+        self,
+        paths: Paths,
+        run_id: RunId,
+        validate: Validator = lambda _: ACCEPTED,
+        limits: GossipLimits | None = None,
     ) -> None:
-        super().__init__(
-            DaemonMesh(daemon, run_id), daemon.peer_id, run_id, validate, limits=limits
-        )
-        self._identity = daemon.config.identity
+        self.paths, self.mesh = paths, StreamMesh(Meshes(paths), run_id)
+        super().__init__(self.mesh, paths.host.daemon.peer_id, run_id, validate, limits=limits)
+        self._identity = paths.host.daemon.config.identity
         self._run_id = run_id
 
     async def publish(self, message: object) -> Envelope:
@@ -23,3 +32,11 @@ class SigningGossip(Gossip):
         envelope = open_envelope(seal(message, self._run_id, self._identity), self._run_id)
         await self.pass_on(envelope.raw)
         return envelope
+
+
+@asynccontextmanager
+async def gossip_of(daemon: Daemon, run_id: RunId, *more: Any) -> AsyncIterator[SigningGossip]:
+    """Gossip through a daemon that has no `Paths` yet."""
+    async with Paths(daemon) as paths, SigningGossip(paths, run_id, *more) as gossip:
+        await paths.host.refresh()
+        yield gossip

@@ -5,16 +5,15 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, Mock, patch
+from unittest.mock import Mock, patch
 
 import pytest
 
 from psyche_p2p.clock import SystemClock
-from psyche_p2p.errors import StorageError, Unavailable
+from psyche_p2p.errors import StorageError
 from psyche_p2p.node import driver
 from psyche_p2p.node.inbox import Dispatcher, Inbox
 from psyche_p2p.node.log_sync import Replay
-from psyche_p2p.node.network.outbox import Outbox
 from psyche_p2p.node.tasks import TaskTree
 from psyche_p2p.node.training.local_model import ModelWorker
 from tests.support.coordinator.world import World, identity, make_config
@@ -71,16 +70,6 @@ def test_gossip_waits_in_bounded_queues() -> None:
     assert (len(inbox.early), dispatcher.inputs.qsize()) == (0, 2048)
     flood(inbox, 5000)
     assert dispatcher.inputs.qsize() == 4096
-
-
-async def test_outbox_outlives_a_daemon_that_is_down() -> None:
-    outbox = Outbox(Mock())
-    gossip = Mock(pass_on=AsyncMock(side_effect=[Unavailable("the daemon is down"), EOFError]))
-    for raw in (b"lost", b"sent"):
-        outbox.send(Mock(raw=raw))
-    with pytest.raises(EOFError):
-        await outbox.run(gossip)
-    gossip.pass_on.assert_awaited_with(b"sent")
 
 
 async def shut_down_with_endless_work(*, is_stopped: bool) -> None:

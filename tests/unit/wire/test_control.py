@@ -18,11 +18,9 @@ from tests.support import strategies as our
 
 
 def test_requests_have_the_daemons_numbers() -> None:
-    """As go-libp2p-daemon's p2pd.proto numbers them: 1 is the type, 8 the pubsub request."""
+    """As go-libp2p-daemon's p2pd.proto numbers them: 1 is the type."""
     assert control.identify_request().hex() == "0800"
     assert control.list_peers_request().hex() == "0805"
-    assert control.publish_request("t", b"x").hex() == "08084208" + "0802" + "120174" + "1a0178"
-    assert control.subscribe_request("t").hex() == "08084205" + "0803" + "120174"
 
 
 @given(our.peers, st.lists(st.binary(max_size=20), max_size=3))
@@ -44,13 +42,8 @@ def test_response_lists_only_ed25519_peers_and_reports_errors() -> None:
     assert control.decode_response(failed.SerializeToString()).error == "no reason given"
 
 
-@pytest.mark.parametrize("decode", [control.decode_response, control.decode_gossip])
+@pytest.mark.parametrize("decode", [control.decode_response, control.decode_stream_info])
 @given(data=st.binary(max_size=100))
 def test_junk_is_a_wire_error_or_an_answer(decode: Callable[[bytes], Any], data: bytes) -> None:
     with suppress(WireError):
         decode(data)
-
-
-def test_gossip_without_an_ed25519_author_is_refused() -> None:
-    with pytest.raises(WireError, match="not a gossip message"):
-        control.decode_gossip(pb.GossipMessage(author=b"Qm", data=b"x").SerializeToString())

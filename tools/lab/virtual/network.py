@@ -56,7 +56,7 @@ class VirtualNetwork:
     def locate(self) -> Location:
         return Location(self.rpc.peer, (ADDRESS,), ADDRESS.port, is_hub=True)
 
-    def prefer(self, members: frozenset[PeerId]) -> None:
+    def prefer(self, members: frozenset[PeerId], admitted: frozenset[PeerId] | None) -> None:
         """Do nothing: connections are not limited."""
 
     def watch_paths(self, on_new_path: Callable[[PeerId], None]) -> None:
@@ -129,7 +129,7 @@ class _Mesh:
                 arrive = partial(other.inbox.put_nowait, (self.peer, sent))
                 other.port.deliver(port.timeline.now_s + delay_s, arrive)
 
-    async def listen(self, on_message: Callable[[PeerId, bytes], Awaitable[None]]) -> None:
+    async def listen(self, on_message: Callable[[PeerId, bytes], Awaitable[bool]]) -> None:
         self.internet.subscribers.append(self)
         try:
             while True:
@@ -141,9 +141,6 @@ class _Mesh:
         return frozenset(other.peer for other in self._list_reachable())
 
     async def disconnect(self, peers: frozenset[PeerId]) -> None:
-        pass
-
-    def close(self) -> None:
         pass
 
     def _list_reachable(self) -> list[_Mesh]:

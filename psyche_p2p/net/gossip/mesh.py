@@ -1,0 +1,284 @@
+"""The mesh that carries a run's gossip, over libp2p streams (docs/reference/protocol.md, "Gossip").
+
+A peer subscribes at each connected peer, and names the peers that it hears directly. An author
+sends a message to all its subscribers. A subscriber forwards it only after validating it, and only
+to those that do not hear the author: a small run thus sends each message once over each link.
+
+The daemon's own gossipsub is off, because any stranger can fill its memory with subscriptions, and
+disconnecting the stranger frees none of it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict, deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from random import Random
+from typing import Any
+
+from psyche_p2p.clock import SYSTEM_ENTROPY, Clock, SystemClock
+from psyche_p2p.errors import Unavailable, WireCode, WireError
+from psyche_p2p.identity import verify
+from psyche_p2p.ids import PeerId, RunId, short_id
+from psyche_p2p.log import get_logger
+from psyche_p2p.net.limits import MIB, CallLimiter, CallLimits
+from psyche_p2p.net.streams.host import PeerStream
+from psyche_p2p.net.streams.paths import Paths
+from psyche_p2p.net.streams.stream import STREAM_ERRORS
+from psyche_p2p.net.tasks import cancel_all, report_bug, spawn
+from psyche_p2p.wire import FrameDecoder, decode, encode, encode_frame, max_encoded_bytes
+from psyche_p2p.wire.requests import GOSSIP_PROTOCOL, GossipFrame, Subscription
+
+OnMessage = Callable[[PeerId, bytes], Awaitable[bool]]
+"""Takes a message and its author, and returns whether the message is valid and new."""
+COPIES = 6
+"""The expected number of neighbours that forward a message to a peer that lacks it."""
+FRESH_MS = 30_000
+"""The age up to which a frame is taken. For so long it is remembered, so none can be replayed."""
+STRANGER_LIMITS = CallLimits(
+    calls_per_s=50.0,
+    burst_s=5.0,
+    concurrent_calls=256,
+    total_calls=1024,
+    bytes_per_s=MIB,
+    total_bytes_per_s=4 * MIB,
+)
+"""What peers other than members and bootstrap peers can make this one read, and as much write."""
+MAX_STRANGERS = 256
+"""Subscriptions at such peers. The oldest makes room, so that a joining peer is always heard."""
+_FRAME_COST_BYTES = 4096  # a small frame costs as much CPU as so many bytes
+_MAX_HEARD, _READ_BYTES = 512, 1 << 14
+_QUEUED_FRAMES, _MAX_SEEN = 1024, 1 << 16
+_TICK_S, _FIRST_RETRY_S, _LAST_RETRY_S = 0.25, 0.5, 8.0
+_CONTEXT = "gossip"
+_log = get_logger(__name__)
+
+
+@dataclass(eq=False, slots=True)
+class _Subscriber:
+    heard: frozenset[PeerId]
+    frames: deque[bytes] = field(default_factory=lambda: deque(maxlen=_QUEUED_FRAMES))
+    """A slow reader loses the oldest, which anti-entropy recovers."""
+    has_frames: asyncio.Event = field(default_factory=asyncio.Event)
+
+    def send(self, frame: bytes) -> None:
+        self.frames.append(frame)
+        self.has_frames.set()
+
+
+@dataclass(slots=True)
+class _Source:
+    """A connected peer, and this peer's subscription at it."""
+
+    task: asyncio.Task[None] | None = None
+    is_accepted: bool = False
+    has_news: asyncio.Event = field(default_factory=asyncio.Event)
+    retry_s: float = _FIRST_RETRY_S
+    retry_at_s: float = 0.0
+
+
+class Meshes:
+    """The meshes of one daemon, by run, and the limits that strangers share among them."""
+
+    def __init__(self, paths: Paths, clock: Clock | None = None) -> None:
+        self.paths = paths
+        self.clock = clock or SystemClock()
+        self.open: dict[RunId, StreamMesh] = {}
+        self.reading, self.writing = CallLimiter(STRANGER_LIMITS), CallLimiter(STRANGER_LIMITS)
+        paths.host.handle(GOSSIP_PROTOCOL, self._on_stream, self.reading)
+
+    async def pace(self, limiter: CallLimiter, stream: PeerStream, size_bytes: int) -> None:
+        """Delay a stranger's stream, and so the stranger, to its share of the limits."""
+        if not self.paths.is_trusted(stream.peer):
+            cost, now_s = max(size_bytes, _FRAME_COST_BYTES), asyncio.get_running_loop().time()
+            await asyncio.sleep(limiter.spend_bytes(stream.source, cost, now_s))
+
+    async def _on_stream(self, stream: PeerStream) -> None:
+        subscription = await stream.receive(Subscription)
+        if (mesh := self.open.get(subscription.run_id)) is not None:
+            await mesh.serve(stream, subscription)
+
+
+class StreamMesh:
+    """One run's `Mesh`. Unless it `is_eager`, it subscribes only at subscribers and seeds."""
+
+    def __init__(
+        self,
+        meshes: Meshes,
+        run_id: RunId,
+        *,
+        is_eager: bool = True,
+        entropy: Random = SYSTEM_ENTROPY,
+    ) -> None:
+        self._meshes = meshes
+        self._host = meshes.paths.host
+        self._run_id = run_id
+        self._is_eager = is_eager
+        self._entropy = entropy
+        self._subscribers: dict[PeerId, _Subscriber] = {}
+        self._sources: dict[PeerId, _Source] = {}
+        self._seen: OrderedDict[bytes, int] = OrderedDict()
+        """The signatures of recent frames, with the time at which they arrived."""
+        self._arrivals = asyncio.Queue[GossipFrame](1)
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def publish(self, data: bytes) -> None:
+        identity, time_ms = self._host.daemon.config.identity, self._meshes.clock.time_ms()
+        signature = identity.sign(_CONTEXT, self._make_signed(time_ms, data))
+        frame = encode_frame(encode(GossipFrame(identity.peer_id, time_ms, data, signature)))
+        for subscriber in self._subscribers.values():
+            subscriber.send(frame)
+
+    async def listen(self, on_message: OnMessage) -> None:
+        self._meshes.open[self._run_id] = self
+        self._spawn(self._keep_subscribed())
+        try:
+            while True:
+                frame = await self._arrivals.get()
+                if await on_message(frame.author, frame.data):
+                    self._forward(frame)
+        finally:
+            del self._meshes.open[self._run_id]
+            await cancel_all(self._tasks)
+
+    async def peers(self) -> frozenset[PeerId]:
+        return frozenset(self._subscribers)
+
+    async def disconnect(self, peers: frozenset[PeerId]) -> None:
+        with suppress(Unavailable):
+            for peer in peers.intersection(await self._host.refresh()):
+                _log.warning("disconnecting a peer banned for invalid gossip", peer=peer)
+                await self._host.daemon.control.disconnect(peer)
+
+    # Serving
+
+    async def serve(self, stream: PeerStream, first: Subscription) -> None:
+        """Send a subscriber its frames, until its stream or this mesh ends."""
+        subscriber = self._subscribers[stream.peer] = _Subscriber(frozenset(first.heard))
+        subscriber.send(encode_frame(b""))  # accepted
+        self._subscribe(stream.peer, is_due=True)
+        halves = [self._spawn(work(stream, subscriber)) for work in (self._write, self._read_news)]
+        try:
+            await asyncio.wait(halves, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            if self._subscribers.get(stream.peer) is subscriber:
+                del self._subscribers[stream.peer]
+            await cancel_all(halves)
+
+    async def _write(self, stream: PeerStream, subscriber: _Subscriber) -> None:
+        with suppress(*STREAM_ERRORS):
+            while await subscriber.has_frames.wait():
+                subscriber.has_frames.clear()
+                while subscriber.frames:
+                    await stream.write(frame := subscriber.frames.popleft())
+                    await self._meshes.pace(self._meshes.writing, stream, len(frame))
+
+    async def _read_news(self, stream: PeerStream, subscriber: _Subscriber) -> None:
+        with suppress(*STREAM_ERRORS):
+            async for raw in self._read_frames(stream, Subscription):
+                subscriber.heard = frozenset(decode(Subscription, raw).heard)
+
+    def _forward(self, frame: GossipFrame) -> None:
+        encoded = b""
+        for peer, subscriber in self._subscribers.items():
+            heard = subscriber.heard
+            is_lacking = peer != frame.author and frame.author not in heard
+            if is_lacking and (
+                len(heard) <= COPIES or self._entropy.randrange(len(heard)) < COPIES
+            ):
+                subscriber.send(encoded := encoded or encode_frame(encode(frame)))
+
+    # Subscribing
+
+    async def _keep_subscribed(self) -> None:
+        while True:
+            connected, is_trusted = self._host.connections, self._meshes.paths.is_trusted
+            for peer, source in list(self._sources.items()):
+                if peer not in connected and (source.task is None or source.task.done()):
+                    del self._sources[peer]
+            wanted = (peer for peer in connected if self._is_eager or is_trusted(peer))
+            for peer in {*wanted, *self._subscribers}:
+                self._subscribe(peer)
+            await asyncio.sleep(_TICK_S)
+
+    def _subscribe(self, peer: PeerId, *, is_due: bool = False) -> None:
+        source = self._sources.setdefault(peer, _Source())
+        is_due = is_due or asyncio.get_running_loop().time() >= source.retry_at_s
+        if is_due and (source.task is None or source.task.done()):
+            source.task = self._spawn(self._hear(peer, source))
+
+    async def _hear(self, peer: PeerId, source: _Source) -> None:
+        try:
+            with closing(await self._host.open(peer, GOSSIP_PROTOCOL)) as stream:
+                telling = self._spawn(self._tell_heard(stream, source))
+                try:
+                    async for raw in self._read_frames(stream, GossipFrame):
+                        if not source.is_accepted:
+                            self._on_accepted(peer, source)
+                        elif (frame := self._open_frame(raw)) is not None:
+                            await self._arrivals.put(frame)
+                finally:
+                    await cancel_all([telling])
+        except STREAM_ERRORS as error:
+            _log.debug("no gossip from a peer", peer=short_id(peer), cause=str(error))
+        finally:
+            source.retry_at_s = asyncio.get_running_loop().time() + source.retry_s
+            source.retry_s = min(2 * source.retry_s, _LAST_RETRY_S)
+            self._set_accepted(source, is_accepted=False)
+
+    def _on_accepted(self, peer: PeerId, source: _Source) -> None:
+        source.retry_s, self._sources[peer] = _FIRST_RETRY_S, self._sources.pop(peer)  # the newest
+        self._set_accepted(source, is_accepted=True)
+        is_trusted = self._meshes.paths.is_trusted
+        strangers = [s for p, s in self._sources.items() if s.is_accepted and not is_trusted(p)]
+        for oldest in strangers[:-MAX_STRANGERS]:
+            assert oldest.task is not None, "it has been accepted"
+            oldest.retry_s = _LAST_RETRY_S
+            oldest.task.cancel()
+
+    def _set_accepted(self, source: _Source, *, is_accepted: bool) -> None:
+        if source.is_accepted != is_accepted:
+            source.is_accepted = is_accepted
+            for other in self._sources.values():
+                other.has_news.set()
+
+    async def _tell_heard(self, stream: PeerStream, source: _Source) -> None:
+        with suppress(*STREAM_ERRORS):
+            while True:
+                source.has_news.clear()
+                heard = [peer for peer, other in self._sources.items() if other.is_accepted]
+                await stream.send(Subscription(self._run_id, tuple(heard[:_MAX_HEARD])))
+                await source.has_news.wait()
+                await asyncio.sleep(_TICK_S * max(1, len(heard) / COPIES))
+
+    def _open_frame(self, raw: bytes) -> GossipFrame | None:
+        """Return a frame that is fresh and new; raise WireError if its author did not sign it."""
+        frame, now_ms = decode(GossipFrame, raw), self._meshes.clock.time_ms()
+        while self._seen and (
+            next(iter(self._seen.values())) < now_ms - 2 * FRESH_MS or len(self._seen) > _MAX_SEEN
+        ):
+            self._seen.popitem(last=False)
+        if abs(now_ms - frame.time_ms) > FRESH_MS or frame.signature in self._seen:
+            return None
+        signed = self._make_signed(frame.time_ms, frame.data)
+        if not verify(frame.author, _CONTEXT, signed, frame.signature):
+            raise WireError(WireCode.BAD_SIGNATURE, "a frame that its author did not sign")
+        self._seen[frame.signature] = now_ms
+        return frame
+
+    def _make_signed(self, time_ms: int, data: bytes) -> bytes:
+        return self._run_id + time_ms.to_bytes(8, "big") + data
+
+    async def _read_frames(self, stream: PeerStream, kind: type) -> AsyncIterator[bytes]:
+        decoder = FrameDecoder(max_encoded_bytes(kind))
+        while data := await stream.read(_READ_BYTES):
+            for frame in decoder.feed(data):
+                await self._meshes.pace(self._meshes.reading, stream, len(frame))
+                yield frame
+
+    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = spawn(self._tasks, work)
+        task.add_done_callback(report_bug)
+        return task
