@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from psyche_p2p.coordinator.blocks import decode_command
 from psyche_p2p.coordinator.membership import eject
-from psyche_p2p.coordinator.state.replicated import State
+from psyche_p2p.coordinator.state.replicated import UNHELD, State
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.events import PeerFaulted
@@ -110,7 +110,8 @@ def _find_round_faults(before: State, after: State, command: CloseRound) -> Iter
             trainer = opened.slots[slot].trainer
             yield PeerFaulted(trainer, f"round {opened.round}: two contributions for one batch")
     for witnessing in command.witnessings:
-        agreed = after.param_roots[: len(witnessing.param_roots)]
-        if witnessing.param_round == after.param_round and witnessing.param_roots != agreed:
+        pairs = zip(witnessing.param_roots, after.param_roots, strict=False)
+        differs = any(agreed not in (theirs, UNHELD) for theirs, agreed in pairs)
+        if witnessing.param_round == after.param_round and differs:
             reached = f"after round {after.param_round} its weights diverged from the run's"
             yield PeerFaulted(opened.committee[witnessing.witness], reached)
