@@ -1,4 +1,4 @@
-"""Python child processes that import nothing from the working directory.
+"""Python child processes that import nothing from the working directory, and their memory limit.
 
 `python -m` and `python -c` search the working directory first, and a user may start a peer in a
 stranger's run directory or dataset. `python -P` prevents that, but needs Python 3.11. So a child
@@ -9,8 +9,10 @@ and PYTHONPATH.
 from __future__ import annotations
 
 import os
+import resource
 import runpy
 import sys
+from pathlib import Path
 
 
 def module_command(module: str) -> tuple[str, ...]:
@@ -27,3 +29,13 @@ def _run_module() -> None:
 
 if __name__ == "__main__":
     _run_module()
+
+
+def limit_memory(further_bytes: int) -> None:
+    """Let the address space grow by `further_bytes`; only Linux enforces such a limit."""
+    if sys.platform == "linux":
+        pages = int(Path("/proc/self/statm").read_text().split()[0])
+        limit = pages * resource.getpagesize() + further_bytes
+        _, hard = resource.getrlimit(resource.RLIMIT_AS)
+        is_capped = hard != resource.RLIM_INFINITY
+        resource.setrlimit(resource.RLIMIT_AS, (min(limit, hard) if is_capped else limit, hard))

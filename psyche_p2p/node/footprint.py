@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from psyche_p2p.config import RunConfig
 from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.load import list_places
+from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
 from psyche_p2p.errors import ConfigError, ModelError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
@@ -24,12 +25,15 @@ from psyche_p2p.model.spec.memory import (
     limit_cpu_micro_batch,
 )
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.model.spec.tokenizer_files import bundled_files
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_update_bytes
 
 _FLOAT_BYTES = 4
 _NODE_BYTES, _UPDATE_COPIES = 200 << 20, 8
 """The node and its libp2p daemon, and the updates that they validate and serve at one time."""
+_FURTHER_COPIES = 3
+"""Of the tokenizer: in a checkpoint that is being written, in the result, and in the best one."""
 _LOCAL_PROVIDERS = ("tokens", "parquet")
 
 
@@ -104,7 +108,8 @@ def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
         base_url=base_url,
         base_from_peers=needs_base and data.serve_to_peers,
         weights_bytes=count_state_bytes(config, options.tier),
-        checkpoint_bytes=config.checkpoint.keep * weights_bytes,
+        checkpoint_bytes=config.checkpoint.keep * weights_bytes
+        + (config.checkpoint.keep + _FURTHER_COPIES) * _sum_sizes(bundled_files(model)),
         memory_bytes=_estimate_memory(config, options, options.tier),
         serves_data=data.serve_to_peers and (data_from_peers or options.share_data),
         serves_base=data.serve_to_peers
@@ -137,6 +142,8 @@ def _estimate_memory(config: RunConfig, options: PeerOptions, tier: Tier) -> int
     is_auto = options.base_precision == "auto"
     precision = BasePrecision.FLOAT32 if is_auto else BasePrecision(options.base_precision)
     need = estimate_peer_bytes(config, tier, precision, options.micro_batch)
+    if tokenizer_bytes := _sum_sizes(config.model.pretrained.files):
+        need += count_sandbox_bytes(tokenizer_bytes)
     return min(need, options.max_memory_bytes or need)
 
 

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 import torch
 
-from psyche_p2p.data.prepare.encoders import parse_tokenizer
+from psyche_p2p.data.prepare.tokenizer_sandbox import encode_safely
 from psyche_p2p.errors import DataError
 from psyche_p2p.model.nn.inference import evaluate
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE
@@ -34,13 +36,18 @@ def measure_general_loss(state: TrainingState) -> float:
     config, files = state.config, state.read_tokenizer_files()
     if not config.model.pretrained.config or TOKENIZER_FILE not in files:
         return 0.0
-    try:
-        ids = parse_tokenizer(files[TOKENIZER_FILE], TOKENIZER_FILE).encode(_GENERAL_TEXT).ids
-    except DataError:
-        return 0.0
+    ids = _encode_general_text(files[TOKENIZER_FILE])
     if len(ids) < 2 or max(ids) >= config.model.vocab_size:
         return 0.0
     length = config.data.sequence_length  # memory is planned for it
     rows = (ids[start : start + length + 1] for start in range(0, len(ids) - 1, length))
     batches = (torch.tensor([row], device=state.device) for row in rows)
     return evaluate(state.model, batches, state.precision, (state.model.held_tier,))[0].loss
+
+
+@lru_cache(maxsize=1)
+def _encode_general_text(tokenizer: bytes) -> list[int]:
+    try:
+        return encode_safely(tokenizer, _GENERAL_TEXT)[: len(_GENERAL_TEXT)]
+    except DataError:
+        return []

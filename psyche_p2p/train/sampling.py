@@ -9,7 +9,7 @@ from contextlib import suppress
 import numpy as np
 import torch
 
-from psyche_p2p.data.prepare.encoders import parse_tokenizer
+from psyche_p2p.data.prepare.tokenizer_sandbox import decode_safely
 from psyche_p2p.data.samples import Samples, without_prediction
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
@@ -42,6 +42,7 @@ def generate_sample(state: TrainingState, limit_s: float) -> Generated:
     """Continue a prompt from the run's data with the working weights, for about `limit_s` at most.
 
     Raises:
+        DataError: The run's tokenizer fails.
         ModelError: The model has no text, is compiled or offloaded, or lacks the memory.
     """
     is_custom = state.config.model.architecture == "custom"
@@ -55,15 +56,14 @@ def generate_sample(state: TrainingState, limit_s: float) -> Generated:
 
 def _generate_sample(state: TrainingState, limit_s: float) -> Generated:
     files = state.read_tokenizer_files()
-    decode: Callable[[list[int]], str]
+    tokenizer = None
     if state.config.data.provider == "builtin":
-        prompt, count, decode = list(BUILTIN_PROMPT.encode()), _NEW_BYTES, _decode_bytes
+        prompt, count = list(BUILTIN_PROMPT.encode()), _NEW_BYTES
     elif TOKENIZER_FILE in files:
         prompt, count = choose_prompt(state.samples.heldout_samples(0, 1)[0]), _NEW_TOKENS
-        decode = parse_tokenizer(files[TOKENIZER_FILE], TOKENIZER_FILE).decode
+        tokenizer = files[TOKENIZER_FILE]
     elif is_byte_level(state.config.model):
         prompt, count = choose_prompt(state.samples.heldout_samples(0, 1)[0]), _NEW_BYTES
-        decode = _decode_bytes
     else:
         raise ModelError("no text sample: the model has no tokenizer", _CURE)
     tokens: list[int] = []
@@ -82,9 +82,9 @@ def _generate_sample(state: TrainingState, limit_s: float) -> Generated:
     precision = Precision.FLOAT32 if is_float32 else state.precision
     with suppress(_OutOfTime), torch.no_grad(), precision.autocast(state.device):
         generate(state.model, prompt, _SAMPLING, count, read_eos_tokens(files), on_token)
-    start = decode(prompt)  # decoded together, because a token's text depends on the one before
-    text = decode(prompt + tokens)[len(start) :]
-    return Generated(start[-_MAX_CHARACTERS:], text[:_MAX_CHARACTERS])
+    both = (prompt, prompt + tokens)  # decoded together: a token's text depends on the one before
+    start, whole = decode_safely(tokenizer, both) if tokenizer else map(_decode_bytes, both)
+    return Generated(start[-_MAX_CHARACTERS:], whole[len(start) :][:_MAX_CHARACTERS])
 
 
 def continue_bytes(model: Transformer, prompt: str) -> str:

@@ -19,10 +19,9 @@ import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import cache
-from pathlib import Path
 from typing import Any
 
-from psyche_p2p.child import module_command
+from psyche_p2p.child import limit_memory, module_command
 
 _CPU_S = 2.0
 _MEMORY_BYTES = 64 << 20
@@ -107,7 +106,7 @@ def _serve() -> None:
     for line in sys.stdin.buffer:
         request = json.loads(line)
         extra = _GROWTH * len(json.dumps(request["messages"]))
-        _limit_memory(_MEMORY_BYTES + extra)
+        limit_memory(_MEMORY_BYTES + extra)
         signal.setitimer(signal.ITIMER_PROF, _CPU_S)  # unhandled, so it ends a loop in C as well
         try:
             (text,), _ = render(
@@ -124,16 +123,6 @@ def _serve() -> None:
         resource.setrlimit(resource.RLIMIT_AS, unlimited)
         sys.stdout.write(json.dumps(reply) + "\n")
         sys.stdout.flush()
-
-
-def _limit_memory(further_bytes: int) -> None:
-    """Let the address space grow by `further_bytes`; only Linux enforces such a limit."""
-    if sys.platform == "linux":
-        pages = int(Path("/proc/self/statm").read_text().split()[0])
-        limit = pages * resource.getpagesize() + further_bytes
-        _, hard = resource.getrlimit(resource.RLIMIT_AS)
-        is_capped = hard != resource.RLIM_INFINITY
-        resource.setrlimit(resource.RLIMIT_AS, (min(limit, hard) if is_capped else limit, hard))
 
 
 if __name__ == "__main__":

@@ -195,8 +195,10 @@ class LogMethods:
 class DescribeMethods:
     """Describe, DataFiles and Schema: the first calls of a joining peer."""
 
-    def __init__(self, described: DescriptionSource | None) -> None:
+    def __init__(self, described: DescriptionSource | None, *, takes_orders: bool = False) -> None:
+        """Only a member's call `takes_orders` for a snapshot, which costs the trainer's time."""
         self._described = described
+        self._takes_orders = takes_orders
         self._last: RunDescription | None = None
         self._encoded = b""
 
@@ -205,7 +207,8 @@ class DescribeMethods:
         if query.tier is not None and query.tier > MAX_TIER:
             raise _out_of_range(f"tier {query.tier}, at most {MAX_TIER} is possible")
         described = self._require_in(query.run_id)
-        await _send_in_pieces(call, self._encode(described.describe(query.tier)))
+        wanted = query.tier if self._takes_orders else None
+        await _send_in_pieces(call, self._encode(described.describe(wanted)))
 
     async def data_files(self, call: Call, request: bytes) -> None:
         described = self._require_in(decode(DescribeRequest, request).run_id)
@@ -293,7 +296,7 @@ def member_service(
             "Fetch": wrapper.stream(blobs.fetch),
             "Excerpt": wrapper.stream(blobs.excerpt),
             "Log": wrapper.stream(LogMethods(log).blocks),
-            "Describe": wrapper.stream(DescribeMethods(described).describe),
+            "Describe": wrapper.stream(DescribeMethods(described, takes_orders=True).describe),
             "Compare": wrapper.unary(anti_entropy.compare),
             "Pull": wrapper.stream(anti_entropy.pull),
             "Push": wrapper.intake(anti_entropy.push),
