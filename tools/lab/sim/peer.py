@@ -53,6 +53,7 @@ from psyche_p2p.member.inputs import (
     BlocksReceived,
     HeightReported,
     Input,
+    LeaveRequested,
     MessageReceived,
     ParametersChanged,
     ParametersMissing,
@@ -76,6 +77,7 @@ from psyche_p2p.wire import (
 from psyche_p2p.wire.messages import Ticket
 
 PULL_MS = 1000
+_LEAVE_ATTEMPTS, _LEAVE_MS = 4, 500
 LOAD_MS = 200
 RECOUNT_MS = 1000
 APPLY_MS = 10
@@ -159,6 +161,7 @@ class SimPeer:
         self.is_online = False
         self._member: Member | None = None
         self.effects_until_crash: int | None = None
+        self._asleep_until_ms = 0
         self.incarnation = 0
         self._received_ms: dict[bytes, int] = {}
         """Last arrival time of each envelope at this height."""
@@ -188,7 +191,7 @@ class SimPeer:
         """Start from the disk. After a disk loss, the member may not vote at once."""
         world, disk = self.world, self.disk
         self.is_online, self.incarnation = True, self.incarnation + 1
-        self._received_ms = {}
+        self._received_ms, self._asleep_until_ms = {}, 0
         self.effects_until_crash = self._timer_ms = self._corrupt_from = None
         self._busy_until_ms = self._applied_ms = self._audited_ms = self.now_ms
         self._data.restart()
@@ -216,6 +219,21 @@ class SimPeer:
         """Crash, losing everything that is not on the disk."""
         self.is_online = False
         self.incarnation += 1
+
+    def leave(self) -> None:
+        """Ask to leave as after Ctrl-C, repeat that for a while, and stop."""
+        for attempt in range(_LEAVE_ATTEMPTS):
+            self.later(attempt * _LEAVE_MS, self.handle, LeaveRequested("told to stop"))
+        self.later(_LEAVE_ATTEMPTS * _LEAVE_MS, self.stop)
+
+    def sleep(self, until_ms: int) -> None:
+        """Go offline, and put off everything that becomes due until then."""
+        if self.is_online:
+            self.is_online, self._asleep_until_ms = False, until_ms
+            self.world.loop.call_at(until_ms, self._wake, self.incarnation)
+
+    def _wake(self, incarnation: int) -> None:
+        self.is_online = self.is_online or incarnation == self.incarnation
 
     def corrupt(self) -> None:
         """Corrupt the weights in memory; the next round's root reveals it."""
@@ -310,7 +328,7 @@ class SimPeer:
                 self.pull_from(self.world.index_of(peer))
             case SetTimer(time_ms):
                 self._timer_ms = time_ms
-                self.world.loop.call_at(time_ms, self._fire, self.incarnation, time_ms)
+                self.world.loop.call_at(time_ms, self._while_alive(self._fire), time_ms)
             case Report() | Stop():
                 self.world.on_report_or_stop(self, effect)
 
@@ -331,8 +349,8 @@ class SimPeer:
         self.disk.store(step)
         self.world.on_appended(self, step)
 
-    def _fire(self, incarnation: int, time_ms: int) -> None:
-        if incarnation == self.incarnation and time_ms == self._timer_ms:
+    def _fire(self, time_ms: int) -> None:
+        if time_ms == self._timer_ms:
             self._timer_ms = None
             self.handle(TimerFired())
 
@@ -528,6 +546,8 @@ class SimPeer:
         def run(*arguments: Any) -> None:
             if self.is_online and self.incarnation == incarnation:
                 call(*arguments)
+            elif self.incarnation == incarnation and self.now_ms <= self._asleep_until_ms:
+                self.world.loop.call_at(self._asleep_until_ms + 1, run, *arguments)
 
         return run
 

@@ -39,6 +39,10 @@ class FaultKind(Enum):
 
     CRASH = "crash"
     """A peer stops between two effects and restarts with its disk."""
+    WITHDRAW = "withdraw"
+    """A peer asks to leave, stops two seconds later, and starts again."""
+    SLEEP = "sleep"
+    """A peer neither hears nor acts, and then goes on with what it had in memory."""
     LOSE_DISK = "lose-disk"
     """A peer crashes and restarts with an empty disk."""
     CORRUPT = "corrupt"
@@ -189,6 +193,7 @@ _ABSTAINING_SHARE = 0.15
 _UNEQUAL_SHARE = 0.25
 _OWNED_SHARE = 0.25
 _MULOCO_SHARE = 0.3
+_ABSENT_SHARE = 0.5
 _SPEEDS = (200, 600, 1000, 4000)
 _RARE = 0.2
 _ROUND_MS = 600
@@ -225,8 +230,9 @@ def random_schedule(
     audited = _with_audits(stating, random.Random(f"audits {seed}"))
     owned = _with_orders(audited, random.Random(f"orders {seed}"))
     unequal = _with_speeds(owned, random.Random(f"speeds {seed}"))
+    absent = _with_absences(unequal, random.Random(f"absences {seed}"))
     is_local = random.Random(f"optimizer {seed}").random() < _MULOCO_SHARE
-    return replace(unequal, optimizer="muloco" if is_local else "adamw")
+    return replace(absent, optimizer="muloco" if is_local else "adamw")
 
 
 def conviction_schedule(seed: int, rounds: int = 4) -> Schedule:
@@ -317,6 +323,19 @@ def _with_orders(schedule: Schedule, rng: random.Random) -> Schedule:
     times_ms = accumulate(rng.randint(1, 1500) for _ in kinds)
     orders = tuple(zip(times_ms, kinds, strict=True))
     return replace(schedule, orders=orders, vesting_epochs=rng.randint(0, 1))
+
+
+def _with_absences(schedule: Schedule, rng: random.Random) -> Schedule:
+    """In half of the runs, let honest peers withdraw, sleep and vanish, for up to a minute."""
+    honest = [index for index in range(schedule.peers) if index not in schedule.byzantine_indices]
+    if not honest or rng.random() >= _ABSENT_SHARE:
+        return schedule
+    kinds = rng.choices((FaultKind.WITHDRAW, FaultKind.SLEEP, FaultKind.CRASH), k=rng.randint(1, 3))
+    absences = (
+        Fault(kind, rng.randint(0, 4000), rng.choice((500, 3000, 60_000)), (rng.choice(honest),))
+        for kind in kinds
+    )
+    return replace(schedule, faults=(*schedule.faults, *absences))
 
 
 def _with_speeds(schedule: Schedule, rng: random.Random) -> Schedule:

@@ -25,7 +25,7 @@ from psyche_p2p.wire.records import ClosedRound
 
 ShardEffect: TypeAlias = FetchPiece | ReduceShard | FetchSum | CheckSums
 _INDEX_BYTES_PER_SHARD = 40
-_CRASHES = (FaultKind.CRASH, FaultKind.LOSE_DISK)
+_CRASHES = (FaultKind.CRASH, FaultKind.WITHDRAW, FaultKind.SLEEP, FaultKind.LOSE_DISK)
 
 
 @dataclass

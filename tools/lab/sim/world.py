@@ -258,26 +258,32 @@ class World:
         ends_ms = fault.at_ms + fault.duration_ms
         touched = fault.peers or tuple(range(self.peer_count))
         self.trace.add_span(fault.at_ms, ends_ms, touched, fault.kind.value)
-        match fault.kind:
-            case FaultKind.PARTITION:
-                self.network.split((fault.peers,))
-            case FaultKind.STORM:
-                self.network.loss = max(STORM_LOSS, self.network.loss)
-            case FaultKind.CRASH | FaultKind.LOSE_DISK:
-                for index in fault.peers:
-                    self.peers[index].effects_until_crash = fault.after_effects
-            case FaultKind.CORRUPT:
-                for index in fault.peers:
-                    self.peers[index].corrupt()
-            case FaultKind.LOSE_SNAPSHOTS:
-                for index in fault.peers:
-                    self.peers[index].disk.snapshots.clear()
+        if fault.kind is FaultKind.PARTITION:
+            self.network.split((fault.peers,))
+        elif fault.kind is FaultKind.STORM:
+            self.network.loss = max(STORM_LOSS, self.network.loss)
+        else:
+            for index in fault.peers:
+                self._strike_peer(self.peers[index], fault)
         self.loop.call_at(ends_ms, self._end, fault)
+
+    def _strike_peer(self, peer: SimPeer, fault: Fault) -> None:
+        match fault.kind:
+            case FaultKind.CRASH | FaultKind.LOSE_DISK:
+                peer.effects_until_crash = fault.after_effects
+            case FaultKind.WITHDRAW:
+                peer.leave()
+            case FaultKind.SLEEP:
+                peer.sleep(fault.at_ms + fault.duration_ms)
+            case FaultKind.CORRUPT:
+                peer.corrupt()
+            case FaultKind.LOSE_SNAPSHOTS:
+                peer.disk.snapshots.clear()
 
     def _end(self, fault: Fault) -> None:
         if fault.kind in (FaultKind.PARTITION, FaultKind.STORM):
             self.network.heal()
-        if fault.kind not in (FaultKind.CRASH, FaultKind.LOSE_DISK):
+        if fault.kind not in (FaultKind.CRASH, FaultKind.WITHDRAW, FaultKind.LOSE_DISK):
             return
         for index in fault.peers:
             peer = self.peers[index]
