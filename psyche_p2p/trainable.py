@@ -36,7 +36,7 @@ from psyche_p2p.model.nn.custom import (
     require_same_buffers,
 )
 from psyche_p2p.node.options import CHECKPOINT_FOLDER
-from psyche_p2p.node.storage.run_directory import make_run_folder, write_run_file
+from psyche_p2p.node.run_directory import make_run_folder, write_run_file
 from psyche_p2p.runs.create import pin_initial_weights
 from psyche_p2p.train.__main__ import run_trainer
 

@@ -28,6 +28,7 @@ from psyche_p2p.errors import ConfigError, ExitCode, PsycheError
 from psyche_p2p.events import Event, Restarted, Stopped
 from psyche_p2p.ids import Helper
 from psyche_p2p.log import activity, get_logger
+from psyche_p2p.node.following import read_following, unfollow, write_following
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.network.invite_code import (
     SCHEME,
@@ -40,9 +41,8 @@ from psyche_p2p.node.options import (
     PeerOptions,
     find_host_name,
 )
+from psyche_p2p.node.run_directory import add_files_beside
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.storage.run_directory import add_files_beside
-from psyche_p2p.node.succession.following import read_following, unfollow, write_following
 from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.dashboard import Dashboard
 from psyche_p2p.observe.event_log import EventLog, follow_events
@@ -346,7 +346,7 @@ def run_peer(
         )
         stack.close()
         if trained is not None:
-            from psyche_p2p.cli.run.result import conclude  # imports the network, as `Peer` does
+            from psyche_p2p.cli.result import conclude  # imports the network, as `Peer` does
 
             conclude(trained, options.event_log, trained.result_dir, merges=options.merges)
     if failure is not None:
@@ -376,7 +376,7 @@ async def _live(
         from psyche_p2p.node.peer import Peer  # imported late: it takes a second to load
 
     def keep(trained: TrainedModel) -> None:
-        from psyche_p2p.cli.run.result import keep_result
+        from psyche_p2p.cli.result import keep_result
 
         keep_result(trained, options.event_log)
 

@@ -23,6 +23,7 @@ from psyche_p2p.ids import PeerId, RunId
 from psyche_p2p.net.network import Network
 from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.consent import Prompt, count_pending_bytes, list_terms, obtain_consent
+from psyche_p2p.node.following import Following, read_following, write_following
 from psyche_p2p.node.founding import (
     BEGIN_ANEW,
     find_owner_key,
@@ -49,7 +50,6 @@ from psyche_p2p.node.reporting import run_event
 from psyche_p2p.node.storage.capacity import limit_to_disk
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.storage.records import write_record
-from psyche_p2p.node.succession.following import Following, read_following, write_following
 from psyche_p2p.node.succession.search import (
     Superseded,
     inherit_downloads,

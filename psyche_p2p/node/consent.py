@@ -12,12 +12,12 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.errors import ConfigError, LocalError, StorageError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.log import get_logger
+from psyche_p2p.node.following import Following, read_following
 from psyche_p2p.node.footprint import Footprint, compute_footprint
 from psyche_p2p.node.founding import is_announced, locate_owner_key
 from psyche_p2p.node.options import Limits, PeerOptions
 from psyche_p2p.node.reporting import name_model
 from psyche_p2p.node.storage.home import Home, RunFolder
-from psyche_p2p.node.succession.following import Following, read_following
 from psyche_p2p.text import round_off
 
 Prompt: TypeAlias = Callable[[str], Coroutine[Any, Any, str]]

@@ -24,6 +24,13 @@ from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.node.connect import LocalPeer, LocalRun, connect
 from psyche_p2p.node.consent import Prompt, confirm, is_agreed
 from psyche_p2p.node.driver import Driver, restore_member
+from psyche_p2p.node.following import (
+    Following,
+    LimitReached,
+    read_following,
+    watch_hours,
+    write_following,
+)
 from psyche_p2p.node.founding import get_number, is_successor
 from psyche_p2p.node.host import Host
 from psyche_p2p.node.inbox import Dispatcher
@@ -32,13 +39,6 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.services import RunServices, open_run
 from psyche_p2p.node.storage.capacity import count_spare_bytes, wait_for_room, watch_disk
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.succession.following import (
-    Following,
-    LimitReached,
-    read_following,
-    watch_hours,
-    write_following,
-)
 from psyche_p2p.node.succession.search import (
     Superseded,
     choose_options,

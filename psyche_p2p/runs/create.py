@@ -51,13 +51,13 @@ from psyche_p2p.model.spec.tokenizer_files import (
 )
 from psyche_p2p.model.spec.tokenizer_settings import sanitize_settings
 from psyche_p2p.node.options import BASE_FOLDER, CHECKPOINT_FOLDER, TOKENS_FOLDER
-from psyche_p2p.node.storage.capacity import estimate_update_bytes
-from psyche_p2p.node.storage.run_directory import (
+from psyche_p2p.node.run_directory import (
     link_beside,
     make_run_folder,
     require_free_name,
     write_run_file,
 )
+from psyche_p2p.node.storage.capacity import estimate_update_bytes
 from psyche_p2p.runs.defaults import (
     LORA_OPTIMIZER,
     OPTIMIZER_KEY,

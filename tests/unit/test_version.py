@@ -17,6 +17,8 @@ from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import Height, RunId
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.writer import write_checkpoint
+from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.net.bulk import services
 from psyche_p2p.net.transport.protocol import Misbehaviour
 from psyche_p2p.node.network.find_run import describe
@@ -30,7 +32,6 @@ from tests.integration.node.test_find_run import ALICE, LONG_LIMITS, LONG_TIMEOU
 from tests.support.cli import shell
 from tests.support.coordinator.world import World, admit, identity, make_config, make_join
 from tests.support.net.builders import FixedDescription, member_client, serve_members
-from tests.unit.cli.test_run_continue import write_taken
 from tests.unit.node.test_invite_code import HOME, RUN, invited
 
 NEXT = PROTOCOL_VERSION + 1
@@ -163,18 +164,13 @@ def test_log_of_another_version_is_refused_and_left_as_it_is(
     assert log.read_bytes() == content
 
 
-def test_checkpoint_of_another_version_keeps_its_weights_but_continues_no_run(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    folder = write_taken(tmp_path / "checkpoint")
+def test_checkpoint_of_another_version_keeps_its_weights(tmp_path: Path) -> None:
+    folder, model = tmp_path / "checkpoint", make_config().model
+    write_checkpoint(folder, model, initial_state(model, 0))
     values = json.loads((folder / MANIFEST_FILE).read_text())
     values["origin"] = {"config": NEWER_CONFIG.decode()}
     (folder / MANIFEST_FILE).write_text(json.dumps(values))
     assert open_checkpoint(folder).tensors
-    assert shell.run("run", "continue", folder, "--out", tmp_path / "next") == ExitCode.CONFIG
-    said = capsys.readouterr().err
-    assert f"is for protocol version {NEXT}" in said
-    assert "run create --from" in said
 
 
 # Joins

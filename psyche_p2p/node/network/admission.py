@@ -24,12 +24,12 @@ from psyche_p2p.log import activity, get_logger
 from psyche_p2p.net.ask import Answers, ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.transport.protocol import Busy, NotTrusted, UnknownRun
+from psyche_p2p.node.following import read_following
 from psyche_p2p.node.network.invite_code import invite_by_name, open_voucher
 from psyche_p2p.node.network.knock import Doorman, Knocker
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.storage.home import OWNER_KEY, Home
 from psyche_p2p.node.storage.records import read_record
-from psyche_p2p.node.succession.following import read_following
 from psyche_p2p.wire.messages import Denial, SignedInvitation, Ticket
 from psyche_p2p.wire.requests import AdmissionReply, AdmissionRequest, JoinerPass
 

@@ -203,7 +203,8 @@ class Doorman:
             with suppress(asyncio.TimeoutError):
                 if prompt is not None:
                     asking = finish_unless(self._has_code, prompt(f"{who}. Its code, or Enter: "))
-                    await self._use_typed(await asyncio.wait_for(asking, _PROMPT_S) or "")
+                    typed = await asyncio.wait_for(asking, _PROMPT_S)
+                    await self._use_typed(typed or "")
             with suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._has_code.wait(), pause_s)
             is_heeded = self._has_code.is_set()

@@ -1,1 +1,1 @@
-"""What outlives a run: its successor, and the machines that follow its owner."""
+"""What comes after a run: making its successor, and finding the owner's later runs."""

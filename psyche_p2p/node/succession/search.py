@@ -20,6 +20,7 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.network import Network
 from psyche_p2p.net.transport.auth import MemberTrust
+from psyche_p2p.node.following import Following
 from psyche_p2p.node.founding import get_number, is_successor
 from psyche_p2p.node.host import Host
 from psyche_p2p.node.network.find_run import STRAGGLER_S, describe
@@ -28,7 +29,6 @@ from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.options import PeerOptions, read_options
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.home import Home, RunFolder
-from psyche_p2p.node.succession.following import Following
 
 Wanted = Callable[[RunConfig], bool]
 _LOOK_S, _VISIT_S = 5.0, 60.0

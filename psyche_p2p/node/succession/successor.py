@@ -39,16 +39,16 @@ from psyche_p2p.node.options import (
     PeerOptions,
     read_options,
 )
-from psyche_p2p.node.stalls import list_whole_holders, name_peers
-from psyche_p2p.node.storage.block_log import copied_log
-from psyche_p2p.node.storage.capacity import choose_store_bytes
-from psyche_p2p.node.storage.home import OWNER_KEY, Home, RunFolder
-from psyche_p2p.node.storage.run_directory import (
+from psyche_p2p.node.run_directory import (
     add_files_beside,
     link_beside,
     make_run_folder,
     write_run_file,
 )
+from psyche_p2p.node.stalls import list_whole_holders, name_peers
+from psyche_p2p.node.storage.block_log import copied_log
+from psyche_p2p.node.storage.capacity import choose_store_bytes
+from psyche_p2p.node.storage.home import OWNER_KEY, Home, RunFolder
 from psyche_p2p.node.sync.catch_up import replay_own
 from psyche_p2p.node.sync.light_client import require_owner
 from psyche_p2p.node.sync.stopped_run import apply_receipts

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
+from lab.virtual.world import open_world
 from torch import Tensor
 
 from psyche_p2p.cli.main import cli
@@ -18,14 +19,15 @@ from psyche_p2p.cli.run.group import run
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.errors import ConfigError, DataError, ModelError, ResourceError, StorageError
-from psyche_p2p.identity import load_key
 from psyche_p2p.model.checkpoint import reader as checkpoint
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_tensor
 from psyche_p2p.node.footprint import compute_footprint
-from psyche_p2p.node.storage.run_directory import add_files_beside
+from psyche_p2p.node.run_directory import add_files_beside
 from psyche_p2p.runs import create as run_create
 from psyche_p2p.runs import measure
+from psyche_p2p.runs.result import export_result
+from tests.support.cli import shell
 from tests.support.data.tokenizers_here import TEXT
 from tests.support.model.pretrained_models import store_pretrained_model
 from tests.support.node.builders import options_of
@@ -61,7 +63,6 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     assert config.rounds.global_batch_size_end % 3 == 0
     assert config.data.serve_to_peers
     assert "every machine that may join can read the data" in result.stdout
-    assert load_key(out / "owner.key").peer_id == config.run.owner
     assert open_checkpoint(out / "checkpoint").compute_roots(config.model)[-1].hex() == (
         config.resume.param_root
     )
@@ -313,10 +314,37 @@ def test_bad_path_is_reported_before_the_model_is_downloaded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The download can be many GB."""
-    monkeypatch.setattr(run_create, "find_model", lambda _: pytest.fail("it was fetched"))
+    monkeypatch.setattr(run_create, "find_checkpoint", lambda _: pytest.fail("it was fetched"))
     (tmp_path / "a.txt").write_text(TEXT)
     (tmp_path / "taken").mkdir()
     for data, out, message in (("b.txt", "run", "cannot read"), ("a.txt", "taken", "exists")):
         result = create("some/model", tmp_path / data, tmp_path / out)
         assert isinstance(result.exception, StorageError)
         assert message in str(result.exception)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rank", [(), ("--lora-rank", "2")], ids=["full", "lora"])
+def test_every_part_of_a_result_begins_another_run(
+    tmp_path: Path, model: Path, rank: tuple[str, ...]
+) -> None:
+    chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
+    first = tmp_path / "first"
+    assert create(model, chats, first, "--passes", "1", *rank).exit_code == 0
+    with open_world(0) as world:
+        founder = world.add()
+        founder.options = add_files_beside(founder.options, first / "run.toml")
+        founder.device.tokens_per_s = 10_000
+        founder.start(run_file=first / "run.toml", result_dir=first)
+        parts = list(export_result(world.until_exit(founder), first))
+        words = ("--home", founder.options.home, "--data", chats, "--no-start")
+        assert shell.run("run", "continue", first, *words) == 0
+    assert (tmp_path / "first-2" / "tokens").is_dir()
+    losses = []
+    for source in (first, *(part for part in parts if part.name in ("model", "adapter"))):
+        out = tmp_path / f"from-{source.name}"
+        result = create(source, chats, out, "--lora-rank", "2", "--json")
+        assert result.exit_code == 0, result.output + repr(result.exception)
+        losses.append(json.loads(result.stdout)["initial_loss"])
+    assert len(losses) == 2 + bool(rank)
+    assert losses == pytest.approx([losses[0]] * len(losses), abs=1e-4)

@@ -122,9 +122,7 @@ def test_finished_run_points_to_run_continue(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     finished = StoppedRun.create(tmp_path, Phase.FINISHED, 6)
-    last = Home(finished.home).locate_run(run_id(CONFIG)).checkpoints / "round-00000006"
-    last.mkdir(parents=True)
-    command = f"psyche-peer run continue {last} --tokens {9 * ROUND}"
+    command = f"psyche-peer run continue --home {finished.home} --tokens {3 * ROUND}"
     assert finished.call("amend", "--tokens", 9 * ROUND) == ExitCode.REJECTED
     assert command in capsys.readouterr().err
     with pytest.raises(ConfigError, match=command):

@@ -17,7 +17,7 @@ from lab.virtual.world import World, open_world
 from psyche_p2p import events
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.node.storage.run_directory import add_files_beside
+from psyche_p2p.node.run_directory import add_files_beside
 from tests.support.cli import shell
 
 run = partial(shell.run, "run", "continue")

@@ -105,7 +105,7 @@ def test_missing_owner_key_error_names_its_location(
 ) -> None:
     """The hint must not suggest generating a new key, which the run would reject."""
     assert run("pause", "--key", str(tmp_path / "owner.key")) == ExitCode.IDENTITY
-    assert "that run create wrote beside run.toml" in capsys.readouterr().err
+    assert "owner.key in the home of the run's founder" in capsys.readouterr().err
 
 
 def test_run_discovery_uses_the_local_peer_or_the_lan(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
+from random import Random
 
 import pytest
 from click.testing import CliRunner, Result
@@ -14,6 +15,8 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ModelError, StorageError
 from psyche_p2p.identity import load_key
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.node.founding import found_run
+from psyche_p2p.node.storage.home import Home
 from tests.support.paths import ROOT
 
 NANO = str(ROOT / "configs" / "nano.toml")
@@ -47,10 +50,7 @@ def test_no_checkpoint_gives_the_same_param_root(tmp_path: Path) -> None:
     )
     assert light["param_root"] == whole["param_root"]
     first, second = (load_run_config(Path(made["run_file"])) for made in (light, whole))
-    assert first.run.owner != second.run.owner
-    assert first.model_dump(exclude={"run": {"owner"}}) == second.model_dump(
-        exclude={"run": {"owner"}}
-    )
+    assert first == second
     assert not (tmp_path / "b" / "checkpoint").exists()
 
 
@@ -103,7 +103,9 @@ def test_run_has_an_owner_and_is_by_invitation_unless_it_asks_to_be_open(
     )
     config = load_run_config(tmp_path / "run" / "run.toml")
     assert (config.members.open, config.members.init_min_members) == (is_open, trainers)
-    assert load_key(tmp_path / "run" / "owner.key").peer_id == config.run.owner
+    founded = found_run(config, None, Home(tmp_path), Random(0), 0)
+    assert load_key(tmp_path / "owner.key").peer_id == founded.run.owner
+    assert not list((tmp_path / "run").glob("*.key")), "the directory can be copied"
 
 
 @pytest.mark.slow

@@ -19,6 +19,7 @@ from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.gossip.statement_pool import StatementPool
+from psyche_p2p.net.sync.parameters import ParameterOffers
 from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.net.transport.protocol import Busy, NotAdmitted, NotHeld
 from psyche_p2p.node.network import admission
@@ -102,6 +103,16 @@ async def test_uninvited_key_gets_neither_data_nor_parameters(tmp_path: Path, wh
         with pytest.raises(NotAdmitted):
             await anext(client.fetch(host, PARAMETERS.blob_hash, [0]))
         assert (await client.describe(host, RUN)).config, "the run's description is public"
+
+
+async def test_strangers_description_orders_no_snapshot(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders: list[Tier] = []
+    monkeypatch.setattr(ParameterOffers, "note_wanted", orders.append)
+    async with hosting(tmp_path) as host, joiner_client() as client:
+        assert (await client.describe(host, RUN, Tier(0))).config
+    assert not orders
 
 
 def make_inviter(folder: Path) -> Inviter:

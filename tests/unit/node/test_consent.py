@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
 from psyche_p2p.errors import ConfigError, ModelError, StorageError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.memory import estimate_bytes
@@ -186,3 +187,14 @@ def test_memory_shown_is_the_trainers_and_the_nodes(options: PeerOptions) -> Non
     shown = compute_footprint(config, options).memory_bytes
     assert 1 < shown / estimate_bytes(config, Tier(0), micro_batch=1) < 1.25
     assert compute_footprint(config, replace(options, max_memory_bytes=10**9)).memory_bytes == 10**9
+
+
+def test_footprint_counts_the_tokenizer_in_every_checkpoint(options: PeerOptions) -> None:
+    plain, large = make_config(), {"files": (f"tokenizer.json {10**8} {'0' * 64}",)}
+    pretrained = plain.model.pretrained.model_copy(update=large)
+    config = plain.model_copy(
+        update={"model": plain.model.model_copy(update={"pretrained": pretrained})}
+    )
+    without, footprint = (compute_footprint(run, options) for run in (plain, config))
+    assert footprint.disk_bytes - without.disk_bytes > config.checkpoint.keep * 10**8
+    assert footprint.memory_bytes - without.memory_bytes == count_sandbox_bytes(10**8)

@@ -128,7 +128,7 @@ def test_peer_that_cannot_found_is_told_why(
 @pytest.mark.parametrize("is_open", [False, True])
 def test_founder_of_an_owned_run_needs_the_owners_key(is_open: bool) -> None:
     rules = rules_of(make_config(run={"owner": OTHER}, members={"open": is_open}))
-    with pytest.raises(Rejected, match=r"put owner\.key beside the run file"):
+    with pytest.raises(Rejected, match=r"put its owner\.key into the home"):
         require_may_found(rules, ME, None, 0)
 
 

@@ -73,7 +73,7 @@ def test_typed_code_admits_its_machine_and_proves_the_owner(tmp_path: Path) -> N
 def test_machine_in_the_middle_is_not_admitted(
     tmp_path: Path, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It hears the friend first, and knocks under the friend's name. The owner types in good faith."""
+    """It hears the friend first, and knocks under its name. The owner types in good faith."""
     door, friend, thief = Door.open(tmp_path), make_knocker(FRIEND), make_knocker(THIEF, 2)
     door.type(friend.code)
     if how != "its own knock":  # it has searched for a knock with the friend's tag

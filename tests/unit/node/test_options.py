@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -69,7 +70,7 @@ def test_trainer_keeps_its_options_whole(tmp_path: Path) -> None:
 def test_command_line_and_python_have_the_same_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     monkeypatch.delenv("PSYCHE_UPNP", raising=False)
-    assert parse("") == PeerOptions()
+    assert parse("") == PeerOptions(name=socket.gethostname().partition(".")[0])
     assert PeerOptions().event_log == Path.home() / ".psyche-p2p" / "events.jsonl"
 
 
@@ -81,8 +82,9 @@ def test_flags_and_variables_become_values_in_the_units_of_their_fields(
     monkeypatch.setenv("PSYCHE_TRAINER_COMMAND", "python 'my model.py'")
     assert parse(
         "--yes --no-lan --listen 10.0.0.1:7 --store-gb 0.5 --max-memory 2 --keep-blocks 0 "
-        "--max-sync-upload-mbit 16 --allow-host A --allow-host b:1 --offload on"
+        "--name pc --max-sync-upload-mbit 16 --allow-host A --allow-host b:1 --offload on"
     ) == PeerOptions(
+        name="pc",
         assume_yes=True,
         advertises_on_lan=False,
         listen=Listen("10.0.0.1", 7),

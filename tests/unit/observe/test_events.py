@@ -78,7 +78,7 @@ def test_event_names_are_stable() -> None:
         "idle", "invited", "join_refused", "member", "members", "metrics", "paths",
         "peer_fault", "phase", "received", "reduced", "restarted", "resynced",
         "rewound", "root_agreed",
-        "round_closed", "round_resized", "run_found", "sampled", "started", "stopped",
+        "round_closed", "round_resized", "run_found", "sampled", "stalled", "started", "stopped",
         "traffic", "trained", "weights_download_progress",
     ]  # fmt: skip
 

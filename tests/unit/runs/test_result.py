@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from psyche_p2p.cli.run.result import conclude
+from psyche_p2p.cli.result import conclude
 from psyche_p2p.config import LoRAConfig
 from psyche_p2p.errors import AuditFailed, ExitCode, StorageError
 from psyche_p2p.events import Evaluated
@@ -95,7 +95,7 @@ def test_adapter_is_merged_for_ollama(
     conclude(adapted, tmp_path / "events", out)
     printed = capsys.readouterr().out
     assert f"ollama create {name} -f {out}/Modelfile && ollama run {name}" in printed
-    assert f"run continue {out}/adapter --tokens" in printed
+    assert f"run continue {out} --home" in printed
     assert (out / "Modelfile").read_text() == "FROM ./model\n"
     merged = load_checkpoint(find_checkpoint(str(out)).folder).model
     torch.testing.assert_close(merged(TOKENS), load_merged(adapted.newest)(TOKENS))
