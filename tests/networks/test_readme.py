@@ -55,7 +55,8 @@ def test_two_machines_on_a_lan_fine_tune_through_a_ctrl_c(tmp_path: Path) -> Non
         founder = enter(first.doing(read_command("start"), owner.device))
         wait_for_line(first, founder, INVITED)
         joiner = enter(second.doing(read_command("join"), guest.device))
-        assert "on this LAN asks to join" in owner.say_yes()
+        code = wait_for_line(second, joiner, r"owner types (\S+)")
+        assert "asks to join" in owner.answer("Its code, or Enter: ", code)
         assert "Join this run?" in guest.say_yes()
         peers = [enter(closing(watch(*numbered))) for numbered in enumerate((first, second))]
         expect_progress(peers)

@@ -7,6 +7,7 @@ from functools import partial
 from itertools import pairwise
 
 import pytest
+from lab.virtual.homes import play_home
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import (
     ADAMW,
@@ -16,7 +17,7 @@ from lab.virtual.scenes import (
     read_commands,
     start_run,
 )
-from lab.virtual.world import World
+from lab.virtual.world import World, open_world
 
 from psyche_p2p import events
 from psyche_p2p.errors import (
@@ -251,3 +252,18 @@ def _require_consecutive_rounds(machine: Machine) -> None:
             case events.Applied(param_round=rounds):
                 assert last in (None, rounds - 1)
                 last = rounds
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("home", range(6))
+def test_random_home_finishes_with_each_sample_trained_once(world: World, home: int) -> None:
+    """`tools/bench home random` plays a thousand."""
+    world.rng.seed(f"{world.seed} {home}")
+    play_home(world)
+
+
+@pytest.mark.slow
+def test_holder_that_restores_a_lost_tier_is_not_taken_for_diverged() -> None:
+    with open_world(33) as world:
+        play_home(world)
+        assert any(not int(e.roots[1], 16) for e in world.machines[1].seen(events.RootAgreed))

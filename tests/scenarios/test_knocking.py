@@ -11,9 +11,9 @@ from lab.virtual.world import World
 
 from psyche_p2p import events
 from psyche_p2p.errors import Rejected
+from psyche_p2p.node.following import read_following
 from psyche_p2p.node.network.knock import admit, parse_knock_code
 from psyche_p2p.node.storage.issued import Issued
-from psyche_p2p.node.succession.following import read_following
 from psyche_p2p.node.sync.light_client import require_begun
 
 
@@ -45,7 +45,7 @@ def mistype(code: str) -> str:
 
 def test_owner_types_the_code_at_its_prompt_or_in_a_command(world: World) -> None:
     founder = world.add()
-    founder.operator = lambda _: read_code(trainer)
+    founder.operator = lambda _: read_code(world.machines[1])
     world.start_run(tiny_run())
     trainer = knock(world, founder)
     world.until_training(founder, trainer)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -16,6 +17,7 @@ from lab.virtual.scenes import (
 from lab.virtual.world import World
 
 from psyche_p2p import events
+from psyche_p2p.coordinator.state.invitations import make_ticket
 from psyche_p2p.data.load import load_samples, pin_data
 from psyche_p2p.errors import (
     ConfigError,
@@ -25,6 +27,9 @@ from psyche_p2p.errors import (
     Unavailable,
 )
 from psyche_p2p.ids import RunId
+from psyche_p2p.net.transport.protocol import Busy, NotTrusted
+from psyche_p2p.node.network import bulk_endpoint
+from psyche_p2p.node.network.admission import Gatekeeper, make_pass
 from psyche_p2p.node.network.invite_code import (
     make_voucher,
     open_voucher,
@@ -63,6 +68,36 @@ def test_bad_invitations_are_refused_and_nothing_is_written(world: World) -> Non
     with pytest.raises(Rejected, match="is for another run"):
         world.until_exit(joiner)
     assert not (joiner.options.home / "runs").exists()
+
+
+def test_joining_peer_serves_nothing_before_it_knows_the_revocations(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    start_run(world, [0])
+    leaked = world.invite().voucher
+    assert leaked is not None
+    signed, key = open_voucher(world.code.run_id, leaked)
+    world.until_round(0)
+    world.visit(lambda client: revoke_invitation(client, world.owner, signed, world.timeline, 60))
+    gates: list[Gatekeeper] = []
+
+    def make_gate(*arguments: Any) -> Gatekeeper:
+        gates.append(Gatekeeper(*arguments))
+        return gates[-1]
+
+    monkeypatch.setattr(bulk_endpoint, "Gatekeeper", make_gate)
+    joiner, thief, refusals = world.join(world.add()), world.add().identity, set()
+    shown = make_pass(thief, world.code.run_id, make_ticket(signed, key, thief.peer_id), joiner.id)
+
+    def try_the_gate() -> object:
+        for gate in gates:
+            with pytest.raises((Busy, NotTrusted)) as refusal:
+                gate.require_invited(shown)
+            refusals.add(refusal.type)
+        return joiner.seen(events.Trained)
+
+    world.until(try_the_gate)
+    assert refusals == {Busy, NotTrusted}
 
 
 def test_printed_code_admits_one_machine_and_its_secret_is_in_no_event(world: World) -> None:

@@ -88,11 +88,15 @@ class Terminal:
 
     def say_yes(self) -> str:
         """Wait for the next question, agree, and return its text."""
+        return self.answer("[y/N]", "y")
+
+    def answer(self, end: str, line: str) -> str:
+        """Wait for a question that has this end, type a line, and return the question."""
         text = ""
-        while "[y/N]" not in text:
+        while end not in text:
             assert select.select([self._ours], [], [], TIMEOUT_S)[0], f"no question after {text!r}"
             text += os.read(self._ours, 4096).decode()
-        os.write(self._ours, b"y\n")
+        os.write(self._ours, f"{line}\n".encode())
         return text
 
     def close(self) -> None:

@@ -18,6 +18,7 @@ BENCHMARKS = {
     "endurance": "Resource leaks of a peer over thousands of rounds.",
     "fleet": "32 real peers, or three with 100M parameters: roots, loss and traffic.",
     "generate": "Speed of generation against transformers, and the longest silence of a command.",
+    "home": "Recovery of a few machines from sleep, kills, full disks and floods.",
     "join": "Download speed of 800 MB of weights and momentum for a joining peer.",
     "unequal": "Round time against the ideal, with a slow machine beside fast ones.",
     "sybils": "Held-out loss increase from 100 Sybil identities in an open run.",
@@ -48,6 +49,7 @@ _MODULES = {
     "speed": "training.speed",
     "speedup": "speedup.speedup",
     "synergy": "training.synergy",
+    "home": "home.home",
     "join": "transfer.join",
     "restart": "transfer.restart",
 }

@@ -109,6 +109,10 @@ class Machine:
         wanted = values.items()
         return [e for e in self._events[kind] if all(getattr(e, k) == v for k, v in wanted)]
 
+    def forget_history(self) -> None:
+        self._events.clear()
+        self.log.clear()
+
     def has_logged(self, text: str) -> bool:
         return any(text in line for line in self.log)
 

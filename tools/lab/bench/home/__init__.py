@@ -1,0 +1,1 @@
+"""How a run of a few machines fares when they sleep, die, fill up and are flooded."""

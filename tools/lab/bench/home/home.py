@@ -1,0 +1,52 @@
+"""`tools/bench home`: the command."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import click
+
+from lab.bench.figures import Figure, print_figures, seed_option
+from lab.bench.report import check_option
+from psyche_p2p.errors import ExitCode
+
+
+@click.command(epilog="Example: tools/bench home random --quick --check")
+@click.argument("part", type=click.Choice(("random", "day", "recovery", "flood")))
+@click.option("--quick", is_flag=True, help="A smaller size, of five minutes at most.")
+@click.option("--homes", type=click.IntRange(1), help="With random.  [default: 1,000; 50 if quick]")
+@seed_option
+@click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON.")
+@check_option
+def bench(
+    part: str, quick: bool, homes: int | None, seed: int, as_json: bool, check: bool
+) -> ExitCode:
+    """Measure how a run survives a home.
+
+    \b
+    random    homes of two to five virtual peers with random faults, from --seed on
+    day       memory and disk of five virtual peers over a day with hourly faults
+    recovery  seconds that two real peers need after SIGSTOP, SIGKILL and a full disk
+    flood     the pace of two real peers while a stranger floods the founder
+    """
+
+    def measure(folder: Path) -> Iterator[Figure]:
+        if part in ("recovery", "flood"):
+            from lab.bench.home.real import measure_floods, measure_recovery
+
+            is_flood = part == "flood"
+            return (
+                measure_floods(folder, 30 if quick else 90)
+                if is_flood
+                else measure_recovery(folder)
+            )
+        from lab.bench.home.virtual import play_day, play_homes
+
+        if part == "day":
+            return play_day(seed, 6 if quick else 24)
+        return play_homes(seed, homes or (50 if quick else 1000))
+
+    with TemporaryDirectory() as temporary:
+        return print_figures(part, measure(Path(temporary)), as_json, check)
