@@ -14,7 +14,7 @@ from psyche_p2p.files import storage_error, write_atomically
 
 _NAME = "psyche-peer"
 _FINAL = (ExitCode.USAGE, ExitCode.CONFIG, ExitCode.IDENTITY)
-"""The exit codes that another start cannot mend."""
+"""The exit codes that another start would only repeat."""
 _KEPT_VARIABLES = (
     "HF_ENDPOINT",
     "HF_HOME",

@@ -208,7 +208,7 @@ class RunHistory:
         self.run: RunFound | None = None
         self.phase = ""
         self.stall: Stalled | None = None
-        """What the run waits for, if anything."""
+        """The cause of the run's stall, if it has one."""
         self.members: dict[PeerId, Member] = {}
         self.points: dict[PeerId, int] = {}
         """All peers with points, including former members but not ejected ones."""

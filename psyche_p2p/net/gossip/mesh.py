@@ -45,7 +45,7 @@ STRANGER_LIMITS = CallLimits(
     bytes_per_s=MIB,
     total_bytes_per_s=4 * MIB,
 )
-"""What peers other than members and bootstrap peers can make this one read, and as much write."""
+"""The reads, and as many writes, that peers other than members and bootstrap peers can cause."""
 MAX_STRANGERS = 256
 """Subscriptions at such peers. The oldest makes room, so that a joining peer is always heard."""
 _FRAME_COST_BYTES = 4096  # a small frame costs as much CPU as so many bytes

@@ -1,1 +1,1 @@
-"""What comes after a run: making its successor, and finding the owner's later runs."""
+"""Succession: making a run's successor, and finding the owner's later runs."""

@@ -58,7 +58,7 @@ class Machine:
         self.operator: Callable[[str], str | None] | None = None
         """Answers a prompt, or leaves it open with None. Without one there is no terminal."""
         self.results: list[TrainedModel] = []
-        """What a follower has kept of the runs that it has finished."""
+        """The results of the runs that a follower has finished."""
         self.process: asyncio.Task[Any] | None = None
         """The main task of the current process; None while the machine is off."""
         self._internet = internet
