@@ -28,7 +28,7 @@ from psyche_p2p.config import DataConfig
 from psyche_p2p.data.manifest import BlockHasher, Manifest, ManifestEntry, digest_of_blocks
 from psyche_p2p.data.samples import PADDING, Samples, SlotSamples, without_prediction
 from psyche_p2p.data.tokens import Progress, find_files, require_in_vocabulary
-from psyche_p2p.errors import DataError, require_library
+from psyche_p2p.errors import DataError
 from psyche_p2p.files import map_file, storage_error
 
 SUFFIXES = (".parquet",)
@@ -103,9 +103,10 @@ def open_parquet_files(
 def read_rows(mapped: memoryview, name: str) -> Iterator[Row]:
     """Yield the rows from the same mapped bytes that were hashed."""
     with parquet_errors(name):
-        pyarrow = require_library("pyarrow", "data", "parquet")
-        parquet = require_library("pyarrow.parquet", "data", "parquet")
-        with parquet.ParquetFile(pyarrow.BufferReader(pyarrow.py_buffer(mapped))) as file:
+        import pyarrow as pa
+        from pyarrow import parquet
+
+        with parquet.ParquetFile(pa.BufferReader(pa.py_buffer(mapped))) as file:
             inputs, others = _choose_columns(file.schema_arrow, name)
             for batch in file.iter_batches(_ROWS_AT_ONCE, columns=[inputs, *others]):
                 lists = {column: list(_lists(batch.column(column), name)) for column in others}
@@ -117,7 +118,8 @@ def read_rows(mapped: memoryview, name: str) -> Iterator[Row]:
 def describe_parquet(path: Path) -> dict[str, Any]:
     """Summarize a parquet file for display; only its footer is read."""
     with parquet_errors(path.name):
-        parquet = require_library("pyarrow.parquet", "data", "parquet")
+        from pyarrow import parquet
+
         with parquet.ParquetFile(path) as file:
             columns = {column.name: str(column.type) for column in file.schema_arrow}
             return {
@@ -131,10 +133,11 @@ def describe_parquet(path: Path) -> dict[str, Any]:
 @contextmanager
 def parquet_errors(name: str) -> Iterator[None]:
     """Translate pyarrow's errors into a DataError that names the file."""
-    pyarrow = require_library("pyarrow", "data", "parquet")
+    import pyarrow as pa
+
     try:
         yield
-    except (pyarrow.ArrowException, ValueError, OSError) as error:
+    except (pa.ArrowException, ValueError, OSError) as error:
         reason = (str(error).splitlines() or [type(error).__name__])[0][:120]
         cause = f"{name} cannot be read as parquet: {reason}"
         raise DataError(cause, "copy or write it again") from error
@@ -281,7 +284,8 @@ def _choose_columns(schema: Any, name: str) -> tuple[str, list[str]]:
         listed = ", ".join(f"{column} ({kind})" for column, kind in columns.items())
         cure = "it must have a column inputs of token ids; tokenize text with data prepare"
         raise DataError(f"{name} has no column inputs, but {listed}"[:300], cure)
-    types = require_library("pyarrow.types", "data", "parquet")
+    from pyarrow import types
+
     for column in (inputs, *others):
         kind = columns[column]
         lists = (types.is_list, types.is_large_list, types.is_fixed_size_list)
@@ -293,7 +297,8 @@ def _choose_columns(schema: Any, name: str) -> tuple[str, list[str]]:
 
 def _lists(column: Any, name: str) -> Iterator[Numbers]:
     """Yield the rows of a list column as int64 arrays."""
-    compute = require_library("pyarrow.compute", "data", "parquet")
+    from pyarrow import compute
+
     values = column.flatten()
     if column.null_count or values.null_count:
         raise DataError(f"{name} has null values", "remove those rows")

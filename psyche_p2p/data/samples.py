@@ -162,21 +162,6 @@ class TokenSamples(SlotSamples):
         return np.where(tokens < READ_ONLY, tokens, without_prediction(tokens - READ_ONLY))
 
 
-class NumberedSamples(SlotSamples):
-    """Samples of a user-defined `Trainable`, represented by their indices.
-
-    Each index appears twice, to have the shape of a one-token sample and its target.
-    """
-
-    def __init__(self, count: int, config: DataConfig) -> None:
-        manifest = Manifest(f"{count} samples of a program's own", ())
-        cause = f"{count} samples are too few"
-        super().__init__(manifest, count, config, DataError(cause, "raise sample_count"))
-
-    def _gather(self, slots: Sequence[int]) -> Samples:
-        return np.repeat(np.array(slots, dtype=np.int64)[:, None], 2, axis=1)
-
-
 @dataclass(frozen=True, slots=True)
 class Part:
     """One weighted corpus of a data mixture."""

@@ -4,7 +4,7 @@ A file is `.bin` (raw integers) or `.npy`, little-endian. Files are concatenated
 of their names, which is the same on every file system; the manifest hashes names, sizes and
 contents. A file is opened once and the mapped bytes are the ones that were hashed, so replacing the
 path later changes nothing. In 4-byte tokens the highest bit is the loss mask: it marks a token that
-is not predicted, such as one of a chat's prompt.
+is not predicted, such as one of a chat's prompt. Of such a token, the next bit begins a document.
 
 `psyche-peer data prepare` writes a directory with
 
@@ -45,6 +45,7 @@ from psyche_p2p.data.manifest import (
 from psyche_p2p.errors import DataError
 from psyche_p2p.files import open_regular_file, storage_error, write_atomically
 from psyche_p2p.hashing import DIGEST_BYTES
+from psyche_p2p.model.spec.packing import BEGINS
 from psyche_p2p.text import is_printable
 
 Tokens = npt.NDArray[np.integer]
@@ -52,6 +53,8 @@ Progress = Callable[[int], None]
 """A progress callback; it receives the number of newly verified bytes."""
 Skipped = dict[str, tuple[int, str]]
 """Skipped rows by reason: their count, and the location of the first."""
+CUT = "cut"
+"""The reason of rows that have only lost their end."""
 BIN_TYPES: dict[int, np.dtype[np.integer]] = {2: np.dtype("<u2"), 4: np.dtype("<u4")}
 READ_ONLY = 1 << 31
 """The loss-mask bit of a 4-byte token: set if the token is an input but not a target."""
@@ -173,7 +176,7 @@ def _require_no_halves(tokens: JoinedTokens, vocab_size: int) -> None:
     Those can all be in the vocabulary, but every second one is then a token's small upper half.
     """
     halves, most = tokens[:_PROBED_TOKENS], (vocab_size - 1) >> 16
-    lower, upper = halves[::2], halves[1::2] & (READ_ONLY >> 16) - 1
+    lower, upper = halves[::2], halves[1::2] & (BEGINS >> 16) - 1
     if len(upper) and int(upper.max()) <= most < int(lower.max()):
         raise DataError(
             "the run's tokens have 2 bytes, and those in its files seem to have 4",
@@ -182,8 +185,10 @@ def _require_no_halves(tokens: JoinedTokens, vocab_size: int) -> None:
 
 
 def ids_of(tokens: Tokens) -> Tokens:
-    """Return a file's token ids without the loss-mask bit."""
-    return tokens & (READ_ONLY - 1) if tokens.dtype == BIN_TYPES[4] else tokens
+    """Return a file's token ids without their marks."""
+    if tokens.dtype != BIN_TYPES[4]:
+        return tokens
+    return np.where(tokens < READ_ONLY, tokens, tokens & (BEGINS - 1))
 
 
 def encoding_of(token_bytes: int) -> str:
@@ -208,9 +213,12 @@ class DatasetInfo:
 
 
 def describe_skipped(skipped: Skipped) -> Iterator[str]:
-    """Yield one line for each reason why rows were skipped."""
+    """Yield one line for each reason why rows were skipped or cut."""
     for reason, (count, first) in skipped.items():
-        yield f"skipped {count} rows {reason}, the first is {first}"
+        what = f"skipped {count} rows {reason}"
+        if reason == CUT:
+            what = f"cut the ends of {count} rows that are longer than a sample"
+        yield f"{what}, the first is {first}"
 
 
 def write_corpus(folder: Path, manifest: Manifest, info: DatasetInfo) -> None:

@@ -1,12 +1,11 @@
 """Resumable reading of text, JSON, CSV, parquet, PDF and Word files in pieces.
 
 A piece ends at a line break where possible. Its boundaries depend only on the input, not on when
-reading was interrupted, so the same files always give the same pieces and tokens. A chat is one
-piece, rendered later by the model's chat template. Question-and-answer records under the common
-keys are chats too.
+reading was interrupted, so the same files always give the same pieces and tokens. A chat or a
+preference pair (`records.py`) is one piece, rendered later by the model's chat template.
 
-Files may be compressed, and may be local or at any `fsspec` URL: `hf://datasets/OWNER/NAME` is a
-dataset on the Hugging Face hub. Only a command's arguments lead here, never a run's configuration.
+Files may be compressed, and may be local, at any `fsspec` URL, or those of a dataset on the Hugging
+Face hub (`splits.py`). Only a command's arguments lead here, never a run's configuration.
 """
 
 from __future__ import annotations
@@ -14,15 +13,13 @@ from __future__ import annotations
 import io
 import json
 import lzma
-import re
 import zlib
 from codecs import BOM_UTF8
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cache
 from gzip import BadGzipFile
-from itertools import islice
 from pathlib import Path, PurePosixPath
 from typing import Any, BinaryIO, NamedTuple
 from zipfile import BadZipFile
@@ -42,6 +39,20 @@ from psyche_p2p.data.prepare.formats import (
     read_json_values,
     read_table,
 )
+from psyche_p2p.data.prepare.records import (
+    EXTRA_COLUMNS,
+    NO_FIELD,
+    TEXT_FIELD,
+    Example,
+    choose_keys,
+    read_record,
+)
+from psyche_p2p.data.prepare.splits import (
+    Selection,
+    find_hub_name,
+    find_other_splits,
+    list_hub_files,
+)
 from psyche_p2p.errors import DataError, PsycheError, require_library
 from psyche_p2p.files import storage_error
 from psyche_p2p.log import get_logger
@@ -59,34 +70,12 @@ _ENDINGS = (".txt", ".text", ".md", *_JSON_LINES, *_RECORD_READERS, _PARQUET, *_
 """Suffixes read from a directory. A file that is named by itself is text unless it is one of these
 or of `_NO_TEXT`.
 """
-TEXT_FIELD, _CHAT_FIELD = "text", "messages"
-_SHAREGPT_FIELD = "conversations"
-_PAIRS = (
-    ("instruction", "output"),
-    ("instruction", "response"),
-    ("prompt", "completion"),
-    ("prompt", "response"),
-    ("question", "answer"),
-    ("question", "response"),
-    ("input", "output"),
-)
-"""Keys of a question and its answer."""
-_CONTEXT_KEYS = ("input", "context")
-"""Keys of the optional context of an `instruction`."""
-_SYSTEM_KEYS = ("system", "system_prompt")
-_SPEAKERS = {"human": "user"} | dict.fromkeys(("gpt", "chatgpt", "bing", "bard"), "assistant")
-_NO_FIELD = (
-    "name it `text`, or `question` and `answer` for chats, or choose it with data prepare --field"
-)
 _STORES = {
     "s3": ("s3", "set AWS_PROFILE or the AWS keys, or FSSPEC_S3_ANON=1 for a public bucket"),
     "gs": ("gcs", "run `gcloud auth application-default login` with an account that may read it"),
 }
 """For each kind of object store: the extra that reads it, and how to get access."""
 _DESCRIPTION = "readme.md"
-_TRAINING = re.compile(r"\btrain\b", re.IGNORECASE)
-_OTHER_SPLIT = re.compile(r"\b(test|val|valid|validation|dev|eval)\b", re.IGNORECASE)
-"""Names of evaluation splits, which are skipped if there is a `train` split."""
 _log = get_logger(__name__)
 
 
@@ -98,7 +87,7 @@ class Cursor(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """A part of a document as UTF-8, or a whole chat as a JSON list of messages.
+    """A part of a document as UTF-8, or a whole `Example` as JSON.
 
     `after` is the position of the next piece, or None if reading cannot resume there.
     """
@@ -107,6 +96,8 @@ class Piece(NamedTuple):
     ends_document: bool
     after: Cursor | None
     is_chat: bool = False
+    is_pair: bool = False
+    place: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,20 +136,28 @@ class SourceListing(NamedTuple):
 
 
 def find_sources(
-    places: Sequence[str | Path], field: str = TEXT_FIELD, endings: Sequence[str] = _ENDINGS
+    places: Sequence[str | Path],
+    field: str = TEXT_FIELD,
+    endings: Sequence[str] = _ENDINGS,
+    selection: Selection | None = None,
 ) -> SourceListing:
     """List the given files, and the usable ones below the given directories in byte order of name.
 
     In a directory, a file is skipped if its beginning has no `field` (unless that is empty) or
-    cannot be read. So are a dataset's README, and its evaluation splits if it has a training split.
+    cannot be read. So are a dataset's README, and its other splits.
     """
-    listing = SourceListing([], {})
+    listing, selection = SourceListing([], {}), selection or Selection()
     for place in map(str, places):
-        folder, files = (_find_remote if "://" in place else _find_local)(place)
+        folder, files = _find(place, selection)
         if not folder and files[0].suffix in _NO_TEXT:
             cure = f"convert it to one of {' '.join(_ENDINGS)}"
             raise DataError(f"{files[0].name} cannot be read as text", cure)
         reasons = _find_unwanted(files, endings) if folder else {}
+        if folder:
+            names = {source.path.removeprefix(folder): source for source in files}
+            root = place if "://" in place else str(Path(place).absolute())
+            others = find_other_splits(root, list(names), selection)
+            reasons = {names[n]: f"of split {others[n]}" for n in names if n in others} | reasons
         wanted = [source for source in files if source not in reasons]
         if not wanted:
             cure = f"files in a directory must end in {' '.join(endings)}"
@@ -190,9 +189,9 @@ def read_pieces(sources: Sequence[Source], start: Cursor, field: str) -> Iterato
                 yield from _text_pieces(_as_utf8(source, file), cursor)
 
 
-def holds_chats(sources: Sequence[Source], field: str) -> bool:
-    """Return True if the first record is a chat; all others must then be chats too."""
-    return any(piece.is_chat for piece in islice(read_pieces(sources, Cursor(0, 0), field), 1))
+def read_first(sources: Sequence[Source], field: str) -> Piece:
+    """Return the first piece, whose kind all others must have; empty text if there is none."""
+    return next(read_pieces(sources, Cursor(0, 0), field), Piece(b"", True, None))
 
 
 def split_text(data: bytes) -> Iterator[bytes]:
@@ -203,6 +202,16 @@ def split_text(data: bytes) -> Iterator[bytes]:
         yield data[start:end]
         start = end
     yield data[start:]
+
+
+def _find(place: str, selection: Selection) -> tuple[str, list[Source]]:
+    if _suffix_of(place) not in _ENDINGS and (name := find_hub_name(place)):
+        urls = list_hub_files(name, selection)
+        return "", [source for url in urls for source in _find_remote(url)[1]]
+    folder, files = (_find_remote if "://" in place else _find_local)(place)
+    if not folder and selection != Selection():
+        raise DataError(f"{place!r} is one file", "leave out --split and --subset")
+    return folder, files
 
 
 def _find_local(place: str) -> tuple[str, list[Source]]:
@@ -257,9 +266,6 @@ def _find_unwanted(files: Sequence[Source], endings: Sequence[str]) -> dict[Sour
     known = [source for source in files if source not in reasons]
     data = [source for source in known if source.name.lower() != _DESCRIPTION] or known
     reasons |= dict.fromkeys(set(known).difference(data), "a description of the dataset")
-    splits = {source: _split_of(source.path) for source in data}
-    if "train" in splits.values():
-        reasons |= {source: "an evaluation split" for source in data if splits[source] == "other"}
     return reasons
 
 
@@ -346,14 +352,6 @@ def _read_whole(source: Source, file: BinaryIO) -> bytes:
     return data
 
 
-def _split_of(path: str) -> str:
-    """Guess a file's dataset split from its name and its parent directory's."""
-    name = "/".join(PurePosixPath(path).parts[-2:]).replace("_", "-")
-    if _TRAINING.search(name):
-        return "train"
-    return "other" if _OTHER_SPLIT.search(name) else ""
-
-
 def _suffix_of(name: str) -> str:
     """Return a file's suffix, ignoring a compression suffix."""
     path = PurePosixPath(name)
@@ -425,8 +423,7 @@ def _json_pieces(file: BinaryIO, name: str, start: Cursor, field: str) -> Iterat
             except (ValueError, RecursionError) as error:
                 cure = "fix or remove the line; a file with one JSON array must end in .json"
                 raise InputError(f"{place}: not a line of JSON", cure) from error
-            value = _read_record(record, place, field)
-            yield from _value_pieces(value, field, place, Cursor(start.input, file.tell()))
+            yield from _to_pieces(record, field, place, Cursor(start.input, file.tell()))
 
 
 def _record_pieces(file: BinaryIO, source: Source, start: Cursor, field: str) -> Iterator[Piece]:
@@ -437,122 +434,46 @@ def _record_pieces(file: BinaryIO, source: Source, start: Cursor, field: str) ->
         for number, (end, record) in enumerate(records, 1):
             if end > start.position:
                 place = f"{source.name} record {number}"
-                value = _read_record(record, place, key)
-                yield from _value_pieces(value, field, place, Cursor(start.input, end))
+                yield from _to_pieces(record, key, place, Cursor(start.input, end))
 
 
-def _read_record(record: Any, place: str, field: str) -> Any:
-    """Return a record's text or chat."""
-    if not isinstance(record, dict):
-        return record if isinstance(record, str) else None
-    keys = _choose_keys(record, field)
-    if not keys:
-        cause = f"{place}: the record has no {field!r}, but {', '.join(map(repr, record))}"
-        raise InputError(cause[:300], _NO_FIELD)
-    return _read_value(record, keys)
-
-
-def _choose_keys(available: Collection[str], wanted: str) -> tuple[str, ...]:
-    """Return the keys that hold a record's text or chat; empty if there are none."""
-    if wanted in available:
-        return (wanted,)
-    chats = ((_CHAT_FIELD,), (_SHAREGPT_FIELD,), *_PAIRS) if wanted == TEXT_FIELD else ()
-    chat_keys = next((keys for keys in chats if all(key in available for key in keys)), ())
-    context = next((key for key in _CONTEXT_KEYS if key in available), "")
-    return (*chat_keys, context) if chat_keys in _PAIRS[:2] and context else chat_keys
-
-
-def _read_value(record: Mapping[str, Any], keys: Sequence[str]) -> Any:
-    """Return a record's text, or its chat as a list of messages."""
-    if keys in ((_CHAT_FIELD,), (_SHAREGPT_FIELD,)):
-        return _with_system(record, _read_turns(record[keys[0]]))
-    if len(keys) == 1:
-        return record[keys[0]]
-    question, answer, *more = (record[key] for key in keys)
-    if question is None or answer is None:
-        return None
-    if isinstance(question, list) and isinstance(answer, list):  # both are messages
-        return [*question, *answer]
-    prompt = "\n\n".join(str(text) for text in (question, *more) if text)
-    turns = [{"role": "user", "content": prompt}, {"role": "assistant", "content": str(answer)}]
-    return _with_system(record, turns)
-
-
-def _with_system(record: Mapping[str, Any], turns: list[Any] | None) -> list[Any] | None:
-    """Put a record's system prompt, if it has one, before its turns."""
-    prompt = next((record[key] for key in _SYSTEM_KEYS if record.get(key)), None)
-    if not turns or prompt is None:
-        return turns
-    first = {"role": "system", "content": str(prompt)}
-    return turns if turns[0] == first else [first, *turns]
-
-
-def _read_turns(turns: Any) -> list[Any] | None:
-    if isinstance(turns, str):  # a table's cell holds them as JSON
-        with suppress(ValueError, RecursionError):
-            turns = json.loads(turns)
-    return [_read_turn(turn) for turn in turns] if isinstance(turns, list) else None
-
-
-def _read_turn(turn: Any) -> Any:
-    if not isinstance(turn, dict) or "from" not in turn:
-        return turn
-    speaker = str(turn["from"])
-    return {"role": _SPEAKERS.get(speaker, speaker), "content": str(turn.get("value", ""))}
-
-
-def _value_pieces(value: Any, field: str, place: str, after: Cursor) -> Iterator[Piece]:
-    if isinstance(value, str):
-        yield from _document_pieces(value.encode(errors="surrogatepass"), after)
-    elif isinstance(value, list) and all(
-        isinstance(turn, dict) and "role" in turn for turn in value
-    ):
-        yield Piece(json.dumps(value).encode(), ends_document=True, after=after, is_chat=True)
+def _to_pieces(record: Any, field: str, place: str, after: Cursor) -> Iterator[Piece]:
+    value = read_record(record, place, field)
+    if isinstance(value, Example):
+        yield Piece(json.dumps(value).encode(), True, after, True, len(value.replies) > 1, place)
     else:
-        raise InputError(f"{place}: {field!r} is not text", _NO_FIELD)
+        yield from _document_pieces(value.encode(errors="surrogatepass"), after)
 
 
 def _parquet_pieces(file: BinaryIO, name: str, start: Cursor, field: str) -> Iterator[Piece]:
-    row = start.position
-    for values in _parquet_values(file, name, row, field):
-        for value in values:
-            row += 1
-            if value is None:
-                raise InputError(f"{name} row {row - 1}: no text", "remove the row")
-            yield from _value_pieces(
-                value, field, f"{name} row {row - 1}", Cursor(start.input, row)
+    def choose(schema: Any) -> list[str]:
+        keys = choose_keys(schema.names, field)
+        if not keys or not all("string" in str(schema.field(key).type) for key in keys):
+            listed = ", ".join(f"{column.name} ({column.type})" for column in schema)
+            raise InputError(
+                f"{name} has no column {field!r} of text, but {listed}"[:300], NO_FIELD
             )
+        return [column for column in schema.names if column in (*keys, *EXTRA_COLUMNS)]
+
+    for row, record in read_parquet_rows(file, name, start.position, choose):
+        yield from _to_pieces(record, field, f"{name} row {row}", Cursor(start.input, row + 1))
 
 
-def _parquet_values(file: BinaryIO, name: str, first_row: int, field: str) -> Iterator[list[Any]]:
-    """Yield batches of texts or chats from `first_row` on, skipping earlier row groups."""
-    with parquet_errors(name):
-        parquet = require_library("pyarrow.parquet", "data", "parquet")
-        with parquet.ParquetFile(file) as table:
-            keys = _require_text_columns(table.schema_arrow, name, field)
-            columns = [*keys, *set(_SYSTEM_KEYS).intersection(table.schema_arrow.names)]
-            begin = 0
-            for group in range(table.num_row_groups):
-                end = begin + table.metadata.row_group(group).num_rows
-                if end > first_row:
-                    rows = table.read_row_group(group, columns=columns)
-                    rows = rows.slice(max(0, first_row - begin))
-                    for at in range(0, len(rows), _ROWS_AT_ONCE):
-                        records = rows.slice(at, _ROWS_AT_ONCE).to_pylist()
-                        yield [_read_value(record, keys) for record in records]
-                begin = end
+def read_parquet_rows(
+    file: BinaryIO, name: str, first: int, choose: Callable[[Any], list[str]]
+) -> Iterator[tuple[int, dict[str, Any]]]:
+    """Yield numbered rows from `first` on, with the columns that `choose` takes of the schema."""
+    from pyarrow import parquet
 
-
-def _require_text_columns(schema: Any, name: str, field: str) -> tuple[str, ...]:
-    types = require_library("pyarrow.types", "data", "parquet")
-    columns = {column.name: column.type for column in schema}
-    keys = _choose_keys(columns, field)
-    kinds = (types.is_string, types.is_large_string, types.is_list, types.is_large_list)
-    if not keys or not all(any(is_kind(columns[key]) for is_kind in kinds) for key in keys):
-        listed = ", ".join(f"{column} ({kind})" for column, kind in columns.items())
-        cause = f"{name} has no column {field!r} of text, but {listed}"
-        raise InputError(cause[:300], _NO_FIELD)
-    return keys
+    with parquet_errors(name), parquet.ParquetFile(file) as table:
+        columns, begin = choose(table.schema_arrow), 0
+        for group in range(table.num_row_groups):
+            end = begin + table.metadata.row_group(group).num_rows
+            if end > first:
+                rows = table.read_row_group(group, columns=columns)
+                for row in range(max(first, begin), end, _ROWS_AT_ONCE):
+                    yield from enumerate(rows.slice(row - begin, _ROWS_AT_ONCE).to_pylist(), row)
+            begin = end
 
 
 def _document_pieces(data: bytes, after: Cursor) -> Iterator[Piece]:

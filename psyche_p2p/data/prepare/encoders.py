@@ -17,11 +17,13 @@ import numpy.typing as npt
 
 from psyche_p2p.data.prepare.documents import Piece
 from psyche_p2p.data.prepare.formats import InputError
+from psyche_p2p.data.prepare.records import Example, Messages
 from psyche_p2p.data.prepare.template_sandbox import TemplateFailed, render_template
 from psyche_p2p.data.samples import without_prediction
 from psyche_p2p.errors import DataError
 from psyche_p2p.files import storage_error
 from psyche_p2p.hashing import hash_bytes, hash_parts
+from psyche_p2p.model.spec.packing import mark_begin, to_ids
 from psyche_p2p.model.spec.tokenizer_files import TEMPLATE_FILE, read_tokenizer_files
 from psyche_p2p.model.spec.tokenizer_settings import (
     NAMED_TOKENS,
@@ -86,6 +88,7 @@ class TokenizerEncoder:
     ) -> None:
         self._tokenizer = tokenizer
         self._template = template
+        self._end = template.eos_token or separator
         self.source = source
         self.separator = separator
         self.vocab_size: int = _largest_id(tokenizer) + 1
@@ -98,7 +101,7 @@ class TokenizerEncoder:
         return np.concatenate(self.encode_apart(pieces))
 
     def encode_apart(self, pieces: Sequence[Piece]) -> list[Ids]:
-        """Encode pieces into separate arrays: one per chat or run of text."""
+        """Encode pieces into separate arrays: one per chat, pair or run of text."""
         parts: list[Ids] = [np.empty(0, np.int64)]
         for is_chat, group in groupby(pieces, key=lambda piece: piece.is_chat):
             encode = self._encode_chats if is_chat else self._encode_text
@@ -115,16 +118,33 @@ class TokenizerEncoder:
 
     def _encode_chats(self, pieces: Sequence[Piece]) -> Iterator[Ids]:
         """Encode chats with their loss mask; the template ends each, so no separator follows."""
-        chats = [chat for piece in pieces for chat in self._template.write(json.loads(piece.data))]
-        texts = [chat.text for chat in chats]
-        encodings = self._tokenizer.encode_batch(texts, add_special_tokens=False)
-        for chat, encoding in zip(chats, encodings, strict=True):
-            ids = np.array(encoding.ids, dtype=np.int64)
-            ends = np.array([end for _, end in encoding.offsets])
-            is_answer = np.zeros(len(ids), dtype=bool)
-            for begin, end in chat.answers:
-                is_answer |= (begin < ends) & (ends <= end)
-            yield np.where(is_answer, ids, without_prediction(ids))
+        for piece in pieces:
+            example = Example(*json.loads(piece.data))
+            written = [list(self._write(example, reply)) for reply in example.replies]
+            is_plain = isinstance(example.prompt, str)
+            if not piece.is_pair:
+                yield from (self._encode_chat(chat, is_plain) for chat in written[0])
+            elif all(written):
+                yield np.concatenate([self._encode_chat(chats[-1], is_plain) for chats in written])
+
+    def _write(self, example: Example, reply: Any) -> Iterator[Chat]:
+        if isinstance(reply, str):  # as in TRL: no template, and an end that is trained
+            text = example.prompt + reply.removesuffix(self._end) + self._end
+            yield Chat(text, ((len(example.prompt), len(text)),))
+        else:
+            messages = [*example.prompt, *reply]
+            yield from self._template.write(messages, len(example.prompt), example.tools)
+
+    def _encode_chat(self, chat: Chat, is_plain: bool) -> Ids:
+        encoding = self._tokenizer.encode(chat.text, add_special_tokens=is_plain)
+        ids = np.array(encoding.ids or [0], dtype=np.int64)
+        ends = np.array([end for _, end in encoding.offsets] or [0])
+        is_answer = np.zeros(len(ids), dtype=bool)
+        for begin, end in chat.answers:
+            is_answer |= (begin < ends) & (ends <= end)
+        ids = np.where(is_answer, ids, without_prediction(ids))
+        ids[0] = mark_begin(ids[0])
+        return ids
 
 
 class Chat(NamedTuple):
@@ -146,8 +166,12 @@ class ChatTemplate:
         paths = [self._folder / name for name in _TEMPLATE_FILES]
         return hash_parts("chat template", *(path.read_bytes() for path in paths if path.exists()))
 
-    def write(self, messages: list[dict[str, Any]]) -> Iterator[Chat]:
-        """Render a conversation up to its last assistant turn.
+    @property
+    def eos_token(self) -> str:
+        return _read_eos_token(self._folder)
+
+    def write(self, messages: Messages, first: int = 0, tools: Any = None) -> Iterator[Chat]:
+        """Render a conversation up to its last assistant turn; those from `first` on are answers.
 
         Some templates render earlier turns differently from the last (without their reasoning).
         Each such turn then ends its own `Chat`, so that training matches inference.
@@ -155,10 +179,10 @@ class ChatTemplate:
         done = ""
         answers: list[tuple[int, int]] = []
         for number, message in enumerate(messages):
-            if message["role"] != "assistant":
+            if message["role"] != "assistant" or number < first:
                 continue
-            prompt = self._render(messages[:number], add_generation_prompt=True)
-            answered = self._render(messages[: number + 1], add_generation_prompt=False)
+            prompt = self._render(messages[:number], tools, add_generation_prompt=True)
+            answered = self._render(messages[: number + 1], tools, add_generation_prompt=False)
             if not answered.startswith(done):
                 yield Chat(done, tuple(answers))
                 answers = []
@@ -176,13 +200,14 @@ class ChatTemplate:
         messages = [{"role": "user", "content": words}, {"role": "assistant", "content": answer}]
         return self._render(messages, add_generation_prompt=False)
 
-    def _render(self, messages: list[dict[str, Any]], *, add_generation_prompt: bool) -> str:
+    def _render(self, messages: Messages, tools: Any = None, *, add_generation_prompt: bool) -> str:
         if not messages:  # the model speaks first
             return ""
         try:
             template, tokens = self._source
             variables = tokens | {"add_generation_prompt": add_generation_prompt}
-            return render_template(template, messages, variables)
+            _require_tool_support(template, messages, tools)
+            return render_template(template, messages, variables | {"tools": tools})
         except TemplateFailed as error:
             reason = "".join(filter(is_printable, str(error).partition("\n")[0]))
             cause = f"the model's chat template cannot write {str(messages)[:_SHOWN]}: {reason}"
@@ -208,6 +233,16 @@ class ChatTemplate:
             name: token.get("content", "") if isinstance(token, dict) else token
             for name, token in tokens.items()
         }
+
+
+def _require_tool_support(template: str, messages: Messages, tools: Any) -> None:
+    """Refuse tool calls that a template would drop without a word, or fail on obscurely."""
+    has_calls = any(message.get("tool_calls") for message in messages)
+    if (has_calls and "tool_calls" not in template) or (tools and "tools" not in template):
+        raise InputError(
+            "the data has tools or tool calls, which the model's chat template cannot write",
+            "take a model that is made for tools, or remove those rows",
+        )
 
 
 def load_encoder(path: Path, separator: str | None) -> TokenizerEncoder:
@@ -244,7 +279,7 @@ def render_sample(path: Path, sample: Ids) -> str:
     )
     spans = groupby(sample[:-1].tolist(), key=lambda token: token >= 0)
     for is_trained, span in islice(spans, _SAMPLE_SPANS):
-        ids = [token if is_trained else ~token for token in span]
+        ids = [to_ids(token) for token in span]
         if any(ids):  # not padding
             text = tokenizer.decode(ids, skip_special_tokens=False).replace("\n", "\\n")
             if len(text) > _SPAN_CHARACTERS:

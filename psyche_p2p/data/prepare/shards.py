@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import BinaryIO
 
 import numpy as np
-import numpy.typing as npt
 
 from psyche_p2p.clock import Clock, SystemClock
 from psyche_p2p.data.manifest import (
@@ -32,19 +31,21 @@ from psyche_p2p.data.manifest import (
     digest_of_blocks,
 )
 from psyche_p2p.data.prepare.documents import (
-    TEXT_FIELD,
     Cursor,
     Piece,
     Source,
     find_sources,
-    holds_chats,
+    read_first,
     read_pieces,
 )
 from psyche_p2p.data.prepare.encoders import Encoder, Ids, TokenizerEncoder
 from psyche_p2p.data.prepare.formats import InputError
+from psyche_p2p.data.prepare.records import TEXT_FIELD
+from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.data.samples import PADDING, without_prediction
 from psyche_p2p.data.tokens import (
     BIN_TYPES,
+    CUT,
     DATASET_INFO,
     MANIFEST,
     READ_ONLY,
@@ -61,11 +62,13 @@ from psyche_p2p.data.tokens import (
 from psyche_p2p.errors import DataError, StorageError
 from psyche_p2p.files import storage_error, sync_folder, write_atomically
 from psyche_p2p.hashing import hash_parts
+from psyche_p2p.model.spec.packing import to_ids
 
 DEFAULT_SHARD_BYTES = 128 << 20
 PREPARE_CHECKPOINT = "prepare.json"
 MEGATRON = "megatron"
 """The subdirectory of the optional Megatron export."""
+TOO_LONG, _NO_ANSWER = "that are longer than a sample", "without an answer"
 _SAVE_EVERY_S = 2.0
 _BATCH_BYTES = (512 << 10) * (os.cpu_count() or 1)  # eight pieces a core; under a second on most
 _READ_BYTES = 4 << 20
@@ -103,9 +106,15 @@ class Plan:
     make_batches: Callable[[Plan, Cursor], Iterator[Batch]] | None = None
     """A custom batcher, for formats whose pieces are rows that may be skipped."""
     sample_tokens: int = 0
-    """If set, chats are padded so that none that fits a sample of this length spans two.
-    Longer SYNTH rows are skipped.
+    """If set, chats are padded so that none spans two samples of this length. Longer ones are cut;
+    longer pairs and SYNTH rows are skipped.
     """
+    has_pairs: bool = False
+
+    @property
+    def objective(self) -> str:
+        """The name of the objective that this data is for."""
+        return "dpo" if self.has_pairs else "cross_entropy"
 
     @property
     def token_bytes(self) -> int:
@@ -131,11 +140,23 @@ def plan_preparation(
     encoder: Encoder,
     field: str = TEXT_FIELD,
     shard_bytes: int = DEFAULT_SHARD_BYTES,
+    selection: Selection | None = None,
 ) -> Plan:
-    """Plan the tokenization of the text or chats at these paths or URLs."""
-    listing = find_sources(places, field)
-    has_chats = holds_chats(listing.sources, field)
-    return Plan(listing.sources, field, encoder, shard_bytes, has_chats, left_out=listing.left_out)
+    """Plan the tokenization of the text, chats or pairs at these paths, URLs or hub names."""
+    sources, left_out = find_sources(places, field, selection=selection)
+    first = read_first(sources, field)
+    plan = Plan(sources, field, encoder, shard_bytes, first.is_chat, left_out=left_out)
+    return dataclasses.replace(plan, has_pairs=first.is_pair)
+
+
+def require_objective(plan: Plan, objective: str, lora_rank: int) -> None:
+    """Raise DataError unless a run of this objective can train on the plan's data."""
+    if objective != plan.objective:
+        has = "preference pairs" if plan.has_pairs else "no columns `chosen` and `rejected`"
+        cure = "choose another --objective" + ", or a column with --field" * plan.has_pairs
+        raise DataError(f"the objective is {objective}, and the data has {has}", cure)
+    if plan.has_pairs and not lora_rank:
+        raise DataError("preference pairs need a frozen reference model", "add --lora-rank 8")
 
 
 @dataclass(slots=True)
@@ -306,13 +327,12 @@ def _write_all(
     on_done(before[progress.cursor.input] + progress.cursor.position)
     for batch in _encoded(plan, progress.cursor):
         tokens = _join(batch.tokens, progress.tokens, plan.sample_tokens)
-        ids = np.where(tokens < 0, without_prediction(tokens), tokens)
-        writer.write(_pack(ids, tokens < 0, plan.token_bytes))
+        writer.write(_pack(tokens, plan.token_bytes))
         progress.cursor = batch.after
         progress.tokens += len(tokens)
         progress.documents += sum(piece.ends_document for piece in batch.pieces)
         progress.text_bytes += sum(len(piece.data) for piece in batch.pieces)
-        progress.highest_token = max(progress.highest_token, int(ids.max(initial=0)))
+        progress.highest_token = max(progress.highest_token, int(to_ids(tokens).max(initial=0)))
         for reason, place in batch.skipped:
             count, first = progress.skipped.get(reason, (0, place))
             progress.skipped[reason] = (count + 1, first)
@@ -321,6 +341,10 @@ def _write_all(
         if clock.monotonic_s() - saved_s >= _SAVE_EVERY_S:
             _save(folder, progress, writer)
             saved_s = clock.monotonic_s()
+    if plan.sample_tokens and progress.tokens:  # a sample needs its length, and one token more
+        padding = np.full(-progress.tokens % plan.sample_tokens + 1, PADDING, np.int64)
+        writer.write(_pack(padding, plan.token_bytes))
+        progress.tokens += len(padding)
 
 
 def _join(parts: Sequence[Ids], begun: int, sample_tokens: int) -> Ids:
@@ -336,12 +360,12 @@ def _join(parts: Sequence[Ids], begun: int, sample_tokens: int) -> Ids:
     return np.concatenate(joined)
 
 
-def _pack(ids: Ids, is_read_only: npt.NDArray[np.bool_], token_bytes: int) -> bytes:
-    """Serialize token ids and their loss mask."""
-    if is_read_only.any():
+def _pack(ids: Ids, token_bytes: int) -> bytes:
+    """Serialize tokens with their marks."""
+    if (ids < 0).any():
         if token_bytes < 4:
             raise InputError("there are chats among the text", "prepare chats and text apart")
-        ids = ids + is_read_only * READ_ONLY
+        ids = np.where(ids < 0, without_prediction(ids) + READ_ONLY, ids)
     return ids.astype(BIN_TYPES[token_bytes]).tobytes()
 
 
@@ -366,7 +390,12 @@ def _encoded(plan: Plan, start: Cursor) -> Iterator[Batch]:
 
 def _make_batches(plan: Plan, start: Cursor) -> Iterator[Batch]:
     for pieces, after in group_pieces(plan, start):
-        yield Batch(pieces, _encode(plan, pieces, start), after)
+        if any(piece.is_pair != plan.has_pairs for piece in pieces):
+            raise InputError("only some of the rows are preference pairs", "prepare them apart")
+        if plan.sample_tokens and isinstance(plan.encoder, TokenizerEncoder):
+            yield _fit_chats(plan.encoder, pieces, after, plan.sample_tokens)
+        else:
+            yield Batch(pieces, [_encode(plan, pieces, start)], after)
         start = after
 
 
@@ -384,13 +413,27 @@ def group_pieces(plan: Plan, start: Cursor) -> Iterator[tuple[list[Piece], Curso
         yield pieces, Cursor(len(plan.sources), 0)
 
 
-def _encode(plan: Plan, pieces: list[Piece], start: Cursor) -> list[Ids]:
+def _fit_chats(encoder: TokenizerEncoder, pieces: list[Piece], after: Cursor, length: int) -> Batch:
+    """Encode chats so that each fits a sample, and note what that loses."""
+    if not all(piece.is_chat for piece in pieces):
+        raise InputError("there is text among the chats", "prepare chats and text apart")
+    kept, tokens, losses = [], [], []
+    for piece in pieces:
+        chats = [ids for ids in encoder.encode_apart([piece]) if (ids >= 0).any()]
+        is_long = any(len(ids) > length for ids in chats)
+        cut = [ids[:length] for ids in chats if (ids[:length] >= 0).any()]
+        if not cut or (is_long and piece.is_pair):
+            losses.append((TOO_LONG if is_long else _NO_ANSWER, piece.place))
+            continue
+        kept.append(piece)
+        tokens += cut
+        losses += [(CUT, piece.place)] * is_long
+    return Batch(kept, tokens, after, losses)
+
+
+def _encode(plan: Plan, pieces: list[Piece], start: Cursor) -> Ids:
     try:
-        if plan.sample_tokens and isinstance(plan.encoder, TokenizerEncoder):
-            if not all(piece.is_chat for piece in pieces):
-                raise InputError("there is text among the chats", "prepare chats and text apart")
-            return plan.encoder.encode_apart(pieces)
-        return [plan.encoder.encode(pieces)]
+        return plan.encoder.encode(pieces)
     except UnicodeDecodeError as error:
         raise InputError(_name_bad_text(plan, pieces, start), "convert it to UTF-8") from error
 

@@ -18,16 +18,15 @@ from typing import Any
 import numpy as np
 
 from psyche_p2p.data.parquet import parquet_errors
-from psyche_p2p.data.prepare.documents import Cursor, Piece, Source, find_sources
+from psyche_p2p.data.prepare.documents import Cursor, Piece, Source, find_sources, read_parquet_rows
 from psyche_p2p.data.prepare.harmony import MEASURED, RETURN, HarmonyEncoder, gpt_oss_dialect
-from psyche_p2p.data.prepare.shards import DEFAULT_SHARD_BYTES, Batch, Plan, group_pieces
-from psyche_p2p.errors import DataError, require_library
+from psyche_p2p.data.prepare.shards import DEFAULT_SHARD_BYTES, TOO_LONG, Batch, Plan, group_pieces
+from psyche_p2p.errors import DataError
+from psyche_p2p.model.spec.packing import mark_begin
 
 _TEXTS = ("query", "synthetic_reasoning", "synthetic_answer")
 _KIND, _SOURCES = "exercise", "constraints"
-_ROWS_AT_ONCE = 256
 _BLANK = "without a question, a reasoning or an answer"
-_LONG = "that are longer than a sample"
 
 
 def plan_synth(places: Sequence[str | Path], shard_bytes: int = DEFAULT_SHARD_BYTES) -> Plan:
@@ -68,7 +67,8 @@ def _make_batches(plan: Plan, start: Cursor) -> Iterator[Batch]:
     thirds = dialect.find_thirds(_make_batch(plan, first, begin).tokens)
     for rows, after in group_pieces(plan, start):
         batch = _make_batch(plan, rows, after)
-        yield replace(batch, tokens=[dialect.with_own_mode(ids, thirds) for ids in batch.tokens])
+        labelled = (dialect.with_own_mode(ids, thirds) for ids in batch.tokens)
+        yield replace(batch, tokens=[np.r_[mark_begin(ids[0]), ids[1:]] for ids in labelled])
 
 
 def _make_batch(plan: Plan, rows: Sequence[Piece], after: Cursor) -> Batch:
@@ -79,7 +79,7 @@ def _make_batch(plan: Plan, rows: Sequence[Piece], after: Cursor) -> Batch:
     longest = plan.sample_tokens or sys.maxsize
     fitting = [(row, ids) for row, ids in made if len(ids) <= longest]
     skipped = [(_BLANK, row) for row in rows if not row.data]
-    skipped += [(_LONG, row) for row, ids in made if len(ids) > longest]
+    skipped += [(TOO_LONG, row) for row, ids in made if len(ids) > longest]
     return Batch(
         pieces=[row for row, _ in fitting],
         tokens=[ids for _, ids in fitting],
@@ -95,17 +95,13 @@ def _place_of(row: Piece, plan: Plan) -> str:
 
 def _rows(source: Source, first: int) -> Iterator[tuple[int, Mapping[str, Any]]]:
     """Yield (row number, values) from row `first` on."""
-    with parquet_errors(source.name), source.open() as content:
-        parquet = require_library("pyarrow.parquet", "data", "parquet")
-        with parquet.ParquetFile(content) as file:
-            columns = [*_TEXTS, _KIND, _SOURCES]
-            missing = set(columns) - set(file.schema_arrow.names)
-            if missing:
-                cause = f"{source.name} has no column {min(missing)!r}, as SYNTH has"
-                raise DataError(cause, "give SYNTH's own files, or leave out --format synth")
-            begin = 0
-            for batch in file.iter_batches(_ROWS_AT_ONCE, columns=columns):
-                if begin + len(batch) > first:
-                    rows = enumerate(batch.to_pylist(), start=begin)
-                    yield from ((row, values) for row, values in rows if row >= first)
-                begin += len(batch)
+
+    def choose(schema: Any) -> list[str]:
+        columns = [*_TEXTS, _KIND, _SOURCES]
+        if missing := set(columns) - set(schema.names):
+            cause = f"{source.name} has no column {min(missing)!r}, as SYNTH has"
+            raise DataError(cause, "give SYNTH's own files, or leave out --format synth")
+        return columns
+
+    with parquet_errors(source.name), source.open() as file:
+        yield from read_parquet_rows(file, source.name, first, choose)

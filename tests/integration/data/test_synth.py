@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 
+from psyche_p2p.annotators.on_policy import prepare_prompts
 from psyche_p2p.config import DataConfig
 from psyche_p2p.config.schema import OnPolicyConfig
 from psyche_p2p.data.prepare import shards as module
@@ -23,7 +24,6 @@ from psyche_p2p.data.prepare.shards import Plan, prepare
 from psyche_p2p.data.prepare.synth import plan_synth, read_synth
 from psyche_p2p.data.samples import TokenSamples
 from psyche_p2p.data.tokens import open_token_files, read_dataset_info
-from psyche_p2p.distill.on_policy import prepare_prompts
 from psyche_p2p.errors import DataError
 from psyche_p2p.ids import BatchInterval, RoundIndex, RunId
 from tests.support.data.prepare_worker import FastForwardClock

@@ -12,7 +12,7 @@ import pytest
 
 from psyche_p2p.config import DataConfig, load_run_config
 from psyche_p2p.data.load import load_samples
-from psyche_p2p.data.prepare.documents import Cursor, find_sources, holds_chats, read_pieces
+from psyche_p2p.data.prepare.documents import Cursor, find_sources, read_first, read_pieces
 from psyche_p2p.data.prepare.encoders import (
     ByteEncoder,
     find_answer_end,
@@ -23,6 +23,7 @@ from psyche_p2p.data.prepare.shards import Plan, prepare
 from psyche_p2p.data.tokens import read_dataset_info
 from psyche_p2p.errors import DataError
 from psyche_p2p.ids import BatchInterval
+from psyche_p2p.model.spec.packing import to_ids
 from tests.support.data.tokenizers_here import write_tokenizer
 from tests.support.paths import ROOT
 
@@ -79,7 +80,7 @@ def test_loss_mask_covers_exactly_the_assistant_turns(
     """The mask must be exact: trainers and auditors compute gradients from these samples."""
     encoder = load_encoder(write_chat_model(tmp_path / "model", template), None)
     sources = find_sources([write_chats(tmp_path / "a.jsonl", [CHAT])]).sources
-    assert holds_chats(sources, "text")
+    assert read_first(sources, "text").is_chat
     prepare(Plan(sources, "text", encoder, has_chats=True), tmp_path / "out")
     row = read_whole(tmp_path / "out")
     shown, was_answer = "", False
@@ -87,7 +88,7 @@ def test_loss_mask_covers_exactly_the_assistant_turns(
         if (token >= 0) is not was_answer:
             shown += "]" if was_answer else "["
             was_answer = not was_answer
-        shown += encoder._tokenizer.decode([max(token, ~token)])
+        shown += encoder._tokenizer.decode([to_ids(token)])
     assert shown + "]" == expected
 
 
@@ -142,7 +143,7 @@ SAMPLE = 128
         {"instruction": "Who jumps?", "input": "A fox.", "output": "The fox.", "text_length": 4},
         {"question": "Who jumps?\n\nA fox.", "answer": "The fox."},
         {"instruction": "Who jumps?", "context": "A fox.", "response": "The fox."},
-        {"prompt": "Who jumps?\n\nA fox.", "completion": "The fox."},
+        {"prompt": "Who jumps?\n\nA fox.", "response": "The fox."},
         {"prompt": [USER_TURN], "completion": [ASSISTANT_TURN]},
         {
             "conversations": [
@@ -178,7 +179,7 @@ def test_chat_that_fits_into_a_sample_is_not_cut(tmp_path: Path) -> None:
     sources = find_sources([write_chats(tmp_path / "a.jsonl", chats)]).sources
     sizes = [len(encoder.encode([piece])) for piece in read_pieces(sources, Cursor(0, 0), "text")]
     prepare(Plan(sources, "text", encoder, has_chats=True, sample_tokens=SAMPLE), tmp_path / "out")
-    shown = [max(token, ~token) for token in read_whole(tmp_path / "out")]
+    shown = [to_ids(token) for token in read_whole(tmp_path / "out")]
     begin = encoder._tokenizer.encode("<user>").ids
     begins = [at for at in range(len(shown)) if shown[at : at + len(begin)] == begin]
     assert max(sizes) > SAMPLE > sum(sorted(sizes)[:2]), "one is too long, and some fit together"

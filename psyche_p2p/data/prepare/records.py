@@ -1,0 +1,146 @@
+"""The meaning of a dataset's columns: TRL's conventions, and a few common ones beside them.
+
+| columns | are |
+|---|---|
+| `text` | a document |
+| `chosen`, `rejected`, perhaps `prompt` | a preference pair, of text or of messages |
+| `messages`, or ShareGPT's `conversations` | a chat, whose assistant turns are trained |
+| `prompt`, `completion` | text or messages, of which the completion is trained |
+| `question` and `answer`, `instruction` and `output`, ... | a chat of one turn |
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from psyche_p2p.data.prepare.formats import InputError
+
+TEXT_FIELD = "text"
+NO_FIELD = "name it `text`, or `question` and `answer` for chats, or choose a column with --field"
+EXTRA_COLUMNS = ("system", "system_prompt", "tools", "label", "prompt", "question", "instruction")
+"""Columns that are read beside those that `choose_keys` returns."""
+_PAIR, _COMPLETION = ("chosen", "rejected"), ("prompt", "completion")
+_CHATS = (("messages",), ("conversations",))
+_INSTRUCTIONS = (("instruction", "output"), ("instruction", "response"))
+_QUESTIONS = (
+    ("prompt", "response"),
+    ("question", "answer"),
+    ("question", "response"),
+    ("input", "output"),
+)
+_SPEAKERS = {"human": "user"} | dict.fromkeys(("gpt", "chatgpt", "bing", "bard"), "assistant")
+Messages = list[dict[str, Any]]
+
+
+class Example(NamedTuple):
+    """A prompt that is not trained on, and its reply, or the chosen and the rejected one.
+
+    All are text, or all are messages. A whole chat is the reply to an empty prompt.
+    """
+
+    prompt: Any
+    replies: list[Any]
+    tools: Any = None
+
+
+def choose_keys(available: Collection[str], wanted: str) -> tuple[str, ...]:
+    """Return the columns that hold a record's content; empty if there are none."""
+    if wanted in available:
+        return (wanted,)
+    known = (_PAIR, *_CHATS, *_INSTRUCTIONS, _COMPLETION, *_QUESTIONS) * (wanted == TEXT_FIELD)
+    keys = next((keys for keys in known if all(key in available for key in keys)), ())
+    context = [key for key in ("input", "context") if key in available and keys in _INSTRUCTIONS]
+    return (*keys, *context[:1])
+
+
+def read_record(record: Any, place: str, field: str) -> str | Example:
+    """Return a record's document or example, or raise InputError."""
+    if isinstance(record, str):
+        return record
+    keys = choose_keys(record, field) if isinstance(record, dict) else (field,)
+    if not keys:
+        cause = f"{place}: the record has no {field!r}, but {', '.join(map(repr, record))}"
+        raise InputError(cause[:300], NO_FIELD)
+    values = [_parse_cell(record[key], key) for key in keys] if isinstance(record, dict) else [None]
+    if len(keys) == 1 and isinstance(values[0], str):
+        return values[0]
+    if keys == _COMPLETION and isinstance(record.get("label"), bool | int | str):
+        raise InputError(
+            f"{place}: `label` marks completions as good or bad, as for KTO, which is no objective",
+            "keep only the good rows, without that column",
+        )
+    example = None if None in values[:2] else _make_example(record, keys, values)
+    if example is None:
+        raise InputError(f"{place}: {' or '.join(map(repr, keys))} is not text", NO_FIELD)
+    return example
+
+
+def _make_example(record: Mapping[str, Any], keys: tuple[str, ...], values: Any) -> Example | None:
+    prompt, replies = values[0], values[1:2]
+    if len(keys) == 1:
+        prompt, replies = [], values
+    elif keys == _PAIR:
+        prompt, replies = _find_prompt(record, *values)
+    elif keys != _COMPLETION and not isinstance(prompt, list):
+        question = "\n\n".join(str(text) for text in (prompt, *values[2:]) if text)
+        prompt, replies = _ask(question, *replies)
+    if all(isinstance(part, str) for part in (prompt, *replies)):
+        return Example(prompt, replies)
+    turns: list[Any] = [_read_turns(part) for part in (prompt, *replies)]
+    if None in turns:
+        return None
+    prompt, *replies = turns
+    system = next((record[key] for key in EXTRA_COLUMNS[:2] if record.get(key)), None)
+    first = {"role": "system", "content": str(system)}
+    if system is not None and [*prompt, *replies[0]][:1] != [first]:
+        prompt = [first, *prompt]
+    return Example(prompt, replies, _parse_cell(record.get("tools"), "tools") or None)
+
+
+def _find_prompt(record: Mapping[str, Any], chosen: Any, rejected: Any) -> tuple[Any, list[Any]]:
+    """Return a pair's prompt and replies. Without a column for it, it is what both begin with."""
+    prompt = _parse_cell(record.get("prompt"), "prompt")
+    if prompt and type(prompt) is type(chosen):
+        return prompt, [chosen, rejected]
+    if not isinstance(chosen, str | list) or type(chosen) is not type(rejected):
+        return None, []
+    question = prompt or record.get("question") or record.get("instruction")
+    if question and isinstance(chosen, str):
+        return _ask(question, chosen, rejected)
+    is_shared = [*(a == b for a, b in zip(chosen[:-1], rejected[:-1], strict=False)), False]
+    if not (shared := is_shared.index(False)):
+        is_asked = isinstance(question, str) and question
+        return _ask(question)[0] if is_asked else None, [chosen, rejected]
+    shared -= chosen[shared - 1] == " "  # a word's token begins with its space
+    return chosen[:shared], [chosen[shared:], rejected[shared:]]
+
+
+def _ask(question: Any, *answers: Any) -> tuple[Any, list[Any]]:
+    asked = question if isinstance(question, list) else [{"role": "user", "content": question}]
+    return asked, [[{"role": "assistant", "content": str(answer)}] for answer in answers]
+
+
+def _parse_cell(value: Any, key: str) -> Any:
+    """Decode the JSON in which a table holds messages or tools."""
+    if isinstance(value, str) and key != TEXT_FIELD and value.startswith("["):
+        with suppress(ValueError, RecursionError):
+            parsed = json.loads(value)
+            return parsed if key == "tools" or _read_turns(parsed) else value
+    return value
+
+
+def _read_turns(turns: Any) -> Messages | None:
+    if not isinstance(turns, list) or not all(isinstance(turn, dict) for turn in turns):
+        return None
+    messages = [_read_turn(turn) for turn in turns]
+    return messages if all("role" in message for message in messages) else None
+
+
+def _read_turn(turn: dict[str, Any]) -> dict[str, Any]:
+    if "from" not in turn:  # parquet gives every message the keys of all
+        return {key: value for key, value in turn.items() if value is not None or key == "content"}
+    speaker = str(turn["from"])
+    return {"role": _SPEAKERS.get(speaker, speaker), "content": str(turn.get("value", ""))}

@@ -1,0 +1,113 @@
+"""The splits and subsets of a dataset, on the Hugging Face hub or in a directory.
+
+`datasets` decides which files they are. It does not read them: its loaders guess types, which
+turns the answers `NA`, `007` and `2020-01-01` into nothing, 7.0 and a timestamp. It runs no
+loading script either.
+"""
+
+from __future__ import annotations
+
+import glob
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from psyche_p2p.errors import DataError, PsycheError
+from psyche_p2p.text import make_printable
+
+_HUB_NAME = re.compile(r"(?:hf://datasets/)?(\w[\w.-]*/\w[\w.-]*)/?")
+_MAY_NAME_SPLIT = re.compile(r"train|test|val|dev|\d-of-\d")
+_TRAIN = "train"
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """The part of a dataset to read; by default the split `train` of its only subset."""
+
+    split: str = ""
+    subset: str = ""
+
+
+def find_hub_name(place: str) -> str | None:
+    """Return OWNER/NAME, unless `place` is a path whose first directory exists, or another URL."""
+    found = _HUB_NAME.fullmatch(place)
+    return found[1] if found and ("://" in place or not Path(place).parent.exists()) else None
+
+
+def list_hub_files(name: str, selection: Selection) -> list[str]:
+    """Return the URLs of a split's files, at the dataset's current revision."""
+    with _asking(f"{name!r} is no local path, and as a dataset on the hub"):
+        splits = _read_splits(name, selection.subset)
+    return list(splits[_choose_split(name, splits, selection)])
+
+
+def find_other_splits(folder: str, names: Sequence[str], selection: Selection) -> dict[str, str]:
+    """Return the split of each file in a directory that belongs to another than the selected one.
+
+    Args:
+        folder: An absolute path or a URL.
+        names: The files' paths within it. Those that belong to no split are left out only if a
+            split or subset is selected, or the directory is a hub dataset's copy.
+    """
+    has_card = _has_configs(Path(folder, "README.md"))
+    is_strict = has_card or selection != Selection()
+    if not (is_strict or any(map(_MAY_NAME_SPLIT.search, names))):
+        return {}  # importing datasets takes seconds
+    with _asking(f"the splits of {folder!r} are unclear"):
+        splits = _read_splits(folder, selection.subset) if has_card else _guess_splits(folder)
+    if selection.subset and not has_card:
+        raise DataError(f"{folder!r} has no subsets", "leave out --subset")
+    if len(splits) == 1 and not is_strict:
+        return {}
+    chosen, root = _choose_split(folder, splits, selection), folder.rpartition("://")[2].strip("/")
+    found = dict.fromkeys(names if is_strict else (), "none")
+    for split in sorted(splits, key=chosen.__eq__):
+        found |= {url.partition(f"{root}/")[2]: split for url in splits[split]}
+    return {name: split for name, split in found.items() if split != chosen}
+
+
+def _has_configs(card: Path) -> bool:
+    text = card.read_text(errors="replace") if card.is_file() else ""
+    return text.startswith("---") and "\nconfigs:" in text.partition("\n---")[0]
+
+
+def _read_splits(place: str, subset: str) -> dict[str, Sequence[str]]:
+    import datasets
+
+    builder = datasets.load_dataset_builder(place, subset or None)
+    return {str(split): urls for split, urls in builder.config.data_files.items()}
+
+
+def _guess_splits(folder: str) -> dict[str, Sequence[str]]:
+    from datasets.data_files import DataFilesDict, get_data_patterns
+
+    base = glob.escape(folder)
+    found = DataFilesDict.from_patterns(get_data_patterns(base), base)
+    return {str(split): urls for split, urls in found.items()}
+
+
+def _choose_split(place: str, splits: Mapping[str, object], selection: Selection) -> str:
+    if (wanted := selection.split or _TRAIN) not in splits:
+        listed = make_printable(", ".join(sorted(splits)))[:200]
+        raise DataError(f"{place!r} has no split {wanted!r}, but {listed}", "choose one: --split")
+    return wanted
+
+
+@contextmanager
+def _asking(cause: str) -> Iterator[None]:
+    """Translate the errors of `datasets` and the hub's client, which are of many kinds."""
+    from datasets.utils import disable_progress_bars
+
+    disable_progress_bars()
+    try:
+        yield
+    except PsycheError:
+        raise
+    except Exception as error:
+        reason = make_printable(" ".join(str(error).partition("Example of usage")[0].split()))
+        cure = "check the name and --subset; a gated dataset needs `hf auth login`"
+        if "scripts" in reason:
+            cure = "no loading script is ever run: use a copy in parquet or JSON"
+        raise DataError(f"{cause}: {reason[:300] or type(error).__name__}", cure) from error
