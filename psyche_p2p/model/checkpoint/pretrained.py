@@ -27,11 +27,10 @@ from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.checkpoint.safetensors import INDEX_FILE
 from psyche_p2p.model.nn.feed_forward import FeedForward
-from psyche_p2p.model.nn.gradients import compute_loss
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE
 from psyche_p2p.model.nn.hf_decoder import build_hf_model, read_hf_config
 from psyche_p2p.model.nn.loss import split_tokens
-from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.model.nn.transformer import Transformer, compute_loss
 from psyche_p2p.model.spec.hf_names import with_hf_names
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE_NAMES

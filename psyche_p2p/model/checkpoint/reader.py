@@ -32,7 +32,6 @@ from psyche_p2p.model.checkpoint.safetensors import (
     find_tensors,
     read_tensor,
 )
-from psyche_p2p.model.nn.custom import describe_parameters
 from psyche_p2p.model.nn.feed_forward import SuffixGate
 from psyche_p2p.model.nn.hf_config import (
     CONFIG_FILE,
@@ -44,7 +43,7 @@ from psyche_p2p.model.nn.hf_config import (
 from psyche_p2p.model.nn.transformer import Transformer, model_from_state
 from psyche_p2p.model.spec.hf_names import with_canonical_names
 from psyche_p2p.model.spec.param_root import ParamTree
-from psyche_p2p.model.spec.schema import Schema, model_schema, parameter_shapes
+from psyche_p2p.model.spec.schema import Schema, describe_parameters, model_schema, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, matformer_prefix_dim, tier_width
 
 _FIRST_MLP, _FIRST_GATE = "model.layers.0.mlp.", "gate_proj.weight"

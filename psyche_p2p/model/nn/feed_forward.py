@@ -19,8 +19,11 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from psyche_p2p.config import RunConfig
+from psyche_p2p.coordinator.state.schedule import compute_gate_openness
 from psyche_p2p.errors import ModelError
-from psyche_p2p.model.spec.tiers import GATE_SCALAR
+from psyche_p2p.ids import Tier
+from psyche_p2p.model.spec.tiers import GATE_SCALAR, tier_width
 
 
 def relu_squared(x: Tensor) -> Tensor:
@@ -160,3 +163,12 @@ def fold_learned_gate(state: Mapping[str, Tensor], prefix_width: int) -> dict[st
         folded[down] = state[down].detach().clone()
         folded[down][:, prefix_width:] *= folded.pop(name).detach()
     return folded
+
+
+def compute_gate(config: RunConfig, round_index: int) -> SuffixGate | None:
+    """Return a round's suffix gate, or None if it is disabled or fully open."""
+    openness = compute_gate_openness(config.distillation, round_index)
+    if openness == 1:
+        return None
+    prefix_tier = Tier(config.distillation.suffix_gate.prefix_tier)
+    return SuffixGate(tier_width(config.model, prefix_tier), openness)

@@ -42,7 +42,12 @@ class HFDecoder(nn.Module):
         ]
         for layer, ffn in zip(layers, self._feed_forwards, strict=True):
             layer.mlp = ffn
+        self._starts: list[Tensor | None] = [None]
+        """The last call's `starts_bt`, which activation checkpointing needs again."""
         for name, module in hf_model.named_modules():
+            if name.endswith(".linear_attn"):
+                forward, proxy = type(module).forward, weakref.proxy(module)
+                module.forward = partial(_by_document, forward, proxy, self._starts)
             if name.endswith(ROUTERS):
                 module.forward = partial(_in_float32, type(module).forward, weakref.proxy(module))
             if hasattr(module, "layer_scalar"):  # Gemma 4 keeps this weight in a buffer
@@ -56,11 +61,32 @@ class HFDecoder(nn.Module):
         for ffn in self._feed_forwards:
             ffn.view = view
 
-    def forward(self, tokens_bt: Tensor, view: FfnView) -> Tensor:
-        """Return the final hidden states."""
+    def forward(self, tokens_bt: Tensor, view: FfnView, starts_bt: Tensor | None = None) -> Tensor:
+        """Return the final hidden states; `starts_bt` is where each position's document begins."""
         self.select(view)
-        hidden_btd: Tensor = self._run(input_ids=tokens_bt, use_cache=False).last_hidden_state
+        self._starts[0], positions_bt = starts_bt, None
+        if starts_bt is not None:  # transformers masks attention where positions begin again
+            positions_bt = torch.arange(tokens_bt.shape[1], device=tokens_bt.device) - starts_bt
+        out = self._run(input_ids=tokens_bt, position_ids=positions_bt, use_cache=False)
+        hidden_btd: Tensor = out.last_hidden_state
         return hidden_btd
+
+
+def _by_document(
+    forward: Callable[..., Tensor],
+    layer: object,
+    starts: list[Tensor | None],
+    hidden_states: Tensor,
+    **named: Any,
+) -> Tensor:
+    """Run a recurrent layer on each packed document by itself: no mask stops its state."""
+    if starts[0] is None:
+        return forward(layer, hidden_states, **named)
+    rows = []
+    for x_td, starts_t in zip(hidden_states, starts[0], strict=True):
+        parts = torch.split(x_td[None], starts_t.unique(return_counts=True)[1].tolist(), dim=1)
+        rows.append(torch.cat([forward(layer, part) for part in parts], dim=1))
+    return torch.cat(rows)
 
 
 def _in_float32(forward: Callable[..., Any], router: object, x: Tensor) -> Any:

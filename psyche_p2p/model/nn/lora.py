@@ -35,9 +35,12 @@ class LoRALinear(nn.Module):
         self.register_buffer("bias", bias, persistent=False)
         self.lora_A, self.lora_B = _linear(a), _linear(b)
         self.scale = 1.0
+        self.is_active = True
 
     def forward(self, x: Tensor) -> Tensor:
-        out: Tensor = self.frozen(x) + self.lora_B(self.scale * self.lora_A(x))
+        out: Tensor = self.frozen(x)
+        if self.is_active:
+            out = out + self.lora_B(self.scale * self.lora_A(x))
         return out if self.bias is None else out + self.bias
 
 

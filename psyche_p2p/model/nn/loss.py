@@ -5,8 +5,7 @@ At a vocabulary of 32,000 the logits and their gradient dominate a small model's
 pass, so that only one chunk of logits exists at a time (as in Liger Kernel, arXiv 2410.10989).
 Reductions are float32 whatever the matmul dtype.
 
-The loss mask is in the tokens: a negative value is `~token`, which is an input but not a target
-(prompts, padding). Samples of plain text have none.
+The loss mask is in the tokens (`spec/packing.py`).
 
 Shape suffixes: b sample, t token, n position, d hidden, v vocabulary.
 """
@@ -18,6 +17,7 @@ from typing import Any, Protocol
 import torch
 import torch.nn.functional as F
 from torch import Tensor
+from torch.utils.checkpoint import checkpoint
 
 from psyche_p2p.model.spec.memory import GPU_POSITIONS_AT_ONCE, POSITIONS_AT_ONCE
 
@@ -25,15 +25,13 @@ IGNORED = -100
 
 
 def split_tokens(tokens_bt: Tensor) -> tuple[Tensor, Tensor]:
-    """Split samples into inputs and next-token targets; masked targets become IGNORED."""
+    """Split samples into inputs and next-token targets; masked targets become IGNORED.
+
+    Inputs keep their `BEGINS` bit, for `Transformer.hidden`.
+    """
     inputs_bt = torch.where(tokens_bt < 0, ~tokens_bt, tokens_bt)[:, :-1]
     targets_bt = tokens_bt[:, 1:]
     return inputs_bt, targets_bt.masked_fill(targets_bt < 0, IGNORED)
-
-
-def count_predicted(tokens_bt: Tensor) -> int:
-    """Count the unmasked targets of these samples, but at least one."""
-    return max(1, int((tokens_bt[:, 1:] >= 0).sum()))
 
 
 class LogitsLoss(Protocol):
@@ -49,15 +47,40 @@ class LogitsLoss(Protocol):
 
 
 def linear_cross_entropy(
-    hidden_nd: Tensor, weight_vd: Tensor, targets_n: Tensor, softcap: float | None = None
+    hidden_nd: Tensor,
+    weight_vd: Tensor,
+    targets_n: Tensor,
+    softcap: float | None = None,
+    shares_n: Tensor | None = None,
 ) -> Tensor:
     """Mean cross-entropy in nats of `hidden @ weight.T` over the targets that are not IGNORED.
 
-    A CPU computes no logits for the others. On a GPU, selecting them would stall the pipeline.
+    With `shares_n` it is the sum with these weights, which must be zero for those targets. A CPU
+    computes no logits for them. On a GPU, selecting the others would stall the pipeline.
     """
-    if targets_n.is_cpu and not (is_kept_n := targets_n != IGNORED).all():
-        hidden_nd, targets_n = hidden_nd[is_kept_n], targets_n[is_kept_n]
-    return linear_loss(hidden_nd, weight_vd, _CrossEntropy(targets_n), softcap)
+    shares_n = mean_shares(targets_n) if shares_n is None else shares_n
+    if targets_n.is_cpu and not (kept_n := targets_n != IGNORED).all():
+        hidden_nd, targets_n, shares_n = hidden_nd[kept_n], targets_n[kept_n], shares_n[kept_n]
+    return linear_loss(hidden_nd, weight_vd, _CrossEntropy(targets_n, shares_n), softcap)
+
+
+def linear_logprobs(
+    hidden_nd: Tensor, weight_vd: Tensor, targets_n: Tensor, softcap: float | None = None
+) -> Tensor:
+    """Return each target's log-probability, for a loss that is not a sum over positions.
+
+    The backward pass computes each chunk's logits again.
+    """
+    weight_vd = weight_vd.to(product_type(hidden_nd))
+
+    def pick(part_nd: Tensor, part_n: Tensor) -> Tensor:
+        logits_nv = F.linear(part_nd, weight_vd).to(sum_type(part_nd))
+        logits_nv = (logits_nv / softcap).tanh() * softcap if softcap else logits_nv
+        return -F.cross_entropy(logits_nv, part_n, reduction="none")
+
+    at_once = POSITIONS_AT_ONCE if hidden_nd.is_cpu else GPU_POSITIONS_AT_ONCE
+    parts = zip(torch.split(hidden_nd, at_once), torch.split(targets_n, at_once), strict=True)
+    return torch.cat([checkpoint(pick, *part, use_reentrant=False) for part in parts])
 
 
 def linear_loss(
@@ -83,8 +106,8 @@ def sum_type(tensor: Tensor) -> torch.dtype:
 
 
 class _CrossEntropy:
-    def __init__(self, targets_n: Tensor) -> None:
-        self.shares_n = mean_shares(targets_n)
+    def __init__(self, targets_n: Tensor, shares_n: Tensor) -> None:
+        self.shares_n = shares_n
         self._targets_n1 = targets_n.clamp(min=0).unsqueeze(1)
 
     def run(

@@ -32,8 +32,10 @@ from psyche_p2p.model.nn.feed_forward import (
     gated_view,
 )
 from psyche_p2p.model.nn.hf_decoder import HFDecoder
+from psyche_p2p.model.nn.loss import linear_cross_entropy, split_tokens
 from psyche_p2p.model.nn.moe import MoE
 from psyche_p2p.model.spec.init import initial_values
+from psyche_p2p.model.spec.packing import BEGINS
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, slice_state, tier_width
 
@@ -55,6 +57,8 @@ class RotaryTable(NamedTuple):
 
     cos_tk: Tensor
     sin_tk: Tensor
+    mask_b1tt: Tensor | None = None
+    """The positions that each may attend to in packed samples; None for all up to its own."""
 
 
 def rotary_table(config: ModelConfig, length: int, device: torch.device) -> RotaryTable:
@@ -97,7 +101,8 @@ class Attention(nn.Module):
             q_bhtk,
             self._repeat_kv(k_bhtk),
             self._repeat_kv(v_bhtk),
-            is_causal=True,
+            table.mask_b1tt,
+            is_causal=table.mask_b1tt is None,
         )
         out_btd: Tensor = self.o_proj(mixed_bhtk.transpose(1, 2).flatten(2))
         return out_btd
@@ -149,9 +154,12 @@ class Decoder(nn.Module):
         self.layers = nn.ModuleList(Block(config, width) for _ in range(config.num_layers))
         self.norm = RmsNorm(config.hidden_size, config.rms_norm_eps)
 
-    def forward(self, tokens_bt: Tensor, view: FfnView) -> Tensor:
-        """Return the final hidden states."""
+    def forward(self, tokens_bt: Tensor, view: FfnView, starts_bt: Tensor | None = None) -> Tensor:
+        """Return the final hidden states; `starts_bt` is where each position's document begins."""
         table = rotary_table(self._config, tokens_bt.shape[1], tokens_bt.device)
+        if starts_bt is not None:  # RoPE is relative, so positions need not begin again
+            is_same_btt = starts_bt[:, :, None] == starts_bt[:, None]
+            table = table._replace(mask_b1tt=is_same_btt.tril()[:, None])
         x_btd: Tensor = self.embed_tokens(tokens_bt)
         for block in self.layers:
             x_btd = block(x_btd, table, view)
@@ -213,7 +221,7 @@ class Transformer(nn.Module):
         return (logits_nv / self.softcap).tanh() * self.softcap if self.softcap else logits_nv
 
     def hidden(self, tokens_bt: Tensor, view: FfnView | None = None) -> Tensor:
-        """Return the final hidden states, before the LM head."""
+        """Return the final hidden states, before the LM head. Packed documents are kept apart."""
         length = tokens_bt.shape[1]
         if length > self.config.max_seq_len:
             raise ModelError(
@@ -221,8 +229,23 @@ class Transformer(nn.Module):
                 "cut the input, or make a model with a larger model.max_seq_len",
             )
         used = view if view is not None else gated_view(self.width, self.suffix_gate)
-        hidden_btd: Tensor = self.model(tokens_bt, used)
+        hidden_btd: Tensor = self.model(tokens_bt & (BEGINS - 1), used, _find_starts(tokens_bt))
         return hidden_btd
+
+
+def _find_starts(inputs_bt: Tensor) -> Tensor | None:
+    """Return the first position of each token's document; None if every sample is one document."""
+    begins_bt = inputs_bt >= BEGINS
+    if not begins_bt[:, 1:].any():
+        return None
+    return (begins_bt * torch.arange(inputs_bt.shape[1], device=inputs_bt.device)).cummax(1).values
+
+
+def compute_loss(model: Transformer, tokens_bt: Tensor, view: FfnView | None = None) -> Tensor:
+    """Return the mean next-token cross-entropy."""
+    inputs_bt, targets_bt = split_tokens(tokens_bt)
+    hidden_nd = model.hidden(inputs_bt, view).flatten(0, 1)
+    return linear_cross_entropy(hidden_nd, model.output_weight, targets_bt.flatten(), model.softcap)
 
 
 def initial_model(config: ModelConfig, seed: int, held_tier: Tier = UNIVERSAL) -> Transformer:

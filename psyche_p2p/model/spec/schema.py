@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from types import MappingProxyType
 
@@ -181,3 +181,11 @@ def _readable(field: str | None) -> str:
             return field  # a malformed field from another peer
         return repr(number)
     return field
+
+
+def describe_parameters(shapes: Mapping[str, Sequence[int]]) -> ModelConfig:
+    """Return the `[model]` section of a script's own model, which is only a list of tensors."""
+    lines = (" ".join([name, *map(str, shape)]) for name, shape in sorted(shapes.items()))
+    return ModelConfig.model_validate(
+        {"architecture": "custom", "pretrained": {"tensors": tuple(lines)}}
+    )

@@ -10,18 +10,19 @@ import pytest
 import torch
 from torch import Tensor
 
-from psyche_p2p.model.nn import gradients
-from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients
+from psyche_p2p.model.nn import precision as precisions
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import initial_model
 from psyche_p2p.optim.muon import muon_step_
 from tests.support.model.configs import tiny_config
+from tests.support.model.gradients import accumulate_text
 
 TOKENS = torch.randint(0, 61, (4, 25), generator=torch.Generator().manual_seed(0))
 
 
 def compute_gradient(precision: Precision) -> Tensor:
     model = initial_model(tiny_config(), 0)
-    accumulate_gradients(model, TOKENS, precision=precision)
+    accumulate_text(model, TOKENS, precision=precision)
     return torch.cat(
         [parameter.grad.flatten() for parameter in model.parameters() if parameter.grad is not None]
     )
@@ -39,7 +40,7 @@ def run_on_cpu(
 ) -> tuple[Tensor, set[str]]:
     """Compute in bf16; return the result, and the operand types of the matmul kernels that ran."""
     with (
-        patch.object(gradients, "is_bfloat16_fast", lambda _: has_bf16),
+        patch.object(precisions, "is_bfloat16_fast", lambda _: has_bf16),
         torch.profiler.profile(record_shapes=True) as profiler,
     ):
         result = compute(Precision.BFLOAT16)

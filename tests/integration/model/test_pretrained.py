@@ -25,9 +25,9 @@ from psyche_p2p.model.checkpoint.pretrained import (
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn import hf_config
-from psyche_p2p.model.nn.gradients import compute_loss
 from psyche_p2p.model.nn.transformer import (
     Transformer,
+    compute_loss,
     empty_model,
     initial_model,
     model_from_state,

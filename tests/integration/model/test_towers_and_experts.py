@@ -17,10 +17,14 @@ from psyche_p2p.model.checkpoint.peft import write_adapter
 from psyche_p2p.model.checkpoint.pretrained import require_same_loss, take_first_layers
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
-from psyche_p2p.model.nn.gradients import compute_loss
 from psyche_p2p.model.nn.hf_config import read_values
 from psyche_p2p.model.nn.lora import adapted_model
-from psyche_p2p.model.nn.transformer import Transformer, model_from_state, recompute_activations
+from psyche_p2p.model.nn.transformer import (
+    Transformer,
+    compute_loss,
+    model_from_state,
+    recompute_activations,
+)
 from psyche_p2p.model.spec.lora import BasePrecision, estimate_base_bytes
 from psyche_p2p.model.spec.memory import GPU, estimate_sample_bytes
 from psyche_p2p.model.spec.param_root import param_root

@@ -8,7 +8,7 @@ from psyche_p2p.model.checkpoint.pretrained import (
     find_model,
     require_same_loss,
 )
-from psyche_p2p.model.nn.gradients import compute_loss
+from psyche_p2p.model.nn.transformer import compute_loss
 from tests.integration.model.test_pretrained import load
 
 

@@ -9,9 +9,8 @@ import torch
 
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.nn.gradients import compute_loss
-from psyche_p2p.model.nn.inference import TierLoss, evaluate
-from psyche_p2p.model.nn.transformer import initial_model
+from psyche_p2p.model.nn.transformer import compute_loss, initial_model
+from psyche_p2p.objectives.evaluation import TierLoss, evaluate
 from tests.support.model.configs import tiny_config
 from tests.unit.model.test_transformer import random_tokens, shaken_model
 

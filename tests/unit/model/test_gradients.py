@@ -7,9 +7,10 @@ import time
 import pytest
 import torch
 
-from psyche_p2p.model.nn.gradients import accumulate_gradients, is_bfloat16_fast
+from psyche_p2p.model.nn.precision import is_bfloat16_fast
 from psyche_p2p.model.nn.transformer import initial_model
 from tests.support.model.configs import tiny_config
+from tests.support.model.gradients import accumulate_text
 
 
 def measure_s(dtype: torch.dtype) -> float:
@@ -36,7 +37,7 @@ def test_micro_batches_cause_no_host_sync(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(torch.Tensor, "is_cpu", False)
     model, tokens_bt = initial_model(tiny_config(), 1), torch.zeros((6, 9), dtype=torch.int64)
     with torch.profiler.profile() as profiler:
-        accumulate_gradients(model, tokens_bt, micro_batch=1)
+        accumulate_text(model, tokens_bt, micro_batch=1)
     names = [event.name for event in profiler.events()]
     assert names.count("aten::embedding") == 6
     assert "aten::_local_scalar_dense" not in names

@@ -12,12 +12,12 @@ from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.ids import BatchInterval, Tier
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
-from psyche_p2p.model.nn.gradients import accumulate_gradients
 from psyche_p2p.model.nn.moe import Router, measure_loads
 from psyche_p2p.model.nn.transformer import Transformer, initial_model, initial_state
 from psyche_p2p.model.spec.tiers import slice_state, tier_width
 from psyche_p2p.optim.working import WorkingCopy
 from tests.support.model.configs import tiny_config
+from tests.support.model.gradients import accumulate_text
 from tests.support.train.messages import close_round
 from tests.unit.train.test_step import make_config, open_trainer
 
@@ -61,12 +61,12 @@ def test_load_balancing_gradient_is_independent_of_micro_batch_size() -> None:
     gradients = []
     for micro_batch in (6, 2):
         model = make_model()
-        accumulate_gradients(model, masked, micro_batch=micro_batch)
+        accumulate_text(model, masked, micro_batch=micro_batch)
         routers = [module for module in model.modules() if isinstance(module, Router)]
         gradients.append([router.e_score_correction_bias.grad for router in routers])
     whole, parts = (torch.stack([grad for grad in each if grad is not None]) for each in gradients)
     torch.testing.assert_close(parts, whole)
-    accumulate_gradients(model, TOKENS)
+    accumulate_text(model, TOKENS)
     loads_e = [module.loads_e for module in model.modules() if isinstance(module, Router)]
     loads = torch.stack([load for load in loads_e if load is not None])
     assert loads.sum(dim=1).tolist() == [6.0, 6.0]
@@ -87,7 +87,7 @@ def test_momentum_does_not_move_an_expert_without_tokens() -> None:
             state["model.layers.0.mlp.gate.e_score_correction_bias"][3] = bias
         before = {name: parameter.clone() for name, parameter in state.items()}
         model.zero_grad()
-        accumulate_gradients(model, TOKENS)
+        accumulate_text(model, TOKENS)
         gradients = {
             name: torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
             for name, parameter in state.items()

@@ -16,11 +16,11 @@ from psyche_p2p.ids import Tier
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import SuffixGate, fold_gate
-from psyche_p2p.model.nn.gradients import accumulate_gradients
-from psyche_p2p.model.nn.inference import evaluate
 from psyche_p2p.model.nn.transformer import Transformer, initial_model, model_from_state
 from psyche_p2p.model.spec.tiers import matformer_prefix_dim
+from psyche_p2p.objectives.evaluation import evaluate
 from tests.support.model.configs import tiny_config
+from tests.support.model.gradients import accumulate_text
 
 CONFIG = tiny_config()
 HALF = CONFIG.intermediate_size >> 1
@@ -65,7 +65,7 @@ def test_closed_gate_skips_the_suffix_flops() -> None:
 
 def test_closed_gate_leaves_exact_zeros_in_the_suffixs_gradients() -> None:
     model = model_with(0.0)
-    accumulate_gradients(model, TOKENS)
+    accumulate_text(model, TOKENS)
     for name, parameter in model.named_parameters():
         dimension = matformer_prefix_dim(name)
         assert parameter.grad is not None
@@ -138,7 +138,7 @@ def test_learned_scalar_starts_at_one_and_multiplies_the_ramp() -> None:
 @pytest.mark.parametrize("tier", [0, 1])
 def test_only_tiers_with_a_suffix_train_the_learned_scalar(tier: int) -> None:
     model = initial_model(learned_model(1.0).config, 0, Tier(tier))
-    accumulate_gradients(model, TOKENS)
+    accumulate_text(model, TOKENS)
     gradient = model.get_parameter("model.layers.0.mlp.suffix_scale").grad
     assert gradient is not None
     assert bool(gradient.any()) == (tier == 0)

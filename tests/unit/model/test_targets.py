@@ -5,10 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 
-from psyche_p2p.model.nn.gradients import accumulate_gradients, compute_loss
-from psyche_p2p.model.nn.loss import IGNORED, count_predicted, split_tokens
-from psyche_p2p.model.nn.transformer import Transformer, initial_model
+from psyche_p2p.model.nn.loss import IGNORED, split_tokens
+from psyche_p2p.model.nn.transformer import Transformer, compute_loss, initial_model
+from psyche_p2p.objectives.cross_entropy import as_text
 from tests.support.model.configs import tiny_config
+from tests.support.model.gradients import accumulate_text
 
 TINY = tiny_config()
 
@@ -33,8 +34,8 @@ def test_masked_token_is_an_input_but_not_a_target() -> None:
     inputs, targets = split_tokens(torch.tensor([[5, ~7, 9, ~0]]))
     assert inputs.tolist() == [[5, 7, 9]]
     assert targets.tolist() == [[IGNORED, 9, IGNORED]]
-    assert count_predicted(torch.tensor([[5, ~7, 9, ~0]])) == 1
-    assert count_predicted(torch.tensor([[~0, ~0]])) == 1
+    assert as_text(torch.tensor([[5, ~7, 9, ~0]])).count() == 1
+    assert as_text(torch.tensor([[~0, ~0]])).count() == 0
 
 
 def test_loss_is_that_of_the_predicted_tokens(model: Transformer) -> None:
@@ -51,10 +52,10 @@ def test_micro_batch_size_does_not_change_the_mean(model: Transformer) -> None:
     batch[0, 1:] = ~batch[0, 1:]  # nothing to predict at all
     batch[1, 3:] = ~batch[1, 3:]
     batch[4, :8] = ~batch[4, :8]
-    whole = accumulate_gradients(model, batch)
+    whole = accumulate_text(model, batch)
     expected = gradients(model)
     for size in (1, 2, 5):
-        assert accumulate_gradients(model, batch, micro_batch=size) == pytest.approx(whole)
+        assert accumulate_text(model, batch, micro_batch=size) == pytest.approx(whole)
         for name, gradient in gradients(model).items():
             torch.testing.assert_close(gradient, expected[name], rtol=1e-4, atol=1e-6)
 

@@ -8,11 +8,16 @@ import torch
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.feed_forward import PrefixView
-from psyche_p2p.model.nn.gradients import accumulate_gradients, compute_loss
-from psyche_p2p.model.nn.transformer import Transformer, initial_model, model_from_state
+from psyche_p2p.model.nn.transformer import (
+    Transformer,
+    compute_loss,
+    initial_model,
+    model_from_state,
+)
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import matformer_prefix_dim, slice_state, tier_width
 from tests.support.model.configs import tiny_config
+from tests.support.model.gradients import accumulate_text
 from tests.unit.model.test_transformer import gradients, random_tokens, shaken_model
 
 GATE = "model.layers.0.mlp.gate_proj.weight"
@@ -81,7 +86,7 @@ def test_sliced_model_computes_what_the_full_one_does_at_its_tier(tier: int) -> 
         expected = full(tokens_bt, view)
         torch.testing.assert_close(sliced(tokens_bt), expected, rtol=1e-6, atol=1e-6)
     compute_loss(full, tokens_bt, view).backward()  # type: ignore[no-untyped-call]
-    accumulate_gradients(sliced, tokens_bt)
+    accumulate_text(sliced, tokens_bt)
     of_sliced = gradients(sliced)
     for name, grad in gradients(full).items():
         dimension = matformer_prefix_dim(name)

@@ -9,15 +9,16 @@ import torch
 
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.errors import ModelError
-from psyche_p2p.model.nn.gradients import accumulate_gradients, compute_loss
 from psyche_p2p.model.nn.transformer import (
     Transformer,
+    compute_loss,
     initial_model,
     initial_state,
     model_from_state,
     recompute_activations,
 )
 from tests.support.model.configs import tiny_config
+from tests.support.model.gradients import accumulate_text
 
 _SHAPES: dict[str, dict[str, Any]] = {
     "grouped": {},
@@ -116,9 +117,9 @@ def test_loss_and_gradients_equal_those_of_transformers() -> None:
 def test_micro_batches_add_up_to_the_whole_batch() -> None:
     model = initial_model(tiny_config(), 1)
     tokens_bt = random_tokens(model.config, 5, 9)
-    whole = accumulate_gradients(model, tokens_bt)
+    whole = accumulate_text(model, tokens_bt)
     expected = take_gradients(model)
-    assert accumulate_gradients(model, tokens_bt, micro_batch=2) == pytest.approx(whole, rel=1e-6)
+    assert accumulate_text(model, tokens_bt, micro_batch=2) == pytest.approx(whole, rel=1e-6)
     assert len(expected) == len(list(model.parameters()))
     for name, grad in gradients(model).items():
         torch.testing.assert_close(grad, expected[name], rtol=1e-4, atol=1e-8)
@@ -128,10 +129,10 @@ def test_micro_batches_add_up_to_the_whole_batch() -> None:
 def test_activation_checkpointing_gives_identical_gradients() -> None:
     model = initial_model(tiny_config(), 1)
     tokens_bt = random_tokens(model.config, 2, 9)
-    accumulate_gradients(model, tokens_bt)
+    accumulate_text(model, tokens_bt)
     expected = take_gradients(model)
     recompute_activations(model)
-    accumulate_gradients(model, tokens_bt)
+    accumulate_text(model, tokens_bt)
     assert gradients(model).keys() == expected.keys()
     assert all(torch.equal(grad, expected[name]) for name, grad in gradients(model).items())
 

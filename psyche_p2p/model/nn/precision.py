@@ -1,0 +1,95 @@
+"""The choice of compute precision. Master weights and gradients are fp32 in any case."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from contextlib import AbstractContextManager, nullcontext
+from enum import Enum
+from functools import cache
+from itertools import pairwise
+
+import torch
+from torch import Tensor
+
+from psyche_p2p.model.nn.bf16_emulation import Bf16Emulation
+from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.model.spec.memory import FLOAT32_PARAMETERS
+
+_TRIED_SIZE, _TRIES = 256, 3
+
+
+class Precision(Enum):
+    """The autocast dtype of matmuls; parameters and reductions stay float32."""
+
+    FLOAT32 = "float32"
+    BFLOAT16 = "bfloat16"
+
+    @property
+    def dtype(self) -> torch.dtype:
+        return torch.float32 if self is Precision.FLOAT32 else torch.bfloat16
+
+    def autocast(self, device: torch.device) -> AbstractContextManager[object]:
+        if self is Precision.FLOAT32:
+            return nullcontext()
+        return torch.autocast(device.type, dtype=self.dtype)
+
+
+def best_precision(model: Transformer) -> Precision:
+    """Choose bf16 if the model is large enough to gain and the device is faster with it."""
+    tensors = (*model.parameters(), *model.buffers())  # a frozen base model is in buffers
+    gains = may_use_bfloat16(tensors) and is_bfloat16_fast(model.output_weight.device)
+    return Precision.BFLOAT16 if gains else Precision.FLOAT32
+
+
+def may_use_bfloat16(parameters: Iterable[Tensor]) -> bool:
+    """Return True if some peer might compute a model of these parameters in bf16."""
+    return is_large(sum(parameter.numel() for parameter in parameters))
+
+
+def is_large(parameters: int) -> bool:
+    """Return True if a model with this many parameters may be computed in bf16.
+
+    Smaller models always use float32, so that an audit on another device reproduces their sign
+    updates. That costs little: on a CPU with bf16 instructions, bf16 was 1.65 times as fast at 8M
+    to 25M parameters, and no faster at 1M.
+    """
+    return parameters >= FLOAT32_PARAMETERS
+
+
+def refuse_tf32(parameters: int) -> None:
+    """Disable TF32 on GPUs for matmuls, and for convolutions unless the model is large.
+
+    TF32 drops 13 of 23 mantissa bits; torch enables it for convolutions, and NVIDIA's containers
+    everywhere. It changes a sixth of a small model's signs, which would fail an audit.
+    """
+    torch.set_float32_matmul_precision("highest")
+    torch.backends.cudnn.allow_tf32 = is_large(parameters)
+
+
+@cache
+def is_bfloat16_fast(device: torch.device) -> bool:
+    """Return True if a device has bf16 instructions; torch's fallback is many times slower.
+
+    Torch reports this only for the current CUDA device, so a CPU is benchmarked.
+    """
+    if device.type == "cuda":
+        with torch.cuda.device(device):
+            return bool(torch.cuda.is_bf16_supported(including_emulation=False))
+    return device.type != "cpu" or _time_product(torch.bfloat16) < _time_product(torch.float32)
+
+
+def emulate_if_slow(dtype: torch.dtype, device: torch.device) -> AbstractContextManager[object]:
+    """Return a context in which a CPU without bf16 instructions multiplies bf16 in float32."""
+    is_slow = dtype == torch.bfloat16 and device.type == "cpu" and not is_bfloat16_fast(device)
+    return Bf16Emulation() if is_slow else nullcontext()
+
+
+def _time_product(dtype: torch.dtype) -> float:
+    """Return the shortest time of a few matmuls, in seconds."""
+    matrix = torch.ones(_TRIED_SIZE, _TRIED_SIZE, dtype=dtype)
+    moments = [time.perf_counter()]
+    for _ in range(_TRIES):
+        matrix @ matrix
+        moments.append(time.perf_counter())
+    return min(after - before for before, after in pairwise(moments))
