@@ -303,6 +303,10 @@ def _data(config: RunConfig) -> Iterator[Problem]:
         )
     if (data.provider == "custom") != (model.architecture == "custom"):
         yield Problem("data.provider", data.provider, "must be custom if model.architecture is")
+    if data.provider == "custom" and config.members.open:
+        yield Problem("members.open", True, "must be false for a script's run, which has no audits")
+    if config.objective.name == "dpo" and (not model.lora.rank or config.distillation.enabled):
+        yield Problem("objective.name", "dpo", "needs model.lora, and no teacher")
     if data.bos_token_id >= model.vocab_size:
         allowed = f"must be below model.vocab_size ({model.vocab_size})"
         yield Problem("data.bos_token_id", data.bos_token_id, allowed)

@@ -9,10 +9,10 @@ Run files omit default values, so changing a default changes the protocol versio
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 from urllib.parse import urlsplit
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 from pydantic_core import PydanticCustomError
 
 from psyche_p2p.ids import MAX_TIER, PeerId, public_key_from_peer_id
@@ -26,6 +26,12 @@ MAX_CREDITS = 4096
 MAX_BLOB_BYTES = 1 << 40
 CUSTOM_PREFIX = "custom.layers."
 """Begins the name of every tensor of a user-defined model."""
+_NO_DECODER = {
+    "vocab_size": 2,
+    "hidden_size": 8,
+    "intermediate_size": 8,
+    "max_seq_len": 1 << 20,
+} | dict.fromkeys(("num_layers", "num_attention_heads", "num_key_value_heads"), 1)
 
 
 def _require_peer_id(value: str) -> str:
@@ -117,7 +123,7 @@ class RunSection(Section):
     """The seed of the initial weights and of the first block of the log."""
     total_tokens: Positive
     """The token budget: the run is finished once updates for this many tokens are accepted. A
-    sample counts as `data.sequence_length` tokens, and as one token with a custom model.
+    sample counts as `data.sequence_length` tokens.
     """
     owner: PeerIdText | Literal[""] = ""
     """The peer id of the owner key, which signs invitations and can pause the run or ban peers.
@@ -283,8 +289,8 @@ class ModelConfig(Section):
 
     architecture: Literal["llama", "nanogpt", "transformers", "custom"] = "llama"
     """The model implementation. `llama` and `nanogpt`: the built-in decoder. `transformers`: the
-    transformers class named in `model.pretrained`. `custom`: a user-defined `Trainable`, whose
-    program every trainer must run.
+    transformers class named in `model.pretrained`. `custom`: the model of a script that every
+    trainer runs; only its trained tensors are listed, and the decoder's keys mean nothing.
     """
     vocab_size: Annotated[int, Field(ge=2, le=1 << 24)]
     """The vocabulary size: the number of rows in the token embedding."""
@@ -332,6 +338,14 @@ class ModelConfig(Section):
     """The pretrained model to fine-tune. Left at its defaults when training from scratch."""
     lora: LoRAConfig = LoRAConfig()
     """The LoRA adapters to train in place of the model's own weights."""
+    frozen_hash: HashText | Literal[""] = ""
+    """For `custom`: the hash of the parameters that are not trained, rounded to bf16."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _waive_decoder(cls, values: Any) -> Any:
+        is_custom = isinstance(values, dict) and values.get("architecture") == "custom"
+        return _NO_DECODER | values if is_custom else values
 
 
 class DataPlace(Section):
@@ -370,8 +384,8 @@ class DataConfig(DataPlace):
     provider: Literal["builtin", "tokens", "parquet", "http", "mixture", "custom"] = "builtin"
     """The data source. `builtin`: the source code of Python's standard library, one token per byte.
     `tokens`: local files of token ids. `parquet`: local files of preprocessed rows. `http`: token
-    files downloaded on demand. `mixture`: a weighted mixture of `data.parts`. `custom`: samples
-    that a user-defined `Trainable` loads itself.
+    files downloaded on demand. `mixture`: a weighted mixture of `data.parts`. `custom`: each
+    trainer's script loads its own.
     """
     parts: Annotated[tuple[DataPartConfig, ...], Field(strict=False, max_length=64)] = ()
     """For the `mixture` provider: the datasets and their sampling weights."""
@@ -395,6 +409,17 @@ class DataConfig(DataPlace):
     """
     heldout_fraction: Annotated[float, Field(ge=0, le=0.5, allow_inf_nan=False)] = 0.01
     """The fraction of samples held out for evaluation and never trained on."""
+
+
+class ObjectiveConfig(Section):
+    """The loss that the run minimizes."""
+
+    name: Literal["cross_entropy", "dpo"] = "cross_entropy"
+    """`cross_entropy`: next-token prediction, for pre-training and SFT. `dpo`: direct preference
+    optimization on pairs; it needs LoRA, whose base model is the reference.
+    """
+    beta: PositiveFloat = 0.1
+    """For `dpo`: the inverse temperature. A higher one keeps the model closer to the reference."""
 
 
 class OptimizerConfig(Section):
@@ -619,6 +644,7 @@ class RunConfig(Section):
     committee: CommitteeConfig = CommitteeConfig()
     model: ModelConfig
     data: DataConfig
+    objective: ObjectiveConfig = ObjectiveConfig()
     optimizer: OptimizerConfig = OptimizerConfig()
     schedule: ScheduleConfig = ScheduleConfig()
     distillation: DistillationConfig = DistillationConfig()

@@ -32,6 +32,8 @@ HELP: Mapping[str, str] = {
     "psyche_free_memory_bytes": "Free memory on a trainer's device.",
     "psyche_device_utilization_ratio": "Fraction of time in training steps.",
     "psyche_expert_load": "Tokens per MoE expert over the mean, by quantile.",
+    "psyche_reward": "The reward accuracy and margin of DPO in the last batch, by kind.",
+    "psyche_heldout_reward": "The same, on a trainer's share of the held-out pairs.",
     "psyche_teacher_divergence": "Distillation loss, in nats per token.",
     "psyche_distillation": "The parts and weights of a student's loss, by term.",
     "psyche_rollouts_finished_ratio": "Fraction of rollouts not truncated.",

@@ -24,6 +24,7 @@ from psyche_p2p.observe.run_history import (
 from psyche_p2p.text import show_bytes, show_count, show_duration
 
 TRAINING_LOSS = "training loss"
+_REWARD = "reward/kind="
 _SILENT_MS = 15_000
 """A running peer emits an event every 5 s."""
 _PHASES = {
@@ -167,6 +168,11 @@ def describe_figures(seen: RunHistory) -> Iterator[Fact]:
     yield from _describe_curve("on general text", seen.general)
     if (last := seen.loss.last) is not None:
         yield Fact(TRAINING_LOSS, f"{last.loss:.3f}", f"in round {last.round:,}")
+    for key, value in seen.metrics.items():
+        if key.startswith(_REWARD):
+            heldout = seen.metrics.get(f"heldout_{key}")
+            note = "" if heldout is None else f", {heldout:.3f} on this peer's held-out share"
+            yield Fact(f"reward {key.removeprefix(_REWARD)}", f"{value:.3f}", f"in training{note}")
     if seen.tokens_per_s and not seen.stall:
         yield Fact("speed", show_count(seen.tokens_per_s), "tokens/s together")
     if seen.speedup is not None and not seen.stall:

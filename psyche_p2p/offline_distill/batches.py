@@ -10,21 +10,16 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from psyche_p2p.annotators.rollouts import Rollout
+from psyche_p2p.annotators.teachers import Logprobs
 from psyche_p2p.data.prepare.conversations import Conversations
 from psyche_p2p.data.prepare.encoders import Ids
 from psyche_p2p.data.prepare.harmony import MEASURED, Mode
 from psyche_p2p.data.samples import Permutation
-from psyche_p2p.distill.rollouts import Rollout
-from psyche_p2p.distill.teachers import Logprobs
-from psyche_p2p.distill.token_losses import (
-    DistillBatch,
-    cross_entropy,
-    reverse_divergence,
-    sampled_divergence,
-    span_shares,
-    teacher_weights,
-)
 from psyche_p2p.errors import DataError
+from psyche_p2p.objectives.cross_entropy import WEIGHTS, CrossEntropy, span_shares
+from psyche_p2p.objectives.objective import Batch
+from psyche_p2p.objectives.reverse_kl import ReverseKL
 from psyche_p2p.offline_distill.config import StagedPlan
 from psyche_p2p.offline_distill.rescoring import Scores
 
@@ -60,11 +55,11 @@ class BatchSource:
                 raise DataError("the scores are about held-out conversations", "score more data")
             self._rescored = _endless(training[is_scored], plan.seed + 2)
 
-    def plain(self) -> DistillBatch:
+    def plain(self) -> Batch:
         """Return the next batch of the data, for plain cross-entropy."""
         return self._batch_of(self._take(self._plain))
 
-    def rescored(self) -> DistillBatch:
+    def rescored(self) -> Batch:
         """Return the next batch of the data, with tokens weighted by the teacher's logprobs."""
         assert self._scores is not None
         numbers, rescored = self._take(self._rescored), self._plan.rescored
@@ -81,7 +76,7 @@ class BatchSource:
         )
         return self._batch_of(numbers, trust_bt)
 
-    def heldout(self) -> DistillBatch:
+    def heldout(self) -> Batch:
         """Return the held-out conversations."""
         return self._batch_of(self._heldout)
 
@@ -93,20 +88,19 @@ class BatchSource:
             for at, mode in zip(numbers, modes, strict=True)
         ]
 
-    def on_policy(self, rollouts: Sequence[Rollout], scores: Sequence[Logprobs]) -> DistillBatch:
+    def on_policy(self, rollouts: Sequence[Rollout], scores: Sequence[Logprobs]) -> Batch:
         """Build an on-policy batch from rollouts and the teacher's logprobs of them."""
         starts = [rollout.reply.start for rollout in rollouts]
         tokens_bt = _pad([torch.from_numpy(rollout.reply.tokens) for rollout in rollouts])
         spans_bt = _place([self.spans_of(rollout) for rollout in rollouts], starts)
-        shares_bt = span_shares(spans_bt, self._weights)
+        columns = {WEIGHTS: span_shares(spans_bt, self._weights)}
         if self._plan.on_policy.objective == "sampled":
-            teacher_bt = _place([score.logprobs_t for score in scores], starts)
-            drawn_bt = _place([rollout.logprobs_t for rollout in rollouts], starts)
-            columns = (tokens_bt, teacher_bt, drawn_bt)
-            return DistillBatch(tokens_bt, shares_bt, sampled_divergence, columns)
-        ids_btk = _place([score.top_ids_tk for score in scores], starts)
-        logprobs_btk = _place([score.top_logprobs_tk for score in scores], starts)
-        return DistillBatch(tokens_bt, shares_bt, reverse_divergence, (ids_btk, logprobs_btk))
+            columns["teacher"] = _place([score.logprobs_t for score in scores], starts)
+            columns["drawn"] = _place([rollout.logprobs_t for rollout in rollouts], starts)
+        else:
+            columns["top_ids"] = _place([score.top_ids_tk for score in scores], starts)
+            columns["top_logprobs"] = _place([score.top_logprobs_tk for score in scores], starts)
+        return Batch(ReverseKL(), tokens_bt, {name: c[:, 1:] for name, c in columns.items()})
 
     def spans_of(self, rollout: Rollout) -> npt.NDArray[np.uint8]:
         """Return the span of each token of a rollout."""
@@ -119,11 +113,11 @@ class BatchSource:
     def _take(self, numbers: Iterator[int]) -> Numbers:
         return np.fromiter(islice(numbers, self._plan.batch_conversations), np.int64)
 
-    def _batch_of(self, numbers: Numbers, trust_bt: Tensor | None = None) -> DistillBatch:
+    def _batch_of(self, numbers: Numbers, trust_bt: Tensor | None = None) -> Batch:
         tokens_bt = _pad([torch.from_numpy(self._tokens(at)) for at in numbers])
         spans_bt = _pad([torch.from_numpy(self._spans(at)) for at in numbers])
         shares_bt = span_shares(spans_bt, self._weights, trust_bt)
-        return DistillBatch(tokens_bt, shares_bt, cross_entropy, (tokens_bt,))
+        return Batch(CrossEntropy(), tokens_bt, {WEIGHTS: shares_bt[:, 1:]})
 
     def _tokens(self, number: int) -> Ids:
         conversation = self.dialect.with_own_mode(self._data[number], self._thirds)
@@ -133,12 +127,22 @@ class BatchSource:
         return self.dialect.spans_of(self._data[number])
 
 
-def plain_text(samples: Sequence[Ids]) -> DistillBatch:
+def plain_text(samples: Sequence[Ids]) -> Batch:
     """Build a batch of plain text, with all tokens weighted equally."""
     tokens_bt = _pad([torch.from_numpy(sample) for sample in samples])
-    shares_bt = _pad([torch.ones(len(sample)) for sample in samples])
-    shares_bt[:, 0] = 0  # the first token has no context
-    return DistillBatch(tokens_bt, shares_bt / shares_bt.sum(), cross_entropy, (tokens_bt,))
+    shares_bt = _pad([torch.ones(len(sample) - 1) for sample in samples])
+    return Batch(CrossEntropy(), tokens_bt, {WEIGHTS: shares_bt / shares_bt.sum()})
+
+
+def teacher_weights(
+    teacher_logprobs_bt: Tensor,
+    centres_bt: Tensor,
+    temperature: float,
+    min_weight: float,
+    max_weight: float,
+) -> Tensor:
+    """Weight tokens by clamp(exp((teacher logprob - centre) / temperature)), which is about 1."""
+    return ((teacher_logprobs_bt - centres_bt) / temperature).exp().clamp(min_weight, max_weight)
 
 
 def _endless(numbers: Numbers, seed: int) -> Iterator[int]:

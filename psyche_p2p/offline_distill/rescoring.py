@@ -18,9 +18,9 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from psyche_p2p.annotators.teachers import Reply, Teacher
 from psyche_p2p.data.prepare.conversations import Conversations
 from psyche_p2p.data.prepare.harmony import ANSWER, REASONING, Mode
-from psyche_p2p.distill.teachers import Reply, Teacher
 from psyche_p2p.errors import DataError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.hashing import hash_bytes

@@ -12,12 +12,12 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+from psyche_p2p.annotators.rollouts import Rollout, generate_rollouts, multinomial_sampler
+from psyche_p2p.annotators.stats import summarize_rollouts
+from psyche_p2p.annotators.teachers import Logprobs, Teacher
 from psyche_p2p.data.prepare.harmony import ANSWER, MODES, REASONING, Mode
-from psyche_p2p.distill.rollouts import Rollout, generate_rollouts, multinomial_sampler
-from psyche_p2p.distill.stats import summarize_rollouts
-from psyche_p2p.distill.teachers import Logprobs, Teacher
-from psyche_p2p.distill.token_losses import DistillBatch
 from psyche_p2p.events import Event, Metrics
+from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.offline_distill.batches import BatchSource
 from psyche_p2p.offline_distill.config import Phase, StagedPlan
 
@@ -68,7 +68,7 @@ class RolloutWorker:
         self._starvation = 0
         self._returned_s = time.monotonic()
 
-    def next(self, share: float) -> DistillBatch:
+    def next(self, share: float) -> Batch:
         """Return the scored batch and advance the pipeline; `share` is the stage's progress."""
         requested_s = time.monotonic()
         if self._scored is None:

@@ -22,14 +22,15 @@ from typing import Any
 import numpy as np
 import torch
 
+from psyche_p2p.annotators.teachers import Teacher
 from psyche_p2p.config import canonical_bytes
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.data.samples import NoSamples
-from psyche_p2p.distill.teachers import Teacher
-from psyche_p2p.distill.token_losses import DistillBatch
 from psyche_p2p.events import DistillProgressed, Event, Metrics
 from psyche_p2p.log import get_logger
 from psyche_p2p.model.checkpoint.reader import Checkpoint
+from psyche_p2p.objectives.cross_entropy import WEIGHTS
+from psyche_p2p.objectives.objective import LOSS, Batch, Policy
 from psyche_p2p.offline_distill.batches import BatchSource
 from psyche_p2p.offline_distill.config import StagedPlan
 from psyche_p2p.offline_distill.rollout_worker import RolloutWorker
@@ -74,7 +75,7 @@ def open_student(
         checkpoint=student.folder,
         offload="off",  # the working weights are the result, so they must be fp32
     )
-    return open_training_state(setup, None, launch_ranks(setup, stack, on_loss), NoSamples())
+    return open_training_state(setup, launch_ranks(setup, stack, on_loss), NoSamples())
 
 
 class StagedDistiller:
@@ -89,7 +90,7 @@ class StagedDistiller:
         student: TrainingState,
         plan: StagedPlan,
         source: BatchSource,
-        canary: DistillBatch | None = None,
+        canary: Batch | None = None,
         emit: Callable[[Event], None] = lambda _: None,
     ) -> None:
         self._student = student
@@ -110,7 +111,7 @@ class StagedDistiller:
         """Run stage 2: cross-entropy weighted by the teacher's logprobs."""
         rng, share = np.random.default_rng(self._plan.seed + 2), self._plan.rescored.share
 
-        def choose(_: float) -> DistillBatch:
+        def choose(_: float) -> Batch:
             is_plain = rng.random() >= share
             return self._source.plain() if is_plain else self._source.rescored()
 
@@ -131,13 +132,13 @@ class StagedDistiller:
                 sync_student, self._plan, self._source, teacher, workers, self._emit
             )
 
-            def choose(share: float) -> DistillBatch:
+            def choose(share: float) -> Batch:
                 is_anchor = rng.random() < anchor
                 return self._source.plain() if is_anchor else worker.next(share)
 
             self._train("on policy", self._plan.on_policy.tokens, choose)
 
-    def _train(self, stage: str, budget: int, choose: Callable[[float], DistillBatch]) -> None:
+    def _train(self, stage: str, budget: int, choose: Callable[[float], Batch]) -> None:
         """Train on `budget` tokens; `choose` maps the stage's progress to the next batch."""
         plan, student, gradients = self._plan, self._student, self._trainer.gradients
         student.working.load(student.masters)
@@ -149,10 +150,10 @@ class StagedDistiller:
             decay = 1 - (1 - _FINAL_LR_FRACTION) * done / budget
             ids_n = torch.where(batch.tokens_bt < 0, ~batch.tokens_bt, batch.tokens_bt).flatten()
             self._token_counts_v += ids_n.cpu().bincount(minlength=len(self._token_counts_v))
-            loss = gradients.compute(0, batch.tokens_bt, batch)
+            loss = gradients.compute(0, batch)
             rate = plan.learning_rate * warmup * decay
             student.working.descend(gradients.read(), self._token_counts_v, rate)
-            done += int((batch.shares_bt > 0).sum())
+            done += int((batch.columns[WEIGHTS] > 0).sum())
             step += 1
             if step % plan.evaluate_every == 0 or done >= budget:
                 self._emit(Metrics(step, self._trainer.measure_steps()))
@@ -190,11 +191,13 @@ class StagedDistiller:
         return self._measure(self._source.heldout())
 
     @torch.no_grad()
-    def _measure(self, batch: DistillBatch) -> float:
+    def _measure(self, batch: Batch) -> float:
         student, batch = self._student, batch.to(self._student.device)
         size = student.micro_batch * len(student.devices)
         parts = (slice(first, first + size) for first in range(0, len(batch.tokens_bt), size))
-        return sum(batch.compute_share(student.model, part).item() for part in parts)
+        return sum(
+            batch.objective.compute(Policy(student.model), batch[p])[LOSS].item() for p in parts
+        )
 
 
 def _log_warning(event: object) -> None:

@@ -21,8 +21,8 @@ from collections.abc import Collection, Mapping
 import torch
 from torch import Tensor
 
-from psyche_p2p.model.nn.gradients import emulate_if_slow, is_bfloat16_fast, may_use_bfloat16
 from psyche_p2p.model.nn.moe import BALANCE_SIZE, ROUTER_BIAS
+from psyche_p2p.model.nn.precision import emulate_if_slow, is_bfloat16_fast, may_use_bfloat16
 from psyche_p2p.optim.muloco import MATRIX_SIZE, TABLE_SIZE, choose_step_size
 
 _NARROW = 256

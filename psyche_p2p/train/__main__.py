@@ -22,26 +22,26 @@ from typing import NoReturn
 
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.log import configure_logging
-from psyche_p2p.model.nn.custom import Trainable
 from psyche_p2p.train.audits.replay import AuditExecutor
 from psyche_p2p.train.devices.memory import share_one_heap, unmap_freed_tensors
 from psyche_p2p.train.devices.select import find_unused_gpu
-from psyche_p2p.train.dispatcher import CommandDispatcher
+from psyche_p2p.train.dispatcher import CommandDispatcher, respond
 from psyche_p2p.train.ipc.messages import Failed, Setup, Warned
 from psyche_p2p.train.ipc.pipe import MessagePipe, die_with_parent
 from psyche_p2p.train.ranks.leader import launch_ranks
-from psyche_p2p.train.state import open_training_state, settle_offload
+from psyche_p2p.train.replicator import Replicator
+from psyche_p2p.train.state import open_replica_state, open_training_state, settle_offload
 from psyche_p2p.train.trainer import Trainer
 
 
-def run_trainer(trainable: Trainable | None = None) -> NoReturn:
-    """Run this process as a trainer, of the custom model `trainable` if one is given."""
-    exit_code = main(trainable)
+def run_trainer() -> NoReturn:
+    """Run this process as a trainer."""
+    exit_code = main()
     sys.stderr.flush()
     os._exit(exit_code)  # torch's teardown takes seconds, and the peer is waiting
 
 
-def main(trainable: Trainable | None = None) -> int:
+def main() -> int:
     """Serve one peer's commands; return 0 once it closes the pipe, or an error's exit code."""
     gc.freeze()
     gc.enable()
@@ -52,43 +52,46 @@ def main(trainable: Trainable | None = None) -> int:
     incoming, outgoing = (int(argument) for argument in sys.argv[-2:])
     try:
         with os.fdopen(incoming, "rb") as commands, os.fdopen(outgoing, "wb") as events:
-            return _serve(MessagePipe(commands, events), trainable)
+            return _serve(MessagePipe(commands, events))
     except BrokenPipeError:
         return 0  # the peer has closed the pipe
 
 
-def _serve(pipe: MessagePipe, trainable: Trainable | None) -> int:
+def _serve(pipe: MessagePipe) -> int:
     setup = pipe.receive()
     if setup is None:
         return 0
     with ExitStack() as stack:
-        begun = _begin(pipe, setup, stack, trainable)
-        if begun is None:
+        try:
+            submit = (
+                _begin_applying(pipe, setup) if setup.only_applies else _begin(pipe, setup, stack)
+            )
+        except PsycheError as error:
+            pipe.send(Failed.by("Setup", error))
             return 1
-        dispatcher = CommandDispatcher(*begun, pipe.send)
         while (command := pipe.receive()) is not None:
-            dispatcher.submit(command)
+            submit(command)
     return 0
 
 
-def _begin(
-    pipe: MessagePipe, setup: Setup, stack: ExitStack, trainable: Trainable | None
-) -> tuple[Trainer, AuditExecutor] | None:
+def _begin(pipe: MessagePipe, setup: Setup, stack: ExitStack) -> Callable[[object], None]:
     began = time.monotonic()
-    try:
-        setup = settle_offload(setup)
-        launch = launch_ranks(setup, stack, _exit_on_rank_loss(pipe))  # they start while we load
-        state = open_training_state(setup, trainable, launch)
-        if state.recomputes and state.device.type == "cpu":
-            unmap_freed_tensors()
-        trainer = Trainer(state, pipe.send)
-    except PsycheError as error:
-        pipe.send(Failed.by("Setup", error))
-        return None
+    setup = settle_offload(setup)
+    launch = launch_ranks(setup, stack, _exit_on_rank_loss(pipe))  # they start while we load
+    state = open_training_state(setup, launch)
+    if state.recomputes and state.device.type == "cpu":
+        unmap_freed_tensors()
+    trainer = Trainer(state, pipe.send)
     pipe.send(trainer.ready(time.monotonic() - began))
     if hint := find_unused_gpu(setup.device):
         pipe.send(Warned(hint))
-    return trainer, AuditExecutor(state)
+    return CommandDispatcher(trainer, AuditExecutor(state), pipe.send).submit
+
+
+def _begin_applying(pipe: MessagePipe, setup: Setup) -> Callable[[object], None]:
+    replicator = Replicator(open_replica_state(setup))
+    pipe.send(replicator.ready(0.0))
+    return lambda command: pipe.send(respond(replicator.execute, command))
 
 
 def _exit_on_rank_loss(pipe: MessagePipe) -> Callable[[str], None]:

@@ -12,11 +12,12 @@ import sys
 import traceback
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from functools import partial
 from typing import Any
 
 import torch
 
-from psyche_p2p.errors import LocalError, PsycheError
+from psyche_p2p.errors import PsycheError
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.train.audits.replay import AuditExecutor
 from psyche_p2p.train.ipc.messages import (
@@ -24,7 +25,6 @@ from psyche_p2p.train.ipc.messages import (
     Evaluate,
     Failed,
     Generate,
-    Load,
     Measure,
     Reexecute,
     Save,
@@ -62,12 +62,18 @@ class CommandDispatcher:
 
     def _respond(self, command: object) -> None:
         try:
-            response = execute_command(self._trainer, self._audits, command)
-        except PsycheError as error:
-            response = Failed.by(type(command).__name__, error)
+            response = respond(partial(execute_command, self._trainer, self._audits), command)
         finally:
             self._trainer.has_begun.set()
         self._send(response)
+
+
+def respond(execute: Callable[[Any], object], command: object) -> object:
+    """Return a command's response, which is `Failed` for an expected error."""
+    try:
+        return execute(command)
+    except PsycheError as error:
+        return Failed.by(type(command).__name__, error)
 
 
 def execute_command(trainer: Trainer, audits: AuditExecutor, command: object) -> object:
@@ -77,8 +83,6 @@ def execute_command(trainer: Trainer, audits: AuditExecutor, command: object) ->
             return trainer.train(command)
         case MakeTargets():
             return trainer.make_targets(command)
-        case Apply():
-            return trainer.apply(command)
         case Reexecute():
             trainer.has_begun.set()  # a replay does not read the master weights
             return audits.run(command, trainer.gradients.precision)
@@ -88,14 +92,8 @@ def execute_command(trainer: Trainer, audits: AuditExecutor, command: object) ->
             return trainer.evaluate(command)
         case Generate():
             return trainer.generate(command)
-        case Save():
-            return trainer.save(command)
-        case Snapshot():
-            return trainer.snapshot(command)
-        case Load():
-            return trainer.load(command)
         case _:
-            raise LocalError(f"{type(command).__name__} is not a command here")
+            return trainer.execute(command)
 
 
 def _open_lane(name: str) -> ThreadPoolExecutor:

@@ -8,8 +8,8 @@ import torch
 
 from psyche_p2p.data.prepare.tokenizer_sandbox import encode_safely
 from psyche_p2p.errors import DataError
-from psyche_p2p.model.nn.inference import evaluate
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE
+from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.train.state import TrainingState
 
 _GENERAL_TEXT = '''\

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import math
 import time
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 
 import torch
 from torch import Tensor
 
 from psyche_p2p.config import RunConfig
-from psyche_p2p.distill.loss import StudentLoss, compute_gate
-from psyche_p2p.distill.token_losses import DistillBatch, cross_entropy, find_spans, span_shares
 from psyche_p2p.errors import LossDiverged, ResourceError
-from psyche_p2p.model.nn.custom import CustomModel
-from psyche_p2p.model.nn.gradients import BatchLoss, Precision, accumulate_gradients, best_precision
-from psyche_p2p.model.nn.loss import count_predicted
+from psyche_p2p.model.nn.feed_forward import compute_gate
+from psyche_p2p.model.nn.precision import Precision, best_precision
 from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.objectives.gradients import accumulate_gradients
+from psyche_p2p.objectives.objective import LOSS, Batch
 from psyche_p2p.train.devices.memory import return_freed_memory
 from psyche_p2p.train.devices.offload import GradientSums
 from psyche_p2p.train.ipc.messages import Warned
@@ -54,8 +54,10 @@ class GradientAccumulator:
         self._emit = emit
         self._sums = sums
         self._pause = pause
-        self.seconds = self.loss_sum = 0.0
-        """Running sums of the time in `compute`, and of its loss times the predicted tokens."""
+        self.seconds = 0.0
+        """The time in `compute` so far."""
+        self.terms = defaultdict[str, float](float)
+        """The sums of the objective's terms, each times its batch's count."""
 
     def read(self) -> Mapping[str, Tensor]:
         """Return the last gradients by parameter name; the caller may overwrite them."""
@@ -64,37 +66,30 @@ class GradientAccumulator:
         named = self._model.named_parameters()
         return {name: parameter.grad for name, parameter in named if parameter.grad is not None}
 
-    def compute(self, round_index: int, tokens_bt: Tensor, loss: BatchLoss | None = None) -> float:
-        """Compute the mean gradient and return the mean loss: cross-entropy unless one is given.
+    def compute(self, round_index: int, batch: Batch) -> float:
+        """Compute a batch's gradient, and return its loss.
 
-        After an out-of-memory error the samples are recomputed. Raises ModelError for a loss that
+        After an out-of-memory error the samples are recomputed. Raises LossDiverged for a loss that
         is not finite.
         """
-        wait_for_device(tokens_bt.device)  # or the last optimizer step would be timed with this
+        wait_for_device(batch.tokens_bt.device)  # or the last optimizer step would be timed too
         began = time.perf_counter()
-        if isinstance(loss, StudentLoss):
-            loss.register_batch(tokens_bt)
-        config = self._config
-        if config.data.answer_token_id:
-            weights = (1 - config.data.answer_weight, config.data.answer_weight)
-            shares_bt = span_shares(find_spans(tokens_bt, config.data.answer_token_id), weights)
-            if isinstance(loss, StudentLoss):
-                loss.token_weights_bt = shares_bt[:, 1:] * count_predicted(tokens_bt)
-            loss = loss or DistillBatch(tokens_bt, shares_bt, cross_entropy, (tokens_bt,))
-        self._model.suffix_gate = compute_gate(config.distillation, config.model, round_index)
+        self._model.suffix_gate = compute_gate(self._config, round_index)
         if self._full_micro_batch and round_index >= self._grows_from:  # memory may be free again
             self.micro_batch, self._full_micro_batch = self._full_micro_batch, 0
-        while (value := self._try(round_index, tokens_bt, loss)) is None:
+        while (terms := self._try(round_index, batch)) is None:
             # libraries that allocate on the GPU themselves cannot use torch's cache
             return_freed_memory(self._model.output_weight.device)
-        if not math.isfinite(value):
+        if not math.isfinite(value := terms[LOSS]):
             cause = f"the loss in round {round_index} is {value}"
             raise LossDiverged(cause, "lower the learning rate")
-        self.loss_sum += value * count_predicted(tokens_bt)
+        count = batch.count()
+        for name, term in terms.items():
+            self.terms[name] += term * count
         self.seconds += time.perf_counter() - began
         return value
 
-    def _try(self, round_index: int, tokens_bt: Tensor, loss: BatchLoss | None) -> float | None:
+    def _try(self, round_index: int, batch: Batch) -> dict[str, float] | None:
         """Accumulate once; return None after an out-of-memory error that a retry may avoid."""
         self._model.zero_grad(set_to_none=True)
         if self._sums is not None:
@@ -102,10 +97,9 @@ class GradientAccumulator:
         try:
             return accumulate_gradients(
                 self._model,
-                tokens_bt,
+                batch,
                 micro_batch=self.micro_batch,
                 precision=self.precision,
-                batch_loss=loss,
                 pause=self._pause,
             )
         except (torch.OutOfMemoryError, RuntimeError) as error:
@@ -149,5 +143,5 @@ def is_out_of_memory(error: RuntimeError) -> bool:
 
 def compile_blocks(model: Transformer) -> None:
     """Apply torch.compile to each decoder layer; compilation happens on the first call."""
-    for layer in [model.module] if isinstance(model, CustomModel) else model.model.layers:
+    for layer in model.model.layers:
         layer.compile()

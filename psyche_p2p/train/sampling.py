@@ -10,12 +10,13 @@ import numpy as np
 import torch
 
 from psyche_p2p.data.prepare.tokenizer_sandbox import decode_safely
-from psyche_p2p.data.samples import Samples, without_prediction
+from psyche_p2p.data.samples import Samples
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
-from psyche_p2p.model.nn.gradients import Precision
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.lora import without_adapter
+from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import (
     TOKENIZER_FILE,
@@ -45,9 +46,8 @@ def generate_sample(state: TrainingState, limit_s: float) -> Generated:
         DataError: The run's tokenizer fails.
         ModelError: The model has no text, is compiled or offloaded, or lacks the memory.
     """
-    is_custom = state.config.model.architecture == "custom"
-    if is_custom or state.options.compile or state.sums is not None:
-        raise ModelError("a custom, compiled or offloaded model gives no text sample", _CURE)
+    if state.options.compile or state.sums is not None:
+        raise ModelError("a compiled or offloaded model gives no text sample", _CURE)
     try:
         return _generate_sample(state, limit_s)
     except RuntimeError as error:  # too little memory
@@ -102,8 +102,7 @@ def choose_prompt(sample_t: Samples) -> list[int]:
     is_masked_t = sample_t < 0
     replies = np.flatnonzero(is_masked_t[:-1] & ~is_masked_t[1:]) + 1
     end = next((int(start) for start in replies if start >= _MIN_QUESTION_TOKENS), _PROMPT_TOKENS)
-    tokens_t = np.where(is_masked_t, without_prediction(sample_t), sample_t)
-    return [int(token) for token in tokens_t[:end][-_MAX_PROMPT_TOKENS:]]
+    return [int(token) for token in to_ids(sample_t)[:end][-_MAX_PROMPT_TOKENS:]]
 
 
 def _generate_uncached(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 
 import torch
@@ -24,10 +25,10 @@ _GROWTH = 4
 
 def measure_speed(state: TrainingState, gradients: GradientAccumulator) -> Measured:
     """Time the gradient of a few samples and one local step, on the working copy."""
-    sample_1t = torch.as_tensor(state.samples.train_samples(BatchInterval(0, 1))).to(state.device)
+    sample = state.read_batch(BatchInterval(0, 1))
 
     def compute(count: int) -> None:
-        gradients.compute(0, sample_1t.repeat(count, 1))
+        gradients.compute(0, replace(sample, tokens_bt=sample.tokens_bt.repeat(count, 1)))
 
     def step() -> None:
         work = LocalWork(1, lambda _: gradients.read(), lambda: state.token_counts_v, 0.0, 1)

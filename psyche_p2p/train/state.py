@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -23,8 +23,7 @@ from psyche_p2p.blobs import (
 )
 from psyche_p2p.config import RunConfig, decode_run_config, run_id
 from psyche_p2p.data.load import Downloads, load_samples
-from psyche_p2p.data.manifest import require_manifest
-from psyche_p2p.data.samples import NoSamples, NumberedSamples, SampleSource
+from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.files import map_file, storage_error
 from psyche_p2p.ids import (
@@ -46,8 +45,7 @@ from psyche_p2p.model.checkpoint.reader import (
     open_checkpoint,
     plan_load,
 )
-from psyche_p2p.model.nn.custom import CustomModel, ParametersOnly, Trainable, fill_module
-from psyche_p2p.model.nn.gradients import (
+from psyche_p2p.model.nn.precision import (
     Precision,
     best_precision,
     is_bfloat16_fast,
@@ -61,6 +59,7 @@ from psyche_p2p.model.nn.transformer import (
     recompute_activations,
 )
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, is_token_table
+from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.model.spec.schema import count_parameters, model_schema, schema_hash
 from psyche_p2p.model.spec.tiers import (
     as_tier,
@@ -77,6 +76,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
     split_tokenizer_files,
 )
 from psyche_p2p.model.spec.tokenizer_settings import require_sanitized
+from psyche_p2p.objectives.objective import Batch, Objective, make_objective
 from psyche_p2p.optim.replica import Replica
 from psyche_p2p.optim.working import HelperCopy, OffloadedCopy, WorkingCopy
 from psyche_p2p.train.devices.memory import (
@@ -102,14 +102,46 @@ _COUNTED_TOKENS, _COUNTED_A_ROW = 1 << 18, 128
 """Token frequencies are counted in the run's first tokens: so many, or fewer by the vocabulary."""
 
 
-@dataclass(frozen=True)
-class TrainingState:
-    """A trainer's model, replicated state, data and store."""
+@dataclass(frozen=True, kw_only=True)
+class ReplicaState:
+    """A peer's replicated state and its store."""
 
     config: RunConfig
-    options: TrainingOptions
     peer: PeerId
     tier: Tier
+    replica: Replica
+    store: BlobStore
+    first_roots: tuple[ParamRoot, ...] = ()
+    """The initial checkpoint's parameter roots, smallest tier first; empty without one."""
+    tokenizer_files: dict[str, bytes] = field(default_factory=dict)
+    """The run's tokenizer files; empty until they come with a checkpoint or a peer's weights."""
+    base: FrozenBase | None = None
+    """The base model of a LoRA run."""
+    helper: Helper | None = None
+    """A helper's `tier` is 0, as are its master weights; its model is narrower."""
+
+    @cached_property
+    def masters(self) -> dict[str, Tensor]:
+        """Views of the replica's weights."""
+        return {name: torch.from_numpy(array) for name, array in self.replica.weights.items()}
+
+    @cached_property
+    def run_id(self) -> RunId:
+        return run_id(self.config)
+
+    @cached_property
+    def schema_hash(self) -> SchemaHash:
+        return schema_hash(model_schema(self.config.model))
+
+
+StateT = TypeVar("StateT", bound=ReplicaState)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingState(ReplicaState):
+    """The state of a trainer, which also has a model and data."""
+
+    options: TrainingOptions
     devices: tuple[torch.device, ...]
     """The devices of all ranks, this process's first."""
     micro_batch: int
@@ -117,23 +149,13 @@ class TrainingState:
     model: Transformer
     working: WorkingCopy
     """The model's parameters."""
-    replica: Replica
     samples: SampleSource
-    store: BlobStore
-    first_roots: tuple[ParamRoot, ...]
-    """The initial checkpoint's parameter roots, smallest tier first; empty without one."""
-    tokenizer_files: dict[str, bytes]
-    """The run's tokenizer files; empty until they come with a checkpoint or a peer's weights."""
-    base: FrozenBase | None = None
-    """The base model of a LoRA run."""
     teacher: RunTeacher | None = None
     """The teacher model, if this peer is one of the run's named teachers."""
     sums: GradientSums | None = None
     """The gradients in host memory, with offload."""
     recomputes: bool = False
     """True with activation checkpointing."""
-    helper: Helper | None = None
-    """A helper's `tier` is 0, as are its master weights; its model is narrower."""
 
     @property
     def device(self) -> torch.device:
@@ -153,10 +175,14 @@ class TrainingState:
             self.tokenizer_files if base is None else read_tokenizer_files(base.checkpoint.folder)
         )
 
+    def read_batch(self, samples: BatchInterval) -> Batch:
+        """Put training samples on the device, as a batch of the run's objective."""
+        tokens_bt = torch.as_tensor(self.samples.train_samples(samples))
+        return Batch(self.objective, tokens_bt.to(self.device))
+
     @cached_property
-    def masters(self) -> dict[str, Tensor]:
-        """Views of the replica's weights."""
-        return {name: torch.from_numpy(array) for name, array in self.replica.weights.items()}
+    def objective(self) -> Objective:
+        return make_objective(self.config)
 
     @cached_property
     def token_counts_v(self) -> Tensor:
@@ -164,14 +190,6 @@ class TrainingState:
         if not any(map(is_token_table, self.masters)):
             return torch.ones(1)
         return count_frequencies(self.samples, self.config.model.vocab_size)
-
-    @cached_property
-    def run_id(self) -> RunId:
-        return run_id(self.config)
-
-    @cached_property
-    def schema_hash(self) -> SchemaHash:
-        return schema_hash(model_schema(self.config.model))
 
 
 class _MemoryPlan(NamedTuple):
@@ -198,20 +216,37 @@ def count_frequencies(samples: SampleSource, vocab_size: int) -> Tensor:
     length = samples.train_samples(BatchInterval(0, 1)).shape[1] - 1
     tokens = min(_COUNTED_TOKENS, _COUNTED_A_ROW * vocab_size)
     ids_bt = samples.train_samples(BatchInterval(0, -(-tokens // length)))
-    ids_n = np.where(ids_bt < 0, ~ids_bt, ids_bt).ravel()
-    return torch.from_numpy(np.bincount(ids_n, minlength=vocab_size)).float()
+    return torch.from_numpy(np.bincount(to_ids(ids_bt).ravel(), minlength=vocab_size)).float()
+
+
+def open_replica_state(setup: Setup) -> ReplicaState:
+    """Open the state of a peer that has no model here: its checkpoint's weights, or else zeros."""
+    config = decode_run_config(setup.config.encode(), "the run's configuration")
+    require_possible_size(config.model)
+    require_host_memory(config, tier := Tier(setup.tier), only_applies=True)
+    state = ReplicaState(
+        config=config,
+        peer=PeerId(setup.peer),
+        tier=tier,
+        replica=Replica(config.optimizer, config.model, tier, config.resume.round),
+        store=BlobStore.open(Path(setup.store), setup.store_bytes),
+    )
+    if setup.checkpoint is None:
+        return state
+    if config.resume.run:
+        return _inherit_state(state, setup.checkpoint)
+    for name, weight in open_checkpoint(setup.checkpoint).read_state().items():
+        state.masters[name].copy_(weight)
+    return replace(state, first_roots=state.replica.compute_roots()[0])
 
 
 def open_training_state(
-    setup: Setup,
-    trainable: Trainable | None = None,
-    launch: Launch | None = None,
-    samples: SampleSource | None = None,
+    setup: Setup, launch: Launch | None = None, samples: SampleSource | None = None
 ) -> TrainingState:
     """Load the model, optimizer, data and blob store that a setup describes.
 
-    `trainable` supplies the model and data of a run with a custom architecture. With `launch` the
-    model and its local steps are sharded across its ranks. `samples` replaces the run's data.
+    With `launch` the model and its local steps are sharded across its ranks. `samples` replaces the
+    run's data.
 
     Raises:
         PsycheError: This machine lacks the memory, the device, the data or the model.
@@ -224,13 +259,13 @@ def open_training_state(
     trained = as_tier(config, tier, setup.helper)
     refuse_tf32(count_parameters(trained[0].model, trained[1]))
     plan = _plan_memory(config, setup, device, is_sharded=launch is not None)
-    require_host_memory(config, tier, only_applies=setup.only_applies)
+    require_host_memory(config, tier, only_applies=False)
     snapshot = setup.checkpoint if config.resume.run else None
     checkpoint = None if snapshot else _open_checkpoint(config, setup.checkpoint)
     if config.model.lora.rank:
         model = load_adapted(config, checkpoint, plan.base, device)
     else:
-        model = _load_model(config, setup, checkpoint, trainable)
+        model = _load_model(config, setup, checkpoint)
         model = model if plan.is_offloaded or launch or setup.helper else model.to(device)
     replica = make_replica(config, tier, model)
     if launch is None:
@@ -244,20 +279,20 @@ def open_training_state(
         tier=tier,
         **engine._asdict(),
         replica=replica,
-        samples=samples or _load_samples(config, setup, trainable),
+        samples=samples or _load_samples(config, setup),
         store=BlobStore.open(Path(setup.store), setup.store_bytes),
         first_roots=() if checkpoint is None else checkpoint.compute_roots(config.model),
         tokenizer_files=dict(read_tokenizer_files(checkpoint.folder))
         if checkpoint is not None and bundled_files(config.model)
         else {},
         base=plan.base,
-        teacher=None if setup.only_applies else open_run_teacher(config, setup, device, plan.base),
+        teacher=open_run_teacher(config, setup, device, plan.base),
         helper=setup.helper,
     )
     return state if snapshot is None else _inherit_state(state, snapshot)
 
 
-def _inherit_state(state: TrainingState, path: Path) -> TrainingState:
+def _inherit_state(state: StateT, path: Path) -> StateT:
     """Load a successor's initial state, which is a snapshot of its predecessor's whole model."""
     config = state.config
     try:
@@ -274,9 +309,9 @@ def _plan_memory(
     config: RunConfig, setup: Setup, device: torch.device, *, is_sharded: bool
 ) -> _MemoryPlan:
     """Choose the LoRA base's form, or offload and checkpointing; ranks plan their own devices."""
-    if config.model.lora.rank and not setup.only_applies:
+    if config.model.lora.rank:
         return _MemoryPlan(open_frozen_base(config, setup, device))
-    if setup.only_applies or is_sharded:
+    if is_sharded:
         return _MemoryPlan()
     trained = as_tier(config, Tier(setup.tier), setup.helper)
     if choose_offload(*trained, device, setup.offload):
@@ -352,15 +387,16 @@ def _open_sharded(
 def settle_offload(setup: Setup) -> Setup:
     """Apply the memory limit, and resolve `offload` to `on` or `off`, so that all readers agree."""
     config = decode_run_config(setup.config.encode(), "the run's configuration")
-    limit_host_memory(config, 0 if setup.only_applies else setup.max_memory_bytes)
-    if setup.only_applies:
-        return replace(setup, offload="off")
+    if config.model.architecture == "custom":
+        cure = "join from that script: psyche_p2p.attach(trainer, join=CODE)"
+        raise ModelError("this run trains the model of a script", cure)
+    limit_host_memory(config, setup.max_memory_bytes)
     device, *others = choose_devices(setup.device)
     is_offloaded = False
     if others or setup.remote_ranks:
-        if config.model.lora.rank or config.model.architecture == "custom" or setup.offload == "on":
+        if config.model.lora.rank or setup.offload == "on":
             raise ResourceError(
-                "LoRA, custom models and --offload on need a single device",
+                "LoRA and --offload on need a single device",
                 "name one, and start a peer for each other",
             )
     elif not config.model.lora.rank:
@@ -389,7 +425,7 @@ def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> T
     return replace(alone, tier=tier, model=model, working=working)
 
 
-def seal_parameters(state: TrainingState, param_round: RoundIndex, tier: Tier) -> SealedBlob:
+def seal_parameters(state: ReplicaState, param_round: RoundIndex, tier: Tier) -> SealedBlob:
     """Serialize the replicated state at a tier, as a blob that is identical on all peers."""
     if tier < state.tier:
         raise ModelError(f"a trainer at tier {state.tier} has no parameters of tier {tier}")
@@ -398,7 +434,7 @@ def seal_parameters(state: TrainingState, param_round: RoundIndex, tier: Tier) -
     return seal_dense(BlobKind.PARAMETERS, origin, arrays)
 
 
-def load_parameters(state: TrainingState, blob: BlobHash, rounds: int | None = None) -> None:
+def load_parameters(state: ReplicaState, blob: BlobHash, rounds: int | None = None) -> None:
     """Overwrite the replicated state with a blob's; a rewind gives it another count of `rounds`.
 
     Raises:
@@ -410,7 +446,7 @@ def load_parameters(state: TrainingState, blob: BlobHash, rounds: int | None = N
 
 
 def _load_snapshot(
-    state: TrainingState, data: memoryview, expected: Expectation, name: str, rounds: int | None
+    state: ReplicaState, data: memoryview, expected: Expectation, name: str, rounds: int | None
 ) -> None:
     if reasons := validate_blob(data, expected):
         raise ModelError(f"{name} is not this peer's parameters: {reasons[0]}")
@@ -421,44 +457,17 @@ def _load_snapshot(
     state.replica.load(arrays, view.header.tier, view.header.round if rounds is None else rounds)
 
 
-def _load_samples(config: RunConfig, setup: Setup, trainable: Trainable | None) -> SampleSource:
-    if setup.only_applies:
-        return NoSamples()
-    if trainable is not None:
-        samples = NumberedSamples(trainable.sample_count, config.data)
-        require_manifest(samples.manifest, config.data.manifest, "use the program of the run")
-        return samples
+def _load_samples(config: RunConfig, setup: Setup) -> SampleSource:
     directory = Path(setup.download_dir) if setup.download_dir else None
     downloads = Downloads(directory, setup.allowed_hosts, setup.mirrors)
     return load_samples(config, setup.data_dir, downloads=downloads)
 
 
-def _load_model(
-    config: RunConfig, setup: Setup, checkpoint: Checkpoint | None, trainable: Trainable | None
-) -> Transformer:
+def _load_model(config: RunConfig, setup: Setup, checkpoint: Checkpoint | None) -> Transformer:
     """Load a model without adapters into host memory."""
-    if config.model.architecture == "custom":
-        if trainable is None and setup.only_applies:
-            trainable = ParametersOnly(config.model)
-        return _load_custom(config, trainable, checkpoint)
     if checkpoint is None:
         return initial_model(config.model, config.run.seed, Tier(setup.tier))
     return load_model(plan_load(checkpoint, Tier(setup.tier), LoadStrategy(setup.load_strategy)))
-
-
-def _load_custom(
-    config: RunConfig, trainable: Trainable | None, checkpoint: Checkpoint | None
-) -> Transformer:
-    """Build a custom model; without a checkpoint its weights come from other peers."""
-    if trainable is None:
-        raise ModelError(
-            "this run trains a custom model",
-            "start the peer with the program that the model is in: python PROGRAM join ...",
-        )
-    model = CustomModel(config.model, trainable)
-    if checkpoint is not None:
-        fill_module(model.module, checkpoint.read_state())
-    return model
 
 
 def _open_checkpoint(config: RunConfig, folder: Path | None) -> Checkpoint | None:

@@ -18,49 +18,47 @@ from torch import Tensor
 
 from psyche_p2p.codec import BLOCK, Quantized, Stripe, quantize
 from psyche_p2p.coordinator import learning_rate_from_bits
-from psyche_p2p.distill.loss import StudentLoss
 from psyche_p2p.ids import Tier
+from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import ROUNDING
 from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors
 from psyche_p2p.optim.working import compute_clip_scale
 from psyche_p2p.train.gradients import GradientAccumulator
 from psyche_p2p.train.ipc.messages import Train
 from psyche_p2p.train.ipc.rounds import find_step, open_means, read_update
-from psyche_p2p.train.state import TrainingState
+from psyche_p2p.train.state import ReplicaState, TrainingState
 from psyche_p2p.wire.records import ClosedRound
 
 _SHRINK = 1.05
 
 
+def find_start(state: ReplicaState, command: Train) -> Tensors:
+    """Return a round's weights: the replicated ones, or a step ahead of them."""
+    if command.previous is None:
+        return state.masters
+    own = read_update(state.config, state.store, command.previous.blob)
+    means = ((stripe, stripe.unpack(part.expand(), state.tier)) for stripe, part in own)
+    step = Step(learning_rate_from_bits(command.previous.learning_rate_bits))
+    return {name: torch.from_numpy(w) for name, w in state.replica.look_ahead(means, step).items()}
+
+
 def load_start(state: TrainingState, command: Train) -> None:
-    """Put a round's weights on the device: the replicated ones, or a step ahead of them."""
-    weights = state.masters
-    if command.previous is not None:
-        own = read_update(state.config, state.store, command.previous.blob)
-        means = ((stripe, stripe.unpack(part.expand(), state.tier)) for stripe, part in own)
-        step = Step(learning_rate_from_bits(command.previous.learning_rate_bits))
-        weights = {
-            name: torch.from_numpy(w) for name, w in state.replica.look_ahead(means, step).items()
-        }
-    state.working.load(weights, command.round)
+    """Put a round's weights on the device."""
+    state.working.load(find_start(state, command), command.round)
 
 
 def compute_update(
-    state: TrainingState,
-    command: Train,
-    gradients: GradientAccumulator,
-    tokens_bt: Tensor,
-    loss: StudentLoss | None,
+    state: TrainingState, command: Train, gradients: GradientAccumulator, batch: Batch
 ) -> Tensors:
     """Compute the batch's gradient or local steps at the loaded weights, clipped to the bound."""
 
     def backpropagate(samples: slice) -> Tensors:
-        gradients.compute(command.round, tokens_bt[samples], loss and loss.samples(samples))
+        gradients.compute(command.round, batch[samples])
         return gradients.read()
 
     optimizer, rate = state.replica.optimizer, learning_rate_from_bits(command.learning_rate_bits)
     work = LocalWork(
-        len(tokens_bt), backpropagate, lambda: state.token_counts_v, rate, command.local_steps
+        len(batch), backpropagate, lambda: state.token_counts_v, rate, command.local_steps
     )
     update = state.working.complete(optimizer.local(state.working, work))
     scale = compute_clip_scale(update, optimizer.compute_norm_bound(command.local_steps))
@@ -85,16 +83,11 @@ def quantize_update(
         shrink *= shrink  # a bound below the finest grid leaves only zero
 
 
-def apply_round(state: TrainingState, closed: ClosedRound) -> None:
+def apply_round(state: ReplicaState, closed: ClosedRound) -> None:
     """Take a closed round's step on the replicated state; an empty round changes nothing."""
     if (step := find_step(closed)) is not None:
         state.replica.step(open_means(state.config, state.store, closed, state.tier), step)
     state.replica.rounds = closed.round + 1
-
-
-def count_tokens(tokens_bt: Tensor) -> int:
-    """Count a batch's predicted tokens, which are its weight in the mean."""
-    return int((tokens_bt[:, 1:] >= 0).sum())
 
 
 def pack_stripe(update: Tensors, stripe: Stripe, tier: Tier) -> Tensor:

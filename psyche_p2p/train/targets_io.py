@@ -7,6 +7,8 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from psyche_p2p.annotators.on_policy import join_rollouts, prepare_prompts
+from psyche_p2p.annotators.targets import TeacherTargets
 from psyche_p2p.blobs import (
     BlobView,
     Origin,
@@ -20,15 +22,14 @@ from psyche_p2p.blobs import (
 )
 from psyche_p2p.codec import TopLogits
 from psyche_p2p.coordinator.state.schedule import is_on_policy_round, needs_targets
-from psyche_p2p.distill.loss import StudentLoss, plan_round
-from psyche_p2p.distill.on_policy import join_rollouts, prepare_prompts
-from psyche_p2p.distill.targets import TeacherTargets
 from psyche_p2p.errors import ExitCode, RemoteError, StorageError, Unavailable
 from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, Tier
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.objectives.distillation import plan_round, with_targets
+from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.train.ipc.messages import Train
-from psyche_p2p.train.state import TrainingState
+from psyche_p2p.train.state import ReplicaState, TrainingState
 
 
 class MissingTargets(Unavailable):
@@ -70,10 +71,8 @@ def seal_targets(
     return seal_run_targets(state.config, origin, top, rollouts)
 
 
-def load_student_batch(
-    state: TrainingState, command: Train, tokens_bt: Tensor
-) -> tuple[Tensor, StudentLoss | None]:
-    """Return the round's training tokens and distillation loss; None for plain cross-entropy.
+def annotate(state: TrainingState, command: Train, batch: Batch) -> Batch:
+    """Add a student's teacher targets to its batch; on-policy, the rollouts too.
 
     Raises:
         MissingTargets: Required targets have not arrived; the student skips the round.
@@ -82,15 +81,15 @@ def load_student_batch(
     config, teacher, signed = state.config.distillation, command.teacher, command.targets_commitment
     is_student = teacher is not None if config.teachers else state.tier != UNIVERSAL
     if not is_student or not needs_targets(config, command.round):
-        return tokens_bt, None
+        return batch
     if teacher is None:
         raise MissingTargets(command.batch, None, "no tier 0 peer trains in this round")
     if signed is None:
         raise MissingTargets(command.batch, teacher, "they did not come")
     blob = signed.commitment.blob_hash
-    tokens_bt, targets = _read_scored_batch(state, command, teacher, blob, tokens_bt)
+    tokens_bt, targets = _read_scored_batch(state, command, teacher, blob, batch.tokens_bt)
     plan = plan_round(config, command.round, targets.mean_top_mass())
-    return tokens_bt, StudentLoss(plan, targets)
+    return with_targets(replace(batch, tokens_bt=tokens_bt), plan, targets)
 
 
 def _read_scored_batch(
@@ -113,7 +112,7 @@ def _read_scored_batch(
 
 
 def make_origin(
-    state: TrainingState, work: Train | MakeTargets, producer: PeerId, tier: Tier
+    state: ReplicaState, work: Train | MakeTargets, producer: PeerId, tier: Tier
 ) -> Origin:
     """Return the origin that a blob for this batch must state."""
     return Origin(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -14,10 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from psyche_p2p.config import ModelConfig, RunConfig, run_id
-from psyche_p2p.coordinator.state.schedule import is_on_policy_round
-from psyche_p2p.data.samples import SampleSource
-from psyche_p2p.distill.on_policy import (
+from psyche_p2p.annotators.on_policy import (
     choose_tokens,
     derive_uniforms,
     find_starts,
@@ -25,9 +23,9 @@ from psyche_p2p.distill.on_policy import (
     measure_rollouts,
     prepare_prompts,
 )
-from psyche_p2p.distill.rollouts import generate_rollouts
-from psyche_p2p.distill.targets import TeacherTargets
-from psyche_p2p.distill.teachers import (
+from psyche_p2p.annotators.rollouts import generate_rollouts
+from psyche_p2p.annotators.targets import TeacherTargets
+from psyche_p2p.annotators.teachers import (
     Api,
     ModelTeacher,
     Reply,
@@ -35,6 +33,9 @@ from psyche_p2p.distill.teachers import (
     Teacher,
     require_plain_logits,
 )
+from psyche_p2p.config import ModelConfig, RunConfig, run_id
+from psyche_p2p.coordinator.state.schedule import is_on_policy_round
+from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BatchInterval, RoundIndex
 from psyche_p2p.model.nn.hf_decoder import build_hf_model, read_hf_config
@@ -42,6 +43,7 @@ from psyche_p2p.model.nn.lora import add_adapters
 from psyche_p2p.model.nn.moe import fuse_experts
 from psyche_p2p.model.spec.hf_names import with_hf_names
 from psyche_p2p.model.spec.lora import without_adapter
+from psyche_p2p.model.spec.packing import find_begins, to_ids
 from psyche_p2p.train.devices.select import choose_device
 from psyche_p2p.train.ipc.messages import Setup
 from psyche_p2p.train.lora_base import FrozenBase
@@ -145,7 +147,7 @@ class RunTeacher:
         uniforms = [derive_uniforms(self._run_id, round_index, batch, length) for batch in batches]
         uniforms_bt = torch.from_numpy(np.concatenate(uniforms))
         starts = find_starts(tokens_bt, config).tolist()
-        read_bt = torch.where(tokens_bt < 0, ~tokens_bt, tokens_bt).numpy()
+        read_bt = to_ids(tokens_bt).numpy()
         rollouts_bt = torch.zeros_like(tokens_bt)
         # group prompts by length: a micro-batch runs until its longest rollout ends
         by_length = sorted((start, row) for row, start in enumerate(starts) if start < length)
@@ -171,16 +173,16 @@ class RunTeacher:
         indices = np.broadcast_to(np.arange(top_k), shape).copy()
         logits = np.zeros(shape, np.float32)
         logsumexp = np.full(shape[:2], math.log(top_k), np.float32)
-        read_bt = torch.where(tokens_bt < 0, ~tokens_bt, tokens_bt).numpy()
-        positions = {
-            row: np.flatnonzero(sample[1:] >= 0) for row, sample in enumerate(tokens_bt.numpy())
-        }
-        unmasked = {row: at for row, at in positions.items() if len(at)}
-        replies = [
-            Reply(read_bt[row, : at[-1] + 2], int(at[0]) + 1) for row, at in unmasked.items()
-        ]
+        read_bt = to_ids(tokens_bt).numpy()
+        begins_bt, spans, replies = find_begins(tokens_bt).numpy(), [], []
+        for row, sample_t in enumerate(tokens_bt.numpy()):
+            starts = sorted({0, *np.flatnonzero(begins_bt[row]).tolist(), length})
+            for start, end in pairwise(starts):  # each packed document by itself
+                if len(at := start + np.flatnonzero(sample_t[start + 1 : end] >= 0)):
+                    spans.append((row, at))
+                    replies.append(Reply(read_bt[row, start : at[-1] + 2], int(at[0]) + 1 - start))
         results = self._teacher.score(replies, top_k) if replies else []
-        for (row, at), result in zip(unmasked.items(), results, strict=True):
+        for (row, at), result in zip(spans, results, strict=True):
             part = slice(int(at[0]), int(at[-1]) + 1)
             order_tk, best_t1 = (
                 result.top_ids_tk.argsort(axis=1),

@@ -1,4 +1,4 @@
-"""The trainer's commands: training a batch, making targets, applying rounds, saving and loading.
+"""The trainer's commands: training a batch, making targets, evaluating and generating.
 
 No command waits for another peer. The node decides what comes next, and a command either succeeds
 or leaves the weights unchanged.
@@ -9,30 +9,24 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
-from pathlib import Path
 
 import torch
 from torch import Tensor
 
-from psyche_p2p.blobs import SealedBlob, list_tensors, seal_update
-from psyche_p2p.blobs.layout import draft_header
-from psyche_p2p.codec import Quantized
+from psyche_p2p.annotators.targets import make_targets
 from psyche_p2p.data.manifest import encode_manifest
-from psyche_p2p.distill.loss import compute_gate
-from psyche_p2p.distill.targets import make_targets
 from psyche_p2p.errors import LossDiverged, ModelError, ResourceError
-from psyche_p2p.ids import BlobHash, RoundIndex, Tier
+from psyche_p2p.ids import BlobHash, Tier
 from psyche_p2p.member.effects import MakeTargets
-from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
-from psyche_p2p.model.nn.feed_forward import SuffixGate
-from psyche_p2p.model.nn.gradients import Precision
-from psyche_p2p.model.nn.inference import evaluate
+from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.moe import measure_loads
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.spec.memory import estimate_adapter_bytes, estimate_bytes
-from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import as_tier
+from psyche_p2p.objectives.evaluation import evaluate
+from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import split_samples
 from psyche_p2p.train.audits.precision import MAX_ROUNDING, TEST_ROUNDS, measure_rounding
@@ -41,54 +35,42 @@ from psyche_p2p.train.devices.select import describe_devices
 from psyche_p2p.train.forgetting import measure_general_loss
 from psyche_p2p.train.gradients import Emit, GradientAccumulator
 from psyche_p2p.train.ipc.messages import (
-    Applied,
-    Apply,
     Evaluate,
     Evaluated,
     Generate,
     Generated,
-    Load,
-    Loaded,
     Measured,
     Progress,
     Ready,
-    Save,
-    Saved,
-    Snapshot,
-    Snapshotted,
     TargetsMade,
     Train,
     Trained,
     Warned,
 )
-from psyche_p2p.train.ipc.rounds import list_shards, make_commitment
-from psyche_p2p.train.lora_base import save_adapters
+from psyche_p2p.train.ipc.rounds import make_commitment
 from psyche_p2p.train.ranks.sharded import ShardedAccumulator, ShardedModel
+from psyche_p2p.train.replicator import Replicator
 from psyche_p2p.train.sampling import generate_sample
 from psyche_p2p.train.speed import measure_speed
-from psyche_p2p.train.state import TrainingState, load_parameters, seal_parameters
+from psyche_p2p.train.state import TrainingState
 from psyche_p2p.train.step import (
-    apply_round,
     compute_update,
-    count_tokens,
     load_start,
     quantize_update,
 )
 from psyche_p2p.train.targets_io import (
-    load_student_batch,
-    make_origin,
+    annotate,
     seal_targets,
 )
-from psyche_p2p.wire import BlobKind
-from psyche_p2p.wire.requests import ParameterOffer
 
 
-class Trainer:
+class Trainer(Replicator):
     """An executor of a peer's commands on its state; `emit` receives progress and warnings."""
 
     def __init__(
         self, state: TrainingState, emit: Emit, gradients: GradientAccumulator | None = None
     ) -> None:
+        super().__init__(state)
         self._state = state
         self._emit = emit
         kind = ShardedAccumulator if isinstance(state.model, ShardedModel) else GradientAccumulator
@@ -105,7 +87,6 @@ class Trainer:
         """The progress after each micro-batch of the current round."""
         self._next_self_test = 0
         """The round from which the precision is tested again."""
-        self._roots, self._optimizer_roots = state.replica.compute_roots(torch.get_num_threads())
         self._measured_at, self._measured_busy_s = time.perf_counter(), 0.0
         self.has_begun = threading.Event()
         """Set once the current command has read the master weights, which may then change."""
@@ -113,20 +94,16 @@ class Trainer:
 
     def ready(self, seconds: float) -> Ready:
         state = self._state
-        return Ready(
+        return replace(
+            super().ready(seconds),
             device=describe_devices(state.devices),
             precision=self.gradients.precision.value,
-            parameters=sum(master.numel() for master in state.masters.values()),
-            schema_hash=state.schema_hash,
             data_manifest=BlobHash(state.samples.manifest.digest),
-            roots=self._roots,
             memory_bytes=self._memory_bytes(),
             micro_batch=self.gradients.micro_batch,
             recomputes=state.recomputes,
-            seconds=seconds,
             data_files=encode_manifest(state.samples.manifest).decode(),
             heldout_count=state.samples.heldout_count,
-            first_roots=state.first_roots,
             base="" if state.base is None else str(state.base.checkpoint.folder),
         )
 
@@ -142,72 +119,51 @@ class Trainer:
         param_round = state.replica.rounds  # a round may be applied while we train
         if param_round != command.round - 1:
             command = replace(command, previous=None)
-        data_bt = self._tensor(state.samples.train_samples(command.batch))
-        tokens_bt, student_loss = load_student_batch(state, command, data_bt)
-        self._test_precision(command.round, data_bt[:1])
-        steps_began, earlier_s, gradients.loss_sum = time.monotonic(), gradients.seconds, 0.0
+        data = state.read_batch(command.batch)
+        batch = annotate(state, command, data)
+        self._test_precision(command.round, data[:1])
+        steps_began, earlier_s = time.monotonic(), gradients.seconds
+        gradients.terms.clear()
         load_start(state, command)
         self.has_begun.set()
-        self._milestones = _list_milestones(command, len(tokens_bt), gradients.micro_batch)
-        update = compute_update(state, command, gradients, tokens_bt, student_loss)
+        self._milestones = _list_milestones(command, len(batch), gradients.micro_batch)
+        update = compute_update(state, command, gradients, batch)
         stripes = list_stripes(state.config.model, command.shard_count)
         bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
         parts = quantize_update(update, stripes, state.tier, command.bits, bound)
-        stats = None if student_loss is None else student_loss.statistics()
-        predicted = count_tokens(tokens_bt)
-        loss = gradients.loss_sum / max(1, predicted) if stats is None else stats.ce
-        sealed = self.store_update(command, parts, predicted, loss, param_round)
-        gradient_s, steps = gradients.seconds - earlier_s, min(command.local_steps, len(tokens_bt))
+        count = batch.count()
+        means = {name: total / max(1, count) for name, total in gradients.terms.items()}
+        loss, metrics = batch.objective.report(means)
+        sealed = self.store_update(command, parts, count, loss, param_round)
+        gradient_s, steps = gradients.seconds - earlier_s, min(command.local_steps, len(batch))
         planned_tokens = command.batch.size * state.config.data.sequence_length
         return Trained(
             commitment=make_commitment(sealed),
             loss=loss,
-            tokens=tokens_bt[:, 1:].numel(),
+            tokens=batch.tokens_bt[:, 1:].numel(),
             seconds=time.monotonic() - began,
             speed=Measured(
                 planned_tokens / gradient_s, (time.monotonic() - steps_began - gradient_s) / steps
             ),
-            metrics=self.measure_steps() | ({} if stats is None else stats.as_metrics()),
+            metrics=self.measure_steps() | metrics,
         )
 
-    def _test_precision(self, round_index: int, tokens_1t: Tensor) -> None:
+    def _test_precision(self, round_index: int, sample: Batch) -> None:
         """Change to fp32 for good if bf16 is too far from it. Ranks and offload have no fp32."""
         state, gradients = self._state, self.gradients
         can_change = state.sums is None and not isinstance(state.model, ShardedModel)
-        is_due = round_index >= self._next_self_test and count_tokens(tokens_1t) > 0
+        is_due = round_index >= self._next_self_test and sample.count() > 0
         if gradients.precision is Precision.FLOAT32 or not can_change or not is_due:
             return
         self._next_self_test = round_index + TEST_ROUNDS
         try:
-            distance = measure_rounding(state, round_index, tokens_1t)
+            distance = measure_rounding(state, round_index, sample)
         except ResourceError:  # a sample fits only in bf16, so there is nothing to change to
             return
         if distance > MAX_ROUNDING:
             gradients.precision, state.working.dtype = Precision.FLOAT32, torch.float32
             found = f"this model's bf16 gradient is at distance {distance:.2f} from the exact one"
             self._emit(Warned(f"{found}: training in float32 from now on, which is slower"))
-
-    def store_update(
-        self, command: Train, parts: Sequence[Quantized], tokens: int, loss: float, param_round: int
-    ) -> SealedBlob:
-        """Put the quantized stripes of an update into the store, and return its blob."""
-        state, model = self._state, self._state.config.model
-        origin = make_origin(state, command, state.peer, state.tier)
-        draft = draft_header(
-            BlobKind.UPDATE,
-            replace(origin, helper=state.helper, param_round=param_round),
-            list_tensors(parameter_shapes(model, state.tier)),
-            tokens=tokens,
-            loss=loss,
-            targets_commitment=command.targets_commitment,
-            base_precision="" if state.base is None else state.base.form.precision.value,
-            previous=None if command.previous is None else command.previous.blob,
-            max_tier=model.max_tier,
-        )
-        sealed, pieces = seal_update(draft, list_shards(model, command.shard_count), parts)
-        for blob in (*pieces, sealed):
-            state.store.add(blob)
-        return sealed
 
     def make_targets(self, command: MakeTargets) -> TargetsMade:
         """Compute teacher targets for a student's batch, and put them into the store."""
@@ -217,7 +173,7 @@ class Trainer:
             tokens_bt = self._tensor(state.samples.train_samples(command.batch))
             state.model.load_weights(state.masters)
             self.has_begun.set()
-            state.model.suffix_gate = self._gate_of(command.round)
+            state.model.suffix_gate = compute_gate(state.config, command.round)
             targets = make_targets(
                 state.model,
                 tokens_bt,
@@ -241,13 +197,6 @@ class Trainer:
             metrics=metrics,
         )
 
-    def apply(self, command: Apply) -> Applied:
-        """Take a closed round's step."""
-        began = time.monotonic()
-        apply_round(self._state, command.closed)
-        self._hash_state()
-        return Applied(command.closed.round, self._roots, time.monotonic() - began)
-
     def evaluate(self, command: Evaluate) -> Evaluated:
         """Compute the held-out loss of the master weights, not of the working copy."""
         state, tiers = self._state, tuple(map(Tier, command.tiers))
@@ -255,9 +204,8 @@ class Trainer:
         if not len(rows_bt):
             raise ModelError("there is nothing to evaluate on", "hold out more of the data")
         self._load_masters()
-        rows = [
-            evaluate(state.model, [row[None]], self.gradients.precision, tiers) for row in rows_bt
-        ]
+        precision, objective = self.gradients.precision, state.objective
+        rows = [evaluate(state.model, [row[None]], precision, tiers, objective) for row in rows_bt]
         tokens = sum(row[0].token_count for row in rows)
         losses = tuple(
             sum(result.loss * result.token_count for result in column) / tokens
@@ -267,43 +215,17 @@ class Trainer:
         if not math.isfinite(total := sum(losses) + general_loss):
             raise LossDiverged(f"the held-out loss is {total}", "lower the learning rate")
         sample_losses = tuple(row[0].loss for row in rows)
-        return Evaluated(
-            tuple(result.tier for result in rows[0]), losses, tokens, sample_losses, general_loss
-        )
+        metrics = {
+            f"heldout_{key}": sum(row[0].metrics[key] * row[0].token_count for row in rows) / tokens
+            for key in rows[0][0].metrics
+        }
+        tiers = tuple(result.tier for result in rows[0])
+        return Evaluated(tiers, losses, tokens, sample_losses, general_loss, metrics=metrics)
 
     def generate(self, command: Generate) -> Generated:
         """Continue a prompt with the master weights."""
         self._load_masters()
         return generate_sample(self._state, command.limit_s)
-
-    def save(self, command: Save) -> Saved:
-        model, masters = self._state.config.model, self._state.masters
-        saved = Saved(command.folder, self._roots[-1], self._optimizer_roots)
-        if model.lora.rank:
-            save_adapters(Path(command.folder), model, masters, self._state.base)
-            return saved
-        options = WriteOptions(
-            replace=True,
-            tokenizer_files=self._state.tokenizer_files,
-            suffix_gate=self._gate_of(self._state.replica.rounds),
-        )
-        write_checkpoint(Path(command.folder), model, masters, self._state.tier, options)
-        return saved
-
-    def snapshot(self, command: Snapshot) -> Snapshotted:
-        """Put the state at a tier into the store, as a blob that is identical on all peers."""
-        began = time.monotonic()
-        tier, rounds = Tier(command.tier), RoundIndex(command.param_round)
-        sealed = seal_parameters(self._state, rounds, tier)
-        blob = self._state.store.add(sealed)
-        offer = ParameterOffer(tier, rounds, blob, sealed.manifest.size_bytes)
-        return Snapshotted(offer, time.monotonic() - began)
-
-    def load(self, command: Load) -> Loaded:
-        """Load the replicated state from a blob."""
-        load_parameters(self._state, command.blob, command.rounds)
-        self._hash_state()
-        return Loaded(RoundIndex(self._state.replica.rounds), self._roots)
 
     def measure_steps(self) -> dict[str, float]:
         """Return the metrics of the steps since the last call; a new entry reaches every sink."""
@@ -339,15 +261,7 @@ class Trainer:
 
     def _load_masters(self) -> None:
         self._state.model.load_weights(self._state.masters)
-        self._state.model.suffix_gate = self._gate_of(self._state.replica.rounds)
-
-    def _gate_of(self, round_index: int) -> SuffixGate | None:
-        config = self._state.config
-        return compute_gate(config.distillation, config.model, round_index)
-
-    def _hash_state(self) -> None:
-        threads = torch.get_num_threads()
-        self._roots, self._optimizer_roots = self._state.replica.compute_roots(threads)
+        self._state.model.suffix_gate = compute_gate(self._state.config, self._state.replica.rounds)
 
     def _tensor(self, samples: object) -> Tensor:
         return torch.as_tensor(samples).to(self._state.device)

@@ -8,8 +8,9 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.data.samples import SampleSource
-from psyche_p2p.model.nn.gradients import accumulate_gradients
 from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.objectives.cross_entropy import as_text
+from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.train.state import count_frequencies
 
@@ -43,7 +44,7 @@ def make_optimizer(kind: str, model: Transformer, samples: SampleSource) -> torc
 def compute_gradients(model: Transformer, tokens_bt: Tensor) -> None:
     """Replace the model's gradients by the clipped mean gradient of these samples."""
     model.zero_grad()
-    accumulate_gradients(model, tokens_bt)
+    accumulate_gradients(model, as_text(tokens_bt))
     torch.nn.utils.clip_grad_norm_(model.parameters(), _CLIP)
 
 

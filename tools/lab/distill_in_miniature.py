@@ -21,19 +21,22 @@ from typing import Any
 
 import click
 import numpy as np
+import pyarrow as pa
 import torch
+from pyarrow import parquet
 
 from lab.bench.report import check_bounds, check_option
+from psyche_p2p.annotators.rollouts import generate_rollouts, multinomial_sampler
+from psyche_p2p.annotators.teachers import ModelTeacher
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.data.prepare.conversations import Conversations, open_conversations
 from psyche_p2p.data.prepare.encoders import Ids
 from psyche_p2p.data.prepare.harmony import ANSWER, MODES, START
 from psyche_p2p.data.prepare.shards import prepare
 from psyche_p2p.data.prepare.synth import plan_synth
-from psyche_p2p.distill.rollouts import generate_rollouts, multinomial_sampler
-from psyche_p2p.distill.teachers import ModelTeacher
-from psyche_p2p.errors import ExitCode, require_library
+from psyche_p2p.errors import ExitCode
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.objectives.cross_entropy import WEIGHTS
 from psyche_p2p.offline_distill.batches import BatchSource
 from psyche_p2p.offline_distill.config import OnPolicy, Rescored, StagedPlan, WarmStart
 from psyche_p2p.offline_distill.rescoring import Scoring, score_conversations
@@ -57,7 +60,6 @@ _LONGEST = 48
 _ROWS = 8000
 _TEACHER_TOKENS = 400_000
 _STAGES = (150_000, 100_000, 100_000)
-_LIBRARIES = ("pyarrow", "pyarrow.parquet")
 
 
 def make_rows(count: int, wrong: float, seed: int) -> Iterator[dict[str, str]]:
@@ -107,12 +109,11 @@ class SmallConversations(Conversations):
 
 def prepare_rows(folder: Path, *corpora: list[dict[str, str]]) -> list[SmallConversations]:
     """Write each corpus as Parquet, tokenize it, and map all to one compact vocabulary."""
-    pyarrow, parquet = (require_library(library, "data", "this") for library in _LIBRARIES)
     prepared = []
     for number, rows in enumerate(corpora):
         place = folder / str(number)
         place.mkdir()
-        parquet.write_table(pyarrow.Table.from_pylist(rows), place / "synth_001.parquet")
+        parquet.write_table(pa.Table.from_pylist(rows), place / "synth_001.parquet")
         prepare(plan_synth([place]), place / "tokens")
         prepared.append(open_conversations(place / "tokens"))
     occurring = [_read(corpus[at]) for corpus in prepared for at in range(len(corpus))]
@@ -151,11 +152,11 @@ def train_teacher(teacher: Any, plan: StagedPlan, source: BatchSource) -> None:
         optimizer.param_groups[0]["lr"] = plan.learning_rate * factor
         log_p_btv = teacher(input_ids=batch.tokens_bt[:, :-1]).logits.log_softmax(-1)
         picked_bt = log_p_btv.gather(2, batch.tokens_bt[:, 1:, None])[..., 0]
-        (-picked_bt * batch.shares_bt[:, 1:]).sum().backward()
+        (-picked_bt * batch.columns[WEIGHTS]).sum().backward()
         torch.nn.utils.clip_grad_norm_(teacher.parameters(), 1.0)
         optimizer.step()
         optimizer.zero_grad()
-        done += int((batch.shares_bt > 0).sum())
+        done += int((batch.columns[WEIGHTS] > 0).sum())
 
 
 def load_student(

@@ -23,6 +23,7 @@ from torch import Tensor
 from lab.dense import make_optimizer, take_step
 from lab.localnet.options import config_option, parse_tiers
 from lab.localnet.plan import require_tiers
+from psyche_p2p.annotators.targets import make_targets
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.config import RunConfig, load_run_config
@@ -30,10 +31,8 @@ from psyche_p2p.config.load import parse_changes, with_changes
 from psyche_p2p.coordinator.state.schedule import compute_distillation_beta, compute_learning_rate
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.samples import SampleSource
-from psyche_p2p.distill.loss import StudentLoss, compute_gate, plan_distillation
-from psyche_p2p.distill.targets import make_targets
 from psyche_p2p.ids import BatchInterval, Helper, Tier
-from psyche_p2p.model.nn.inference import evaluate
+from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
 from psyche_p2p.model.spec.schema import count_parameters
@@ -45,13 +44,17 @@ from psyche_p2p.model.spec.tiers import (
     slice_state,
     tier_width,
 )
+from psyche_p2p.objectives.cross_entropy import as_text
+from psyche_p2p.objectives.distillation import plan_distillation, with_targets
+from psyche_p2p.objectives.evaluation import evaluate
+from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import Contribution, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors
 from psyche_p2p.optim.replica import Means, Replica
 from psyche_p2p.optim.working import HelperCopy, WorkingCopy, compute_clip_scale
 from psyche_p2p.train.gradients import GradientAccumulator
 from psyche_p2p.train.state import count_frequencies
-from psyche_p2p.train.step import count_tokens, quantize_update
+from psyche_p2p.train.step import quantize_update
 
 DEFAULT_BITS = {"adamw": 4, "muloco": 2}
 """The size of an update where `optimizer.bits` leaves it to the run."""
@@ -105,7 +108,7 @@ class Setting:
     def measure(self, model: Transformer, samples: int = 256) -> list[float]:
         """Return a full model's held-out loss at each tier."""
         config = self.config
-        model.suffix_gate = compute_gate(config.distillation, config.model, self.rounds)
+        model.suffix_gate = compute_gate(config, self.rounds)
         tokens_bt = torch.from_numpy(self.samples.heldout_samples(0, samples))
         parts = torch.split(tokens_bt, max(1, _TOKENS_AT_ONCE // config.data.sequence_length))
         return [round(result.loss, 4) for result in evaluate(model, parts)]
@@ -170,8 +173,8 @@ class Simulation:
         gradients = GradientAccumulator(config, model, len(tokens_bt), print)
 
         def backpropagate(part: slice) -> Tensors:
-            loss = self._make_student_loss(index, tokens_bt[part]) if tier else None
-            gradients.compute(index, tokens_bt[part], loss)
+            batch = as_text(tokens_bt[part])
+            gradients.compute(index, self._teach(index, batch) if tier else batch)
             return gradients.read()
 
         work = LocalWork(
@@ -193,7 +196,7 @@ class Simulation:
         clipped = {name: tensor * scale for name, tensor in update.items()}
         parts = quantize_update(clipped, self._stripes, tier, self._bits, bound)
         stripes = {index: part.encode() for index, part in enumerate(parts)}
-        return Contribution(tier, stripes, count_tokens(tokens_bt), neurons=neurons)
+        return Contribution(tier, stripes, as_text(tokens_bt).count(), neurons=neurons)
 
     def _average(self, updates: Sequence[Contribution], groups: int = 1) -> Means:
         mean = WeightedMean(self._setting.config.model, updates)
@@ -203,15 +206,15 @@ class Simulation:
             else:
                 yield stripe, stripe.unpack(mean.reduce(stripe, self._bits).expand(), UNIVERSAL)
 
-    def _make_student_loss(self, index: int, tokens_bt: Tensor) -> StudentLoss | None:
+    def _teach(self, index: int, batch: Batch) -> Batch:
         config = self._setting.config
         if not (beta := compute_distillation_beta(config.distillation, index)):
-            return None
+            return batch
         teacher = self._load_full_model()
-        teacher.suffix_gate = compute_gate(config.distillation, config.model, index)
-        targets = make_targets(teacher, tokens_bt, config.distillation)
-        return StudentLoss(
-            plan_distillation(config.distillation, beta, targets.mean_top_mass()), targets
+        teacher.suffix_gate = compute_gate(config, index)
+        targets = make_targets(teacher, batch.tokens_bt, config.distillation)
+        return with_targets(
+            batch, plan_distillation(config.distillation, beta, targets.mean_top_mass()), targets
         )
 
     def _load_full_model(self) -> Transformer:

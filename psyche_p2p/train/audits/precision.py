@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from torch import Tensor
-
-from psyche_p2p.model.nn.gradients import Precision
+from psyche_p2p.model.nn.precision import Precision
+from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.train.audits.distance import measure_distance
@@ -19,12 +18,12 @@ TEST_ROUNDS = 256
 _BITS, _NO_BOUND = 8, 1e30
 
 
-def measure_rounding(state: TrainingState, round_index: int, tokens_1t: Tensor) -> float:
+def measure_rounding(state: TrainingState, round_index: int, sample: Batch) -> float:
     """Return the distance of a sample's bf16 gradient from the fp32 one, at the master weights."""
 
     def compute(precision: Precision) -> Tensors:
         gradients = GradientAccumulator(state.config, state.model, 1, lambda _: None, precision)
-        gradients.compute(round_index, tokens_1t)
+        gradients.compute(round_index, sample)
         return {name: part.cpu() for name, part in state.working.complete(gradients.read()).items()}
 
     state.working.load(state.masters, round_index)

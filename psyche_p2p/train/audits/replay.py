@@ -19,17 +19,16 @@ from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
-import torch
-
+from psyche_p2p.annotators.targets import TeacherTargets, make_targets
 from psyche_p2p.blobs import read_dense, read_layout
 from psyche_p2p.codec import Quantized, Stripe
-from psyche_p2p.distill.loss import compute_gate
-from psyche_p2p.distill.targets import TeacherTargets, make_targets
 from psyche_p2p.errors import LocalError, ResourceError, StorageError
 from psyche_p2p.ids import PeerId
-from psyche_p2p.model.nn.gradients import Precision
+from psyche_p2p.model.nn.feed_forward import compute_gate
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.tiers import as_tier
+from psyche_p2p.objectives.distillation import get_targets
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.optim.replica import Replica
@@ -48,11 +47,10 @@ from psyche_p2p.train.state import TrainingState, open_beside
 from psyche_p2p.train.step import (
     apply_round,
     compute_update,
-    count_tokens,
     load_start,
     quantize_update,
 )
-from psyche_p2p.train.targets_io import load_student_batch
+from psyche_p2p.train.targets_io import annotate
 from psyche_p2p.wire import BlobHeader
 
 MIN_LIMIT = 0.2
@@ -172,10 +170,9 @@ class Replay:
     def _check_update(self, header: BlobHeader, precision: Precision) -> Reexecuted:
         state, work = self._state, self._work
         command = _recall_command(state, work, header)
-        data_bt = torch.as_tensor(state.samples.train_samples(command.batch)).to(state.device)
-        tokens_bt, loss = load_student_batch(state, command, data_bt)
+        batch = annotate(state, command, state.read_batch(command.batch))
         named = None if command.previous is None else command.previous.blob
-        if (header.previous, header.tokens) != (named, count_tokens(tokens_bt)):
+        if (header.previous, header.tokens) != (named, batch.count()):
             return Reexecuted(work.round, FAR, MIN_LIMIT)
         stripes = list_stripes(state.config.model, work.closed.shard_count)
         bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
@@ -191,7 +188,7 @@ class Replay:
             )
             state.working.dtype = precision.dtype
             load_start(self._rebuild(header.param_round), command)
-            update = compute_update(state, command, gradients, tokens_bt, loss)
+            update = compute_update(state, command, gradients, batch)
             return {name: tensor.cpu() for name, tensor in update.items()}
 
         def measure(theirs: Tensors | None, ours: Tensors) -> float:
@@ -212,18 +209,18 @@ class Replay:
             return Reexecuted(work.round, FAR, MIN_LIMIT)
         student = read_header(state, replace(work, is_targets=False))
         command = _recall_command(state, work, student)
-        data_bt = torch.as_tensor(state.samples.train_samples(command.batch)).to(state.device)
-        _, loss = load_student_batch(replace(state, tier=student.tier), command, data_bt)
-        if loss is None:
+        data = state.read_batch(command.batch)
+        batch = annotate(replace(state, tier=student.tier), command, data)
+        if not batch.columns:
             raise StorageError(f"round {work.round} had no targets")
-        published = loss.targets
+        published = get_targets(batch)
 
         def compute(precision: Precision) -> TeacherTargets:
             state.working.load(self._rebuild(header.param_round).masters)
-            state.model.suffix_gate = compute_gate(config.distillation, config.model, work.round)
+            state.model.suffix_gate = compute_gate(config, work.round)
             return make_targets(
                 state.model,
-                data_bt,
+                data.tokens_bt,
                 config.distillation,
                 micro_batch=state.micro_batch,
                 precision=precision,

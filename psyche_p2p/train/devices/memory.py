@@ -20,7 +20,7 @@ import torch
 from psyche_p2p.config import RunConfig
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.nn.gradients import is_large
+from psyche_p2p.model.nn.precision import is_large
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, without_adapter
 from psyche_p2p.model.spec.memory import (
     BF16_BYTES,
@@ -195,7 +195,7 @@ def choose_recomputation(
 ) -> bool:
     """Return whether training all weights needs activation checkpointing, which is slower."""
     need = processes * estimate_bytes(config, tier, 1, device, ranks=ranks)
-    return config.model.architecture != "custom" and need > available_bytes(device)
+    return need > available_bytes(device)
 
 
 def choose_offload(config: RunConfig, tier: Tier, device: torch.device, wanted: str) -> bool:
@@ -204,11 +204,10 @@ def choose_offload(config: RunConfig, tier: Tier, device: torch.device, wanted: 
     Raises:
         ResourceError: The model fits neither way, or cannot be offloaded.
     """
-    count, is_custom = count_parameters(config.model, tier), config.model.architecture == "custom"
-    is_possible = not is_custom and is_large(count)
+    is_possible = is_large(count_parameters(config.model, tier))
     if wanted != "on":
         try:
-            require_memory(config, tier, device, recomputes=not is_custom)
+            require_memory(config, tier, device, recomputes=True)
         except ResourceError:
             if wanted == "off" or device.type != "cuda" or not is_possible:
                 raise
@@ -216,7 +215,7 @@ def choose_offload(config: RunConfig, tier: Tier, device: torch.device, wanted: 
             return False
     if not is_possible:
         raise ResourceError(
-            "offload needs a model of 4 million parameters or more, and not a custom one",
+            "offload needs a model of 4 million parameters or more",
             "leave out --offload on",
         )
 

@@ -304,7 +304,7 @@ class Generated:
 
 
 @dataclass(frozen=True, slots=True)
-class Evaluated:
+class Evaluated(WithMetrics):
     """The response to `Evaluate`: the held-out loss in nats per token, by tier."""
 
     tiers: tuple[int, ...]

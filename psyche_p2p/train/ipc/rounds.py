@@ -18,6 +18,8 @@ from psyche_p2p.optim.replica import Means, make_optimizer
 from psyche_p2p.wire import BlobHeader, Commitment
 from psyche_p2p.wire.records import ClosedRound, OpenRound
 
+_MAX_OWN_TOKENS = 1 << 30
+
 
 def list_shards(model: ModelConfig, count: int) -> list[Shard]:
     """Return the shards of a round that has so many; those of a tiny model may have no stripes."""
@@ -50,7 +52,9 @@ def check_update(config: RunConfig, opened: OpenRound, view: BlobView) -> None:
     """Raise BlobError if an update that passed `validate_blob` breaks a rule of its round."""
     header = view.header
     assert header.batch is not None, "validated"
-    if header.tokens > (most := header.batch.size * config.data.sequence_length):
+    is_nominal = config.data.provider == "custom"  # a script's batch is its own
+    most = _MAX_OWN_TOKENS if is_nominal else header.batch.size * config.data.sequence_length
+    if header.tokens > most:
         raise BlobError(f"{header.tokens} predicted tokens, the batch has {most}")
     if header.max_tier != config.model.max_tier:
         raise BlobError(f"max_tier {header.max_tier}, the run has {config.model.max_tier}")

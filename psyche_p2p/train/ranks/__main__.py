@@ -17,7 +17,7 @@ from typing import Any
 import torch.distributed as dist
 
 from psyche_p2p.errors import ExitCode, PsycheError, ResourceError
-from psyche_p2p.model.nn.gradients import Precision
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.train.devices.memory import share_one_heap
 from psyche_p2p.train.devices.select import choose_device, set_threads
 from psyche_p2p.train.ipc.messages import Failed, RankSetup

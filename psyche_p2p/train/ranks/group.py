@@ -9,10 +9,12 @@ from __future__ import annotations
 import io
 import os
 import pickle
+import re
 import socket
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 import numpy as np
@@ -21,23 +23,16 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from psyche_p2p.distill import token_losses
-from psyche_p2p.distill.loss import DistillationPlan, LossWeights, StudentLoss
-from psyche_p2p.distill.stats import DistillationStats
-from psyche_p2p.distill.targets import TeacherTargets
 from psyche_p2p.model.nn.feed_forward import GatedView, PrefixView, SuffixGate
+from psyche_p2p.objectives.distillation import DistillationPlan, LossWeights
+from psyche_p2p.objectives.objective import Batch, Objective
 
 LOOPBACK = "127.0.0.1"
 HEARTBEAT_S, SILENCE = 0.25, timedelta(minutes=2)
 """A rank or a rendezvous that is silent for so long counts as lost."""
 _IDLE = timedelta(days=3650)
-_ALLOWED = (
-    *(PrefixView, GatedView, SuffixGate),
-    *(StudentLoss, DistillationPlan, LossWeights, TeacherTargets, DistillationStats),
-    *(token_losses.DistillBatch, token_losses.cross_entropy),
-    *(token_losses.reverse_divergence, token_losses.sampled_divergence),
-)
-"""The only classes and functions that a message may name. None of them has an effect."""
+_ALLOWED = (PrefixView, GatedView, SuffixGate, Batch, DistillationPlan, LossWeights)
+"""The only classes that a message may name, beside objectives. None of them has an effect."""
 Transfer = Callable[[Tensor], object]
 """Sends a CPU tensor, or fills it."""
 
@@ -118,6 +113,10 @@ def read_value(receive: Transfer, device: torch.device) -> Any:
             for allowed in _ALLOWED:
                 if (allowed.__module__, allowed.__qualname__) == (module, name):
                     return allowed
+            if re.fullmatch(r"psyche_p2p\.objectives\.[a-z]\w*", module):
+                found = getattr(import_module(module), name, None)
+                if isinstance(found, type) and issubclass(found, Objective):
+                    return found
             raise pickle.UnpicklingError(f"a rank may not send {module}.{name}")
 
         def persistent_load(self, described: Any) -> Any:

@@ -23,7 +23,7 @@ import torch.distributed as dist
 from psyche_p2p.child import module_command
 from psyche_p2p.errors import ExitCode, ModelError, PsycheError, ResourceError, local_error
 from psyche_p2p.log import get_logger
-from psyche_p2p.model.nn.gradients import Precision
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.train.devices.select import choose_devices, count_on_cpu
 from psyche_p2p.train.gradients import is_out_of_memory
 from psyche_p2p.train.ipc.messages import Failed, RankReady, RankSetup, Setup
@@ -157,7 +157,7 @@ def launch_ranks(setup: Setup, stack: ExitStack, on_loss: Callable[[str], None])
     get torchrun's variables but not its agent, whose own store listens on every interface.
     """
     devices = choose_devices(setup.device)
-    if setup.only_applies or len(devices) + setup.remote_ranks == 1:
+    if len(devices) + setup.remote_ranks == 1:
         return None
     place = setup.rendezvous if setup.remote_ranks else f"{LOOPBACK}:0"
     try:

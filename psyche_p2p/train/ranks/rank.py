@@ -18,22 +18,16 @@ from torch import Tensor
 
 from psyche_p2p.codec import VectorLayout
 from psyche_p2p.config import RunConfig, decode_run_config
-from psyche_p2p.distill.loss import StudentLoss
-from psyche_p2p.distill.stats import DistillationStats
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.feed_forward import FfnView, SuffixGate
-from psyche_p2p.model.nn.gradients import (
-    BatchLoss,
-    Precision,
-    accumulate_gradients,
-    refuse_tf32,
-    share_of,
-)
 from psyche_p2p.model.nn.moe import Router
+from psyche_p2p.model.nn.precision import Precision, refuse_tf32
 from psyche_p2p.model.nn.transformer import Transformer, recompute_activations, unfilled_model
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.objectives.gradients import accumulate_gradients, share_of
+from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.train.devices.memory import (
     choose_recomputation,
@@ -129,16 +123,15 @@ class Rank:
             return self.model.hidden(part_bt, view)[: len(own)].float()
 
     def compute_gradients(
-        self, tokens_bt: Tensor, loss: BatchLoss | None, gate: SuffixGate | None, micro_batch: int
-    ) -> tuple[float, list[tuple[DistillationStats, int]]]:
-        """Fill `gradients`; return this rank's share of the loss, and its statistics."""
+        self, batch: Batch, gate: SuffixGate | None, micro_batch: int
+    ) -> dict[str, float]:
+        """Fill `gradients`, and return this rank's share of the objective's terms."""
         self.gradients, self.model.suffix_gate = {}, gate
-        value = accumulate_gradients(
+        terms = accumulate_gradients(
             self.model,
-            tokens_bt,
+            batch,
             micro_batch=micro_batch,
             precision=self.precision,
-            batch_loss=loss,
             shard=(self.group.rank, self.group.ranks),
             pause=self.pause,
         )
@@ -147,7 +140,7 @@ class Rank:
         self._exchange(rows, self.gradients, to_owners=True)
         for shard in self._shards.values():
             shard.grad = None
-        return value, loss.list_records() if isinstance(loss, StudentLoss) else []
+        return terms
 
     def measure_gradients(self) -> Tensor:
         """Return the norms of `gradients`."""

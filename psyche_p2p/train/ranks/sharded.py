@@ -9,10 +9,10 @@ import torch
 from torch import Tensor, nn
 
 from psyche_p2p.config import RunConfig
-from psyche_p2p.distill.loss import StudentLoss
 from psyche_p2p.model.nn.feed_forward import FfnView
-from psyche_p2p.model.nn.gradients import BatchLoss
 from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.objectives.gradients import add_terms
+from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.optim.working import WorkingCopy, compute_clip_scale
 from psyche_p2p.train.gradients import GradientAccumulator
@@ -52,13 +52,9 @@ class ShardedAccumulator(GradientAccumulator):
         """Return the gradients of the tensors that rank 0 owns."""
         return self._team.rank.gradients
 
-    def _try(self, _round_index: int, tokens_bt: Tensor, loss: BatchLoss | None) -> float:
+    def _try(self, _round_index: int, batch: Batch) -> dict[str, float]:
         gate = self._model.suffix_gate
-        results = self._team.call(Rank.compute_gradients, tokens_bt, loss, gate, self.micro_batch)
-        if isinstance(loss, StudentLoss):
-            for record in (record for _, records in results[1:] for record in records):
-                loss.record(*record)
-        return sum(value for value, _ in results)
+        return add_terms(self._team.call(Rank.compute_gradients, batch, gate, self.micro_batch))
 
 
 class ShardedCopy(WorkingCopy):

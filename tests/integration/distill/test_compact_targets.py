@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from psyche_p2p.annotators.targets import TeacherTargets
 from psyche_p2p.blobs import (
     SealedBlob,
     read_layout,
@@ -17,11 +18,11 @@ from psyche_p2p.blobs import (
     seal_teacher_targets,
     validate_blob,
 )
-from psyche_p2p.distill.loss import DistilledLoss, LossWeights
-from psyche_p2p.distill.targets import TeacherTargets
 from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.nn.loss import linear_loss
+from psyche_p2p.objectives.distillation import LossWeights
 from tests.support.blobs.builders import ORIGIN, expect
+from tests.unit.distill.test_losses import make_loss
 
 VOCAB, K, SAMPLES, POSITIONS = 32_000, 64, 4, 64
 
@@ -57,7 +58,7 @@ def received(sealed: SealedBlob) -> TeacherTargets:
 def kd(student: Tensor, targets: TeacherTargets) -> tuple[float, Tensor]:
     """Return the distillation loss and its gradient in the student's logits."""
     labels = torch.zeros(SAMPLES, POSITIONS, dtype=torch.int64)
-    loss = DistilledLoss(labels, targets, LossWeights(0.0, 1.0, 1.0))
+    loss = make_loss(labels, targets, LossWeights(0.0, 1.0, 1.0))
     logits_nv = student.flatten(0, 1)
     losses, gradient = loss.run(logits_nv, slice(0, len(logits_nv)), wants_gradient=True)
     assert gradient is not None
@@ -89,6 +90,6 @@ def test_kd_helper_matches_linear_loss() -> None:
     top = student.topk(4, dim=2)
     targets = TeacherTargets(top.indices, top.values * 0.5, student.logsumexp(dim=2))
     labels = torch.zeros(SAMPLES, POSITIONS, dtype=torch.int64)
-    loss = DistilledLoss(labels, targets, LossWeights(0.0, 1.0, 1.0))
+    loss = make_loss(labels, targets, LossWeights(0.0, 1.0, 1.0))
     value = linear_loss(student.flatten(0, 1), torch.eye(50), loss)
     assert value.item() == pytest.approx(kd(student, targets)[0], rel=1e-5)

@@ -8,9 +8,9 @@ import pytest
 import torch
 from torch import Tensor
 
-from psyche_p2p.distill.loss import DistilledLoss, LossWeights
 from psyche_p2p.model.nn import loss as loss_module
 from psyche_p2p.model.nn.loss import IGNORED, linear_loss
+from psyche_p2p.objectives.distillation import LossWeights
 from tests.unit.distill.test_losses import (
     HIDDEN,
     POSITIONS,
@@ -18,6 +18,7 @@ from tests.unit.distill.test_losses import (
     VOCAB,
     draw,
     labels,
+    make_loss,
     targets_of,
 )
 
@@ -33,7 +34,7 @@ def test_gradient_matches_finite_differences(k: int, temperature: float) -> None
     labels_bt[0, 1] = IGNORED
 
     def value(hidden: Tensor, weight: Tensor) -> Tensor:
-        loss = DistilledLoss(labels_bt, targets, LossWeights(0.4, 0.9, temperature))
+        loss = make_loss(labels_bt, targets, LossWeights(0.4, 0.9, temperature))
         return linear_loss(hidden, weight, loss)
 
     with mock.patch.object(loss_module, "POSITIONS_AT_ONCE", 8):

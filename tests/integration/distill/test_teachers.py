@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from psyche_p2p.distill.teachers import (
+from psyche_p2p.annotators.teachers import (
     Api,
     ModelTeacher,
     Reply,
@@ -130,7 +130,7 @@ def test_transient_errors_are_retried_with_backoff() -> None:
 
 
 def test_slow_server_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("psyche_p2p.distill.teachers._TIMEOUT_S", 0.05)
+    monkeypatch.setattr("psyche_p2p.annotators.teachers._TIMEOUT_S", 0.05)
     is_over = threading.Event()
     with serve(Model().table(), lambda response: is_over.wait() and response) as address:
         try:

@@ -10,8 +10,8 @@ import pytest
 from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_config
 
 from psyche_p2p.ids import Helper, Tier
-from psyche_p2p.model.nn import gradients
-from psyche_p2p.model.nn.gradients import Precision
+from psyche_p2p.model.nn import precision as precisions
+from psyche_p2p.model.nn.precision import Precision
 from tests.support.model.pretrained_models import make_pretrained_run
 from tests.unit.train.test_audit import check_interleaving
 
@@ -35,7 +35,7 @@ def check(run: AuditedRun, machines: Sequence[Participant], rounds: int = 3) -> 
 def test_helpers_and_offloaded_trainers(
     tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gradients, "FLOAT32_PARAMETERS", 0)
+    monkeypatch.setattr(precisions, "FLOAT32_PARAMETERS", 0)
     helpers = (Participant(helper=Helper(Tier(tier), 34)) for tier in (1, 2))
     machines = FP32, Participant(Precision.BFLOAT16, offload="on"), *helpers
     check(AuditedRun(tmp_path, make_config(name), machines), machines)
@@ -84,7 +84,7 @@ def test_auditor_abstains_on_an_ill_conditioned_model_and_convicts_no_honest_tra
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With huge weights a bf16 gradient is noise, and offload cannot change to fp32."""
-    monkeypatch.setattr(gradients, "FLOAT32_PARAMETERS", 0)
+    monkeypatch.setattr(precisions, "FLOAT32_PARAMETERS", 0)
     config = make_config("adamw", model={"init_std": 1.0, "num_layers": 8})
     run = AuditedRun(tmp_path, config, (Participant(Precision.BFLOAT16, offload="on"),))
     run.play()

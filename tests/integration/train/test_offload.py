@@ -8,11 +8,12 @@ import pytest
 import torch
 from lab.trainer.audited_run import SMALLEST_BF16
 
-from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import initial_model
 from psyche_p2p.train.devices import offload
 from psyche_p2p.train.devices.offload import enable_offload
 from tests.support.model.configs import tiny_config
+from tests.support.model.gradients import accumulate_text
 from tests.support.train.messages import close_round
 from tests.support.train.teams import measure_difference
 from tests.unit.train.test_distillation import OPTIMIZERS
@@ -30,10 +31,10 @@ def test_gradients_are_summed_on_the_host_and_freed_on_the_device(
     whole, offloaded = (initial_model(config, 0) for _ in range(2))
     sums = enable_offload(offloaded, CPU)
     tokens_bt = torch.randint(0, config.vocab_size, (4, 9), generator=torch.Generator())
-    accumulate_gradients(whole, tokens_bt)
+    accumulate_text(whole, tokens_bt)
     for _ in range(2):  # as when memory ran out once
         sums.clear()
-        accumulate_gradients(offloaded, tokens_bt, micro_batch=3, precision=Precision.BFLOAT16)
+        accumulate_text(offloaded, tokens_bt, micro_batch=3, precision=Precision.BFLOAT16)
     assert all(
         weight.dtype == torch.bfloat16 and weight.grad is None for weight in offloaded.parameters()
     )

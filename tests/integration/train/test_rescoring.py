@@ -9,11 +9,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from psyche_p2p.annotators.teachers import Logprobs, Reply
 from psyche_p2p.data.prepare.conversations import Conversations, open_conversations
 from psyche_p2p.data.prepare.harmony import ANSWER, READ
 from psyche_p2p.data.prepare.shards import prepare
 from psyche_p2p.data.prepare.synth import plan_synth
-from psyche_p2p.distill.teachers import Logprobs, Reply
 from psyche_p2p.errors import DataError, Unavailable
 from psyche_p2p.offline_distill import rescoring
 from psyche_p2p.offline_distill.rescoring import Scoring, open_scores, score_conversations

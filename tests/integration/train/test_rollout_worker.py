@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 import torch
 
+from psyche_p2p.annotators.rollouts import Rollout
+from psyche_p2p.annotators.teachers import Logprobs, Reply
 from psyche_p2p.data.prepare.encoders import Ids
 from psyche_p2p.data.prepare.harmony import MODES, Mode
-from psyche_p2p.distill.rollouts import Rollout
-from psyche_p2p.distill.teachers import Logprobs, Reply
 from psyche_p2p.offline_distill import rollout_worker
 from psyche_p2p.offline_distill.config import OnPolicy, Phase, StagedPlan
 from psyche_p2p.offline_distill.rollout_worker import RolloutWorker

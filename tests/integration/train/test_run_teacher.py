@@ -10,9 +10,9 @@ import pytest
 import torch
 from lab.trainer.commands import make_train
 
+from psyche_p2p.annotators.on_policy import choose_tokens, derive_uniforms
 from psyche_p2p.blobs import read_layout, read_rollouts, read_teacher_targets
 from psyche_p2p.config import RunConfig
-from psyche_p2p.distill.on_policy import choose_tokens, derive_uniforms
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BatchInterval, RoundIndex
 from psyche_p2p.model.nn.transformer import Transformer

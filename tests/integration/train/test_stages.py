@@ -21,10 +21,10 @@ from lab.distill_in_miniature import (
     prepare_rows,
 )
 
+from psyche_p2p.annotators.rollouts import generate_rollouts
+from psyche_p2p.annotators.teachers import Logprobs, ModelTeacher, Reply
 from psyche_p2p.data.prepare.encoders import Ids
 from psyche_p2p.data.prepare.harmony import Mode
-from psyche_p2p.distill.rollouts import generate_rollouts
-from psyche_p2p.distill.teachers import Logprobs, ModelTeacher, Reply
 from psyche_p2p.errors import DataError
 from psyche_p2p.events import DistillProgressed, Event, Metrics
 from psyche_p2p.model.checkpoint.reader import open_checkpoint

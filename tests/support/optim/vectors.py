@@ -20,6 +20,7 @@ from psyche_p2p.config.load import check_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.data.samples import NoSamples, Samples
 from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex
+from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.train.gradients import GradientAccumulator
 from psyche_p2p.train.ipc.messages import Train
@@ -82,7 +83,7 @@ def _compute_update(name: str) -> Mapping[str, Tensor]:
         load_start(state, command)
         gradients = GradientAccumulator(config, state.model, 4, lambda _: None)
         tokens_bt = torch.as_tensor(state.samples.train_samples(command.batch))
-        return compute_update(state, command, gradients, tokens_bt, None)
+        return compute_update(state, command, gradients, as_text(tokens_bt))
 
 
 class _Samples(NoSamples):

@@ -39,7 +39,6 @@ from typing_extensions import Self
 from psyche_p2p.config import load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.ids import Helper, Tier
-from psyche_p2p.model.nn.gradients import accumulate_gradients
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_model, initial_state
 from psyche_p2p.model.spec.lora import BasePrecision, without_adapter
@@ -47,6 +46,7 @@ from psyche_p2p.train import state
 from psyche_p2p.train.audits.replay import AuditExecutor
 from psyche_p2p.train.devices import memory
 from psyche_p2p.train.trainer import Trainer
+from tests.support.model.gradients import accumulate_text
 from tests.support.paths import ROOT
 from tests.support.train.teams import make_setup
 
@@ -225,7 +225,7 @@ def count_waits(model: Transformer, micro_batches: int) -> int:
     """Count the host synchronizations in a batch of so many micro-batches."""
     tokens_bt = torch.zeros((micro_batches, 9), dtype=torch.int64).to(GPU)
     with FakeGpu() as gpu:
-        accumulate_gradients(model, tokens_bt, micro_batch=1)
+        accumulate_text(model, tokens_bt, micro_batch=1)
     return int(gpu.waits)
 
 

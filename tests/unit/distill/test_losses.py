@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from psyche_p2p.distill.loss import DistilledLoss, LossWeights
-from psyche_p2p.distill.targets import TeacherTargets
+from psyche_p2p.annotators.targets import TeacherTargets
 from psyche_p2p.model.nn.loss import IGNORED, linear_loss
+from psyche_p2p.objectives.distillation import DistilledLoss, LossWeights, weigh_labels
 
 VOCAB, HIDDEN, SAMPLES, POSITIONS = 29, 12, 3, 7
 
@@ -36,11 +36,16 @@ def labels(seed: int = 0) -> Tensor:
     return torch.randint(VOCAB, (SAMPLES, POSITIONS), generator=generator)
 
 
+def make_loss(labels_bt: Tensor, targets: TeacherTargets, weights: LossWeights) -> DistilledLoss:
+    shares = weigh_labels(labels_bt != IGNORED, targets.shape[1])
+    return DistilledLoss(labels_bt, targets, weights, shares)
+
+
 def run(
     logits_btv: Tensor, labels_bt: Tensor, targets: TeacherTargets, weights: LossWeights
 ) -> tuple[Tensor, DistilledLoss]:
     """Compute the loss of these logits, through an identity output layer."""
-    loss = DistilledLoss(labels_bt, targets, weights)
+    loss = make_loss(labels_bt, targets, weights)
     eye = torch.eye(VOCAB, dtype=logits_btv.dtype)
     return linear_loss(logits_btv.flatten(0, 1), eye, loss), loss
 
@@ -146,7 +151,7 @@ class CountSoftmax(TorchFunctionMode):
 def test_no_second_softmax_at_temperature_one(temperature: float, expected: int) -> None:
     logits_nv = draw(1, SAMPLES * POSITIONS, VOCAB)
     targets = targets_of(draw(2, SAMPLES, POSITIONS, VOCAB), 4, temperature)
-    loss = DistilledLoss(labels(), targets, LossWeights(1.0, 1.0, temperature))
+    loss = make_loss(labels(), targets, LossWeights(1.0, 1.0, temperature))
     with CountSoftmax() as counted:
         loss.run(logits_nv, slice(0, 21), wants_gradient=True)
     assert counted.calls == expected

@@ -6,8 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from psyche_p2p.config.schema import OnPolicyConfig
-from psyche_p2p.distill.on_policy import (
+from psyche_p2p.annotators.on_policy import (
     choose_tokens,
     derive_uniforms,
     find_starts,
@@ -15,6 +14,7 @@ from psyche_p2p.distill.on_policy import (
     measure_rollouts,
     prepare_prompts,
 )
+from psyche_p2p.config.schema import OnPolicyConfig
 from psyche_p2p.ids import BatchInterval, RoundIndex, RunId
 
 RUN = RunId(bytes(32))

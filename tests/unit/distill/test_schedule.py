@@ -15,11 +15,16 @@ from psyche_p2p.coordinator.state.schedule import (
     is_on_policy_round,
     needs_targets,
 )
-from psyche_p2p.distill.loss import compute_gate
-from psyche_p2p.model.nn.feed_forward import SuffixGate
+from psyche_p2p.model.nn.feed_forward import SuffixGate, compute_gate
 from tests.support.model.configs import tiny_config
+from tests.support.node.builders import make_config
 
 MODEL = tiny_config()
+
+
+def gate_of(config: DistillationConfig, index: int) -> SuffixGate | None:
+    run = make_config().model_copy(update={"distillation": config, "model": MODEL})
+    return compute_gate(run, index)
 
 
 def settings(gate: dict[str, Any] | None = None, **changes: Any) -> DistillationConfig:
@@ -41,14 +46,14 @@ def test_ramp_is_exact_at_its_ends_and_monotonic(shape: Any) -> None:
 def test_ramp_without_warmup_is_a_step() -> None:
     late = settings(beta_max=1.0, start_round=3)
     assert [compute_distillation_beta(late, index) for index in range(5)] == [0, 0, 0, 1, 1]
-    assert compute_gate(settings(), MODEL, 0) is None
+    assert gate_of(settings(), 0) is None
     assert compute_distillation_beta(settings(), 0) == 0.2
 
 
 def test_disabled_distillation_has_no_beta_targets_or_gate() -> None:
     assert compute_distillation_beta(DistillationConfig(), 1000) == 0
     assert not needs_targets(DistillationConfig(), 1000)
-    assert compute_gate(DistillationConfig(), MODEL, 0) is None
+    assert gate_of(DistillationConfig(), 0) is None
 
 
 def test_gate_and_beta_have_independent_schedules() -> None:
@@ -56,9 +61,9 @@ def test_gate_and_beta_have_independent_schedules() -> None:
         {"start_round": 4, "warmup_rounds": 10, "prefix_tier": 2}, start_round=20, warmup_rounds=10
     )
     prefix = MODEL.intermediate_size >> 2
-    assert compute_gate(config, MODEL, 4) == SuffixGate(prefix, 0.0)
-    assert compute_gate(config, MODEL, 9) == SuffixGate(prefix, 0.5)
-    assert compute_gate(config, MODEL, 14) is None
+    assert gate_of(config, 4) == SuffixGate(prefix, 0.0)
+    assert gate_of(config, 9) == SuffixGate(prefix, 0.5)
+    assert gate_of(config, 14) is None
     assert compute_distillation_beta(config, 25) == pytest.approx(0.1)
 
 
@@ -70,16 +75,16 @@ def test_synergy_keys_override_and_couple_both_schedules() -> None:
         synergy=SynergyConfig(phase_a_rounds=200, ramp_rounds=500),
     )
     for index in (0, 3, 199, 200):
-        assert compute_gate(config, MODEL, index) == SuffixGate(MODEL.intermediate_size >> 1, 0.0)
+        assert gate_of(config, index) == SuffixGate(MODEL.intermediate_size >> 1, 0.0)
         assert compute_distillation_beta(config, index) == 0
         assert not needs_targets(config, index)
     for index in (201, 450, 699):
-        gate = compute_gate(config, MODEL, index)
+        gate = gate_of(config, index)
         assert gate is not None
         assert gate.openness == pytest.approx((index - 200) / 500)
         assert compute_distillation_beta(config, index) == pytest.approx(0.2 * gate.openness)
         assert needs_targets(config, index)
-    assert compute_gate(config, MODEL, 700) is None
+    assert gate_of(config, 700) is None
     assert compute_distillation_beta(config, 700) == 0.2
 
 

@@ -8,13 +8,22 @@ from typing import Any
 import pytest
 import torch
 
+from psyche_p2p.annotators.stats import DistillationStats
+from psyche_p2p.annotators.targets import TeacherTargets, make_targets
 from psyche_p2p.config import DistillationConfig
-from psyche_p2p.distill.loss import StudentLoss, plan_distillation
-from psyche_p2p.distill.targets import TeacherTargets, make_targets
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients, compute_loss
-from psyche_p2p.model.nn.transformer import initial_model
+from psyche_p2p.model.nn.precision import Precision
+from psyche_p2p.model.nn.transformer import compute_loss, initial_model
+from psyche_p2p.objectives.cross_entropy import as_text
+from psyche_p2p.objectives.distillation import (
+    Distillation,
+    DistillationPlan,
+    plan_distillation,
+    with_targets,
+)
+from psyche_p2p.objectives.gradients import accumulate_gradients
 from tests.support.model.configs import tiny_config
+from tests.support.model.gradients import accumulate_text
 
 CONFIG = tiny_config(init_std=0.3)  # so that teacher and student are not both uniform
 TEACHER = initial_model(CONFIG, seed=1)
@@ -32,17 +41,25 @@ def targets_with_mass(mass: float) -> TeacherTargets:
     return TeacherTargets(torch.tensor([3, 7]).expand(6, 12, 2), logits, total)
 
 
+def learn(
+    student: Any, tokens: torch.Tensor, plan: DistillationPlan, targets: TeacherTargets, **how: Any
+) -> tuple[float, DistillationStats]:
+    batch = with_targets(as_text(tokens), plan, targets)
+    terms = accumulate_gradients(student, batch, **how)
+    assert isinstance(batch.objective, Distillation)
+    return terms["loss"], batch.objective.summarize(terms)
+
+
 def gradients(
     micro_batch: int, tokens: torch.Tensor = TOKENS, **changes: Any
 ) -> tuple[float, dict[str, torch.Tensor], Any]:
     student = initial_model(CONFIG, seed=2, held_tier=Tier(1))
     config = settings(**changes)
     targets = make_targets(TEACHER, tokens, config)
-    loss = StudentLoss(plan_distillation(config, 0.5, targets.mean_top_mass()), targets)
-    loss.register_batch(tokens)
-    value = accumulate_gradients(student, tokens, micro_batch=micro_batch, batch_loss=loss)
+    plan = plan_distillation(config, 0.5, targets.mean_top_mass())
+    value, stats = learn(student, tokens, plan, targets, micro_batch=micro_batch)
     found = {name: value.grad for name, value in student.named_parameters()}
-    return value, {name: grad for name, grad in found.items() if grad is not None}, loss
+    return value, {name: grad for name, grad in found.items() if grad is not None}, stats
 
 
 @pytest.mark.parametrize("combine", ["add", "mix"])
@@ -52,8 +69,8 @@ def test_micro_batches_change_neither_gradients_nor_statistics(combine: str) -> 
     assert value == pytest.approx(whole, rel=1e-5)
     for name, gradient in expected.items():
         torch.testing.assert_close(found[name], gradient, rtol=1e-3, atol=1e-6)
-    for field in fields(unsplit.statistics()):
-        left, right = (getattr(loss.statistics(), field.name) for loss in (unsplit, parts))
+    for field in fields(unsplit):
+        left, right = (getattr(stats, field.name) for stats in (unsplit, parts))
         assert left == pytest.approx(right, rel=1e-4), field.name
 
 
@@ -70,8 +87,7 @@ def test_micro_batches_change_nothing_with_uneven_loss_masks() -> None:
 
 @pytest.mark.parametrize("combine", ["add", "mix"])
 def test_loss_matches_its_statistics(combine: str) -> None:
-    value, _, loss = gradients(6, combine=combine)
-    stats = loss.statistics()
+    value, _, stats = gradients(6, combine=combine)
     assert stats.kd_raw > 0
     assert stats.kd == pytest.approx(stats.kd_raw * stats.kd_scale)
     plain = 0.5 if combine == "mix" else 1.0
@@ -94,18 +110,17 @@ def test_top_k_mass_below_minimum_disables_kd(combine: str) -> None:
     plan = plan_distillation(settings(combine=combine), 0.2, targets.mean_top_mass())
     assert (plan.beta_requested, plan.beta) == (0.2, 0.0)
     student, plain = (initial_model(CONFIG, seed=2) for _ in range(2))
-    loss = StudentLoss(plan, targets)
-    value = accumulate_gradients(student, TOKENS, batch_loss=loss)
-    assert value == pytest.approx(accumulate_gradients(plain, TOKENS), rel=1e-6)
+    value, stats = learn(student, TOKENS, plan, targets)
+    assert value == pytest.approx(accumulate_text(plain, TOKENS), rel=1e-6)
     for parameter, other in zip(student.parameters(), plain.parameters(), strict=True):
         torch.testing.assert_close(parameter.grad, other.grad, rtol=1e-4, atol=1e-7)
-    assert loss.statistics().beta == 0
-    assert loss.statistics().kd_raw > 0
+    assert stats.beta == 0
+    assert stats.kd_raw > 0
 
 
 def test_there_are_eight_statistics() -> None:
-    _, _, loss = gradients(6)
-    assert [field.name for field in fields(loss.statistics())] == [
+    _, _, stats = gradients(6)
+    assert [field.name for field in fields(stats)] == [
         "ce", "kd_raw", "kd_scale", "kd", "beta_requested", "beta", "q_topk_mass", "p_topk_mass",
     ]  # fmt: skip
 
@@ -115,8 +130,8 @@ def test_bf16_loss_and_gradient_are_close_to_fp32() -> None:
     for precision in (Precision.FLOAT32, Precision.BFLOAT16):
         student = initial_model(CONFIG, seed=2)
         targets = make_targets(TEACHER, TOKENS, config, precision=precision)
-        loss = StudentLoss(plan_distillation(config, 0.5, targets.mean_top_mass()), targets)
-        values.append(accumulate_gradients(student, TOKENS, precision=precision, batch_loss=loss))
+        plan = plan_distillation(config, 0.5, targets.mean_top_mass())
+        values.append(learn(student, TOKENS, plan, targets, precision=precision)[0])
         gradients_found.append(torch.cat([p.grad.flatten() for p in _trained(student)]))
     assert values[1] == pytest.approx(values[0], rel=0.03)
     assert values[1] != values[0]
@@ -134,7 +149,6 @@ def test_padding_affects_neither_ce_nor_kd() -> None:
     for tokens in (TOKENS, torch.nn.functional.pad(TOKENS, (0, 4), value=~0)):
         targets = make_targets(TEACHER, tokens, config)
         plan = plan_distillation(config, 0.5, targets_with_mass(1.0).mean_top_mass())
-        loss = StudentLoss(plan, targets)
-        value = accumulate_gradients(student, tokens, batch_loss=loss)
-        losses.append((value, loss.statistics().ce, loss.statistics().kd_raw))
+        value, stats = learn(student, tokens, plan, targets)
+        losses.append((value, stats.ce, stats.kd_raw))
     assert losses[1] == pytest.approx(losses[0], rel=1e-4)

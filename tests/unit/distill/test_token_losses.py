@@ -8,16 +8,11 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from psyche_p2p.distill.token_losses import (
-    DistillBatch,
-    cross_entropy,
-    find_spans,
-    reverse_divergence,
-    sampled_divergence,
-    span_shares,
-    teacher_weights,
-)
-from psyche_p2p.model.nn.gradients import accumulate_gradients
+from psyche_p2p.objectives.cross_entropy import WEIGHTS, CrossEntropy, find_spans, span_shares
+from psyche_p2p.objectives.gradients import accumulate_gradients
+from psyche_p2p.objectives.objective import Batch
+from psyche_p2p.objectives.reverse_kl import reverse_divergence, sampled_divergence
+from psyche_p2p.offline_distill.batches import teacher_weights
 
 VOCAB, LENGTH = 40, 8
 SPANS_BT = torch.tensor(
@@ -36,7 +31,7 @@ class Student(nn.Module):
 
         self.output_weight, self.softcap = self.head.weight, None
 
-    def hidden(self, tokens_bt: Tensor) -> Any:
+    def hidden(self, tokens_bt: Tensor, _view: None) -> Any:
         return self.embedding(tokens_bt)
 
     @torch.no_grad()
@@ -45,8 +40,8 @@ class Student(nn.Module):
         return log_p
 
 
-def accumulate_batch(student: Any, batch: DistillBatch, samples: int) -> float:
-    return accumulate_gradients(student, batch.tokens_bt, micro_batch=samples, batch_loss=batch)
+def accumulate_batch(student: Any, batch: Batch, samples: int) -> float:
+    return accumulate_gradients(student, batch, micro_batch=samples)["loss"]
 
 
 def test_answer_span_lasts_from_its_token_to_the_next_prompt() -> None:
@@ -64,7 +59,7 @@ def test_loss_is_the_weighted_sum_of_span_means() -> None:
     student, tokens_bt = Student(), random_tokens()
     shares_bt = span_shares(SPANS_BT, (0.8, 1.2))
     loss = accumulate_batch(
-        student, DistillBatch(tokens_bt, shares_bt, cross_entropy, (tokens_bt,)), samples=3
+        student, Batch(CrossEntropy(), tokens_bt, {WEIGHTS: shares_bt[:, 1:]}), samples=3
     )
     ce_bt = -student.logprobs(tokens_bt[:, :-1]).gather(2, tokens_bt[:, 1:, None])[..., 0]
     reasoning, answer = (ce_bt[SPANS_BT[:, 1:] == span].mean() for span in (1, 2))
@@ -77,7 +72,7 @@ def test_micro_batch_size_does_not_change_the_gradient() -> None:
         student, tokens_bt = Student(), random_tokens()
         shares_bt = span_shares(SPANS_BT, (1, 1))
         accumulate_batch(
-            student, DistillBatch(tokens_bt, shares_bt, cross_entropy, (tokens_bt,)), samples
+            student, Batch(CrossEntropy(), tokens_bt, {WEIGHTS: shares_bt[:, 1:]}), samples
         )
         assert student.embedding.weight.grad is not None
         gradients.append(student.embedding.weight.grad)
@@ -89,7 +84,7 @@ def test_only_inputs_of_unmasked_labels_get_gradients() -> None:
     student, tokens_bt = Student(), random_tokens()
     shares_bt = span_shares(SPANS_BT, (1, 1))
     accumulate_batch(
-        student, DistillBatch(tokens_bt, shares_bt, cross_entropy, (tokens_bt,)), samples=3
+        student, Batch(CrossEntropy(), tokens_bt, {WEIGHTS: shares_bt[:, 1:]}), samples=3
     )
     assert student.embedding.weight.grad is not None
     learned_from = student.embedding.weight.grad.abs().sum(1).nonzero()[:, 0]

@@ -14,8 +14,8 @@ import pytest
 from click.testing import CliRunner
 from prometheus_client.parser import text_string_to_metric_families
 
+from psyche_p2p.annotators.stats import DistillationStats, summarize_rollouts
 from psyche_p2p.cli.inspection.dashboard import dashboard
-from psyche_p2p.distill.stats import DistillationStats, summarize_rollouts
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.events import (
     CheckpointWritten,

@@ -15,16 +15,17 @@ import pytest
 import torch
 from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_config, replay_in_turns
 
+from psyche_p2p.annotators.targets import make_targets
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.codec import Quantized
-from psyche_p2p.distill.targets import make_targets
 from psyche_p2p.errors import LocalError, ResourceError, StorageError
 from psyche_p2p.ids import BatchInterval, RoundIndex
 from psyche_p2p.member.effects import MakeTargets
-from psyche_p2p.model.nn.gradients import Precision, accumulate_gradients
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import Transformer, initial_model
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.train import gradients
 from psyche_p2p.train.audits import replay
@@ -276,7 +277,7 @@ def test_trainer_stays_in_bf16_until_a_later_self_test_fails(tmp_path: Path) -> 
 
 
 def test_trainer_with_memory_only_for_bf16_survives_its_self_test(tmp_path: Path) -> None:
-    def accumulate(*args: Any, precision: Precision, **kwargs: Any) -> float:
+    def accumulate(*args: Any, precision: Precision, **kwargs: Any) -> Any:
         if precision is Precision.FLOAT32:
             raise torch.OutOfMemoryError
         return accumulate_gradients(*args, precision=precision, **kwargs)

@@ -12,6 +12,7 @@ import pytest
 import torch
 from lab.trainer.commands import make_train
 
+from psyche_p2p.annotators.stats import DistillationStats
 from psyche_p2p.blobs import (
     Origin,
     SealedBlob,
@@ -23,12 +24,11 @@ from psyche_p2p.blobs import (
 from psyche_p2p.codec import TopLogits
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.distill.stats import DistillationStats
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
-from psyche_p2p.model.nn.gradients import accumulate_gradients
-from psyche_p2p.model.nn.inference import evaluate
+from psyche_p2p.objectives.evaluation import evaluate
+from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.train import gradients
 from psyche_p2p.train.ipc.messages import (
     Evaluate,
@@ -349,11 +349,11 @@ def test_student_loss_is_used_only_in_distillation_rounds(
 ) -> None:
     losses: list[object] = []
 
-    def noted(*arguments: Any, **options: Any) -> float:
-        losses.append(options["batch_loss"])
+    def noted(*arguments: Any, **options: Any) -> Any:
+        losses.append(arguments[1].objective)
         return accumulate_gradients(*arguments, **options)
 
     monkeypatch.setattr(gradients, "accumulate_gradients", noted)
     student.train(train(made_by(teacher).commitment.blob_hash))
     student.train(train(round_index=2))
-    assert [loss is None for loss in losses] == [False, True]
+    assert [type(loss).__name__ for loss in losses] == ["Distillation", "CrossEntropy"]

@@ -18,7 +18,12 @@ from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.hf_decoder import build_hf_model
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.tokenizer_files import describe_tokenizer_files, read_tokenizer_files
-from psyche_p2p.train.state import load_parameters, open_training_state, seal_parameters
+from psyche_p2p.train.state import (
+    load_parameters,
+    open_replica_state,
+    open_training_state,
+    seal_parameters,
+)
 from tests.support.coordinator.world import make_config
 from tests.support.model import pretrained_models
 from tests.support.model.pretrained_models import make_pretrained_run, store_pretrained_model
@@ -101,7 +106,7 @@ def test_run_create_pins_sanitized_settings_and_a_joiner_refuses_others(
     hostile = read_tokenizer_files(tmp_path / "known")
     config = with_model(config, "pretrained", files=describe_tokenizer_files(hostile))
     founder, joiner = (
-        open_training_state(make_setup(tmp_path, config, 0, only_applies=True)) for _ in range(2)
+        open_replica_state(make_setup(tmp_path, config, 0, only_applies=True)) for _ in range(2)
     )
     founder.tokenizer_files.update(hostile)
     sealed = seal_parameters(founder, RoundIndex(0), Tier(0))
@@ -148,7 +153,7 @@ def test_run_that_exceeds_host_memory_is_refused(
     monkeypatch.setattr("psyche_p2p.train.devices.memory._free_on_machine", lambda: 530 << 20)
     setup = make_setup(tmp_path, make_config(**sections), 0, only_applies=only_applies)
     with pytest.raises(ResourceError, match="of host memory for its tensors and batches"):
-        open_training_state(setup)
+        (open_replica_state if only_applies else open_training_state)(setup)
 
 
 @pytest.mark.parametrize(
@@ -156,7 +161,6 @@ def test_run_that_exceeds_host_memory_is_refused(
     [
         ("custom.layers.*.weight 4", "name one tensor"),
         ("model.layers.0.mlp.down_proj.weight 4", "must begin with custom.layers."),
-        ("custom.layers.forward 4", "which no torch module can have"),
     ],
 )
 def test_custom_model_with_impossible_tensors_is_refused(
@@ -170,7 +174,7 @@ def test_custom_model_with_impossible_tensors_is_refused(
     config = make_config(model=model, data={"provider": "custom"})
     config = with_model(config, "pretrained", tensors=(tensor,))
     with pytest.raises((ConfigError, ModelError), match=message):
-        open_training_state(make_setup(tmp_path, config, 0, only_applies=True))
+        open_replica_state(make_setup(tmp_path, config, 0, only_applies=True))
 
 
 def test_too_many_experts_are_refused_before_their_tensors_are_listed() -> None:

@@ -19,7 +19,8 @@ from psyche_p2p.data.prepare.encoders import ByteEncoder
 from psyche_p2p.data.prepare.shards import Plan, prepare
 from psyche_p2p.errors import DataError
 from psyche_p2p.train.ipc.messages import Evaluate
-from psyche_p2p.train.state import open_training_state
+from psyche_p2p.train.replicator import Replicator
+from psyche_p2p.train.state import open_replica_state, open_training_state
 from psyche_p2p.train.trainer import Trainer
 from tests.support.data.web_server import WebServer
 from tests.support.paths import ROOT
@@ -122,6 +123,6 @@ def test_trainer_that_only_applies_needs_no_data(folder: Path, tmp_path: Path) -
     setup = make_setup(tmp_path, config, tier=2, micro_batch=4)
     with pytest.raises(DataError, match="give their directory with --data-dir"):
         open_training_state(setup)
-    trainer = Trainer(open_training_state(replace(setup, only_applies=True)), lambda _: None)
+    trainer = Replicator(open_replica_state(setup))
     applied = trainer.apply(make_apply(0, (), BITS))
     assert applied.roots == trainer.ready(0.0).roots

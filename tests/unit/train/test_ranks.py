@@ -16,8 +16,9 @@ import torch
 from psyche_p2p.codec import VectorLayout
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ResourceError
-from psyche_p2p.model.nn.gradients import Precision, share_of
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.objectives.gradients import share_of
 from psyche_p2p.train.ipc.pipe import decode_message
 from psyche_p2p.train.ranks.group import read_value, write_value
 from psyche_p2p.train.ranks.leader import Launch, launch_ranks

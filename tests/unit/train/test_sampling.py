@@ -13,7 +13,7 @@ from lab.trainer.commands import make_train
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import DataError, ModelError
-from psyche_p2p.model.nn.gradients import Precision
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.train import sampling
 from psyche_p2p.train.ipc.messages import Generate, Progress
 from psyche_p2p.train.sampling import BUILTIN_PROMPT, choose_prompt, generate_sample

@@ -9,8 +9,9 @@ import pytest
 import torch
 from lab.trainer.commands import make_train
 
-from psyche_p2p.distill.loss import DistillationPlan, LossWeights, StudentLoss
-from psyche_p2p.distill.targets import make_targets
+from psyche_p2p.annotators.targets import make_targets
+from psyche_p2p.objectives.distillation import DistillationPlan, LossWeights, with_targets
+from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.train import gradients
 from psyche_p2p.train import trainer as trainer_module
 from tests.unit.train.test_distillation import BITS, config_with, trainer_in
@@ -23,11 +24,11 @@ SPANS_BT = torch.tensor([[1, 1, 1, 1, 1, 2, 2], [0, 1, 2, 2, 0, 0, 0]])
 def test_each_span_has_its_own_mean(tmp_path: Path, is_student: bool) -> None:
     config = config_with(data={"answer_token_id": 9, "answer_weight": 0.7})
     trainer = trainer_in(tmp_path, 0, config, micro_batch=1)
-    model, loss = trainer._state.model, None
+    model, batch = trainer._state.model, Batch(trainer._state.objective, TOKENS_BT)
     if is_student:  # of itself, which adds nothing to the cross-entropy
         plan = DistillationPlan(LossWeights(1.0, 1.0, 1.0), 1.0, 1.0, 1.0, 1.0)
-        loss = StudentLoss(plan, make_targets(model, TOKENS_BT, config.distillation))
-    value = trainer.gradients.compute(0, TOKENS_BT, loss)
+        batch = with_targets(batch, plan, make_targets(model, TOKENS_BT, config.distillation))
+    value = trainer.gradients.compute(0, batch)
     read_bt = torch.where(TOKENS_BT < 0, ~TOKENS_BT, TOKENS_BT)
     ce_bt = -model(read_bt[:, :-1]).log_softmax(-1).gather(2, read_bt[:, 1:, None])[..., 0]
     expected = 0.3 * ce_bt[SPANS_BT == 1].mean() + 0.7 * ce_bt[SPANS_BT == 2].mean()

@@ -16,7 +16,6 @@ from psyche_p2p.blobs import read_layout
 from psyche_p2p.config import RunConfig
 from psyche_p2p.errors import ModelError, PsycheError
 from psyche_p2p.ids import BatchInterval, Helper, RoundIndex, Tier
-from psyche_p2p.model.nn.gradients import accumulate_gradients
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import find_neurons
 from psyche_p2p.optim.aggregation import ROUNDING, list_stripes
@@ -27,6 +26,7 @@ from psyche_p2p.train.step import quantize_update
 from psyche_p2p.train.trainer import Trainer
 from psyche_p2p.wire.records import OpenRound
 from tests.support.blobs.builders import MODEL
+from tests.support.model.gradients import accumulate_text
 from tests.support.train.messages import close_round
 from tests.support.train.teams import (
     UnevenlyMasked,
@@ -146,7 +146,7 @@ def test_gradients_weigh_by_predicted_tokens(tmp_path: Path) -> None:
     mean_n = np.concatenate([mean for _, mean in open_means(config, state.store, closed, Tier(0))])
     state.model.zero_grad()
     samples = [state.samples.train_samples(command.batch) for command in commands]
-    accumulate_gradients(state.model, torch.from_numpy(np.concatenate(samples)))
+    accumulate_text(state.model, torch.from_numpy(np.concatenate(samples)))
     gradients = trainer.gradients.read()
     whole_n = np.concatenate([gradients[name].numpy() for name in sorted(gradients)], axis=None)
     assert np.linalg.norm(mean_n - whole_n) < 0.02 * np.linalg.norm(whole_n)

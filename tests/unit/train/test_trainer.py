@@ -21,10 +21,10 @@ from psyche_p2p.errors import ModelError, ResourceError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
-from psyche_p2p.model.nn.gradients import accumulate_gradients
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec import param_root
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.train import gradients
 from psyche_p2p.train.ipc.messages import Load, Measured, Snapshot, Trained, Warned
 from psyche_p2p.train.state import open_training_state
@@ -123,15 +123,15 @@ def test_out_of_memory_halves_the_micro_batch(
 ) -> None:
     attempts = []
 
-    def scarce(model: object, part_bt: torch.Tensor, *, micro_batch: int, **rest: object) -> float:
+    def scarce(model: object, batch: Any, *, micro_batch: int, **rest: object) -> Any:
         attempts.append(micro_batch)
         if micro_batch > 1:
             raise RuntimeError(message)
-        return accumulate_gradients(model, part_bt, micro_batch=micro_batch, **rest)  # type: ignore[arg-type]
+        return accumulate_gradients(model, batch, micro_batch=micro_batch, **rest)  # type: ignore[arg-type]
 
-    def plenty(model: object, part_bt: torch.Tensor, *, micro_batch: int, **rest: object) -> float:
+    def plenty(model: object, batch: Any, *, micro_batch: int, **rest: object) -> Any:
         attempts.append(micro_batch)
-        return accumulate_gradients(model, part_bt, micro_batch=micro_batch, **rest)  # type: ignore[arg-type]
+        return accumulate_gradients(model, batch, micro_batch=micro_batch, **rest)  # type: ignore[arg-type]
 
     monkeypatch.setattr(gradients, "accumulate_gradients", scarce)
     trained = trainer.train(COMMAND)
@@ -167,7 +167,7 @@ def test_other_errors_are_not_treated_as_out_of_memory(
 
 
 def test_nan_loss_fails_only_its_round(trainer: Trainer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gradients, "accumulate_gradients", lambda *_, **__: float("nan"))
+    monkeypatch.setattr(gradients, "accumulate_gradients", lambda *_, **__: {"loss": float("nan")})
     with pytest.raises(ModelError, match=r"the loss in round 0 is nan; lower"):
         trainer.train(COMMAND)
     monkeypatch.setattr(gradients, "accumulate_gradients", accumulate_gradients)
@@ -221,7 +221,7 @@ def test_benchmark_changes_no_update_and_no_generator(
         for index in (0, 1)
     ]
 
-    def with_dropout(*arguments: Any, **named: Any) -> float:
+    def with_dropout(*arguments: Any, **named: Any) -> Any:
         torch.rand(1)
         return accumulate_gradients(*arguments, **named)
 
@@ -241,9 +241,9 @@ def test_speed_separates_gradients_from_optimizer_steps(
 ) -> None:
     now_s = [0.0]
 
-    def compute(model: Any, tokens_bt: Tensor, **named: Any) -> float:
-        now_s[0] += 0.5 * len(tokens_bt)
-        return accumulate_gradients(model, tokens_bt, **named)
+    def compute(model: Any, batch: Any, **named: Any) -> Any:
+        now_s[0] += 0.5 * len(batch)
+        return accumulate_gradients(model, batch, **named)
 
     def step(*_: object) -> None:
         now_s[0] += 3.0

@@ -21,7 +21,7 @@ from types import ModuleType
 from typing import Any
 
 from psyche_p2p import identity
-from psyche_p2p.cli import start
+from psyche_p2p.api.session import Session
 from psyche_p2p.cli.main import main
 from psyche_p2p.coordinator import mempool, proposal
 from psyche_p2p.member import history
@@ -82,5 +82,5 @@ def counted(live: Live, folder: Path) -> Live:
 if __name__ == "__main__":
     for module, name, value in SMALL_TABLES:
         setattr(module, name, value)
-    start._live = counted(start._live, Path(sys.argv[1]))
+    Session.live = counted(Session.live, Path(sys.argv[1]))  # type: ignore[method-assign]
     main(sys.argv[2:])

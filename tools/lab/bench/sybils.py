@@ -28,8 +28,7 @@ from psyche_p2p.coordinator.state.schedule import compute_learning_rate
 from psyche_p2p.data.samples import load_builtin_samples
 from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.ids import BatchInterval, PeerId
-from psyche_p2p.model.nn.gradients import compute_loss
-from psyche_p2p.model.nn.transformer import initial_model
+from psyche_p2p.model.nn.transformer import compute_loss, initial_model
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import Contribution, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import Step, Tensors

@@ -19,8 +19,9 @@ from lab.gpu_check.runs import (
     wait_for,
 )
 from lab.trainer.commands import make_train
-from psyche_p2p.model.nn.gradients import best_precision
+from psyche_p2p.model.nn.precision import best_precision
 from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.train.gradients import is_out_of_memory
 from psyche_p2p.train.state import TrainingState
 from psyche_p2p.train.step import compute_update
@@ -51,7 +52,7 @@ def _measure_trainer(state: TrainingState, tokens_bt: Tensor, emit: Emit) -> flo
     command = make_train(0, 0, len(tokens_bt), RATE_BITS)
     emit("steps of our trainer")
     speed = _measure(
-        lambda: compute_update(state, command, trainer.gradients, tokens_bt, None), tokens_bt
+        lambda: compute_update(state, command, trainer.gradients, as_text(tokens_bt)), tokens_bt
     )
     emit(Finding("our trainer", round(speed), "tokens/s"))
     if state.device.type == "cuda":

@@ -20,13 +20,13 @@ from lab.gpu_check.runs import (
 from lab.trainer.commands import make_apply, make_train
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.blobs.update import check_update_values
+from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.optim.aggregation import ROUNDING, list_stripes
 from psyche_p2p.train.ipc.messages import Snapshot
 from psyche_p2p.train.ipc.rounds import list_shards
 from psyche_p2p.train.step import (
     apply_round,
     compute_update,
-    count_tokens,
     load_start,
     quantize_update,
 )
@@ -47,15 +47,15 @@ def check_stages(setting: Setting, emit: Emit) -> None:
     command, clock = make_train(0, 0, len(tokens_bt), RATE_BITS), _Clock(state.device, emit)
     bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
     emit("a step that is not measured")
-    compute_update(state, command, trainer.gradients, tokens_bt[: state.micro_batch], None)
+    compute_update(state, command, trainer.gradients, as_text(tokens_bt[: state.micro_batch]))
     with clock.stage("parameters to the device"):
         load_start(state, command)
     with clock.stage(_LOCAL):
-        update = compute_update(state, command, trainer.gradients, tokens_bt, None)
+        update = compute_update(state, command, trainer.gradients, as_text(tokens_bt))
     with clock.stage(f"quantizing to {command.bits} bits"):
         parts = quantize_update(update, list_stripes(model), state.tier, command.bits, bound)
     with clock.stage("sealing the update"):
-        blob = trainer.store_update(command, parts, count_tokens(tokens_bt), 0.0, 0).blob_hash
+        blob = trainer.store_update(command, parts, as_text(tokens_bt).count(), 0.0, 0).blob_hash
     with clock.stage(f"validating {_UPDATES} updates"):
         for _ in range(_UPDATES):
             view, whole = read_layout(state.store.read(blob)), list_shards(model, 1)[0]

@@ -21,7 +21,7 @@ from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits, needs_t
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, Helper, RoundIndex, Signature, Tier
 from psyche_p2p.member.effects import MakeTargets
-from psyche_p2p.model.nn.gradients import Precision
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.optim.aggregation import WeightedMean
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.train.audits.replay import AuditExecutor

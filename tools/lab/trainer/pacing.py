@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from lab.trainer.patch import Wrapper, wrap
-from psyche_p2p.model.nn import gradients
+from psyche_p2p.objectives import gradients
 from psyche_p2p.optim import working
 from psyche_p2p.optim.adamw import AdamW
 
@@ -24,9 +24,9 @@ def pace(seconds: float) -> Iterator[None]:
 def install(sample_s: float, step_s: float) -> None:
     """Pace every micro-batch and optimizer step of this process, including those of audits."""
 
-    def backpropagate(original: Wrapper, samples: range, *args: Any) -> Any:
-        with pace(sample_s * len(samples)):
-            return original(samples, *args)
+    def backpropagate(original: Wrapper, batch: Any, *args: Any) -> Any:
+        with pace(sample_s * len(batch)):
+            return original(batch, *args)
 
     def step(original: Wrapper, *args: Any, **kwargs: Any) -> Any:
         with pace(step_s):

@@ -19,7 +19,13 @@ from psyche_p2p.train.audits.replay import AuditExecutor
 from psyche_p2p.train.dispatcher import MASTER_WEIGHT_COMMANDS, execute_command
 from psyche_p2p.train.ipc import messages
 from psyche_p2p.train.ipc.pipe import decode_message, encode_message
-from psyche_p2p.train.state import open_training_state, settle_offload
+from psyche_p2p.train.replicator import Replicator
+from psyche_p2p.train.state import (
+    ReplicaState,
+    open_replica_state,
+    open_training_state,
+    settle_offload,
+)
 from psyche_p2p.train.trainer import Trainer
 
 _FORWARD_SHARE = 1 / 3  # of the time of a forward and a backward pass
@@ -48,6 +54,12 @@ class _Engine:
 
     def __init__(self, setup: messages.Setup, device: Device, home: Path) -> None:
         self._device = device
+        self.state: ReplicaState
+        self.trainer: Replicator
+        if setup.only_applies:
+            self.state = open_replica_state(setup)
+            self.trainer = Replicator(self.state)
+            return
         state = self.state = open_training_state(settle_offload(setup))
         samples = TamperedSamples(state.samples, home, state.config.model.vocab_size)
         self.trainer = Trainer(replace(state, samples=samples), lambda _: None)
@@ -59,6 +71,8 @@ class _Engine:
 
     def execute(self, command: messages.Command) -> Any:
         """Return the command's response, without anything that depends on the real clock."""
+        if not isinstance(self.trainer, Trainer):
+            return self.trainer.execute(command)
         speed = messages.Measured(self._device.tokens_per_s, self._device.step_s)
         match command:
             case messages.Measure():

@@ -51,7 +51,14 @@ from psyche_p2p.node.training.local_model import load_model
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.train.base_files import fetch_base
 from psyche_p2p.train.ipc.messages import Load, Save, Setup
-from psyche_p2p.train.state import open_training_state, seal_parameters, settle_offload
+from psyche_p2p.train.replicator import Replicator
+from psyche_p2p.train.state import (
+    ReplicaState,
+    open_replica_state,
+    open_training_state,
+    seal_parameters,
+    settle_offload,
+)
 from psyche_p2p.train.trainer import Trainer
 from tests.support.coordinator.world import identity
 from tests.support.node.builders import options_of
@@ -128,15 +135,17 @@ class Machine:
         yield "accepted"
         self.plant(directory.root)
         # a witness loads the model only to recount a result
-        setup = settle_offload(replace(setup, only_applies=options.is_witness))
-        state = open_training_state(setup)
-        trainer = Trainer(state, lambda _: None)
+        state: ReplicaState
+        if options.is_witness:
+            trainer = Replicator(state := open_replica_state(replace(setup, checkpoint=None)))
+        else:
+            trainer = Trainer(state := open_training_state(settle_offload(setup)), lambda _: None)
         trainer.ready(0.0)
         yield "built"
         files = {} if config.model.lora.rank else run.tokenizer
         weights = seal_parameters(replace(state, tokenizer_files=files), RoundIndex(0), state.tier)
         trainer.load(Load(state.store.add(weights)))
-        if not options.is_witness:
+        if isinstance(trainer, Trainer):
             # A batch is read whole. Between the two sizes, training would only take time.
             batch = config.rounds.global_batch_size_end
             trainer.train(

@@ -38,7 +38,8 @@ from psyche_p2p.ids import BatchInterval, Helper, Tier
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
-from psyche_p2p.model.nn.gradients import Precision
+from psyche_p2p.model.nn.precision import Precision
+from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.train.audits.distance import measure_distance
@@ -113,7 +114,7 @@ def _measure_pretrained(folder: Path, seed: int, *, has_lora: bool) -> Result:
             state.config, state.model, state.micro_batch, lambda _: None, precision
         )
         load_start(state, command)
-        return compute_update(state, command, gradients, tokens_bt, None)
+        return compute_update(state, command, gradients, as_text(tokens_bt))
 
     exact, stripes = compute(Precision.FLOAT32, samples_bt[:-1]), list_stripes(state.config.model)
     bound, result = state.replica.optimizer.compute_norm_bound(1), {}

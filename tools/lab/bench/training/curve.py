@@ -22,8 +22,10 @@ from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.data.samples import load_builtin_samples
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.ids import BatchInterval
-from psyche_p2p.model.nn.gradients import accumulate_gradients
 from psyche_p2p.model.nn.transformer import initial_model
+from psyche_p2p.objectives.cross_entropy import as_text
+from psyche_p2p.objectives.gradients import accumulate_gradients
+from psyche_p2p.objectives.objective import LOSS
 
 CONFIG = Path(__file__).parents[4] / "configs" / "nano.toml"
 STORED = Path(__file__).parent / "nano-adamw.json"
@@ -55,7 +57,8 @@ def train(config: RunConfig) -> Iterator[float]:
     for step in range(config.run.total_tokens // config.round_tokens):
         batch = BatchInterval(step * size, (step + 1) * size)
         optimizer.zero_grad()
-        loss = accumulate_gradients(model, torch.from_numpy(samples.train_samples(batch)))
+        tokens_bt = torch.from_numpy(samples.train_samples(batch))
+        loss = accumulate_gradients(model, as_text(tokens_bt))[LOSS]
         torch.nn.utils.clip_grad_norm_(model.parameters(), _CLIP)
         for group in optimizer.param_groups:
             group["lr"] = learning_rate(config, step)

@@ -31,8 +31,8 @@ from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval
-from psyche_p2p.model.nn.gradients import Precision
 from psyche_p2p.model.nn.loss import split_tokens
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.node.options import BASE_FOLDER, CHECKPOINT_FOLDER, RUN_FILE, TOKENS_FOLDER
 from psyche_p2p.train.devices.memory import share_one_heap
 from psyche_p2p.train.gradients import GradientAccumulator

@@ -14,38 +14,27 @@ Shape suffixes: b sample, t position, n both, k top-k token, v vocabulary.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from psyche_p2p.config import DistillationConfig, ModelConfig
+from psyche_p2p.annotators.stats import DistillationStats
+from psyche_p2p.annotators.targets import TeacherTargets
+from psyche_p2p.config import DistillationConfig
 from psyche_p2p.coordinator.state.schedule import (
     compute_distillation_beta,
-    compute_gate_openness,
     is_on_policy_round,
 )
-from psyche_p2p.distill.stats import DistillationStats, mean_statistics
-from psyche_p2p.distill.targets import TeacherTargets
-from psyche_p2p.distill.token_losses import reverse_divergence
-from psyche_p2p.ids import Tier
-from psyche_p2p.model.nn.feed_forward import SuffixGate
-from psyche_p2p.model.nn.loss import IGNORED, linear_loss, mean_shares, split_tokens, sum_type
-from psyche_p2p.model.nn.transformer import Transformer
-from psyche_p2p.model.spec.tiers import tier_width
+from psyche_p2p.model.nn.loss import split_tokens, sum_type
+from psyche_p2p.objectives.cross_entropy import WEIGHTS, CrossEntropy, weigh_evenly
+from psyche_p2p.objectives.objective import LOSS, Batch, Columns, Policy, Terms
+from psyche_p2p.objectives.reverse_kl import reverse_divergence
 
 _MIN_PROBABILITY = 1e-30  # keeps the logarithm finite where float32 underflows
-
-
-def compute_gate(
-    config: DistillationConfig, model: ModelConfig, round_index: int
-) -> SuffixGate | None:
-    """Return a round's suffix gate, or None if it is disabled or fully open."""
-    openness = compute_gate_openness(config, round_index)
-    if openness == 1:
-        return None
-    return SuffixGate(tier_width(model, Tier(config.suffix_gate.prefix_tier)), openness)
+_TARGETS = ("indices", "logits", "logsumexp")
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,68 +80,65 @@ def plan_round(config: DistillationConfig, round_index: int, mass: float) -> Dis
     return plan_distillation(config, compute_distillation_beta(config, round_index), mass)
 
 
-class StudentLoss:
-    """A `BatchLoss` for `accumulate_gradients` that distills from the given teacher targets."""
+@dataclass(frozen=True, kw_only=True)
+class Distillation(CrossEntropy):
+    """The objective of a batch that a teacher has annotated; see `with_targets`."""
 
-    def __init__(self, plan: DistillationPlan, targets: TeacherTargets) -> None:
-        self.plan = plan
-        self.targets = targets
-        self.token_weights_bt: Tensor | None = None
-        """Factors on the labels' losses, for span normalization; the statistics ignore them."""
-        self._covered_share: float | None = None
-        self._seen: list[tuple[DistillationStats, int]] = []
-        self._parts: list[StudentLoss] = []
+    plan: DistillationPlan
 
-    def register_batch(self, tokens_bt: Tensor) -> None:
-        """Register the whole batch, so that the loss is its mean however it is split."""
-        predicted_bt = tokens_bt[:, 1:] >= 0
-        covered_bt = predicted_bt[:, predicted_bt.shape[1] - self.targets.shape[1] :]
-        self._covered_share = float(covered_bt.sum() / predicted_bt.sum().clamp(min=1))
+    def weigh(self, batch: Batch) -> Columns:
+        is_predicted_bt, covered = batch.tokens_bt[:, 1:] >= 0, batch.columns["indices"].shape[1]
+        return weigh_labels(is_predicted_bt, covered) | dict(super().weigh(batch))
 
-    def samples(self, part: slice) -> StudentLoss:
-        """Return the loss of a slice of the batch; its statistics are included in this one's."""
-        loss = StudentLoss(self.plan, self.targets.samples(part))
-        self._parts.append(loss)
-        return loss
-
-    def __call__(self, model: Transformer, tokens_bt: Tensor, samples: slice) -> Tensor:
-        if samples.start == 0:
-            self._seen.clear()  # the batch restarts after an out-of-memory error
-        inputs_bt, labels_bt = split_tokens(tokens_bt)
-        targets = self.targets.samples(samples)
+    def compute(self, policy: Policy, batch: Batch) -> Terms:
         kind = OnPolicyLoss if self.plan.is_on_policy else DistilledLoss
-        loss = kind(labels_bt, targets, self.plan.weights, self._covered_share)
-        hidden_btd = model.hidden(inputs_bt)
-        if self.token_weights_bt is not None:
-            loss.shares_n = loss.shares_n * self.token_weights_bt[samples].flatten()
-        value = linear_loss(hidden_btd.flatten(0, 1), model.output_weight, loss, model.softcap)
-        self.record(self._stats_of(loss), len(tokens_bt))
-        return value
+        labels_bt = split_tokens(batch.tokens_bt)[1]
+        loss = kind(labels_bt, get_targets(batch), self.plan.weights, batch.columns)
+        value, sums = policy.reduce(batch.tokens_bt, loss), loss.sums
+        return {
+            LOSS: value,
+            "ce": sums.cross_entropy,
+            "kd_raw": sums.divergence,
+            "p_topk_mass": sums.student_top_mass,
+        }
 
-    def record(self, stats: DistillationStats, samples: int) -> None:
-        """Record the statistics of `samples` samples, computed here or on another device."""
-        self._seen.append((stats, samples))
+    def report(self, means: Mapping[str, float]) -> tuple[float, dict[str, float]]:
+        """Show the cross-entropy alone, which other trainers' losses can be compared with."""
+        stats = self.summarize(means)
+        return stats.ce, stats.as_metrics()
 
-    def statistics(self) -> DistillationStats:
-        """Return the mean statistics over all recorded samples."""
-        return mean_statistics(self.list_records())
-
-    def list_records(self) -> list[tuple[DistillationStats, int]]:
-        """Return what `record` was given, here and in all slices."""
-        return self._seen + [seen for part in self._parts for seen in part.list_records()]
-
-    def _stats_of(self, loss: DistilledLoss) -> DistillationStats:
-        plan, divergence = self.plan, float(loss.sums.divergence)
+    def summarize(self, means: Mapping[str, float]) -> DistillationStats:
         return DistillationStats(
-            ce=float(loss.sums.cross_entropy),
-            kd_raw=divergence,
-            kd_scale=plan.kd_scale,
-            kd=divergence * plan.kd_scale,
-            beta_requested=plan.beta_requested,
-            beta=plan.beta,
-            q_topk_mass=plan.q_topk_mass,
-            p_topk_mass=float(loss.sums.student_top_mass),
+            ce=means["ce"],
+            kd_raw=means["kd_raw"],
+            kd_scale=self.plan.kd_scale,
+            kd=means["kd_raw"] * self.plan.kd_scale,
+            beta_requested=self.plan.beta_requested,
+            beta=self.plan.beta,
+            q_topk_mass=self.plan.q_topk_mass,
+            p_topk_mass=means["p_topk_mass"],
         )
+
+
+def with_targets(batch: Batch, plan: DistillationPlan, targets: TeacherTargets) -> Batch:
+    """Annotate a batch of cross-entropy with a teacher's targets."""
+    plain = batch.objective
+    assert isinstance(plain, CrossEntropy), "no other objective may have a teacher"
+    objective = Distillation(plain.answer_token_id, plain.answer_weight, plan=plan)
+    parts = targets.indices_btk, targets.logits_btk, targets.logsumexp_bt
+    return Batch(objective, batch.tokens_bt, dict(zip(_TARGETS, parts, strict=True)))
+
+
+def get_targets(batch: Batch) -> TeacherTargets:
+    return TeacherTargets(*(batch.columns[name] for name in _TARGETS))
+
+
+def weigh_labels(is_predicted_bt: Tensor, covered: int) -> dict[str, Tensor]:
+    """Return the weights of a mean over all labels, and over the last `covered` positions."""
+    is_covered_bt = is_predicted_bt.clone()
+    is_covered_bt[:, : is_covered_bt.shape[1] - covered] = False
+    even_bt = weigh_evenly(is_predicted_bt)
+    return {WEIGHTS: even_bt, "even": even_bt, "covered": weigh_evenly(is_covered_bt)}
 
 
 @dataclass(slots=True)
@@ -172,20 +158,13 @@ class DistilledLoss:
         labels_bt: Tensor,
         targets: TeacherTargets,
         weights: LossWeights,
-        covered_share: float | None = None,
+        shares: Columns,
     ) -> None:
-        """The targets cover the last positions of `labels_bt`.
-
-        For a micro-batch, `covered_share` is the fraction of the whole batch's labels that have
-        targets.
-        """
+        """The targets cover the last positions of `labels_bt`; `shares` are of `weigh_labels`."""
         padding = labels_bt.shape[1] - targets.shape[1]
-        covered_bt = labels_bt.clone()
-        covered_bt[:, :padding] = IGNORED
-        self.shares_n = self._even_shares_n = mean_shares(labels_bt.flatten())
-        self.covered_shares_n = mean_shares(covered_bt.flatten())
-        local_share = (covered_bt != IGNORED).sum() / (labels_bt != IGNORED).sum().clamp(min=1)
-        self._emphasis = local_share / covered_share if covered_share else 1.0
+        self.shares_n = shares[WEIGHTS].flatten()
+        self._even_shares_n = shares["even"].flatten()
+        self._covered_shares_n = shares["covered"].flatten()
         self.sums = LossSums(*torch.zeros(3, device=labels_bt.device))
         self._weights = weights
         self._labels_n1 = labels_bt.flatten().clamp(min=0).unsqueeze(1)
@@ -227,12 +206,11 @@ class DistilledLoss:
     def _accumulate(self, part: slice, ce_n: Tensor, divergence_n: Tensor, p_nk: Tensor) -> Tensor:
         """Add to `sums`, and return each position's KL weight relative to its share of the mean."""
         share_n = self._even_shares_n[part].to(ce_n)
-        covered_n = self.covered_shares_n[part].to(ce_n)
+        covered_n = self._covered_shares_n[part].to(ce_n)
         self.sums.cross_entropy += ce_n @ share_n
         self.sums.divergence += divergence_n @ covered_n
         self.sums.student_top_mass += p_nk.sum(dim=1) @ covered_n
-        weight = self._weights.distillation * self._emphasis
-        return weight * covered_n / share_n.clamp(min=_MIN_PROBABILITY)
+        return self._weights.distillation * covered_n / share_n.clamp(min=_MIN_PROBABILITY)
 
     def _teacher(self, part: slice, vocab_size: int) -> tuple[Tensor, Tensor]:
         """Return the teacher's top-k probabilities and its tail mass, normalized to sum to 1."""

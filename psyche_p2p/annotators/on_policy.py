@@ -15,8 +15,8 @@ import torch
 from blake3 import blake3
 from torch import Tensor
 
+from psyche_p2p.annotators.stats import summarize_rollouts
 from psyche_p2p.config.schema import OnPolicyConfig
-from psyche_p2p.distill.stats import summarize_rollouts
 from psyche_p2p.ids import BatchInterval, RoundIndex, RunId
 
 _PADDING = ~0

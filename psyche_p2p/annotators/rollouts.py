@@ -11,8 +11,8 @@ import numpy.typing as npt
 import torch
 from torch import Tensor
 
+from psyche_p2p.annotators.teachers import Reply
 from psyche_p2p.data.prepare.encoders import Ids
-from psyche_p2p.distill.teachers import Reply
 
 _NO_POSITION_LIMIT = 1 << 30
 Sampler = Callable[[Tensor, int], Tensor]

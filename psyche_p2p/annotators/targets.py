@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from psyche_p2p.config import DistillationConfig
-from psyche_p2p.model.nn.gradients import Precision, emulate_if_slow
 from psyche_p2p.model.nn.loss import split_tokens
+from psyche_p2p.model.nn.precision import Precision, emulate_if_slow
 from psyche_p2p.model.nn.transformer import Transformer
 
 _POSITIONS_AT_ONCE = 128
@@ -38,12 +38,6 @@ class TeacherTargets:
         """Samples, positions, logits kept."""
         samples, positions, kept = self.indices_btk.shape
         return samples, positions, kept
-
-    def samples(self, part: slice) -> TeacherTargets:
-        """Return the targets of a slice of the batch."""
-        return TeacherTargets(
-            self.indices_btk[part], self.logits_btk[part], self.logsumexp_bt[part]
-        )
 
     def mean_top_mass(self) -> float:
         """Return the mean probability mass of the top-k tokens (`q_topk_mass`)."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass
 from statistics import fmean
 
 
@@ -31,16 +31,6 @@ class DistillationStats:
     def as_metrics(self) -> dict[str, float]:
         terms = {f"distillation/term={name}": value for name, value in asdict(self).items()}
         return {"teacher_divergence": self.kd_raw, **terms}
-
-
-def mean_statistics(parts: Sequence[tuple[DistillationStats, int]]) -> DistillationStats:
-    """Average the statistics of micro-batches, weighted by their sample counts."""
-    total = sum(samples for _, samples in parts)
-    means = {
-        field.name: sum(getattr(stats, field.name) * samples for stats, samples in parts) / total
-        for field in fields(DistillationStats)
-    }
-    return DistillationStats(**means)
 
 
 def summarize_rollouts(lengths: Mapping[str, Sequence[int]], whole: int) -> dict[str, float]:

@@ -1,1 +1,0 @@
-"""Knowledge distillation: teacher targets, student losses and on-policy rollouts."""

@@ -1,0 +1,5 @@
+"""Training objectives. Each is a pure function of weights and batch, so audits need no rule for it.
+
+To add one, write a module here with a function `make(config)`, and add its name to
+`ObjectiveConfig.name`. That list is the allowlist: a run never names code.
+"""

@@ -1,0 +1,79 @@
+"""Next-token cross-entropy, for pre-training and supervised fine-tuning.
+
+With an answer token, a reply's reasoning and its answer have a mean each, so that long reasoning
+does not drown out a short answer.
+
+Shape suffixes: b sample, t position.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from psyche_p2p.config import RunConfig
+from psyche_p2p.objectives.objective import LOSS, Batch, Columns, Objective, Policy, Terms
+
+WEIGHTS = "weights"
+
+
+@dataclass(frozen=True)
+class CrossEntropy(Objective):
+    """The fields are those of the run's `[data]` section."""
+
+    answer_token_id: int = 0
+    answer_weight: float = 0.5
+
+    def weigh(self, batch: Batch) -> Columns:
+        if not self.answer_token_id:
+            return {WEIGHTS: weigh_evenly(batch.tokens_bt[:, 1:] >= 0)}
+        spans_bt = find_spans(batch.tokens_bt, self.answer_token_id)
+        return {WEIGHTS: span_shares(spans_bt, (1 - self.answer_weight, self.answer_weight))[:, 1:]}
+
+    def compute(self, policy: Policy, batch: Batch) -> Terms:
+        return {LOSS: policy.cross_entropy(batch.tokens_bt, batch.columns[WEIGHTS])}
+
+    def for_evaluation(self) -> Objective:
+        return CrossEntropy()
+
+
+def make(config: RunConfig) -> CrossEntropy:
+    return CrossEntropy(config.data.answer_token_id, config.data.answer_weight)
+
+
+def as_text(tokens_bt: Tensor) -> Batch:
+    """Return samples as a batch whose loss is the mean over their predicted tokens."""
+    return Batch(CrossEntropy(), tokens_bt)
+
+
+def weigh_evenly(is_counted_bt: Tensor) -> Tensor:
+    """Return equal weights that sum to 1, or zeros if nothing counts."""
+    return is_counted_bt / is_counted_bt.sum().clamp(min=1)
+
+
+def find_spans(tokens_bt: Tensor, answer_token: int) -> Tensor:
+    """Return each token's span: 0 if masked, 2 from `answer_token` to the next mask, else 1."""
+    places_t = torch.arange(tokens_bt.shape[1], device=tokens_bt.device)
+    answered_bt, masked_bt = (
+        torch.where(found_bt, places_t, -1).cummax(dim=1).values
+        for found_bt in (tokens_bt == answer_token, tokens_bt < 0)
+    )
+    return (1 + (answered_bt > masked_bt)) * ((tokens_bt >= 0) & (places_t > 0))
+
+
+def span_shares(
+    spans_bt: Tensor, weights: Sequence[float], trust_bt: Tensor | None = None
+) -> Tensor:
+    """Compute each token's loss weight: span k + 1 sums to `weights[k]`, span 0 is masked.
+
+    Within a span tokens are weighted equally, or in proportion to `trust_bt`.
+    """
+    counts_bt = torch.ones_like(spans_bt, dtype=torch.float32) if trust_bt is None else trust_bt
+    shares_bt = torch.zeros_like(counts_bt)
+    for span, weight in enumerate(weights, start=1):
+        part_bt = counts_bt * (spans_bt == span)
+        shares_bt += weight * part_bt / part_bt.sum().clamp(min=torch.finfo(torch.float32).tiny)
+    return shares_bt

@@ -1,0 +1,71 @@
+"""A batch's gradient, accumulated over micro-batches.
+
+Master weights are fp32, so gradients are too, whatever the precision of the matmuls.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping
+
+import torch
+
+from psyche_p2p.model.nn.moe import balance_loads
+from psyche_p2p.model.nn.precision import Precision, emulate_if_slow
+from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.objectives.objective import LOSS, Batch, Policy, Terms
+
+
+def accumulate_gradients(
+    model: Transformer,
+    batch: Batch,
+    *,
+    micro_batch: int | None = None,
+    precision: Precision = Precision.FLOAT32,
+    shard: tuple[int, int] = (0, 1),
+    pause: Callable[[], None] = lambda: None,
+) -> dict[str, float]:
+    """Add the batch's gradient to every `parameter.grad`, and return the terms of its objective.
+
+    `shard` is a rank and the number of ranks: only its share of each micro-batch is computed, so
+    that the ranks' results add up. `pause` is called after each micro-batch, when no activations
+    are held.
+    """
+    whole, size, parts = batch.weighed(), micro_batch or len(batch), list[Terms]()
+    predicted = max(1, int((batch.tokens_bt[:, 1:] >= 0).sum()))
+    for begin in range(0, len(batch), max(1, size)):
+        if own := share_of(range(len(batch))[begin : begin + size], *shard):
+            parts.append(backpropagate(whole[own.start : own.stop], model, precision, predicted))
+        else:  # a rank without samples still joins the collectives
+            backpropagate(whole[:1], model, precision, predicted, 0.0)
+        pause()
+    return add_terms(parts) if parts else {LOSS: 0.0}
+
+
+def backpropagate(
+    part: Batch, model: Transformer, precision: Precision, predicted: int, scale: float = 1.0
+) -> Terms:
+    """Run a micro-batch forward and backward; its whole batch has so many predicted tokens."""
+    device = part.tokens_bt.device
+    with emulate_if_slow(precision.dtype, device):
+        with precision.autocast(device):
+            terms = part.objective.compute(Policy(model), part)
+            if (balance := balance_loads(model)) is not None:  # experts see masked tokens too
+                terms[LOSS] = terms[LOSS] + balance * (part.tokens_bt[:, 1:].numel() / predicted)
+        (scale * terms[LOSS]).backward()  # type: ignore[no-untyped-call]
+    return {name: term.detach() for name, term in terms.items()}
+
+
+def add_terms(parts: Iterable[Mapping[str, torch.Tensor | float]]) -> dict[str, float]:
+    """Add up the terms of a batch's parts."""
+    sums = defaultdict[str, float](float)
+    for terms in parts:
+        for name, term in terms.items():
+            sums[name] += float(term)
+    return dict(sums)
+
+
+def share_of(samples: range, rank: int, ranks: int) -> range:
+    """Return a rank's share of the samples; the first ranks take one extra each."""
+    each, rest = divmod(len(samples), ranks)
+    return samples[rank * each + min(rank, rest) :][: each + (rank < rest)]

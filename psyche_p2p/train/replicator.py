@@ -1,0 +1,137 @@
+"""The commands that need only the replicated state, and no model that can compute."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+
+from psyche_p2p.blobs import SealedBlob, list_tensors, seal_update
+from psyche_p2p.blobs.layout import draft_header
+from psyche_p2p.codec import Quantized
+from psyche_p2p.data.samples import NoSamples
+from psyche_p2p.errors import LocalError
+from psyche_p2p.ids import BlobHash, RoundIndex, Tier
+from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
+from psyche_p2p.model.nn.feed_forward import compute_gate
+from psyche_p2p.model.spec.memory import count_state_bytes
+from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.train.ipc.messages import (
+    Applied,
+    Apply,
+    Load,
+    Loaded,
+    Ready,
+    Save,
+    Saved,
+    Snapshot,
+    Snapshotted,
+    Train,
+)
+from psyche_p2p.train.ipc.rounds import list_shards
+from psyche_p2p.train.lora_base import save_adapters
+from psyche_p2p.train.state import ReplicaState, load_parameters, seal_parameters
+from psyche_p2p.train.step import apply_round
+from psyche_p2p.train.targets_io import make_origin
+from psyche_p2p.wire import BlobKind
+from psyche_p2p.wire.requests import ParameterOffer
+
+
+class Replicator:
+    """The keeper of a peer's weights and optimizer state."""
+
+    def __init__(self, state: ReplicaState) -> None:
+        self._replicated = state
+        self.roots, self._optimizer_roots = state.replica.compute_roots(torch.get_num_threads())
+
+    def ready(self, seconds: float) -> Ready:
+        state = self._replicated
+        return Ready(
+            device="cpu",
+            precision="float32",
+            parameters=sum(master.numel() for master in state.masters.values()),
+            schema_hash=state.schema_hash,
+            data_manifest=BlobHash(NoSamples.manifest.digest),
+            roots=self.roots,
+            memory_bytes=count_state_bytes(state.config, state.tier),
+            seconds=seconds,
+            first_roots=state.first_roots,
+        )
+
+    def execute(self, command: object) -> Applied | Saved | Snapshotted | Loaded:
+        match command:
+            case Apply():
+                return self.apply(command)
+            case Save():
+                return self.save(command)
+            case Snapshot():
+                return self.snapshot(command)
+            case Load():
+                return self.load(command)
+            case _:
+                raise LocalError(f"{type(command).__name__} is not a command here")
+
+    def store_update(
+        self, command: Train, parts: Sequence[Quantized], tokens: int, loss: float, param_round: int
+    ) -> SealedBlob:
+        """Put the quantized stripes of an update into the store, and return its blob."""
+        state, model = self._replicated, self._replicated.config.model
+        origin = make_origin(state, command, state.peer, state.tier)
+        draft = draft_header(
+            BlobKind.UPDATE,
+            replace(origin, helper=state.helper, param_round=param_round),
+            list_tensors(parameter_shapes(model, state.tier)),
+            tokens=tokens,
+            loss=loss,
+            targets_commitment=command.targets_commitment,
+            base_precision="" if state.base is None else state.base.form.precision.value,
+            previous=None if command.previous is None else command.previous.blob,
+            max_tier=model.max_tier,
+        )
+        sealed, pieces = seal_update(draft, list_shards(model, command.shard_count), parts)
+        for blob in (*pieces, sealed):
+            state.store.add(blob)
+        return sealed
+
+    def apply(self, command: Apply) -> Applied:
+        """Take a closed round's step."""
+        began = time.monotonic()
+        apply_round(self._replicated, command.closed)
+        self._hash_state()
+        return Applied(command.closed.round, self.roots, time.monotonic() - began)
+
+    def save(self, command: Save) -> Saved:
+        state, folder = self._replicated, Path(command.folder)
+        saved = Saved(command.folder, self.roots[-1], self._optimizer_roots)
+        if state.config.model.lora.rank:
+            save_adapters(folder, state.config.model, state.masters, state.base)
+            return saved
+        options = WriteOptions(
+            replace=True,
+            tokenizer_files=state.tokenizer_files,
+            suffix_gate=compute_gate(state.config, state.replica.rounds),
+        )
+        write_checkpoint(folder, state.config.model, state.masters, state.tier, options)
+        return saved
+
+    def snapshot(self, command: Snapshot) -> Snapshotted:
+        """Put the state at a tier into the store, as a blob that is identical on all peers."""
+        began = time.monotonic()
+        tier, rounds = Tier(command.tier), RoundIndex(command.param_round)
+        sealed = seal_parameters(self._replicated, rounds, tier)
+        blob = self._replicated.store.add(sealed)
+        offer = ParameterOffer(tier, rounds, blob, sealed.manifest.size_bytes)
+        return Snapshotted(offer, time.monotonic() - began)
+
+    def load(self, command: Load) -> Loaded:
+        """Load the replicated state from a blob."""
+        load_parameters(self._replicated, command.blob, command.rounds)
+        self._hash_state()
+        return Loaded(RoundIndex(self._replicated.replica.rounds), self.roots)
+
+    def _hash_state(self) -> None:
+        threads = torch.get_num_threads()
+        self.roots, self._optimizer_roots = self._replicated.replica.compute_roots(threads)
