@@ -14,7 +14,7 @@ WORKDIR /source
 COPY constraints.txt .
 RUN pip install --no-cache-dir --constraint constraints.txt --index-url "$TORCH" torch
 COPY . .
-RUN pip install --no-cache-dir --constraint constraints.txt '.[data]' && rm -rf /source/*
+RUN pip install --no-cache-dir --constraint constraints.txt . && rm -rf /source/*
 RUN useradd --create-home peer
 USER peer
 WORKDIR /home/peer

@@ -10,17 +10,17 @@ from typing import Any
 
 import click
 
-from psyche_p2p.cli.options import PATH, allow_host_option
+from psyche_p2p.cli.options import PATH, allow_host_option, selection_options
 from psyche_p2p.cli.terminal import TERMINAL, show_progress, show_reading
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.load import Downloads, load_samples, unpin_data
 from psyche_p2p.data.manifest import Manifest, decode_manifest, describe_difference, encode_manifest
 from psyche_p2p.data.parquet import describe_parquet
 from psyche_p2p.data.prepare.conversations import open_conversations
-from psyche_p2p.data.prepare.documents import TEXT_FIELD
 from psyche_p2p.data.prepare.encoders import ByteEncoder, Encoder, load_encoder
 from psyche_p2p.data.prepare.megatron import write_megatron
 from psyche_p2p.data.prepare.shards import DEFAULT_SHARD_BYTES, MEGATRON, plan_preparation, prepare
+from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.data.prepare.synth import plan_synth
 from psyche_p2p.data.tokens import (
     DatasetInfo,
@@ -113,12 +113,7 @@ _MIB = 1 << 20
     "--bytes", "as_bytes", is_flag=True, help="Use one token per byte, with no tokenizer."
 )
 @click.option("--out", type=PATH, required=True, help="The output directory.")
-@click.option(
-    "--field",
-    default=TEXT_FIELD,
-    show_default=True,
-    help="The JSON key or column that holds the text or chats. Falls back from text to messages.",
-)
+@selection_options
 @click.option(
     "--separator",
     help="The token appended to each document; '' for none.  [default: the tokenizer's usual one]",
@@ -133,8 +128,8 @@ _MIB = 1 << 20
 @click.option(
     "--sample-tokens",
     type=click.IntRange(min=1),
-    help="The run's data.sequence_length: conversations up to this length are never split across "
-    "samples. With --format synth, longer ones are skipped.",
+    help="The run's data.sequence_length: no conversation is split across samples. Longer ones "
+    "are cut, and longer pairs and SYNTH rows skipped.",
 )
 @click.option(
     "--megatron",
@@ -150,6 +145,8 @@ def prepare_data(
     tokenizer: Path | None,
     as_bytes: bool,
     out: Path,
+    split: str,
+    subset: str,
     field: str,
     separator: str | None,
     shard_mib: int,
@@ -160,7 +157,7 @@ def prepare_data(
 ) -> None:
     """Tokenize IN...: text, JSON, CSV, parquet, PDF or docx files, or directories of these.
 
-    IN can also be an hf://datasets/, s3:// or gs:// URL, and files can be compressed. Chats (lists
+    IN can also be a hub name or an s3:// or gs:// URL, and files can be compressed. Chats (lists
     of messages, ShareGPT, or questions and answers) are rendered with the chat template beside the
     tokenizer, and get a completion-only loss mask. Every skipped file is named.
 
@@ -175,7 +172,9 @@ def prepare_data(
         raise click.UsageError("--megatron is for --format synth")
     else:
         encoder = _choose_encoder(tokenizer, separator, as_bytes=as_bytes)
-        plan = plan_preparation(inputs, encoder, field, shard_mib * _MIB)
+        plan = plan_preparation(inputs, encoder, field, shard_mib * _MIB, Selection(split, subset))
+        if plan.has_pairs and not sample_tokens:
+            raise click.UsageError("preference pairs need --sample-tokens")
         if sample_tokens and not plan.has_chats:
             raise click.UsageError("--sample-tokens is for conversations, and this is text")
     plan = replace(plan, sample_tokens=sample_tokens or 0)

@@ -112,3 +112,16 @@ def _read_docstrings(declaration: type) -> dict[str, str]:
 
 
 allow_host_option = make_options(TrainingOptions)["allowed_hosts"]
+
+
+selection_options = with_options(
+    click.option(
+        "--split", default="", help="The dataset's split, such as train_sft.  [default: train]"
+    ),
+    click.option("--subset", default="", help="The dataset's subset, if it has several."),
+    click.option(
+        "--field",
+        default="text",
+        help="The column of the text or chats.  [default: by TRL's conventions]",
+    ),
+)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from psyche_p2p.api.session import REPORT
 from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.errors import LossDiverged, PsycheError
 from psyche_p2p.log import get_logger, is_json
@@ -22,12 +23,11 @@ from psyche_p2p.observe.overfitting import find_warnings
 from psyche_p2p.observe.run_history import Curve, RunHistory
 from psyche_p2p.runs.result import BEST_FOLDER, MODELFILE, export_result
 
-_REPORT = "report.html"
 _LABELS = {
     ADAPTER_FOLDER: "LoRA adapter",
     MODEL_FOLDER: "Model",
     BEST_FOLDER: "Best model",
-    _REPORT: "Report",
+    REPORT: "Report",
 }
 _log = get_logger(__name__)
 
@@ -67,20 +67,10 @@ def conclude(
         click.echo(json.dumps({**counts, "unaudited": trained.unaudited, **paths}))
 
 
-def keep_result(trained: TrainedModel, events: Path) -> None:
-    """Write a follower's result into its home, and log where it is."""
-    try:
-        write_report([events], trained.home / _REPORT)
-        paths = ", ".join(map(str, export_result(trained, trained.home, merges=False)))
-        _log.info("result written", path=paths)
-    except PsycheError as error:
-        _log.warning("the result is incomplete", cause=str(error))
-
-
 def _write(trained: TrainedModel, events: Path, out: Path, *, merges: bool) -> Iterator[Path]:
     """Write the parts of the result. The activity's line is gone whenever one is yielded."""
-    write_report([events], out / _REPORT)
-    yield out / _REPORT
+    write_report([events], out / REPORT)
+    yield out / REPORT
     parts = export_result(trained, out, merges=merges)
     while True:
         with show_activity("writing the model"):

@@ -3,51 +3,34 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import threading
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
 
 import click
 
+from psyche_p2p.api.discovery import parse_bootstrap
+from psyche_p2p.api.session import open_session, with_directory, with_environment, with_invitation
 from psyche_p2p.cli.network import (
     bootstrap_option,
-    find_lan_run,
-    parse_bootstrap,
     run_with_graceful_stop,
 )
 from psyche_p2p.cli.options import PATH, Option, make_options, with_options
 from psyche_p2p.cli.peer_view import PeerView
 from psyche_p2p.cli.service import write_service
 from psyche_p2p.cli.terminal import has_terminal
-from psyche_p2p.data.hosts import host_of
-from psyche_p2p.errors import ConfigError, ExitCode, PsycheError
-from psyche_p2p.events import Event, Restarted, Stopped
+from psyche_p2p.errors import ConfigError, ExitCode
 from psyche_p2p.ids import Helper
-from psyche_p2p.log import activity, get_logger
 from psyche_p2p.node.following import read_following, unfollow, write_following
-from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.network.invite_code import (
     SCHEME,
-    addresses_of,
     parse_invite_code,
-    trusted_block_of,
 )
 from psyche_p2p.node.options import (
-    RUN_FILE,
     PeerOptions,
-    find_host_name,
 )
 from psyche_p2p.node.run_directory import add_files_beside
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.training.checkpoints import TrainedModel
-from psyche_p2p.observe.dashboard import Dashboard
-from psyche_p2p.observe.event_log import EventLog, follow_events
-from psyche_p2p.observe.telemetry import export_telemetry
-from psyche_p2p.observe.tracking import Tracking, find_tracker
 from psyche_p2p.train.options import TrainingOptions
 
 
@@ -60,9 +43,7 @@ class _DashboardPort(click.IntRange):
         return None if value == "off" else super().convert(value, param, ctx)
 
 
-_SAMPLE_POLL_S = 0.5
 _WORDS = f"{__name__}.words"
-_log = get_logger(__name__)
 _display_options = with_options(
     click.option(
         "--dashboard-port",
@@ -125,15 +106,14 @@ def start(directory: Path | None, **args: Any) -> int:
       12   the loss diverged, or the weights differed from the run's three times in a row
       130  second Ctrl-C
     """
-    if directory is not None:
-        if args["run_file"] is not None:
-            raise click.UsageError("give either RUN or --run-file")
-        args["run_file"] = _find_run_file(directory)
-    options = read_peer_options(args | _parse_run_selection(args))
-    if options.run_file is not None:
-        options = add_files_beside(options, options.run_file)
-    if directory is not None and directory.is_dir():
-        options = replace(options, result_dir=directory)
+    if directory is not None and args["run_file"] is not None:
+        raise click.UsageError("give either RUN or --run-file")
+    directory = directory or args["run_file"]
+    options = read_peer_options(args | _parse_run_selection(args | {"run_file": directory}))
+    if args["run_file"] is not None:
+        options = add_files_beside(options, args["run_file"])
+    elif directory is not None:
+        options = with_directory(options, directory)
     return run_peer(options, args["dashboard_port"], args["track"])
 
 
@@ -192,15 +172,7 @@ def join(invitation: str | None, witness: bool, service: bool, unfollows: bool, 
         home.pass_on_peer_cache(following.run, bootstrap)
         options = replace(options, run=following.run or None, bootstrap=bootstrap, assume_yes=False)
     else:
-        given = None if invitation is None else parse_invite_code(invitation)
-        found = given or find_lan_run(options.home)
-        options = replace(
-            options,
-            bootstrap=addresses_of(found),
-            run=found.run_id.hex(),
-            trusted_block=trusted_block_of(found),
-            invite_code=given,
-        )
+        options = with_invitation(options, invitation)
     return run_peer(options, args["dashboard_port"], args["track"])
 
 
@@ -233,16 +205,6 @@ def witness(**args: Any) -> int:
     return run_peer(options, args["dashboard_port"], args["track"])
 
 
-def _find_run_file(directory: Path) -> Path:
-    path = directory if directory.is_file() else directory / RUN_FILE
-    if not path.is_file():
-        raise ConfigError(
-            f"{str(directory)!r} is not a run directory: it has no {RUN_FILE}",
-            "make one with: psyche-peer run create, or join a run with: psyche-peer join",
-        )
-    return path
-
-
 def _parse_run_selection(args: dict[str, Any]) -> dict[str, Any]:
     """Parse --bootstrap, which takes both addresses and invite codes."""
     if not args["bootstrap"] and args["run_file"] is None:
@@ -259,11 +221,8 @@ def _parse_run_selection(args: dict[str, Any]) -> dict[str, Any]:
 
 def read_peer_options(args: dict[str, Any]) -> PeerOptions:
     """Build a peer's options from a command's parsed arguments and the environment."""
-    if args.get("upload"):
-        _require_login(args["upload"])
     given = {field.name: args[field.name] for field in fields(PeerOptions) if field.name in args}
-    given["name"] = args["name"] or find_host_name()
-    return PeerOptions(**given | _find_hosts(args.get("allowed_hosts", ())) | _parse_helper(args))
+    return with_environment(PeerOptions(**given | _parse_helper(args)))
 
 
 def _parse_helper(args: dict[str, Any]) -> dict[str, Any]:
@@ -282,115 +241,31 @@ def _parse_helper(args: dict[str, Any]) -> dict[str, Any]:
     return {"tier": 0, "helper": Helper(tier, max(1, round(100 * fraction))), "offload": "off"}
 
 
-def _find_hosts(allowed: tuple[str, ...]) -> dict[str, Any]:
-    """Return the hub and the allowed hosts. HF_ENDPOINT is the operator's choice."""
-    if os.environ.get("HF_HUB_OFFLINE", "").upper() in ("1", "ON", "YES", "TRUE"):
-        return {"hub": "", "allowed_hosts": allowed}
-    endpoint = os.environ.get("HF_ENDPOINT", "").rstrip("/")
-    if not endpoint:
-        return {"hub": "https://huggingface.co", "allowed_hosts": allowed}
-    if endpoint.startswith(("http://", "https://")):
-        with suppress(ValueError):
-            return {"hub": endpoint, "allowed_hosts": (*allowed, host_of(endpoint))}
-    raise ConfigError(f"HF_ENDPOINT={endpoint!r} is not an HTTP URL", "correct or unset it")
-
-
-def _require_login(repo: str) -> None:
-    """Fail at start-up, not at the first checkpoint, if there is no Hugging Face token."""
-    from huggingface_hub import get_token
-
-    if get_token() is None:
-        raise ConfigError(
-            f"--upload {repo}: this machine is not logged in to the Hugging Face hub",
-            "run `hf auth login`, or set HF_TOKEN",
-        )
-
-
 def run_peer(
     options: PeerOptions, dashboard_port: int | None = 0, tracker: str | None = None
 ) -> int:
-    """Run a peer to completion, and record the reason it stopped as its last event."""
-    home, wants_sample = Home(options.home), threading.Event()
+    """Run a peer to completion in the terminal, and then write and describe its result."""
     # lock first, so as not to write to the event log of a peer that is running there
-    with home.locked(), EventLog.open(options.event_log) as log, ExitStack() as stack:
-        view = stack.enter_context(PeerView(options.event_log))
-        if dashboard_port is not None:
-            on_sample = None if options.is_witness else wants_sample.set
-            dashboard = stack.enter_context(
-                Dashboard([options.event_log], dashboard_port, home.page_port, on_sample)
+    with Home(options.home).locked():
+        with (
+            open_session(options, dashboard_port, tracker) as session,
+            PeerView(options.event_log) as view,
+        ):
+            view.dashboard_url, prompt = (
+                session.dashboard_url,
+                view.prompt if has_terminal() else None,
             )
-            _log.info("dashboard ready", url=dashboard.address)
-            view.dashboard_url = dashboard.address
-        stack.enter_context(export_telemetry(options.event_log, lambda: home.identity().peer_id))
-        emit: Callable[[Event], None] = log.write
-        if tracker is not None:
-            begin, past = find_tracker(tracker, options.home), follow_events(options.event_log)
-            tracking = stack.enter_context(Tracking(begin, past))
-            emit = _fan_out(log.write, tracking.on_event)
-        is_restart = any(run.consent.exists() for run in home.list_runs())
-        if is_restart:
-            log.write(Restarted("node", "started again in its home"))
-        try:
-            trained = asyncio.run(
-                run_with_graceful_stop(lambda stop: _live(options, stop, emit, view, wants_sample))
-            )
-        except PsycheError as error:
-            log.write(Stopped(str(error), error.exit_code))
-            raise
-        except (KeyboardInterrupt, asyncio.CancelledError):
-            log.write(Stopped("interrupted", ExitCode.INTERRUPTED))
-            raise click.Abort from None
-        failure = None if trained is None else trained.failure
-        log.write(
-            Stopped(str(failure or "in order"), failure.exit_code if failure else ExitCode.OK)
-        )
-        stack.close()
-        if trained is not None:
-            from psyche_p2p.cli.result import conclude  # imports the network, as `Peer` does
+            try:
+                trained = asyncio.run(
+                    run_with_graceful_stop(lambda stop: session.live(stop, prompt))
+                )
+            except (KeyboardInterrupt, asyncio.CancelledError):
+                raise click.Abort from None
+        if trained is None:
+            return ExitCode.OK
+        from psyche_p2p.cli.result import conclude  # imports the network, as `Peer` does
 
-            conclude(trained, options.event_log, trained.result_dir, merges=options.merges)
-    if failure is not None:
-        raise failure
+        conclude(trained, options.event_log, trained.result_dir, merges=options.merges)
+    if trained.failure is not None:
+        raise trained.failure
     return ExitCode.OK
-
-
-def _fan_out(*listeners: Callable[[Event], None]) -> Callable[[Event], None]:
-    def emit(event: Event) -> None:
-        for listener in listeners:
-            listener(event)
-
-    return emit
-
-
-async def _live(
-    options: PeerOptions,
-    stop: asyncio.Event,
-    emit: Callable[[Event], None],
-    view: PeerView,
-    wants_sample: threading.Event,
-) -> TrainedModel | None:
-    # gRPC's C core logs every failed handshake, which includes each rejected non-member; our own
-    # failures are raised. It reads this variable once, on import.
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    with activity("starting"):
-        from psyche_p2p.node.peer import Peer  # imported late: it takes a second to load
-
-    def keep(trained: TrainedModel) -> None:
-        from psyche_p2p.cli.result import keep_result
-
-        keep_result(trained, options.event_log)
-
-    peer = Peer(options, SystemHost(), emit, view.prompt if has_terminal() else None, keep)
-
-    async def forward_requests() -> None:
-        while True:
-            await asyncio.sleep(_SAMPLE_POLL_S)
-            if wants_sample.is_set():
-                wants_sample.clear()
-                peer.request_sample()
-
-    forwarding = asyncio.create_task(forward_requests())
-    try:
-        return await peer.run(stop)
-    finally:
-        forwarding.cancel()

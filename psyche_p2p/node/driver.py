@@ -12,7 +12,7 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.errors import DiskFull, TrainingSpoiled
 from psyche_p2p.ids import View
-from psyche_p2p.log import get_logger
+from psyche_p2p.log import FINISHED, get_logger
 from psyche_p2p.member.effects import (
     AppendBlock,
     AskForBlocks,
@@ -285,7 +285,7 @@ class Driver:
         await self._finish_work(stop)
         rounds = self._member.history.closed_count
         self._dispatcher.emit(events.Finished(rounds))
-        _log.info("the run is finished", rounds=rounds)
+        _log.info(FINISHED, rounds=rounds)
         await self._model.finish_upload(stop)
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(stop.wait(), max(_FLUSH_S, until_s - clock()))

@@ -253,7 +253,7 @@ class PeerOptions(TrainingOptions):
                 f"--announce {self.announce} without a port in --listen: peers cannot dial it",
                 f"forward one port, for TCP and UDP, and set it: --listen {self.listen.host}:4001",
             )
-        object.__setattr__(self, "home", self.home.expanduser())
+        object.__setattr__(self, "home", Path(self.home).expanduser())
         if self.listen.is_loopback:  # no other machine could dial what it would announce
             object.__setattr__(self, "advertises_on_lan", False)
 

@@ -82,6 +82,8 @@ def name_model(config: RunConfig) -> str:
 def _name_data(config: RunConfig) -> str:
     data = config.data
     _, _, prepared = config.run.description.partition(", fine-tuned on ")  # by `run create`
+    if data.provider == "custom":
+        return "each machine's own, which is not audited"
     builtin = "the source of Python's standard library" * (data.provider == "builtin")
     name = builtin or ", ".join(part.name for part in data.parts) or prepared or "the owner's files"
     return f"{name}, in samples of {data.sequence_length:,} tokens"

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import dataclasses
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -16,15 +16,23 @@ from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import check_run_config, with_changes
 from psyche_p2p.data.load import Downloads, load_samples, pin_data
 from psyche_p2p.data.manifest import encode_manifest
-from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import (
+    ByteEncoder,
     find_answer_end,
     find_bos_token,
     load_encoder,
     render_sample,
 )
-from psyche_p2p.data.prepare.shards import PREPARE_CHECKPOINT, Plan, plan_preparation, prepare
-from psyche_p2p.data.samples import SampleSource, without_prediction
+from psyche_p2p.data.prepare.records import TEXT_FIELD
+from psyche_p2p.data.prepare.shards import (
+    PREPARE_CHECKPOINT,
+    Plan,
+    plan_preparation,
+    prepare,
+    require_objective,
+)
+from psyche_p2p.data.prepare.splits import Selection, find_hub_name
+from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.data.tokens import TOKENIZER, DatasetInfo, read_dataset_info
 from psyche_p2p.errors import ConfigError, DataError, ModelError, ResourceError
 from psyche_p2p.files import write_atomically
@@ -41,10 +49,12 @@ from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state, model_from_state
 from psyche_p2p.model.spec.init import initial_roots
+from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import (
     TokenizerFiles,
     describe_tokenizer_files,
+    has_chat_template,
     make_tokenizer_files,
     read_tokenizer_files,
     with_eos_token,
@@ -60,6 +70,7 @@ from psyche_p2p.node.run_directory import (
 from psyche_p2p.node.storage.capacity import estimate_update_bytes
 from psyche_p2p.runs.defaults import (
     LORA_OPTIMIZER,
+    OBJECTIVE_KEY,
     OPTIMIZER_KEY,
     RunSpec,
     choose_chat_length,
@@ -108,7 +119,7 @@ class CreatedRun:
     """The time and memory that the run will take, and its speedup."""
 
 
-def create_run(
+def create_run_from_file(
     run_file: Path | str,
     out: Path,
     *,
@@ -156,7 +167,8 @@ def create_run(
     config = load_run_config(Path(run_file), None if base is None else base.config)
     config = _with_members(config.as_template(), trainers, is_open=is_open)
     file_optimizer = config.optimizer.name
-    config = with_changes(config, choices.changes)
+    is_later = {OBJECTIVE_KEY} if lora_rank else set()  # DPO is valid only with the adapters
+    config = with_changes(config, {k: v for k, v in choices.changes.items() if k not in is_later})
     if lora_rank is None:
         require_possible_size(config.model)
     config, samples = _pin_data(config, data_dir, progress, allowed_hosts)
@@ -184,6 +196,8 @@ def create_run_from_data(
     trainers: int | None = None,
     is_open: bool = False,
     private_data: bool = False,
+    selection: Selection | None = None,
+    field: str = TEXT_FIELD,
     choices: Choices = NO_CHOICES,
     progress: Progress = SILENT,
 ) -> CreatedRun:
@@ -193,12 +207,14 @@ def create_run_from_data(
 
     Args:
         pretrained: The model's directory or Hugging Face hub name.
-        data: A file, directory or `hf://datasets/OWNER/NAME` URL of text or chats.
+        data: A file, directory, URL or hub name of text, chats or preference pairs.
         out: The run directory to create.
         lora_rank: Train LoRA adapters of this rank in place of full fine-tuning.
         trainers: The number of trainers required to start. Default: 1.
         is_open: Admit peers without an invitation.
         private_data: Do not let peers serve the data and base model to each other.
+        selection: The dataset's split and subset.
+        field: The column of the text or chats, if it has no usual name.
         choices: The budget (default: three passes), and values that override the planned ones.
         progress: Progress callbacks.
 
@@ -213,11 +229,16 @@ def create_run_from_data(
         StorageError: `out` exists, or a file cannot be read or written.
     """
     _require_usable(out)
-    find_sources([data])  # fail on a wrong path before the model is downloaded
+    progress.on_step(f"opening {data}")
+    plan = plan_preparation([data], ByteEncoder(), field, selection=selection)
+    changes = {OBJECTIVE_KEY: plan.objective, **choices.changes}
+    require_objective(plan, changes[OBJECTIVE_KEY], lora_rank or 0)  # before the model's download
     base = _open_pretrained(pretrained, out, lora_rank, progress)
+    plan = replace(plan, encoder=load_encoder(base.folder / TOKENIZER, None))
+    choices = replace(choices, changes=changes)
     description = "" if private_data else _describe_run(base, data)
     spec = RunSpec(out.name, description, trainers or 1, not private_data, is_open)
-    draft = _draft_from_data(base, data, out, spec, lora_rank, choices, progress)
+    draft = _draft_from_data(base, plan, out, spec, lora_rank, choices, progress)
     return _write_run(out, draft, None if lora_rank is None else base, progress)
 
 
@@ -228,9 +249,9 @@ class _Draft:
     config: RunConfig
     samples: SampleSource
     summary: Summary
-    state: Mapping[str, Tensor] = field(default_factory=dict)
+    state: Mapping[str, Tensor] = dataclasses.field(default_factory=dict)
     """The initial weights. Empty if no checkpoint is to be written."""
-    tokenizer_files: TokenizerFiles = field(default_factory=dict)
+    tokenizer_files: TokenizerFiles = dataclasses.field(default_factory=dict)
     is_computable: bool = False
     """True if every peer can compute the whole initial checkpoint from the seed."""
 
@@ -276,7 +297,7 @@ def _open_pretrained(source: str, out: Path, rank: int | None, progress: Progres
 def _describe_run(base: Checkpoint, data: str) -> str:
     """Return a run description that names model and dataset but reveals no local path."""
     model = base.config.pretrained.name or base.folder.resolve().name
-    text = data if "://" in data else Path(data).resolve().name
+    text = data if "://" in data or find_hub_name(data) else Path(data).resolve().name
     description = f"{model}, fine-tuned on {text}"
     return (
         description
@@ -287,7 +308,7 @@ def _describe_run(base: Checkpoint, data: str) -> str:
 
 def _draft_from_data(
     base: Checkpoint,
-    data: str,
+    plan: Plan,
     out: Path,
     spec: RunSpec,
     rank: int | None,
@@ -298,7 +319,6 @@ def _draft_from_data(
     if rank is None:
         require_possible_size(base.config)
     path, changes = base.folder / TOKENIZER, choices.changes
-    plan = plan_preparation([data], load_encoder(path, None))
     length = _get_length(choices)
     if plan.has_chats:
         length = length or choose_chat_length(base.config, plan.size_bytes)
@@ -309,7 +329,7 @@ def _draft_from_data(
             base.config,
             dataset,
             spec,
-            changes,
+            {key: value for key, value in changes.items() if key != OBJECTIVE_KEY},
             length=length or choose_text_length(base.config, dataset),
             bos_token_id=0 if plan.has_chats else find_bos_token(path),  # templates add their own
         )
@@ -321,7 +341,8 @@ def _draft_from_data(
         config, summary = _plan(config, samples, base, choices, Planner.plan_fine_tuning, progress)
         draft = _Draft(config, samples, summary)
         if rank is None:
-            eos_id = find_answer_end(path) if plan.has_chats else None
+            has_template = has_chat_template(read_tokenizer_files(base.folder))
+            eos_id = find_answer_end(path) if plan.has_chats and has_template else None
             draft = _add_weights(draft, base, None, progress, eos_id=eos_id)
     return draft
 
@@ -430,7 +451,9 @@ def _prepare_tokens(plan: Plan, folder: Path, progress: Progress) -> DatasetInfo
     progress.report_skipped(plan.left_out)
     with progress.track_bytes("preparing", plan.size_bytes) as on_done:
         prepare(plan, folder, on_done=on_done)
-    return read_dataset_info(folder)
+    dataset = read_dataset_info(folder)
+    progress.report_lost_rows(dataset.skipped)
+    return dataset
 
 
 def _pin_data(
@@ -489,8 +512,7 @@ def _make_lora_config(
 
 def _read_unmasked(samples: SampleSource, count: int) -> Tensor:
     """Read the first samples, with the loss mask removed so that every token is predicted."""
-    read = samples.train_samples(BatchInterval(0, count))
-    return torch.as_tensor(np.where(read < 0, without_prediction(read), read))
+    return torch.as_tensor(to_ids(samples.train_samples(BatchInterval(0, count))))
 
 
 def _write_initial_weights(out: Path, draft: _Draft) -> tuple[ParamRoot, RunConfig]:

@@ -16,10 +16,15 @@ from psyche_p2p.data.tokens import DatasetInfo
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.runs.plan import BASE_BATCH, CHECKPOINTS
 
-OPTIMIZER_KEY, _RATE_KEY = "optimizer.name", "schedule.learning_rate"
+OBJECTIVE_KEY, OPTIMIZER_KEY, _RATE_KEY = (
+    "objective.name",
+    "optimizer.name",
+    "schedule.learning_rate",
+)
 LORA_OPTIMIZER = "adamw"
 FULL_OPTIMIZER = "adamw"
 _LORA_RATE = {"adamw": 1e-3, "muloco": 1e-3}
+_PREFERENCE_RATE = 1e-4
 _FULL_RATE_TIMES_WIDTH = {"adamw": 0.04, "muloco": 0.016}
 """Learning rate times hidden size in full fine-tuning: AdamW's usual 2e-5 at a width of 2,048."""
 _NARROWEST_FULL = 400
@@ -98,7 +103,7 @@ def with_optimizer(
 def _choose_learning_rate(config: RunConfig, *, is_pretrained: bool) -> float:
     model, name = config.model, config.optimizer.name
     if model.lora.rank:
-        return _LORA_RATE[name]
+        return _LORA_RATE[name] if config.objective.name == "cross_entropy" else _PREFERENCE_RATE
     if is_pretrained:
         rate = _FULL_RATE_TIMES_WIDTH[name] / max(_NARROWEST_FULL, model.hidden_size)
     else:

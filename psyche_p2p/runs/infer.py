@@ -15,13 +15,14 @@ from torch import Tensor
 
 from psyche_p2p.config import DataConfig, load_run_config, run_id
 from psyche_p2p.data.load import Downloads, load_samples
-from psyche_p2p.data.prepare.documents import TEXT_FIELD, Cursor, find_sources, read_pieces
+from psyche_p2p.data.prepare.documents import Cursor, find_sources, read_pieces
 from psyche_p2p.data.prepare.encoders import (
     ChatTemplate,
     find_bos_token,
     load_encoder,
     load_tokenizer,
 )
+from psyche_p2p.data.prepare.records import TEXT_FIELD
 from psyche_p2p.data.samples import Samples, SampleSource, load_builtin_samples
 from psyche_p2p.errors import ConfigError, DataError, ModelError, VersionError
 from psyche_p2p.ids import Tier
@@ -40,11 +41,10 @@ from psyche_p2p.model.checkpoint.reader import (
     open_checkpoint,
     plan_load,
 )
-from psyche_p2p.model.nn import inference
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
-from psyche_p2p.model.nn.inference import TierLoss
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.model.spec.tokenizer_files import (
     has_chat_template,
     is_byte_level,
@@ -60,6 +60,9 @@ from psyche_p2p.node.options import (
     TOKENS_FOLDER,
 )
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.objectives import evaluation
+from psyche_p2p.objectives.evaluation import TierLoss
+from psyche_p2p.objectives.objective import make_objective
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.train.devices.select import choose_device
 
@@ -148,6 +151,7 @@ def load_checkpoint(
     precision: BasePrecision = BasePrecision.FLOAT32,
     on_plan: Callable[[LoadPlan], None] = lambda _: None,
     base: Path | None = None,
+    merges: bool = True,
 ) -> LoadedModel:
     """Load a checkpoint for inference. A LoRA adapter is loaded with its base model.
 
@@ -159,6 +163,7 @@ def load_checkpoint(
         precision: The precision in which the weights, or an adapter's base model, are held.
         on_plan: Receives the resolved tier and FFN width before loading a model that has tiers.
         base: The base model of an adapter. Default: the one that it names.
+        merges: Merge an adapter into its base model, which is then lost as a reference.
 
     Raises:
         ModelError: The checkpoint is invalid or lacks the tier.
@@ -167,7 +172,7 @@ def load_checkpoint(
     place, is_quantized = choose_device(device), precision is not BasePrecision.FLOAT32
     if tier and (is_quantized or is_adapter(folder)):
         raise ModelError("adapters and quantized models have no tiers", "omit --matformer-tier")
-    if is_quantized:
+    if is_quantized or not merges:
         return LoadedModel(load_quantized(folder, precision, place, base), base or folder)
     if is_adapter(folder):
         return LoadedModel(load_merged(folder, base).to(place), base or folder)
@@ -205,18 +210,23 @@ def evaluate(
         DataError: The data is invalid, or the model has no tokenizer for it.
         ModelError: There are no samples to evaluate.
     """
-    source, model = str(data), loaded.model
+    source, model, objective = str(data), loaded.model, None
     with progress.track_steps("reading the data", 0):
         if source == _BUILTIN or source.endswith(".toml"):
             downloads = Downloads(allowed_hosts=allowed_hosts)
             samples = _open_run_data(loaded, source, data_dir, downloads)
+            objective = (
+                None if source == _BUILTIN else make_objective(load_run_config(Path(source)))
+            )
             count = min(max_samples, samples.heldout_count)
             rows = [samples.heldout_samples(index, 1) for index in range(count)]
         else:
             rows = list(islice(_tokenize(loaded, source, progress), max_samples))
     tiers = () if all_tiers else (model.held_tier,)
     with progress.track_steps("evaluating", len(rows)) as advance:
-        return inference.evaluate(model, _as_batches(model, rows, advance), tiers=tiers)
+        return evaluation.evaluate(
+            model, _as_batches(model, rows, advance), tiers=tiers, objective=objective
+        )
 
 
 def _open_run_data(
@@ -242,6 +252,10 @@ def _tokenize(loaded: LoadedModel, source: str, progress: Progress) -> Iterator[
     encoder, bos_id = load_encoder(path, ""), find_bos_token(path)
     length = min(loaded.model.config.max_seq_len, _MAX_SAMPLE_TOKENS)
     for piece in read_pieces(listing.sources, Cursor(0, 0), TEXT_FIELD):
+        if piece.is_pair:
+            raise DataError(
+                "preference pairs have no perplexity", "evaluate a DPO run without --data"
+            )
         prefix = [bos_id] if bos_id and not piece.is_chat else []  # a chat's template adds it
         for ids in encoder.encode_apart([piece]):
             for start in range(0, len(ids) - 1, length - len(prefix)):
@@ -254,7 +268,7 @@ def _as_batches(
     model: Transformer, rows: Sequence[Samples], advance: Callable[[int], None]
 ) -> Iterator[Tensor]:
     for row in rows:
-        if max(row.max(), ~row.min()) >= model.config.vocab_size:
+        if to_ids(row).max() >= model.config.vocab_size:
             cause = "the data has tokens outside this model's vocabulary"
             raise DataError(cause, "give text, or the run file of this model's run")
         yield torch.from_numpy(row).to(model.output_weight.device)

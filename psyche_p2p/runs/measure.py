@@ -25,15 +25,16 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex
 from psyche_p2p.model.checkpoint.pretrained import take_first_layers, with_first_layers
 from psyche_p2p.model.checkpoint.reader import Checkpoint
-from psyche_p2p.model.nn.gradients import best_precision
-from psyche_p2p.model.nn.inference import evaluate
 from psyche_p2p.model.nn.lora import adapted_model
+from psyche_p2p.model.nn.precision import best_precision
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
 from psyche_p2p.model.spec.lora import is_experts, is_token_table, without_adapter
 from psyche_p2p.model.spec.memory import estimate_bytes, limit_cpu_micro_batch
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.training.checkpoints import count_eval_samples
+from psyche_p2p.objectives.evaluation import evaluate
+from psyche_p2p.objectives.objective import make_objective
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.train.devices.memory import (
@@ -142,7 +143,8 @@ def measure_loss(
         model = _load_model(config.model_copy(update={"model": untiered}), base, device)
         tokens_bt = torch.as_tensor(samples.heldout_samples(0, count)).to(device)
         batches = torch.split(tokens_bt, limit_cpu_micro_batch(config, UNIVERSAL, count))
-        return InitialLoss(evaluate(model, batches, best_precision(model))[0].loss, count)
+        losses = evaluate(model, batches, best_precision(model), (), make_objective(config))
+        return InitialLoss(losses[0].loss, count)
 
 
 @contextmanager

@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
+from psyche_p2p.data.tokens import Skipped, describe_skipped
+
 Tracker = AbstractContextManager[Callable[[int], None]]
 """A context that spans one task and yields the function that receives its progress."""
 
@@ -40,6 +42,11 @@ class Progress:
             names.setdefault(reason, []).append(name)
         for reason, alike in names.items():
             self.on_message(f"skipped {', '.join(alike)}: {reason}")
+
+    def report_lost_rows(self, skipped: Skipped) -> None:
+        """Count the rows that were skipped or cut."""
+        for line in describe_skipped(skipped):
+            self.on_message(line + "; --sequence-length keeps more" * ("longer" in line))
 
 
 SILENT = Progress()

@@ -16,7 +16,9 @@ from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.load import describe_tokens, load_samples, pin_data
 from psyche_p2p.data.prepare.encoders import ByteEncoder, Encoder, find_bos_token, load_encoder
-from psyche_p2p.data.prepare.shards import plan_preparation, prepare
+from psyche_p2p.data.prepare.records import TEXT_FIELD
+from psyche_p2p.data.prepare.shards import plan_preparation, prepare, require_objective
+from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.data.tokens import TOKENIZER, read_dataset_info
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.files import map_file
@@ -53,7 +55,9 @@ class Continuation:
     passes: float | None = None
     """The budget from now on, in passes over the data."""
     data: str | None = None
-    """Other data to train on: a file, a directory or a URL."""
+    """Other data to train on: a file, a directory, a URL or a hub name."""
+    selection: Selection | None = None
+    field: str = TEXT_FIELD
     name: str | None = None
 
 
@@ -126,7 +130,7 @@ def _change(
     if wish.data is not None:
         base = Path(options.base) if Path(options.base, TOKENIZER).exists() else earlier.folder.base
         config = _replace_data(
-            config, wish.data, base if config.model.lora.rank else None, out, progress
+            config, wish, base if config.model.lora.rank else None, out, progress
         )
         passes = passes or _NEW_DATA_PASSES
     tokens = wish.tokens or (passes and count_pass_tokens(config, passes))
@@ -147,13 +151,14 @@ def count_pass_tokens(config: RunConfig, passes: float) -> int:
 
 
 def _replace_data(
-    config: RunConfig, data: str, base: Path | None, out: Path, progress: Progress
+    config: RunConfig, wish: Continuation, base: Path | None, out: Path, progress: Progress
 ) -> RunConfig:
     """Tokenize data into the successor's directory, with the model's own tokenizer."""
     with TemporaryDirectory() as temporary:
         path = (base or _unpack_tokenizer(out / SNAPSHOT_FILE, Path(temporary))) / TOKENIZER
         encoder: Encoder = load_encoder(path, None) if path.exists() else ByteEncoder()
-        plan = plan_preparation([data], encoder)
+        plan = plan_preparation([str(wish.data)], encoder, wish.field, selection=wish.selection)
+        require_objective(plan, config.objective.name, config.model.lora.rank)
         if plan.has_chats:
             plan = replace(plan, sample_tokens=config.data.sequence_length)
         progress.report_skipped(plan.left_out)
@@ -161,6 +166,7 @@ def _replace_data(
             prepare(plan, out / TOKENS_FOLDER, on_done=on_done)
         bos_token_id = find_bos_token(path) if path.exists() and not plan.has_chats else 0
     dataset, old = read_dataset_info(out / TOKENS_FOLDER), config.data
+    progress.report_lost_rows(dataset.skipped)
     is_private = bool(old.files) and not old.serve_to_peers
     values = describe_tokens(dataset, old.sequence_length, bos_token_id, is_served=not is_private)
     model = config.run.description.partition(", fine-tuned on ")[0]

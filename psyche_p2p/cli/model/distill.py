@@ -10,22 +10,23 @@ from pathlib import Path
 
 import click
 
+from psyche_p2p.annotators.teachers import Api
 from psyche_p2p.cli.model.teacher import TEACHER_HELP
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.cli.terminal import show_reading
 from psyche_p2p.config.load import load_section
 from psyche_p2p.data.prepare.conversations import open_conversations
-from psyche_p2p.data.prepare.documents import TEXT_FIELD, Cursor, find_sources, read_pieces
+from psyche_p2p.data.prepare.documents import Cursor, find_sources, read_pieces
 from psyche_p2p.data.prepare.encoders import load_encoder
 from psyche_p2p.data.prepare.harmony import VOCAB_SIZE
+from psyche_p2p.data.prepare.records import TEXT_FIELD
 from psyche_p2p.data.tokens import TOKENIZER
-from psyche_p2p.distill.teachers import Api
-from psyche_p2p.distill.token_losses import DistillBatch
 from psyche_p2p.errors import DataError, ExitCode, ModelError, StorageError
 from psyche_p2p.events import Metrics
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.node.storage.home import EVENTS
+from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.observe.event_log import EventLog
 from psyche_p2p.offline_distill.batches import BatchSource, plain_text
 from psyche_p2p.offline_distill.config import StagedPlan
@@ -140,7 +141,7 @@ def _exit_on_rank_loss(cause: str) -> None:
     os._exit(ExitCode.RESOURCES)  # the main thread may be blocked in a collective
 
 
-def _read_canary(place: str, tokenizer: Path) -> DistillBatch:
+def _read_canary(place: str, tokenizer: Path) -> Batch:
     """Build a batch from the first tokens of the first documents at `place`."""
     encoder = load_encoder(tokenizer, None)
     pieces = read_pieces(find_sources([place]).sources, Cursor(0, 0), TEXT_FIELD)

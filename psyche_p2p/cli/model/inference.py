@@ -15,12 +15,13 @@ import click
 from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH, allow_host_option, with_options
+from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.reader import LoadPlan, LoadStrategy
 from psyche_p2p.model.nn.generation import Sampling
-from psyche_p2p.model.nn.inference import TierLoss
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.node.options import RUN_FILE
+from psyche_p2p.objectives.evaluation import TierLoss
 from psyche_p2p.runs import infer
 from psyche_p2p.runs.benchmarks import Harness
 from psyche_p2p.runs.progress import Progress
@@ -119,6 +120,7 @@ def evaluate_checkpoint(data: str | None, as_json: bool, **args: Any) -> None:
     run_file = Path(args["model"]).expanduser() / RUN_FILE
     if data is None and not run_file.exists():
         raise click.UsageError(f"{args['model']} has no {RUN_FILE}: give a text with --data")
+    args["has_reference"] = data is None and load_run_config(run_file).objective.name == "dpo"
     options = {key: args[key] for key in ("data_dir", "allowed_hosts", "max_samples", "all_tiers")}
     progress = Progress(lambda line: click.echo(line, err=True), track_steps=_count_steps)
     losses = _measure_models(
@@ -130,10 +132,11 @@ def evaluate_checkpoint(data: str | None, as_json: bool, **args: Any) -> None:
     for role, rows in losses.items():
         for row in rows:
             tier = f" tier {row.tier}" if row.tier or args["all_tiers"] else ""
-            click.echo(
-                f"{role + tier + ':':6} loss {row.loss:.4f}, perplexity {row.perplexity:.3f} "
-                f"({row.token_count} tokens)"
-            )
+            figures = f"perplexity {row.perplexity:.3f} ({row.token_count} tokens)"
+            if row.metrics:
+                named = (f"{k.replace('/kind=', ' ')} {v:.3f}" for k, v in row.metrics.items())
+                figures = f"{', '.join(named)} (a mean of {row.token_count})"
+            click.echo(f"{role + tier + ':':6} loss {row.loss:.4f}, {figures}")
 
 
 def _measure_models(
@@ -293,7 +296,9 @@ def _find_models(args: dict[str, Any]) -> dict[str, infer.FoundModel]:
     with show_activity(f"looking for {args['model']}"):
         is_quantized = args["base_precision"] != BasePrecision.FLOAT32.value
         found = infer.find_checkpoint(
-            args["model"], prefers_adapter=is_quantized, home=args.get("home")
+            args["model"],
+            prefers_adapter=is_quantized or args.get("has_reference", False),
+            home=args.get("home"),
         )
         base = infer.find_checkpoint(args["base"]).folder if args["base"] else found.base
     return ({} if base is None else {"base": infer.FoundModel(base)}) | {"model": found}
@@ -311,6 +316,7 @@ def _load(found: infer.FoundModel, args: dict[str, Any]) -> infer.LoadedModel:
             device=args["device"],
             precision=BasePrecision(args["base_precision"]),
             on_plan=plans.append,
+            merges=not args.get("has_reference"),
         )
     for plan in plans:
         if args["tier"] is not None or plan.checkpoint.is_sliced:
@@ -371,4 +377,5 @@ def _values(loss: TierLoss) -> dict[str, float]:
         "loss": loss.loss,
         "perplexity": loss.perplexity,
         "tokens": loss.token_count,
+        **loss.metrics,
     }

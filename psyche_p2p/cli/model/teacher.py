@@ -6,13 +6,13 @@ from pathlib import Path
 
 import click
 
+from psyche_p2p.annotators.teachers import Api
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.cli.terminal import show_progress, show_reading
 from psyche_p2p.data.prepare.conversations import open_conversations
 from psyche_p2p.data.prepare.harmony import MODES, VOCAB_SIZE, Mode
 from psyche_p2p.data.prepare.megatron import write_megatron_scores
 from psyche_p2p.data.prepare.shards import MEGATRON
-from psyche_p2p.distill.teachers import Api
 from psyche_p2p.offline_distill.rescoring import Scores, Scoring, score_conversations
 from psyche_p2p.train.devices.select import DEVICE_HELP
 from psyche_p2p.train.teacher import open_teacher

@@ -9,20 +9,14 @@ from typing import Any
 
 import click
 
+from psyche_p2p.cli.run.control import directory_argument, find_target, owners_options
 from psyche_p2p.cli.run.report import describe_amendment
-from psyche_p2p.cli.run.target import RunTarget, run_target_options
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.config import RunConfig
 from psyche_p2p.config.schema import MAX_INTEGER
-from psyche_p2p.coordinator import State
-from psyche_p2p.errors import ConfigError, Rejected
-from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.sync.stopped_run import advise_lengthening
-from psyche_p2p.runs.resume import count_pass_tokens
+from psyche_p2p.errors import ConfigError
 from psyche_p2p.version import PROTOCOL_VERSION
-from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder
 
 _POSITIVE = click.FloatRange(0, MAX_INTEGER, min_open=True)
+_CHANGES = ("tokens", "passes", "minutes", "learning_rate", "min_protocol_version", "epoch")
 
 
 @click.command(epilog="Example: psyche-peer run amend my-run --passes 5 --learning-rate 1e-4")
@@ -48,7 +42,8 @@ _POSITIVE = click.FloatRange(0, MAX_INTEGER, min_open=True)
     type=click.IntRange(0, MAX_INTEGER),
     help="The membership epoch from which the change holds.  [default: the next, begun at once]",
 )
-@run_target_options
+@directory_argument
+@owners_options
 def amend(**args: Any) -> None:
     """Change a run's budget, learning rate or least protocol version, as its owner.
 
@@ -63,19 +58,7 @@ def amend(**args: Any) -> None:
     finished.
     """
     _check_options(args)
-    target = RunTarget(args)
-    if finished := target.find_finished():
-        _, config, state = finished
-        home, tokens = Home(args["home"].expanduser()), _compute_budget(args, config, state)
-        advice = advise_lengthening(state, home, tokens)
-        raise Rejected("the run is finished, and cannot be amended", advice)
-
-    def make_order(config: RunConfig, state: State) -> OwnerOrder:
-        tokens, version = _compute_budget(args, config, state), args["min_protocol_version"]
-        amendment = Amendment(args["epoch"], tokens, args["learning_rate"], version)
-        return OwnerOrder(OwnerAction.AMEND, SystemClock().time_ms(), amendment=amendment)
-
-    signed = target.submit(make_order)
+    signed = find_target(args).amend(**{name: args[name] for name in _CHANGES}).envelope
     values = asdict(signed.message.amendment) | {"run_id": signed.run_id.hex()}
     text = f"in the log: {describe_amendment(values)}"
     click.echo(json.dumps(values) if args["as_json"] else text)
@@ -93,18 +76,3 @@ def _check_options(args: dict[str, Any]) -> None:
             f"this software speaks protocol version {PROTOCOL_VERSION}, not {version}",
             "update it first, so that the run does not wait for a release that does not exist",
         )
-
-
-def _compute_budget(args: dict[str, Any], config: RunConfig, state: State) -> int | None:
-    if args["passes"]:
-        return count_pass_tokens(config, args["passes"])
-    if args["minutes"]:
-        samples = max(
-            (sum(blob.batch.size for blob in closed.accepted) for closed in state.closed_rounds),
-            default=0,
-        )
-        if not samples or not state.usual_round_ms:
-            raise ConfigError("the run's speed is not measured yet", "give --tokens or --passes")
-        rounds = math.ceil(args["minutes"] * 60_000 / state.usual_round_ms)
-        return state.trained_tokens + int(rounds) * samples * state.rules.sequence_length
-    return args["tokens"]  # type: ignore[no-any-return]

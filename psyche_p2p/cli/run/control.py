@@ -2,52 +2,30 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import os
-import signal
 import sys
-import time
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
+from psyche_p2p.api.run import Run
 from psyche_p2p.cli.network import (
     bootstrap_option,
-    find_run,
     home_option,
     run_option,
 )
 from psyche_p2p.cli.options import PATH, with_options
-from psyche_p2p.cli.run.report import report_run, run_sheets
+from psyche_p2p.cli.run.report import run_sheets
 from psyche_p2p.cli.terminal import print_sheets
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.errors import IdentityError, ResourceError, Unavailable
-from psyche_p2p.identity import Identity, load_key
+from psyche_p2p.errors import ResourceError
 from psyche_p2p.ids import PeerId, RoundIndex, public_key_from_peer_id
-from psyche_p2p.net.libp2p.multiaddr import Multiaddr
-from psyche_p2p.node.host import SystemHost
-from psyche_p2p.node.reporting import report_losses
-from psyche_p2p.node.stalls import MOVING, explain_stall
-from psyche_p2p.node.storage.block_log import copied_log
-from psyche_p2p.node.storage.home import EVENTS, Home, RunFolder
-from psyche_p2p.node.sync.catch_up import replay_own
+from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.sync.light_client import (
-    Bookmarks,
-    LightClient,
-    give_order,
-    visit,
+    DecidedOrder,
 )
-from psyche_p2p.observe.event_log import follow_events
-from psyche_p2p.observe.run_history import PeerHistory
-from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Phase
 
-START_FIRST = "start the run's peer and repeat this, or name a running one: --home or --bootstrap"
-_POLL_S = 0.1
-ResultT = TypeVar("ResultT")
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 wait_option = click.option(
     "--wait",
@@ -73,6 +51,13 @@ owners_options = with_options(
     bootstrap_option, run_option, key_option, wait_option, run_home_option, json_option
 )
 """The options of the owner's commands, which work from any machine."""
+directory_argument = click.argument("directory", metavar="[RUN_DIR]", type=PATH, required=False)
+
+
+def find_target(args: Mapping[str, Any]) -> Run:
+    """Return the run that a command's options name."""
+    path, name = args.get("directory"), args.get("run")
+    return Run(path, args["home"], args["bootstrap"], name, args["key_path"], args["wait_s"])
 
 
 @click.command(
@@ -91,16 +76,7 @@ def status(bootstrap: tuple[str, ...], run: str | None, home: Path, as_json: boo
 
     Exit codes: 6: no such network or run.
     """
-    try:
-        target = find_run(bootstrap, run, home)
-    except Unavailable:
-        folder = home.expanduser()
-        run_folder = Home(folder).newest_run()
-        if run_folder is None or run is not None:
-            raise
-        report = _read_local_report(run_folder, folder / EVENTS)
-    else:
-        report = ask_run(*target, home, lambda client: fetch_report(client, home.expanduser()))
+    report = Run(None, home, bootstrap, run).status()
     if as_json:
         click.echo(json.dumps(report))
     else:
@@ -117,7 +93,7 @@ def pause(**args: Any) -> None:
     Exit codes: 6: no such run, or the command was not committed in time. 7: the key is not the
     owner's, or there is nothing to pause.
     """
-    submit_command(OwnerAction.PAUSE, **args)
+    print_order(find_target(args).pause(), args)
 
 
 @click.command(epilog="Example: psyche-peer run resume")
@@ -129,7 +105,7 @@ def resume(**args: Any) -> None:
 
     Exit codes: as for `psyche-peer run pause`.
     """
-    submit_command(OwnerAction.RESUME, **args)
+    print_order(find_target(args).resume(), args)
 
 
 @click.command(epilog="Example: psyche-peer run ban 12D3KooW...")
@@ -149,7 +125,7 @@ def ban(peer: str, failed_round: RoundIndex | None, **args: Any) -> None:
 
     Exit codes: as for `psyche-peer run pause`.
     """
-    submit_command(OwnerAction.BAN, parse_peer(peer), failed_round, **args)
+    print_order(find_target(args).ban(parse_peer(peer), failed_round), args)
 
 
 @click.command(epilog="Example: psyche-peer run rewind 200")
@@ -164,7 +140,7 @@ def rewind(to_round: RoundIndex, **args: Any) -> None:
 
     Exit codes: as for `psyche-peer run pause`.
     """
-    submit_command(OwnerAction.REWIND, None, to_round, **args)
+    print_order(find_target(args).rewind(to_round), args)
 
 
 @click.command(epilog="Example: psyche-peer run withdraw --home ~/.psyche-p2p")
@@ -182,111 +158,23 @@ def withdraw(home: Path, wait_s: float) -> None:
         raise ResourceError(
             f"no peer is running in {str(home)!r}", "give its directory with --home"
         )
-    stop_peer(folder, wait_s)
+    Run(home=home, wait_s=wait_s).withdraw()
     click.echo(f"the peer in {home} has left")
 
 
-def stop_peer(home: Home, wait_s: float) -> None:
-    """Send Ctrl-C to a home's peer, if it has one, and wait until it has exited."""
-    if (process := home.runner()) is None:
-        return
-    with suppress(ProcessLookupError):  # it has just exited
-        os.kill(process, signal.SIGINT)
-    give_up_at = time.monotonic() + wait_s
-    while home.runner() == process:
-        if time.monotonic() > give_up_at:
-            raise Unavailable(
-                f"process {process} was asked to leave and has not exited after {wait_s:.0f} s",
-                "wait longer, or press Ctrl-C twice where it runs",
-            )
-        time.sleep(_POLL_S)
-
-
-async def fetch_report(client: LightClient, home: Path) -> dict[str, Any]:
-    """Build the status report from the run's peers."""
-    state, here = await client.look(), Home(home)
-    me = here.identity().peer_id if here.knows(client.run_id) else None
-    stall = MOVING if state is None else explain_stall(state, client.heights, me, home)
-    return report_run(client.config, state, client.heights, client.losses, stall)
-
-
-def _read_local_report(run_folder: RunFolder, events: Path) -> dict[str, Any]:
-    """Build the status report from a stopped peer's own block log and events."""
-    with copied_log(run_folder.log) as log:
-        state = replay_own(log, lambda _: None)
-    history = PeerHistory()
-    for recorded in follow_events(events):
-        history.on_event(recorded)
-    report = report_run(log.head.config, state, {}, report_losses(history.run_history))
-    is_over = state.phase is Phase.FINISHED
-    report["standstill"] = None if is_over else "no peer is reachable: showing the local log"
-    return report
-
-
-def submit_command(
-    action: OwnerAction,
-    peer: PeerId | None = None,
-    round_index: RoundIndex | None = None,
-    *,
-    bootstrap: tuple[str, ...],
-    run: str | None,
-    key_path: Path | None,
-    wait_s: float,
-    home: Path,
-    as_json: bool,
-) -> None:
-    """Submit an owner command, wait until it is committed, and print the result."""
-    key, (addresses, run) = load_owner_key(key_path, home), find_live_run(bootstrap, run, home)
-    order = OwnerOrder(action, SystemClock().time_ms(), peer, round=round_index)
-    result = ask_run(addresses, run, home, lambda client: give_order(client, key, order, wait_s))
+def print_order(result: DecidedOrder, args: Mapping[str, Any]) -> None:
+    """Print an order that the log holds, and the run's state after it."""
+    order = result.envelope.message
     values = {
         "run_id": result.state.run_id.hex(),
-        "order": action.name.lower(),
-        "peer": peer,
+        "order": order.action.name.lower(),
+        "peer": order.peer,
         "height": result.height,
         "phase": result.state.phase.name,
         "is_pause_pending": result.state.is_pause_pending,
         "rewind_target": result.state.rewind_target,
     }
-    click.echo(json.dumps(values) if as_json else _format_result(values))
-
-
-def ask_run(
-    addresses: tuple[Multiaddr, ...],
-    run: str | None,
-    home: Path | None,
-    ask: Callable[[LightClient], Awaitable[ResultT]],
-) -> ResultT:
-    """Call `ask` with a light client. Without a home's bookmarks, it verifies from genesis."""
-    bookmarks = None if home is None else Bookmarks(Home(home.expanduser()).bookmarks)
-
-    async def connect() -> ResultT:
-        async with visit(addresses, run, SystemHost(), bookmarks) as client:
-            return await ask(client)
-
-    return asyncio.run(connect())
-
-
-def find_live_run(
-    bootstrap: tuple[str, ...], run: str | None, home: Path
-) -> tuple[tuple[Multiaddr, ...], str | None]:
-    """Find a run's peers as `find_run` does, with the owner's remedy if there are none."""
-    try:
-        return find_run(bootstrap, run, home)
-    except Unavailable as error:
-        cause = f"no peer is running in {str(home)!r}, and {error.cause}"
-        raise Unavailable(cause, START_FIRST) from error
-
-
-def load_owner_key(path: Path | None, home: Path) -> Identity:
-    """Load the owner's key from a file, by default the home's."""
-    path = path or Home(home.expanduser()).owner_path
-    if not path.exists():
-        cure = (
-            "it is owner.key in the home of the run's founder: give its --home, or a copy as --key"
-        )
-        raise IdentityError(f"there is no key {str(path)!r}", cure)
-    return load_key(path)
+    click.echo(json.dumps(values) if args["as_json"] else _format_result(values))
 
 
 def parse_peer(text: str) -> PeerId:

@@ -7,16 +7,23 @@ import shlex
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
 from psyche_p2p.cli.activity import CLEAR_LINE, show_activity
-from psyche_p2p.cli.options import PATH, allow_host_option, changes_option, open_option
+from psyche_p2p.cli.options import (
+    PATH,
+    allow_host_option,
+    changes_option,
+    open_option,
+    selection_options,
+)
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import parse_changes
+from psyche_p2p.config.schema import ObjectiveConfig
 from psyche_p2p.node.storage.capacity import estimate_update_bytes
 from psyche_p2p.runs.progress import Progress, Tracker
 
@@ -26,41 +33,14 @@ if TYPE_CHECKING:
 _POSITIVE = click.FloatRange(0, 1e9, min_open=True)
 
 
-@dataclass(frozen=True, slots=True)
-class _Request:
-    """The options of `run create` that say what to create."""
-
-    path: Path | None
-    pretrained: str | None
-    data: str | None
-    out: Path
-    trainers: int | None
-    machines: str | None
-    link_mbit: float
-    is_open: bool
-    private_data: bool
-    data_dir: Path | None
-    allowed_hosts: tuple[str, ...]
-    lora_rank: int | None
-    lora_alpha: float | None
-    no_checkpoint: bool
-    minutes: float | None
-    passes: float | None
-    tokens: int | None
-    learning_rate: float | None
-    sequence_length: int | None
-    batch_size: int | None
-    changes: tuple[str, ...]
-
-
 @click.command(
     epilog="Example: psyche-peer run create --from HuggingFaceTB/SmolLM2-135M-Instruct "
     "--data books/ --minutes 30 --out my-run"
 )
-@click.argument("path", metavar="[FILE]", type=PATH, required=False)
+@click.argument("run_file", metavar="[FILE]", type=PATH, required=False)
 @click.option(
     "--from",
-    "pretrained",
+    "model",
     metavar="MODEL",
     help="The model to fine-tune: a Hugging Face hub name, or the directory of a model, an adapter "
     "or a run. It replaces the [model] section of FILE, except for max_tier.",
@@ -68,8 +48,14 @@ class _Request:
 @click.option(
     "--data",
     metavar="SOURCE",
-    help="The dataset to fine-tune MODEL on, in place of FILE: a file or directory of text, JSON "
-    "lines, parquet or chats, or a URL such as hf://datasets/OWNER/NAME.",
+    help="The dataset to fine-tune MODEL on, in place of FILE: a Hugging Face hub name, or a file, "
+    "directory or URL of text, JSON, CSV or parquet.",
+)
+@selection_options
+@click.option(
+    "--objective",
+    type=click.Choice(get_args(ObjectiveConfig.model_fields["name"].annotation)),
+    help="The loss; dpo needs --lora-rank.  [default: by the data's columns]",
 )
 @click.option("--out", type=PATH, required=True, help="The run directory to create.")
 @click.option(
@@ -88,7 +74,7 @@ class _Request:
     "--learning-rate",
     type=_POSITIVE,
     help="The peak learning rate. A higher one learns more of the data, and forgets more of the "
-    "rest.  [default: 0.04 / hidden size, at most 1e-4; 1e-3 with --lora-rank]",
+    "rest.  [default: 0.04 / hidden size, at most 1e-4; 1e-3 with --lora-rank; 1e-4 for DPO]",
 )
 @click.option(
     "--sequence-length",
@@ -165,11 +151,10 @@ def create(as_json: bool, **options: Any) -> None:
     a tokenizer, its first peer needs checkpoint/, and the others download it. Peers need an
     invitation unless the run is --open.
     """
-    request = _Request(**options)
-    _require_consistent(request)
-    click.echo(f"creating {request.out}", err=True)
+    _require_consistent(options)
+    click.echo(f"creating {options['out']}", err=True)
     with show_activity("starting") as relabel:
-        run = _create_run(request, show_through(relabel))
+        run = _create_run(dict(options), show_through(relabel))
     if as_json:
         click.echo(json.dumps(_describe_run(run)))
         return
@@ -177,20 +162,20 @@ def create(as_json: bool, **options: Any) -> None:
     click.echo(f"run {config.run.name}")
     for line in (*run.summary.lines, *_describe_sharing(config)):
         click.echo(line)
-    _print_next_steps(request.out, config, request.data_dir)
+    _print_next_steps(options["out"], config, options["data_dir"])
 
 
-def _require_consistent(request: _Request) -> None:
-    has_data, has_model = request.data is not None, request.pretrained is not None
-    if request.lora_rank is not None and not has_model:
+def _require_consistent(options: dict[str, Any]) -> None:
+    has_data, has_model = options["data"] is not None, options["model"] is not None
+    if options["lora_rank"] is not None and not has_model:
         raise click.UsageError("--lora-rank needs a base model: give --from")
-    if request.lora_alpha is not None and request.lora_rank is None:
+    if options["lora_alpha"] is not None and options["lora_rank"] is None:
         raise click.UsageError("--lora-alpha scales adapters: give --lora-rank")
-    if (request.path is not None) == has_data or (has_data and not has_model):
+    if (options["run_file"] is not None) == has_data or (has_data and not has_model):
         raise click.UsageError("give either FILE, or --from MODEL and --data SOURCE")
-    if (request.private_data and not has_data) or (request.data_dir is not None and has_data):
+    if (options["private_data"] and not has_data) or (options["data_dir"] is not None and has_data):
         raise click.UsageError("--private-data is for --data SOURCE, --data-dir for FILE")
-    if has_model and request.no_checkpoint:
+    if has_model and options["no_checkpoint"]:
         raise click.UsageError("--no-checkpoint: the founder needs the checkpoint of --from.")
 
 
@@ -210,47 +195,18 @@ def show_through(relabel: Callable[[str], None]) -> Progress:
     return Progress(print_message, track_bytes, track_reading=track_reading, on_step=relabel)
 
 
-def _create_run(request: _Request, progress: Progress) -> CreatedRun:
-    # imported late: torch takes seconds to load
-    from psyche_p2p.runs.create import create_run, create_run_from_data
-    from psyche_p2p.runs.plan import BATCH_KEYS, LENGTH_KEY, Choices
+def _create_run(options: dict[str, Any], progress: Progress) -> CreatedRun:
+    from psyche_p2p.api.create import create_run  # imported late: torch takes seconds to load
     from psyche_p2p.runs.speedup import parse_machines
 
-    named = dict.fromkeys(BATCH_KEYS, request.batch_size) | {
-        "schedule.learning_rate": request.learning_rate,
-        "model.lora.alpha": request.lora_alpha,
-        LENGTH_KEY: request.sequence_length,
-    }
-    changes = {key: value for key, value in named.items() if value} | parse_changes(request.changes)
-    speeds = () if request.machines is None else parse_machines(request.machines)
-    budget = request.minutes, request.passes, request.tokens
-    choices = Choices(*budget, changes, speeds, request.link_mbit)
-    if request.pretrained is not None and request.data is not None:
-        return create_run_from_data(
-            request.pretrained,
-            request.data,
-            request.out,
-            lora_rank=request.lora_rank,
-            trainers=request.trainers,
-            is_open=request.is_open,
-            private_data=request.private_data,
-            choices=choices,
-            progress=progress,
-        )
-    assert request.path is not None, "checked by _require_consistent"
+    machines = options.pop("machines")
     return create_run(
-        request.path,
-        request.out,
-        pretrained=request.pretrained,
-        lora_rank=request.lora_rank,
-        data_dir=request.data_dir,
-        allowed_hosts=request.allowed_hosts,
-        trainers=request.trainers,
-        is_open=request.is_open,
-        with_checkpoint=not request.no_checkpoint,
-        choices=choices,
+        speeds=() if machines is None else parse_machines(machines),
+        settings=parse_changes(options.pop("changes")),
+        with_checkpoint=not options.pop("no_checkpoint"),
         progress=progress,
-    )
+        **options,
+    ).created
 
 
 def _describe_run(run: CreatedRun) -> dict[str, object]:

@@ -2,57 +2,45 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import sys
-from dataclasses import replace
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any
 
 import click
 
-from psyche_p2p.cli.network import bootstrap_option, find_run, parse_bootstrap
+from psyche_p2p.api.discovery import find_run, parse_bootstrap
+from psyche_p2p.api.run import Run
+from psyche_p2p.cli.network import bootstrap_option
 from psyche_p2p.cli.options import with_options
 from psyche_p2p.cli.run.control import (
-    START_FIRST,
-    ask_run,
+    find_target,
     json_option,
     key_option,
-    load_owner_key,
     owners_options,
     parse_peer,
+    print_order,
     run_home_option,
-    submit_command,
     wait_option,
 )
 from psyche_p2p.cli.terminal import Sheet, print_sheets
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.coordinator.state.invitations import ANY_RUN, MAX_USES
-from psyche_p2p.errors import ConfigError, IdentityError, Rejected, Unavailable
-from psyche_p2p.identity import Identity, load_key
-from psyche_p2p.net.libp2p.multiaddr import Multiaddr
+from psyche_p2p.errors import ConfigError
 from psyche_p2p.node.network.invite_code import (
-    DEFAULT_LIFE_MS,
     SCHEME,
-    STANDING_LIFE_MS,
     addresses_of,
     describe_voucher,
-    format_invite_code,
-    make_invite_code,
-    make_voucher,
     open_voucher,
     parse_invite_code,
 )
-from psyche_p2p.node.network.knock import TypedCode, admit, parse_knock_code
-from psyche_p2p.node.options import TrustedBlock
+from psyche_p2p.node.network.knock import FOLLOW, parse_knock_code
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.storage.issued import SHORT_ID_DIGITS, Issued, IssuedInvitation
-from psyche_p2p.node.sync.light_client import LightClient, require_owner, revoke_invitation
+from psyche_p2p.node.sync.light_client import revoke_invitation
 from psyche_p2p.node.sync.stopped_run import read_local_state
 from psyche_p2p.wire.messages import InviteCode, OwnerAction
-
-_DAY_MS = 86_400_000
 
 
 @click.command(
@@ -111,45 +99,29 @@ def invite(
     if lists:
         _print_issued(home, now_ms, as_json=args["as_json"])
     elif whom is None:
-        life_ms = round(days * _DAY_MS) if days else (DEFAULT_LIFE_MS, STANDING_LIFE_MS)[standing]
-        _print_code(args, now_ms + life_ms, uses, is_standing=standing, is_delegate=delegate)
+        code = find_target(args).invite(uses=uses, days=days, standing=standing, delegate=delegate)
+        _print_code(code, is_delegate=delegate, as_json=args["as_json"])
     elif (typed := parse_knock_code(whom, now_ms)) is not None:
-        _admit(home, replace(typed, is_standing=typed.is_standing or standing), args["as_json"])
+        name = find_target(args).admit(whom + FOLLOW * (standing and not typed.is_standing))
+        values = {"name": name, "is_standing": standing or typed.is_standing}
+        line = f"{name} is admitted{', also to your later runs' * (standing or typed.is_standing)}"
+        click.echo(json.dumps(values) if args["as_json"] else line)
     else:
-        submit_command(OwnerAction.INVITE, parse_peer(whom), **args)
+        print_order(find_target(args).order(OwnerAction.INVITE, parse_peer(whom)), args)
 
 
-def _print_code(
-    args: dict[str, Any], expires_ms: int, uses: int, *, is_standing: bool, is_delegate: bool
-) -> None:
-    home: Path = args["home"]
-    key = _load_peer_key(home) if is_delegate else load_owner_key(args["key_path"], home)
-    addresses, run = find_run(args["bootstrap"], args["run"], home, trust_lan=False)
-    code = ask_run(
-        addresses,
-        run,
-        home,
-        lambda client: _locate_as_inviter(client, addresses, key, is_owner=not is_delegate),
-    )
-    voucher = make_voucher(ANY_RUN if is_standing else code.run_id, key, expires_ms, uses)
-    role = "your delegate" if is_delegate else "a full member"
-    signed, _ = open_voucher(code.run_id, voucher)
-    Issued(Home(home.expanduser())).add(IssuedInvitation(signed, f"a code for {role}"))
-    text = format_invite_code(replace(code, voucher=voucher))
-    if args["as_json"]:
-        values = {"run_id": code.run_id.hex(), "code": text, "uses": uses, "expires_ms": expires_ms}
-        click.echo(json.dumps(values | {"is_for_delegates": is_delegate}))
+def _print_code(text: str, *, is_delegate: bool, as_json: bool) -> None:
+    code = parse_invite_code(text)
+    voucher = code.voucher
+    assert voucher is not None, "it was just made"
+    if as_json:
+        values = {"run_id": code.run_id.hex(), "code": text, "uses": voucher.uses}
+        values |= {"expires_ms": voucher.expires_ms, "is_for_delegates": is_delegate}
+        click.echo(json.dumps(values))
         return
+    role = "your delegate" if is_delegate else "a full member"
     click.echo(f"this code {describe_voucher(voucher)}, each as {role}:", err=True)
-    click.echo(f"psyche-peer join {text}{' --follow' * is_standing}")
-
-
-def _admit(home: Home, code: TypedCode, as_json: bool) -> None:
-    if home.runner() is None:
-        raise Unavailable("no peer is running in this home to hear the knock", START_FIRST)
-    name = asyncio.run(admit(home, code, SystemClock()))
-    line = f"{name} is admitted{', also to your later runs' * code.is_standing}"
-    click.echo(json.dumps({"name": name, "is_standing": code.is_standing}) if as_json else line)
+    click.echo(f"psyche-peer join {text}{' --follow' * voucher.is_standing}")
 
 
 def _print_issued(home: Home, now_ms: int, *, as_json: bool) -> None:
@@ -199,11 +171,11 @@ def revoke(
 
     Exit codes: as for `psyche-peer run pause`.
     """
-    here = Home(home.expanduser())
+    here, target = Home(home.expanduser()), Run(home=home, key_path=key_path)
     code, entry = _find_invitation(text, Issued(here))
     invitation = entry.signed.invitation
     is_own = here.key_path.exists() and here.identity().peer_id == invitation.inviter
-    key = _load_peer_key(home) if is_own and not key_path else load_owner_key(key_path, home)
+    key = target.load_peer_key() if is_own and not key_path else target.load_key()
     if invitation.run_id == ANY_RUN and key.peer_id == invitation.inviter:
         Issued(here).revoke(entry)
         if not (bootstrap or code or here.runner()):
@@ -212,14 +184,12 @@ def revoke(
             return
     if code is None:
         named = None if invitation.run_id == ANY_RUN else invitation.run_id.hex()
-        addresses, run = find_run(bootstrap, named, home, trust_lan=False)
+        addresses, run = find_run(bootstrap, named, here, trust_lan=False)
     else:
         addresses, run = parse_bootstrap(bootstrap) or addresses_of(code), code.run_id.hex()
-    result = ask_run(
-        addresses,
-        run,
-        home,
+    result = target.ask(
         lambda client: revoke_invitation(client, key, entry.signed, SystemClock(), wait_s),
+        (addresses, run),
     )
     Issued(here).revoke(entry)
     admitted = result.state.roster.find_record(invitation).admitted
@@ -243,30 +213,3 @@ def _find_invitation(text: str, issued: Issued) -> tuple[InviteCode | None, Issu
     given = IssuedInvitation(open_voucher(code.run_id, code.voucher)[0], "elsewhere")
     entry = next((entry for entry in issued if entry.id == given.id), given)
     return None if code.voucher.is_standing else code, entry
-
-
-async def _locate_as_inviter(
-    client: LightClient, addresses: tuple[Multiaddr, ...], key: Identity, *, is_owner: bool
-) -> InviteCode:
-    """Check that the run would honour this key's invitations, and return its public code."""
-    if is_owner:
-        require_owner(client.config, key)
-    state = await client.look()
-    if not is_owner and (state is None or not state.roster.is_full_member(key.peer_id)):
-        raise Rejected(
-            f"this machine's peer is not a full member of run {client.config.run.name}",
-            "only a peer that the owner invited can have delegates, once the run has begun",
-        )
-    trusted_block = TrustedBlock(state.height, state.block_hash) if state and state.height else None
-    code = make_invite_code(client.run_id, addresses, trusted_block)
-    assert code is not None, "the run was found through these addresses"
-    return code
-
-
-def _load_peer_key(home: Path) -> Identity:
-    path = Home(home.expanduser()).key_path
-    if not path.exists():
-        raise IdentityError(
-            f"no peer has ever run in {str(home)!r}", "give its directory with --home"
-        )
-    return load_key(path)

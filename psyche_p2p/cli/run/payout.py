@@ -10,10 +10,10 @@ from typing import Any
 
 import click
 
+from psyche_p2p.api.run import Run
 from psyche_p2p.cli.inspection.log import verify_log
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.cli.run.control import ask_run
-from psyche_p2p.cli.run.target import RunTarget, run_target_options
+from psyche_p2p.cli.run.control import directory_argument, find_target, owners_options
 from psyche_p2p.cli.terminal import Sheet, print_sheets
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.coordinator import State
@@ -49,7 +49,8 @@ class InvalidStatement(RemoteError):
     "--paid", type=PATH, metavar="FILE", help="Verify this statement and log it as paid (owner)."
 )
 @click.option("--log", type=PATH, metavar="FILE", help="Read this copy of the run's block log.")
-@run_target_options
+@directory_argument
+@owners_options
 def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: Any) -> None:
     """Divide an amount among a run's members, by their vested points that are not paid yet.
 
@@ -62,7 +63,7 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
     path = verify or paid
     if (amount, verify, paid).count(None) != 2 or (args["out"] and path):
         raise click.UsageError("give one of --amount (with or without --out), --verify and --paid")
-    target, history = RunTarget(args), VestingHistory()
+    target, history = find_target(args), VestingHistory()
     try:
         state = _replay(target, args["log"], history.on_state)
     except BrokenLog as broken:
@@ -94,11 +95,11 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
     )
 
 
-def _mark_paid(target: RunTarget, statement: Statement) -> tuple[Envelope, str]:
+def _mark_paid(target: Run, statement: Statement) -> tuple[Envelope, str]:
     """Sign a statement as paid; return the order, and where it is recorded."""
     order = OwnerOrder(OwnerAction.MARK_PAID, SystemClock().time_ms(), payout=statement.to_payout())
     if (finished := target.find_finished()) is None:
-        return target.submit(lambda _config, _state: order), "logged as paid"
+        return target.submit(lambda _config, _state: order).envelope, "logged as paid"
     (folder, config, state), key = finished, target.load_key()
     require_owner(config, key)
     signed = sign_order(state, key, order)
@@ -106,7 +107,7 @@ def _mark_paid(target: RunTarget, statement: Statement) -> tuple[Envelope, str]:
     return signed, "signed as paid, in this file and home only"
 
 
-def _replay(target: RunTarget, log: Path | None, on_state: OnState) -> State:
+def _replay(target: Run, log: Path | None, on_state: OnState) -> State:
     """Verify the run's log from genesis. In a home, its receipts count too."""
 
     async def fetch(client: LightClient) -> State:
@@ -115,7 +116,7 @@ def _replay(target: RunTarget, log: Path | None, on_state: OnState) -> State:
     if log is not None:
         return verify_log(log, on_state)[1]
     if (folder := target.find_folder()) is None:
-        return ask_run(*target.find_live(), home=None, ask=fetch)
+        return target.ask(fetch, from_genesis=True)
     with copied_log(folder.log) as copy:
         return apply_receipts(folder, verify_log(copy.path, on_state)[1])
 

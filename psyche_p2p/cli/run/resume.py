@@ -9,13 +9,15 @@ from typing import Any
 
 import click
 
+from psyche_p2p.api.run import Run
 from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.cli.network import home_option
-from psyche_p2p.cli.options import PATH
-from psyche_p2p.cli.run.control import key_option, stop_peer
+from psyche_p2p.cli.options import PATH, selection_options
+from psyche_p2p.cli.run.control import key_option
 from psyche_p2p.cli.run.create import show_through
 from psyche_p2p.cli.start import run_peer
 from psyche_p2p.config.schema import MAX_INTEGER
+from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.node.run_directory import require_free_name
 from psyche_p2p.node.storage.home import Home
@@ -37,6 +39,7 @@ _STOP_S = 300.0
     "--tokens", type=click.IntRange(1, MAX_INTEGER // 2), help="The budget from now on, in tokens."
 )
 @click.option("--data", metavar="SOURCE", help="Other data to train on, as for `run create`.")
+@selection_options
 @click.option(
     "--round",
     "at_most",
@@ -65,7 +68,8 @@ def continue_run(
     Exit codes: as for `psyche-peer start`; 8 also means that this machine does not hold the whole
     model, and the message names one that does.
     """
-    wish, home = resume.Continuation(**wishes), home.expanduser()
+    selection = Selection(wishes.pop("split"), wishes.pop("subset"))
+    wish, home = resume.Continuation(**wishes, selection=selection), home.expanduser()
     if wish.passes and wish.tokens:
         raise click.UsageError("give only one of --tokens and --passes")
     earlier = resume.find_predecessor(source, home)
@@ -76,7 +80,7 @@ def continue_run(
         require_free_name(wish.out)
     if here.runner() is not None:
         click.echo("stopping this machine's peer", err=True)
-        stop_peer(here, _STOP_S)
+        Run(home=earlier.folder.home, wait_s=_STOP_S).withdraw()
     with here.locked(), show_activity("starting") as relabel:
         earlier = Predecessor.read(earlier.folder)
         made = resume.continue_run(earlier, wish, show_through(relabel))

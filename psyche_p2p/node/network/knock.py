@@ -42,7 +42,7 @@ from psyche_p2p.wire.requests import AdmissionReply, Knock, KnockAnswer
 _ALPHABET = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"  # Crockford's base 32
 _LOOK_ALIKES = str.maketrans("OIL", "011")
 _HALF = 4
-_FOLLOW = "-FOLLOW"
+FOLLOW = "-FOLLOW"
 _CODE = re.compile(rf"([{_ALPHABET}]{{{_HALF}}})[- ]?([{_ALPHABET}]{{{_HALF}}})")
 _ANSWER_CONTEXT = "knock-answer"
 _MAX_CODES = 3
@@ -70,11 +70,11 @@ class TypedCode:
 def parse_knock_code(text: str, now_ms: int) -> TypedCode | None:
     """Read a code such as 7KQ2-M9XD or 7KQ2-M9XD-FOLLOW; None for any other text."""
     text = text.strip().upper()
-    halves = _CODE.fullmatch(text.removesuffix(_FOLLOW).translate(_LOOK_ALIKES))
+    halves = _CODE.fullmatch(text.removesuffix(FOLLOW).translate(_LOOK_ALIKES))
     if halves is None:
         return None
     expires_ms = now_ms + round(1000 * _CODE_LIFE_S)
-    return TypedCode(halves[1], halves[2], text.endswith(_FOLLOW), expires_ms)
+    return TypedCode(halves[1], halves[2], text.endswith(FOLLOW), expires_ms)
 
 
 async def admit(home: Home, code: TypedCode, clock: Clock) -> str:
@@ -126,7 +126,7 @@ class Knocker:
         self._pake = _begin(SPAKE2_A, password, self._me, self._rules.run_id, self._entropy)
         self.knock = replace(self.knock, pake=self._pake.start(), proof=b"")
         self.code = f"{_compute_tag(self._me, self.knock)}-{password}"
-        self.code += _FOLLOW * self.knock.is_follower
+        self.code += FOLLOW * self.knock.is_follower
 
     def on_answer(self, answer: KnockAnswer) -> None:
         """Use the first answer that the run's owner has signed: no other peer may spend a code."""
@@ -198,7 +198,7 @@ class Doorman:
             self._told, peer, knock = await self._news.get()
             self._has_code.clear()
             who = f"{_name(peer, knock)} asks to join"
-            who += f" (with a code that ends in {_FOLLOW}, your later runs too)" * knock.is_follower
+            who += f" (with a code that ends in {FOLLOW}, your later runs too)" * knock.is_follower
             _log.info(f"{who}; admit it with the code that it shows: psyche-peer run invite CODE")
             with suppress(asyncio.TimeoutError):
                 if prompt is not None:

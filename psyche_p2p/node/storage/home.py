@@ -140,6 +140,10 @@ class Home:
     def __init__(self, root: Path) -> None:
         self._root = root
 
+    @property
+    def path(self) -> Path:
+        return self._root
+
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Lock the directory, or raise ResourceError if another peer holds it."""

@@ -140,6 +140,8 @@ class Evaluator:
         if is_own_tier:
             evaluation.own_losses = dict(enumerate(evaluated.sample_losses, samples.start))
             evaluation.general_loss = evaluated.general_loss
+            if evaluated.metrics:
+                self._dispatch(events.Metrics(evaluation.param_round, evaluated.metrics))
         if share is not None:
             loss, tokens = evaluated.losses[0], evaluated.tokens
             statement = HeldoutLoss(evaluation.param_round, tier, share, loss, tokens)

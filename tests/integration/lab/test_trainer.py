@@ -15,7 +15,7 @@ from psyche_p2p.blobs import BlobStore, read_layout
 from psyche_p2p.blobs.update import check_update_values
 from psyche_p2p.config import decode_run_config
 from psyche_p2p.ids import RoundIndex
-from psyche_p2p.model.nn.gradients import Precision
+from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.node.training.trainer_client import TrainerProcess
 from psyche_p2p.train.ipc.messages import (
     Applied,

@@ -11,7 +11,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from psyche_p2p.cli.run.target import RunTarget
+from psyche_p2p.api.run import Run
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import State
 from psyche_p2p.errors import ConfigError, ExitCode
@@ -34,13 +34,13 @@ def logged(stopped: StoppedRun, monkeypatch: pytest.MonkeyPatch) -> Iterator[lis
     """The amendments that reach the run, whose peer is up again. Only the gossip is left out."""
     home, amendments = Home(stopped.home), []
 
-    def submit(target: RunTarget, make: Callable[[RunConfig, State], OwnerOrder]) -> Envelope:
+    def submit(target: Run, make: Callable[[RunConfig, State], OwnerOrder]) -> Envelope:
         state = read_local_state(home.locate_run(run_id(CONFIG)))
         signed = sign_order(state, target.load_key(), make(CONFIG, state))
         amendments.append(signed.message.amendment)
         return signed
 
-    monkeypatch.setattr(RunTarget, "submit", submit)
+    monkeypatch.setattr(Run, "submit", submit)
     with home.locked():
         yield amendments
 
@@ -48,7 +48,7 @@ def logged(stopped: StoppedRun, monkeypatch: pytest.MonkeyPatch) -> Iterator[lis
 def test_order_to_a_run_that_is_not_up_is_one_line_with_the_remedy(
     stopped: StoppedRun, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.cli.network.discover_on_lan", AsyncMock(return_value=[]))
+    monkeypatch.setattr("psyche_p2p.api.discovery.discover_on_lan", AsyncMock(return_value=[]))
     before = set(stopped.home.rglob("*"))
     for command in (
         ("amend", stopped.folder, "--passes", 3, "--home", stopped.home),

@@ -9,14 +9,14 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-import click
 import pytest
 
-from psyche_p2p.cli import network
-from psyche_p2p.cli.network import find_lan_run, find_run
-from psyche_p2p.cli.run.report import report_run, run_sheets
+from psyche_p2p.api import discovery
+from psyche_p2p.api.discovery import find_lan_run, find_run
+from psyche_p2p.api.status import report_run
+from psyche_p2p.cli.run.report import run_sheets
 from psyche_p2p.coordinator.membership import with_accounts
-from psyche_p2p.errors import ExitCode, Unavailable
+from psyche_p2p.errors import ConfigError, ExitCode, Unavailable
 from psyche_p2p.events import Evaluated, Invited, Stopped
 from psyche_p2p.ids import Height, RoundIndex, RunId, Tier, short_id
 from psyche_p2p.node.storage.home import Home
@@ -84,7 +84,7 @@ def test_status_falls_back_to_the_local_log_when_no_peer_is_left(
     async def find_no_peers() -> list[str]:
         return []
 
-    monkeypatch.setattr(network, "discover_on_lan", find_no_peers)
+    monkeypatch.setattr(discovery, "discover_on_lan", find_no_peers)
     arguments = "status", "--json", "--home", str(tmp_path)
     assert run(*arguments) == ExitCode.NETWORK
     (tmp_path / "runs" / "0123").mkdir(parents=True)
@@ -122,19 +122,19 @@ def test_run_discovery_uses_the_local_peer_or_the_lan(
     async def find_no_peers() -> list[str]:
         return []
 
-    monkeypatch.setattr(network, "discover_on_lan", find_no_peers)
+    monkeypatch.setattr(discovery, "discover_on_lan", find_no_peers)
     with pytest.raises(Unavailable, match="no peer on this local network"):
-        find_run((), None, tmp_path)
-    with pytest.raises(click.UsageError, match="name one that you trust"):
-        find_run((), None, tmp_path, trust_lan=False)
+        find_run((), None, Home(tmp_path))
+    with pytest.raises(ConfigError, match="name one that you trust"):
+        find_run((), None, Home(tmp_path), trust_lan=False)
     with pytest.raises(Unavailable, match="no peer on this local network"):
-        find_lan_run(tmp_path / "new")
-    assert find_lan_run(tmp_path).run_id == run_id, "a returning peer may be the first"
+        find_lan_run(Home(tmp_path / "new"))
+    assert find_lan_run(Home(tmp_path)).run_id == run_id, "a returning peer may be the first"
     with Home(tmp_path).locked():
-        addresses, run = find_run((), None, tmp_path, trust_lan=False)
+        addresses, run = find_run((), None, Home(tmp_path), trust_lan=False)
     assert [str(address) for address in addresses] == [f"/ip4/192.0.2.2/tcp/4001/p2p/{peer}"]
     assert run == run_id.hex()
-    assert find_run((lines[1] or "",), None, tmp_path) == (addresses, None)
+    assert find_run((lines[1] or "",), None, Home(tmp_path)) == (addresses, None)
 
 
 def test_report_lists_member_status_voting_rights_tier_and_points() -> None:

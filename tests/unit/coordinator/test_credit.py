@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from psyche_p2p import events
-from psyche_p2p.cli.run.report import report_run
+from psyche_p2p.api.status import report_run
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.payouts import VestingHistory, count_points
 from psyche_p2p.errors import Rejected

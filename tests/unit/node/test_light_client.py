@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.cli.run.report import report_run
+from psyche_p2p.api.status import report_run
 from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import LogHead

@@ -63,7 +63,7 @@ def test_a_declaration_alone_makes_a_flag_that_reaches_its_process(tmp_path: Pat
 
 
 def test_trainer_keeps_its_options_whole(tmp_path: Path) -> None:
-    setup = make_setup(tmp_path, make_config(), 0, only_applies=True)
+    setup = make_setup(tmp_path, make_config(), 0)
     assert open_training_state(setup).options is setup
 
 

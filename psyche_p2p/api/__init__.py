@@ -1,0 +1,1 @@
+"""The Python API, which `psyche_p2p` exports and the command line calls."""

@@ -1,0 +1,134 @@
+"""Creating a run."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from psyche_p2p.api.run import Run
+from psyche_p2p.data.prepare.records import TEXT_FIELD
+from psyche_p2p.data.prepare.splits import Selection
+from psyche_p2p.errors import ConfigError
+from psyche_p2p.runs.create import CreatedRun, create_run_from_data, create_run_from_file
+from psyche_p2p.runs.plan import BATCH_KEYS, LENGTH_KEY, Choices
+from psyche_p2p.runs.progress import Progress
+
+
+@dataclass(frozen=True, kw_only=True)
+class NewRun(Run):
+    """A run that has just been created. Printing it shows its plan."""
+
+    created: CreatedRun
+    """Its configuration, and the estimates of its time, memory and speedup."""
+
+    def __repr__(self) -> str:
+        return "\n".join((f"run {self.created.config.run.name}", *self.created.summary.lines))
+
+
+def create_run(
+    out: str | Path,
+    *,
+    model: str | Path | None = None,
+    data: str | Path | None = None,
+    run_file: str | Path | None = None,
+    split: str = "",
+    subset: str = "",
+    field: str = TEXT_FIELD,
+    objective: str | None = None,
+    lora_rank: int | None = None,
+    lora_alpha: float | None = None,
+    minutes: float | None = None,
+    passes: float | None = None,
+    tokens: int | None = None,
+    learning_rate: float | None = None,
+    sequence_length: int | None = None,
+    batch_size: int | None = None,
+    settings: Mapping[str, Any] | None = None,
+    trainers: int | None = None,
+    speeds: Sequence[float] = (),
+    link_mbit: float = 100.0,
+    is_open: bool = False,
+    private_data: bool = False,
+    data_dir: Path | None = None,
+    allowed_hosts: Sequence[str] = (),
+    with_checkpoint: bool = True,
+    progress: Progress | None = None,
+) -> NewRun:
+    """Create the directory of a run, as `psyche-peer run create` does. `train` then begins it.
+
+    Args:
+        out: The directory to create.
+        model: The model to fine-tune: a hub name, or the directory of a model, adapter or run.
+        data: A hub name, file, directory or URL of text, chats or preference pairs.
+        run_file: In place of `data`, a TOML file or the name of a preset such as `nano`.
+        split: The dataset's split. Default: `train`.
+        subset: The dataset's subset, if it has several.
+        field: The column of the text or chats, if it has no usual name.
+        objective: `cross_entropy` or `dpo`. Default: by the data's columns.
+        lora_rank: Train LoRA adapters of this rank, and freeze the model.
+        lora_alpha: As in peft. Default: twice the rank.
+        minutes: The budget in time on this machine.
+        passes: The budget in passes over the data. Default: 3.
+        tokens: The budget in tokens.
+        learning_rate: The peak learning rate.
+        sequence_length: The tokens of a sample.
+        batch_size: The samples of a round, over all trainers.
+        settings: Any other keys of the configuration, such as `{"objective.beta": 0.2}`.
+        trainers: The number of trainers that the first round waits for.
+        speeds: The relative speeds of the machines to predict the speedup for.
+        link_mbit: The bandwidth of these machines.
+        is_open: Admit peers without an invitation (experimental).
+        private_data: Do not serve the data to joining peers, which then need a copy of it.
+        data_dir: The directory of the data that `run_file` names.
+        allowed_hosts: Private hosts from which that data may be downloaded.
+        with_checkpoint: Write initial weights even if every peer can compute them.
+        progress: Callbacks. Default: messages, such as the count of cut rows, go to stderr.
+
+    Raises:
+        ConfigError: An argument is invalid, or the budget is too small for one round.
+        DataError: The data is invalid or too small.
+        ModelError: The model is unsupported or cannot be found.
+        ResourceError: The model does not fit in this machine's memory.
+        StorageError: `out` exists, or a file cannot be read or written.
+    """
+    named = dict.fromkeys(BATCH_KEYS, batch_size) | {
+        "objective.name": objective,
+        "schedule.learning_rate": learning_rate,
+        "model.lora.alpha": lora_alpha,
+        LENGTH_KEY: sequence_length,
+    }
+    changes = {key: value for key, value in named.items() if value} | dict(settings or {})
+    common: dict[str, Any] = {
+        "lora_rank": lora_rank,
+        "trainers": trainers,
+        "is_open": is_open,
+        "choices": Choices(minutes, passes, tokens, changes, tuple(speeds), link_mbit),
+        "progress": progress or Progress(partial(print, file=sys.stderr)),
+    }
+    if run_file is None and model is not None and data is not None:
+        created = create_run_from_data(
+            str(model),
+            str(data),
+            Path(out),
+            private_data=private_data,
+            selection=Selection(split, subset),
+            field=field,
+            **common,
+        )
+    elif run_file is not None and data is None:
+        created = create_run_from_file(
+            run_file,
+            Path(out),
+            pretrained=None if model is None else str(model),
+            data_dir=data_dir,
+            allowed_hosts=tuple(allowed_hosts),
+            with_checkpoint=with_checkpoint,
+            **common,
+        )
+    else:
+        raise ConfigError("a run needs either `model` and `data`, or `run_file`")
+    return NewRun(Path(out), created=created)

@@ -1,0 +1,38 @@
+"""Opening a run's result with transformers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from psyche_p2p.model.checkpoint.base_model import find_base_of, merge_adapter, write_merged
+from psyche_p2p.model.checkpoint.peft import is_adapter
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.runs.infer import find_checkpoint
+
+
+def load_model(path: str | Path, **options: Any) -> tuple[Any, Any]:
+    """Load a trained model and its tokenizer with transformers. An adapter is merged into its base.
+
+    Args:
+        path: A run's directory, `Result.model`, or any checkpoint or adapter that a peer wrote.
+        **options: Passed on to `from_pretrained`, such as `dtype` and `device_map`.
+
+    Returns:
+        The `PreTrainedModel` and the tokenizer.
+
+    Raises:
+        ModelError: There is no such model.
+    """
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+
+    found = find_checkpoint(str(path))
+    with TemporaryDirectory() as scratch:
+        folder = found.folder
+        if is_adapter(folder):
+            base = open_checkpoint(found.adapted or find_base_of(folder))
+            merged, folder = merge_adapter(folder, base), Path(scratch, "merged")
+            write_merged(folder, *merged, base, replace=False)
+        model = AutoModelForCausalLM.from_pretrained(folder, trust_remote_code=False, **options)
+        return model, AutoTokenizer.from_pretrained(folder, trust_remote_code=False)

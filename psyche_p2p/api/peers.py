@@ -1,0 +1,215 @@
+"""Training from a script or a notebook: the peer runs on a thread, and the caller watches it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import queue
+import sys
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+from tqdm import tqdm
+
+from psyche_p2p.api.run import Run
+from psyche_p2p.api.session import (
+    REPORT,
+    Session,
+    open_session,
+    with_directory,
+    with_environment,
+    with_invitation,
+)
+from psyche_p2p.clock import SystemClock
+from psyche_p2p.events import Event, Recorded
+from psyche_p2p.log import PROGRESS_LOGGER, ROOT_LOGGER, HumanFormatter
+from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER, PeerOptions
+from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.training.checkpoints import TrainedModel
+from psyche_p2p.observe.dashboard import write_report
+from psyche_p2p.observe.run_history import PeerHistory
+from psyche_p2p.runs.result import export_result
+
+_POLL_S = 0.2
+OnEvent = Callable[[Event], None]
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The outcome of a peer's part in a run."""
+
+    model: Path | None = None
+    """The trained model or LoRA adapter, for `load_model`; None if nothing was trained."""
+    report: Path | None = None
+    """A web page with the run's curves."""
+    rounds: int = 0
+    is_finished: bool = False
+    """False if this peer left before the run's end."""
+    heldout_losses: dict[int, float] = field(default_factory=dict)
+    """The held-out loss after so many rounds."""
+
+
+def train(
+    run: Run | str | Path,
+    options: PeerOptions | None = None,
+    *,
+    on_event: OnEvent | None = None,
+    verbose: bool = True,
+) -> Result:
+    """Begin or resume a run, as `psyche-peer start` does, and return when it is finished.
+
+    It prints the code with which other machines join. An interrupt leaves the run in order and
+    writes the model before KeyboardInterrupt is raised; the same call resumes.
+
+    Args:
+        run: The result of `create_run`, or its directory.
+        options: This machine's settings, such as `PeerOptions(device="cuda:1")`.
+        on_event: Receives every event (docs/reference/events.md), on the caller's thread.
+        verbose: Show a progress bar and the log on stderr.
+
+    Raises:
+        PsycheError: The peer cannot take part; the message has the cause and the remedy.
+    """
+    if isinstance(run, Run):
+        options, run = options or PeerOptions(home=Path(run.home)), run.path or Path()
+    options = with_directory(options or PeerOptions(), Path(run))
+    return _take_part(options, on_event, verbose, None)
+
+
+def join(
+    code: str | None = None,
+    options: PeerOptions | None = None,
+    *,
+    confirm: Callable[[str], str] = input,
+    on_event: OnEvent | None = None,
+    verbose: bool = True,
+) -> Result:
+    """Train in another machine's run, as `psyche-peer join` does; otherwise like `train`.
+
+    Args:
+        code: An invite code. Without one, knock at the LAN's only run.
+        options: This machine's settings. `assume_yes=True` accepts the run's footprint unasked.
+        confirm: Shows the footprint with a question, and returns the answer.
+        on_event: Receives every event, on the caller's thread.
+        verbose: Show a progress bar and the log on stderr.
+
+    Raises:
+        PsycheError: The peer cannot take part; the message has the cause and the remedy.
+    """
+    return _take_part(with_invitation(options or PeerOptions(), code), on_event, verbose, confirm)
+
+
+def _take_part(
+    options: PeerOptions,
+    on_event: OnEvent | None,
+    verbose: bool,
+    confirm: Callable[[str], str] | None,
+) -> Result:
+    options = with_environment(options)
+    with Home(options.home).locked():
+        with _showing(verbose) as bar, open_session(options) as session:
+            watcher = _Watcher(session, bar, on_event or (lambda _: None), confirm)
+            trained = watcher.watch()
+        result = Result() if trained is None else _export(trained, options)
+    if failure := watcher.failure or (trained and trained.failure):
+        raise failure
+    return result
+
+
+class _Watcher:
+    """The caller's side of a peer's thread. Callbacks, questions and interrupts happen here."""
+
+    def __init__(
+        self, session: Session, bar: tqdm, on_event: OnEvent, confirm: Callable[[str], str] | None
+    ) -> None:
+        self._session = session
+        self._bar = bar
+        self._on_event = on_event
+        self._confirm = confirm
+        self._history = PeerHistory()
+        self._calls = queue.SimpleQueue[Callable[[], object]]()
+        self._stopping = Future[None]()
+        self._cancelling = Future[None]()
+        self.failure: BaseException | None = None
+        """The interrupt, or a callback's error, for which the peer has left."""
+
+    def watch(self) -> TrainedModel | None:
+        self._session.listeners.append(lambda event: self._calls.put(partial(self._show, event)))
+        with ThreadPoolExecutor(1, "psyche-peer") as thread:
+            living = thread.submit(asyncio.run, self._live())
+            while not (living.done() and self._calls.empty()):
+                try:
+                    with suppress(queue.Empty):
+                        self._calls.get(timeout=_POLL_S)()
+                except BaseException as error:  # noqa: BLE001, PERF203 - raised once the peer has left
+                    is_again = self._stopping.done() and isinstance(error, KeyboardInterrupt)
+                    if not (signal := self._cancelling if is_again else self._stopping).done():
+                        signal.set_result(None)
+                    self.failure = self.failure or error
+            return None if self._cancelling.done() else living.result()
+
+    async def _live(self) -> TrainedModel | None:
+        stop = asyncio.Event()
+        living = asyncio.create_task(self._session.live(stop, self._confirm and self._prompt))
+        asyncio.wrap_future(self._stopping).add_done_callback(lambda _: stop.set())
+        asyncio.wrap_future(self._cancelling).add_done_callback(lambda _: living.cancel())
+        return await living
+
+    async def _prompt(self, question: str) -> str:
+        """Ask only for consent: a later question would hold up the caller's thread."""
+        answer, confirm = Future[str](), self._confirm
+        if confirm is not None and not self._history.run_history.phase:
+            self._calls.put(lambda: answer.set_result(confirm(question)))
+        return await asyncio.shield(asyncio.wrap_future(answer))
+
+    def _show(self, event: Event) -> None:
+        self._history.on_event(Recorded(SystemClock().time_ms(), event))
+        seen, bar = self._history.run_history, self._bar
+        if seen.run is not None and (seen.tokens, seen.run.total_tokens) != (bar.n, bar.total):
+            bar.total = seen.run.total_tokens
+            bar.set_description(seen.run.name, refresh=False)
+            if seen.loss.last is not None:
+                bar.set_postfix(loss=seen.loss.last.loss, peers=len(seen.members), refresh=False)
+            bar.update(seen.tokens - bar.n)
+        self._on_event(event)
+
+
+class _AboveBars(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        if record.name != PROGRESS_LOGGER:
+            tqdm.write(self.format(record), sys.stderr)
+
+
+@contextmanager
+def _showing(verbose: bool) -> Iterator[tqdm]:
+    """Show this package's log above a progress bar."""
+    logger, handler = logging.getLogger(ROOT_LOGGER), _AboveBars()
+    handler.setFormatter(HumanFormatter())
+    earlier = logger.level, logger.handlers, logger.propagate
+    if verbose:
+        logger.setLevel(logging.INFO)
+        logger.handlers, logger.propagate = [handler], False
+    try:
+        with tqdm(unit=" tokens", unit_scale=True, disable=not verbose) as bar:
+            yield bar
+    finally:
+        level, logger.handlers, logger.propagate = earlier
+        logger.setLevel(level)
+
+
+def _export(trained: TrainedModel, options: PeerOptions) -> Result:
+    out, heldout = trained.result_dir or trained.home, trained.history.heldout
+    write_report([options.event_log], out / REPORT)
+    merges = options.merges and trained.result_dir is not None
+    written = {path.name: path for path in export_result(trained, out, merges=merges)}
+    return Result(
+        written.get(MODEL_FOLDER) or written.get(ADAPTER_FOLDER),
+        out / REPORT,
+        trained.rounds,
+        trained.is_finished,
+        {point.round: point.loss for point in heldout[min(heldout)].points()} if heldout else {},
+    )

@@ -1,0 +1,298 @@
+"""A run as its owner and its observers reach it: through its peers, without joining it."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, TypeVar
+
+from psyche_p2p.api.discovery import find_run, run_blocking
+from psyche_p2p.api.status import fetch_report, read_local_report
+from psyche_p2p.clock import SystemClock
+from psyche_p2p.config import RunConfig, load_run_config, run_id
+from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.state.invitations import ANY_RUN
+from psyche_p2p.errors import ConfigError, IdentityError, Rejected, Unavailable
+from psyche_p2p.identity import Identity, load_key
+from psyche_p2p.ids import PeerId, RoundIndex
+from psyche_p2p.net.libp2p.multiaddr import Multiaddr
+from psyche_p2p.node.host import SystemHost
+from psyche_p2p.node.network import invite_code, knock
+from psyche_p2p.node.options import RUN_FILE, TrustedBlock
+from psyche_p2p.node.storage.block_log import read_log_head
+from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS, OWNER_KEY, Home, RunFolder
+from psyche_p2p.node.storage.issued import Issued, IssuedInvitation
+from psyche_p2p.node.sync import light_client
+from psyche_p2p.node.sync.light_client import Bookmarks, DecidedOrder, LightClient
+from psyche_p2p.node.sync.stopped_run import advise_lengthening, find_original, read_local_state
+from psyche_p2p.runs.resume import count_pass_tokens
+from psyche_p2p.wire import Phase
+from psyche_p2p.wire.messages import Amendment, InviteCode, OwnerAction, OwnerOrder
+
+START_FIRST = "start the run's peer and repeat this, or name a running one: --home or --bootstrap"
+_DAY_MS, _POLL_S = 86_400_000, 0.1
+ResultT = TypeVar("ResultT")
+Target = tuple[tuple[Multiaddr, ...], str | None]
+"""The peers to contact, and the name or id of the run to request."""
+
+
+@dataclass(frozen=True)
+class Run:
+    """A handle on a run, with the commands of `psyche-peer run`.
+
+    Orders need the owner's key and a running peer, and return once the run's log holds them. They
+    raise `Unavailable` if it does not in time, and `Rejected` if the run refuses them.
+    """
+
+    path: Path | None = None
+    """The run's directory. Default: the run of this machine's peer, or the LAN's only one."""
+    home: Path = DEFAULT_HOME
+    """The home directory of this machine's peer."""
+    bootstrap: Sequence[str] = ()
+    """Addresses or invite codes, for a run without a peer on this machine or LAN."""
+    name: str | None = None
+    """The run's name or id, if the network has several."""
+    key_path: Path | None = None
+    """The owner's key, if it is neither in the home nor in the run's directory."""
+    wait_s: float = 60.0
+    """The time to wait for an order to take effect."""
+
+    def status(self) -> dict[str, Any]:
+        """Return the verified progress and members; from the local log if no peer is left."""
+        try:
+            target = find_run(self.bootstrap, self._name_run(), self._home)
+        except Unavailable:
+            if self.name is not None or (folder := self.find_folder()) is None:
+                raise
+            return read_local_report(folder, self._home.path / EVENTS)
+        return self.ask(lambda client: fetch_report(client, self._home.path), target)
+
+    def invite(
+        self,
+        *,
+        uses: int = 1,
+        days: float | None = None,
+        standing: bool = False,
+        delegate: bool = False,
+    ) -> str:
+        """Return a new invite code, which is a secret.
+
+        Args:
+            uses: The number of machines that it admits.
+            days: Its life. Default: 7, or 365 if it is standing.
+            standing: Admit to all of this owner's runs.
+            delegate: As a member, admit further machines of one's own.
+        """
+        key = self.load_peer_key() if delegate else self.load_key()
+        target = find_run(self.bootstrap, self._name_run(), self._home, trust_lan=False)
+        code = self.ask(lambda client: _locate(client, target[0], key, delegate), target)
+        usual_ms = invite_code.STANDING_LIFE_MS if standing else invite_code.DEFAULT_LIFE_MS
+        expires_ms = SystemClock().time_ms() + (round(days * _DAY_MS) if days else usual_ms)
+        valid_in = ANY_RUN if standing else code.run_id
+        voucher = invite_code.make_voucher(valid_in, key, expires_ms, uses)
+        note = f"a code for {'your delegate' if delegate else 'a full member'}"
+        signed, _ = invite_code.open_voucher(code.run_id, voucher)
+        Issued(self._home).add(IssuedInvitation(signed, note))
+        return invite_code.format_invite_code(replace(code, voucher=voucher))
+
+    def admit(self, code: str) -> str:
+        """Admit the machine that knocks with a short code such as 7KQ2-M9XD; return its name."""
+        clock = SystemClock()
+        if (typed := knock.parse_knock_code(code, clock.time_ms())) is None:
+            raise ConfigError(f"{code[:40]!r} is no code; it looks like 7KQ2-M9XD")
+        if self._home.runner() is None:
+            raise Unavailable("no peer is running in this home to hear the knock", START_FIRST)
+        return run_blocking(knock.admit(self._home, typed, clock))
+
+    def pause(self) -> DecidedOrder:
+        """Settle the open rounds, write checkpoints, and open no further round."""
+        return self.order(OwnerAction.PAUSE)
+
+    def resume(self) -> DecidedOrder:
+        """End a pause."""
+        return self.order(OwnerAction.RESUME)
+
+    def ban(self, peer: str, failed_round: int | None = None) -> DecidedOrder:
+        """Ban a peer id. With a round in which it cheated, the run is also rewound."""
+        return self.order(OwnerAction.BAN, PeerId(peer), failed_round)
+
+    def rewind(self, to_round: int) -> DecidedOrder:
+        """Return to the last rewind point at or before a round."""
+        return self.order(OwnerAction.REWIND, None, to_round)
+
+    def amend(
+        self,
+        *,
+        tokens: int | None = None,
+        passes: float | None = None,
+        minutes: float | None = None,
+        learning_rate: float | None = None,
+        min_protocol_version: int | None = None,
+        epoch: int | None = None,
+    ) -> DecidedOrder:
+        """Change the budget or the peak learning rate.
+
+        Args:
+            tokens: The new budget, including what is trained.
+            passes: The same, in passes over the data.
+            minutes: The new budget from now on, at the run's speed.
+            learning_rate: The new peak.
+            min_protocol_version: Make peers with older software exit.
+            epoch: The membership epoch from which it holds. Default: the next, begun at once.
+        """
+
+        def count(config: RunConfig, state: State) -> int | None:
+            if passes:
+                return count_pass_tokens(config, passes)
+            return _count_tokens_within(state, minutes) if minutes else tokens
+
+        def make_order(config: RunConfig, state: State) -> OwnerOrder:
+            amendment = Amendment(epoch, count(config, state), learning_rate, min_protocol_version)  # type: ignore[arg-type]
+            return OwnerOrder(OwnerAction.AMEND, SystemClock().time_ms(), amendment=amendment)
+
+        if finished := self.find_finished():
+            advice = advise_lengthening(finished[2], self._home, count(*finished[1:]))
+            raise Rejected("the run is finished, and cannot be amended", advice)
+        return self.submit(make_order)
+
+    def withdraw(self) -> None:
+        """Make the peer process in this home leave, as Ctrl-C does, and wait until it has."""
+        if (process := self._home.runner()) is None:
+            return
+        with suppress(ProcessLookupError):  # it has just exited
+            os.kill(process, signal.SIGINT)
+        give_up_at = time.monotonic() + self.wait_s
+        while self._home.runner() == process:
+            if time.monotonic() > give_up_at:
+                cause = f"process {process} was asked to leave and has not exited"
+                cure = "wait longer, or press Ctrl-C twice where it runs"
+                raise Unavailable(f"{cause} after {self.wait_s:.0f} s", cure)
+            time.sleep(_POLL_S)
+
+    # The parts of these commands, and of those that only the command line has
+
+    def order(
+        self, action: OwnerAction, peer: PeerId | None = None, round_index: int | None = None
+    ) -> DecidedOrder:
+        index = None if round_index is None else RoundIndex(round_index)
+        return self.submit(
+            lambda *_: OwnerOrder(action, SystemClock().time_ms(), peer, round=index)
+        )
+
+    def submit(self, make: Callable[[RunConfig, State], OwnerOrder]) -> DecidedOrder:
+        """Sign an order, and wait until the run's peers have put it into the log."""
+        key = self.load_key()
+
+        async def give(client: LightClient) -> DecidedOrder:
+            order = make(client.config, await light_client.require_begun(client))
+            return await light_client.give_order(client, key, order, self.wait_s)
+
+        return self.ask(give)
+
+    def ask(
+        self,
+        ask: Callable[[LightClient], Awaitable[ResultT]],
+        target: Target | None = None,
+        *,
+        from_genesis: bool = False,
+    ) -> ResultT:
+        """Call `ask` with a light client, which verifies from the home's bookmark on."""
+        bookmarks = None if from_genesis else Bookmarks(self._home.bookmarks)
+        addresses, run = target or self._find_live()
+
+        async def connect() -> ResultT:
+            async with light_client.visit(addresses, run, SystemHost(), bookmarks) as client:
+                return await ask(client)
+
+        return run_blocking(connect())
+
+    def load_key(self) -> Identity:
+        beside = self._run_file and self._run_file.with_name(OWNER_KEY)
+        path = self.key_path or (beside if beside and beside.exists() else self._home.owner_path)
+        if not path.exists():
+            cure = "it is owner.key in the home of the run's founder: give its --home, or a copy as"
+            raise IdentityError(f"there is no key {str(path)!r}", f"{cure} --key")
+        return load_key(path)
+
+    def load_peer_key(self) -> Identity:
+        if not self._home.key_path.exists():
+            cause = f"no peer has ever run in {str(self.home)!r}"
+            raise IdentityError(cause, "give its directory with --home")
+        return load_key(self._home.key_path)
+
+    def find_folder(self) -> RunFolder | None:
+        """Return this home's directory of the run, unless `bootstrap` names other peers."""
+        if self.bootstrap:
+            return None
+        if (run := self._name_run()) is None:
+            return self._home.newest_run()
+        known = self._home.known_runs()
+        return next((folder for folder in known if run.startswith(folder.root.name)), None)
+
+    def find_finished(self) -> tuple[RunFolder, RunConfig, State] | None:
+        """Return the run if it is finished in this home, and None if it may be up.
+
+        Raises:
+            Unavailable: The run is not finished, and its peer here is stopped.
+        """
+        folder, home = self.find_folder(), self._home
+        if folder is None or (home.runner() is not None and folder == home.newest_run()):
+            return None
+        config, state = read_log_head(folder.log).config, read_local_state(folder)
+        if state.phase is not Phase.FINISHED:
+            cause = f"run {config.run.name} is stopped here, and only running peers take an order"
+            raise Unavailable(cause, START_FIRST)
+        return folder, config, state
+
+    @property
+    def _home(self) -> Home:
+        return Home(Path(self.home).expanduser())
+
+    @property
+    def _run_file(self) -> Path | None:
+        path = None if self.path is None else Path(self.path)
+        return path / RUN_FILE if path and path.is_dir() else path
+
+    def _find_live(self) -> Target:
+        try:
+            return find_run(self.bootstrap, self._name_run(), self._home)
+        except Unavailable as error:
+            cause = f"no peer is running in {str(self.home)!r}, and {error.cause}"
+            raise Unavailable(cause, START_FIRST) from error
+
+    def _name_run(self) -> str | None:
+        if self._run_file is None or self.name:
+            return self.name
+        return run_id(find_original(load_run_config(self._run_file), self._home)).hex()
+
+
+def _count_tokens_within(state: State, minutes: float) -> int:
+    sizes = (sum(blob.batch.size for blob in closed.accepted) for closed in state.closed_rounds)
+    if not (samples := max(sizes, default=0)) or not state.usual_round_ms:
+        raise ConfigError("the run's speed is not measured yet", "give --tokens or --passes")
+    rounds = math.ceil(minutes * 60_000 / state.usual_round_ms)
+    return state.trained_tokens + rounds * samples * state.rules.sequence_length
+
+
+async def _locate(
+    client: LightClient, addresses: tuple[Multiaddr, ...], key: Identity, is_member: bool
+) -> InviteCode:
+    """Check that the run would honour this key's invitations, and return its public code."""
+    if not is_member:
+        light_client.require_owner(client.config, key)
+    state = await client.look()
+    if is_member and (state is None or not state.roster.is_full_member(key.peer_id)):
+        raise Rejected(
+            f"this machine's peer is not a full member of run {client.config.run.name}",
+            "only a peer that the owner invited can have delegates, once the run has begun",
+        )
+    trusted_block = TrustedBlock(state.height, state.block_hash) if state and state.height else None
+    code = invite_code.make_invite_code(client.run_id, addresses, trusted_block)
+    assert code is not None, "the run was found through these addresses"
+    return code

@@ -1,0 +1,168 @@
+"""A peer in this process, with its event log, dashboard and trackers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+from psyche_p2p.api.discovery import find_lan_run
+from psyche_p2p.data.hosts import host_of
+from psyche_p2p.errors import ConfigError, ExitCode, PsycheError
+from psyche_p2p.events import Event, Restarted, Stopped
+from psyche_p2p.log import activity, get_logger
+from psyche_p2p.node.consent import Prompt
+from psyche_p2p.node.host import SystemHost
+from psyche_p2p.node.network.invite_code import addresses_of, parse_invite_code, trusted_block_of
+from psyche_p2p.node.options import RUN_FILE, PeerOptions, find_host_name
+from psyche_p2p.node.run_directory import add_files_beside
+from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.training.checkpoints import TrainedModel
+from psyche_p2p.observe.dashboard import Dashboard, write_report
+from psyche_p2p.observe.event_log import EventLog, follow_events
+from psyche_p2p.observe.telemetry import export_telemetry
+from psyche_p2p.observe.tracking import Tracking, find_tracker
+
+REPORT = "report.html"
+_SAMPLE_POLL_S = 0.5
+_log = get_logger(__name__)
+
+
+def with_environment(options: PeerOptions) -> PeerOptions:
+    """Add this machine's name and hub. HF_ENDPOINT is the operator's choice, so it is allowed."""
+    if options.upload:
+        _require_login(options.upload)
+    options = replace(options, name=options.name or find_host_name())
+    if os.environ.get("HF_HUB_OFFLINE", "").upper() in ("1", "ON", "YES", "TRUE"):
+        return options
+    endpoint = os.environ.get("HF_ENDPOINT", "").rstrip("/")
+    if not endpoint:
+        return replace(options, hub="https://huggingface.co")
+    if endpoint.startswith(("http://", "https://")):
+        with suppress(ValueError):
+            allowed = (*options.allowed_hosts, host_of(endpoint))
+            return replace(options, hub=endpoint, allowed_hosts=allowed)
+    raise ConfigError(f"HF_ENDPOINT={endpoint!r} is not an HTTP URL", "correct or unset it")
+
+
+def with_directory(options: PeerOptions, directory: Path) -> PeerOptions:
+    """Return the options that begin or resume the run of a directory or a run file."""
+    path = directory if directory.is_file() else directory / RUN_FILE
+    if not path.is_file():
+        raise ConfigError(
+            f"{str(directory)!r} is not a run directory: it has no {RUN_FILE}",
+            "make one with: psyche-peer run create, or join a run with: psyche-peer join",
+        )
+    result_dir = directory if directory.is_dir() else None
+    return add_files_beside(replace(options, run_file=path, result_dir=result_dir), path)
+
+
+def with_invitation(options: PeerOptions, code: str | None) -> PeerOptions:
+    """Return the options that join the run of an invite code, or else the LAN's only run."""
+    given = None if code is None else parse_invite_code(code)
+    found = given or find_lan_run(Home(options.home))
+    return replace(
+        options,
+        bootstrap=addresses_of(found),
+        run=found.run_id.hex(),
+        trusted_block=trusted_block_of(found),
+        invite_code=given,
+    )
+
+
+@dataclass
+class Session:
+    """The life of one peer, whose home is locked."""
+
+    options: PeerOptions
+    listeners: list[Callable[[Event], None]]
+    dashboard_url: str = ""
+    wants_sample: threading.Event = field(default_factory=threading.Event)
+
+    async def live(self, stop: asyncio.Event, prompt: Prompt | None) -> TrainedModel | None:
+        """Run the peer to completion, and record the reason it stopped as its last event."""
+        try:
+            trained = await self._run_peer(stop, prompt)
+        except PsycheError as error:
+            self._emit(Stopped(str(error), error.exit_code))
+            raise
+        except (KeyboardInterrupt, asyncio.CancelledError):
+            self._emit(Stopped("interrupted", ExitCode.INTERRUPTED))
+            raise
+        failure = None if trained is None else trained.failure
+        self._emit(Stopped(str(failure or "in order"), failure.exit_code if failure else 0))
+        return trained
+
+    def _emit(self, event: Event) -> None:
+        for listener in self.listeners:
+            listener(event)
+
+    async def _run_peer(self, stop: asyncio.Event, prompt: Prompt | None) -> TrainedModel | None:
+        # gRPC's C core logs every failed handshake, which includes each rejected non-member; our
+        # own failures are raised. It reads this variable once, on import.
+        os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+        with activity("starting"):
+            from psyche_p2p.node.peer import Peer  # imported late: it takes a second to load
+
+        peer = Peer(self.options, SystemHost(), self._emit, prompt, self._keep)
+
+        async def forward_requests() -> None:
+            while True:
+                await asyncio.sleep(_SAMPLE_POLL_S)
+                if self.wants_sample.is_set():
+                    self.wants_sample.clear()
+                    peer.request_sample()
+
+        forwarding = asyncio.create_task(forward_requests())
+        try:
+            return await peer.run(stop)
+        finally:
+            forwarding.cancel()
+
+    def _keep(self, trained: TrainedModel) -> None:
+        """Write a follower's result into its home, and log where it is."""
+        from psyche_p2p.runs.result import export_result
+
+        try:
+            write_report([self.options.event_log], trained.home / REPORT)
+            paths = ", ".join(map(str, export_result(trained, trained.home, merges=False)))
+            _log.info("result written", path=paths)
+        except PsycheError as error:
+            _log.warning("the result is incomplete", cause=str(error))
+
+
+@contextmanager
+def open_session(
+    options: PeerOptions, dashboard_port: int | None = 0, tracker: str | None = None
+) -> Iterator[Session]:
+    """Open a peer's event log and its displays. The caller must hold the lock of its home."""
+    home, events = Home(options.home), options.event_log
+    with EventLog.open(events) as log, ExitStack() as stack:
+        session = Session(options, [log.write])
+        if dashboard_port is not None:
+            on_sample = None if options.is_witness else session.wants_sample.set
+            dashboard = Dashboard([events], dashboard_port, home.page_port, on_sample)
+            session.dashboard_url = stack.enter_context(dashboard).address
+            _log.info("dashboard ready", url=session.dashboard_url)
+        stack.enter_context(export_telemetry(events, lambda: home.identity().peer_id))
+        if tracker is not None:
+            tracking = Tracking(find_tracker(tracker, options.home), follow_events(events))
+            session.listeners.append(stack.enter_context(tracking).on_event)
+        if any(run.consent.exists() for run in home.list_runs()):
+            log.write(Restarted("node", "started again in its home"))
+        yield session
+
+
+def _require_login(repo: str) -> None:
+    """Fail at start-up, not at the first checkpoint, if there is no Hugging Face token."""
+    from huggingface_hub import get_token
+
+    if get_token() is None:
+        raise ConfigError(
+            f"--upload {repo}: this machine is not logged in to the Hugging Face hub",
+            "run `hf auth login`, or set HF_TOKEN",
+        )

@@ -1,0 +1,147 @@
+"""The status of a run, as JSON values."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any
+
+from psyche_p2p.config import RunConfig
+from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.audits import list_unaudited
+from psyche_p2p.coordinator.state.payouts import count_points, get_paid_epoch
+from psyche_p2p.events import Stalled
+from psyche_p2p.ids import Height, PeerId
+from psyche_p2p.node.reporting import report_losses, run_event
+from psyche_p2p.node.stalls import MOVING, explain_stall
+from psyche_p2p.node.storage.block_log import copied_log
+from psyche_p2p.node.storage.home import Home, RunFolder
+from psyche_p2p.node.sync.catch_up import replay_own
+from psyche_p2p.node.sync.light_client import LightClient
+from psyche_p2p.observe.event_log import follow_events
+from psyche_p2p.observe.run_history import PeerHistory
+from psyche_p2p.wire import Phase
+from psyche_p2p.wire.messages import Join
+from psyche_p2p.wire.records import MemberStatus
+from psyche_p2p.wire.requests import LossReport
+
+NOT_BEGUN = "NOT_BEGUN"
+
+
+def report_run(
+    config: RunConfig,
+    state: State | None,
+    heights: Mapping[PeerId, Height],
+    losses: Sequence[LossReport] = (),
+    stall: Stalled = MOVING,
+) -> dict[str, Any]:
+    """Build a run's status report. `state` is None before genesis."""
+    report: dict[str, Any] = {
+        **asdict(run_event(config)),
+        "owner": config.run.owner,
+        "phase": NOT_BEGUN,
+        "standstill": "no peer that answers has the founder's genesis",
+        "remedy": None,
+        "answered": dict(sorted(heights.items())),
+        "members": [],
+        "losses": [asdict(loss) for loss in losses],
+    }
+    if state is not None:
+        report |= _report_state(state, stall)
+    return report
+
+
+def _report_state(state: State, stall: Stalled) -> dict[str, Any]:
+    return {
+        "phase": state.phase.name,
+        "standstill": stall.cause or None,
+        "remedy": stall.remedy or None,
+        "is_pause_pending": state.is_pause_pending,
+        "height": state.height,
+        "block_hash": state.block_hash.hex(),
+        "epoch": state.epoch,
+        "round": state.closed_count,
+        "tokens": state.trained_tokens,
+        "total_tokens": state.rules.total_tokens,
+        "learning_rate": state.rules.schedule.learning_rate,
+        "amendments": [asdict(amendment) for amendment in state.amendments],
+        "bits": state.sizing.bits,
+        "growth": state.sizing.growth,
+        "param_round": state.param_round,
+        "param_root": state.param_root.hex(),
+        "paid_until_epoch": get_paid_epoch(state),
+        "points_issued": state.points_issued,
+        "accusations": [
+            {"peer": a.verdict.peer, "round": a.verdict.round, "signers": a.signers}
+            for a in state.accusations
+        ],
+        "rewind_points": [point.round for point in state.rewind_points if point.param_roots],
+        "rewinds": [asdict(rewind) for rewind in state.rewinds],
+        "rewind_target": state.rewind_target,
+        "members": _members(state),
+    }
+
+
+def _members(state: State) -> list[dict[str, Any]]:
+    """List current, waiting and former members, sorted by descending points."""
+    joins: dict[PeerId, tuple[Join, str]] = {}
+    for label, waiting in (("waiting", state.applicants), ("entering", state.entrants)):
+        joins |= {applicant.peer: (applicant.join, label) for applicant in waiting}
+    for member in state.members:
+        if member.status is MemberStatus.ACTIVE or member.peer not in joins:
+            joins[member.peer] = (member.join, member.status.name.lower())
+    accounts = {account.peer: account for account in state.accounts}
+    voters = frozenset(state.rules.authorities or (voter.peer for voter in state.voters))
+    rows, points, unaudited = [], count_points(state), list_unaudited(state)
+    for peer in joins.keys() | accounts.keys() | points.keys():
+        join, status = joins.get(peer, (None, "gone"))
+        account = accounts.get(peer)
+        is_banned = account is not None and account.is_banned
+        rows.append(
+            {
+                "peer": peer,
+                "name": join.name if join else account.name if account else "",
+                "status": "ejected" if is_banned else status,
+                "has_voting_rights": peer in voters,
+                "delegate_of": None if account is None else account.principal,
+                "tier": None if join is None else join.tier,
+                "roles": [] if join is None else [role.name.lower() for role in join.roles],
+                "points": points[peer],
+                "vested_points": points[peer] - (account.unvested_points if account else 0),
+                "audit": _describe_audit(state, peer, unaudited),
+            }
+        )
+    return sorted(rows, key=lambda row: (-row["points"], row["peer"]))
+
+
+def _describe_audit(state: State, peer: PeerId, unaudited: Container[PeerId]) -> str:
+    account = state.find_account(peer)
+    if peer in state.rules.teachers:
+        return "trusted teacher"
+    if account is not None and account.failed_round is not None:
+        return "fail"
+    if account is not None and account.is_proven:
+        return "pass"
+    return "not audited" if peer in unaudited else ""
+
+
+async def fetch_report(client: LightClient, home: Path) -> dict[str, Any]:
+    """Build the status report from the run's peers."""
+    state, here = await client.look(), Home(home)
+    me = here.identity().peer_id if here.knows(client.run_id) else None
+    stall = MOVING if state is None else explain_stall(state, client.heights, me, home)
+    return report_run(client.config, state, client.heights, client.losses, stall)
+
+
+def read_local_report(run_folder: RunFolder, events: Path) -> dict[str, Any]:
+    """Build the status report from a stopped peer's own block log and events."""
+    with copied_log(run_folder.log) as log:
+        state = replay_own(log, lambda _: None)
+    history = PeerHistory()
+    for recorded in follow_events(events):
+        history.on_event(recorded)
+    report = report_run(log.head.config, state, {}, report_losses(history.run_history))
+    is_over = state.phase is Phase.FINISHED
+    report["standstill"] = None if is_over else "no peer is reachable: showing the local log"
+    return report

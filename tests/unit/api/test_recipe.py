@@ -1,0 +1,88 @@
+"""What scripts must have in common, and the one line that names a difference."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+import psyche_p2p
+from psyche_p2p.api.recipe import Recipe, read_recipe
+from psyche_p2p.errors import ConfigError, LocalError
+
+pytestmark = pytest.mark.slow  # torch's optimizers import its compiler
+
+
+def make_model(seed: int = 0, width: int = 4) -> nn.Module:
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(2, 4).requires_grad_(False), nn.Linear(4, width))
+    model.register_parameter("scale", nn.Parameter(torch.tensor(1.0)))
+    return model
+
+
+def describe(
+    model: nn.Module, schedule: str = "linear", warmup: float = 0.1, **adamw: Any
+) -> Recipe:
+    optimizer = torch.optim.AdamW(model.parameters(), **adamw)
+    return read_recipe(model, optimizer, schedule, warmup, 1.0, "a loss")
+
+
+def test_precision_initial_weights_and_steps_may_differ() -> None:
+    other = make_model().bfloat16()
+    nn.init.zeros_(other.get_parameter("1.weight"))
+    describe(other).require_same(describe(make_model()).configure(70))
+
+
+@pytest.mark.parametrize(
+    ("make", "message"),
+    [
+        (
+            lambda: describe(make_model(width=5)),
+            r"trains 1\.bias \[5\], where the run has 1\.bias \[4\]",
+        ),
+        (lambda: describe(make_model().requires_grad_()), r"trains 0\.bias \[4\], where"),
+        (lambda: describe(make_model(seed=1)), "frozen weights are not the run's"),
+        (
+            lambda: describe(make_model(), lr=0.1),
+            r"learning_rate is 0\.1 in this script, 0\.001 in",
+        ),
+        (lambda: describe(make_model(), betas=(0.9, 0.9)), r"adam_beta2 is 0\.9 in this script"),
+        (lambda: describe(make_model(), "cosine"), "the schedule is 'cosine' in this script"),
+        (
+            lambda: describe(make_model(), warmup=8),
+            "warmup_steps is 8 in this script, 7 in the run",
+        ),
+    ],
+)
+def test_difference_is_named(make: Callable[[], Recipe], message: str) -> None:
+    with pytest.raises(LocalError, match=message) as caught:
+        make().require_same(describe(make_model()).configure(70))
+    assert "\n" not in str(caught.value)
+
+
+def test_what_peers_cannot_replicate_is_refused_by_name() -> None:
+    model = make_model()
+    weights = [model.get_parameter(name) for name in ("1.weight", "1.bias")]
+    scheduled = torch.optim.AdamW(weights)
+    torch.optim.lr_scheduler.StepLR(scheduled, 3)
+    for optimizer, schedule, message in (
+        (torch.optim.SGD(weights), "linear", "the optimizer SGD"),
+        (torch.optim.Adam(weights, weight_decay=0.1), "linear", "the optimizer Adam"),
+        (torch.optim.AdamW(weights, amsgrad=True), "linear", "AdamW's amsgrad"),
+        (torch.optim.AdamW([{"params": w, "lr": w.ndim} for w in weights]), "linear", "AdamW's lr"),
+        (torch.optim.AdamW(weights), "polynomial", "schedule 'polynomial'"),
+        (scheduled, "linear", "a scheduler object"),
+    ):
+        with pytest.raises(ConfigError, match=message):
+            psyche_p2p.Optimizer(model, optimizer, steps=9, schedule=schedule)
+
+
+def test_package_exports_its_api_lazily() -> None:
+    program = "import sys, psyche_p2p; assert not {'torch', 'grpc'} & set(sys.modules)"
+    subprocess.run([sys.executable, "-c", program], check=True)
+    assert all(getattr(psyche_p2p, name).__doc__ for name in psyche_p2p.__all__)
