@@ -27,7 +27,7 @@ MAX_BLOB_BYTES = 1 << 40
 CUSTOM_PREFIX = "custom.layers."
 """Begins the name of every tensor of a user-defined model."""
 _NO_DECODER = {
-    "vocab_size": 2,
+    "vocab_size": 64,
     "hidden_size": 8,
     "intermediate_size": 8,
     "max_seq_len": 1 << 20,

@@ -104,8 +104,10 @@ def test_a_false_accuser_is_heard_once_and_changes_nothing(world: World) -> None
 
 
 def test_a_cheater_is_convicted_by_the_audits_at_the_end_of_a_short_run(world: World) -> None:
-    founder, second, cheater = start_with_attacker(world, (0, 0, 0), lasting(4))
-    cheater.attack(Attack.OTHER_TEXT)
+    founder, second, cheater = (world.add() for _ in range(3))
+    cheater.turn_byzantine()
+    cheater.attack(Attack.OTHER_TEXT)  # from round 0: one honest round could be the one drawn
+    world.start_run(tiny_run(lasting(4)))
     world.until(lambda: founder.seen(events.PhaseEntered, phase="COOLDOWN"))
     assert not founder.seen(events.Audited)
     expect_ejection(world, cheater)

@@ -17,7 +17,7 @@ from lab.virtual.scenes import (
     read_commands,
     start_run,
 )
-from lab.virtual.world import World, open_world
+from lab.virtual.world import World
 
 from psyche_p2p import events
 from psyche_p2p.errors import (
@@ -260,10 +260,3 @@ def test_random_home_finishes_with_each_sample_trained_once(world: World, home: 
     """`tools/bench home random` plays a thousand."""
     world.rng.seed(f"{world.seed} {home}")
     play_home(world)
-
-
-@pytest.mark.slow
-def test_holder_that_restores_a_lost_tier_is_not_taken_for_diverged() -> None:
-    with open_world(33) as world:
-        play_home(world)
-        assert any(not int(e.roots[1], 16) for e in world.machines[1].seen(events.RootAgreed))

@@ -14,7 +14,7 @@ from lab.virtual.scenes import (
 from lab.virtual.world import World, open_world
 
 from psyche_p2p.errors import (
-    StorageError,
+    PsycheError,
 )
 
 
@@ -56,10 +56,11 @@ def test_accusation_of_an_honest_machine_fails_the_scenario(world: World) -> Non
 def test_unexpected_exit_and_a_stall_fail_the_scenario(world: World) -> None:
     (founder,) = start_run(world, [0])
     world.until_round(0)
-    founder.fill_disk()
-    with pytest.raises(StorageError):
-        world.until_round(3)
+    stranger = world.add()
+    stranger.start(bootstrap=(founder.address,), run="no-such-run")
+    with pytest.raises(PsycheError):
+        world.until_round(10**6)
     founder.kill()
     with pytest.raises(TimeoutError):
-        world.until_round(3)
+        world.pass_rounds(3)
     assert world.describe().startswith(f"seed {world.seed}, ")

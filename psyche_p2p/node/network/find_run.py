@@ -76,6 +76,8 @@ async def describe(
     wanted: Tier | None = None,
     refused: dict[PeerId, str] | None = None,
     straggler_s: float = math.inf,
+    *,
+    warns: bool = True,
 ) -> list[Description]:
     """Fetch run descriptions from peers, omitting failed and invalid responses.
 
@@ -101,7 +103,8 @@ async def describe(
             raise error
         if isinstance(error, RemoteError | ConfigError) and known.get(contact.peer) != error.cause:
             known[contact.peer] = error.cause
-            _log.warning("invalid run description", peer=short_id(contact.peer), cause=str(error))
+            log = _log.warning if warns else _log.debug
+            log("invalid run description", peer=short_id(contact.peer), cause=str(error))
     return list(answers.results.values())
 
 

@@ -166,6 +166,7 @@ def explain_difference(ours: RunConfig, theirs: RunConfig) -> LocalError:
         return ModelError(f"{cause}; {field}", _CURE)
     cause = f"{run} has been founded already, as {run_id(theirs).hex()}"
     differences = list_differences(theirs, copy_founding(theirs, ours))
+    differences.pop("run.owner", None)  # a template gets the owner of the home that founds it
     if not differences:
         return ConfigError(cause, _CURE)
     key, (there_value, here_value) = next(iter(differences.items()))

@@ -77,7 +77,8 @@ async def _fetch_config(network: Network, host: Host, me: PeerId, run: RunId) ->
     await directory.look()
     contacts = list(directory.join_endpoints().values())[:_EXAMINED_AT_ONCE]
     async with network.rpc.make_client() as client:
-        described = await describe(client, contacts, run, straggler_s=STRAGGLER_S)
+        # a run stays listed for a while after its peers have left it
+        described = await describe(client, contacts, run, straggler_s=STRAGGLER_S, warns=False)
     return described[0].config if described else None
 
 

@@ -104,7 +104,7 @@ def test_run_file_of_another_model_behind_dead_addresses(
 
 
 def test_second_peer_with_the_same_key(founder: Founder, tmp_path: Path, capsys: Capture) -> None:
-    shutil.copy(founder.home / "peer.key", tmp_path)
+    shutil.copy(founder.home / "owner.key", tmp_path)
     code, line = refuse(capsys, tmp_path, "--bootstrap", founder.address)
     assert (code, "identity" in line) == (ExitCode.RESOURCES, True), line
 
@@ -209,7 +209,7 @@ def test_owner_invites_pauses_pays_amends_rewinds_and_resumes(
     has_ipv6 = can_listen(parse_listen("::1").multiaddrs)
     with founding(tmp_path, trainers=1, listen="::1" if has_ipv6 else "127.0.0.1") as founder:
         home, statement = ("--home", founder.home), tmp_path / "statement.json"
-        key, elsewhere = founder.home / "peer.key", tmp_path / "elsewhere"
+        key, elsewhere = founder.home / "owner.key", tmp_path / "elsewhere"
         remote = ("--key", key, "--bootstrap", founder.address, "--home", elsewhere)
         read_until(founder.process, "root agreed rounds=2")
         run_json(capsys, "run", "pause", *remote)

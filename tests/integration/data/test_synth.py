@@ -13,8 +13,8 @@ import torch
 from psyche_p2p.annotators.on_policy import prepare_prompts
 from psyche_p2p.config import DataConfig
 from psyche_p2p.config.schema import OnPolicyConfig
+from psyche_p2p.data.prepare import documents
 from psyche_p2p.data.prepare import shards as module
-from psyche_p2p.data.prepare import synth
 from psyche_p2p.data.prepare.conversations import open_conversations
 from psyche_p2p.data.prepare.documents import Cursor, find_sources
 from psyche_p2p.data.prepare.encoders import load_encoder
@@ -26,6 +26,7 @@ from psyche_p2p.data.samples import TokenSamples
 from psyche_p2p.data.tokens import open_token_files, read_dataset_info
 from psyche_p2p.errors import DataError
 from psyche_p2p.ids import BatchInterval, RoundIndex, RunId
+from psyche_p2p.model.spec.packing import mark_begin
 from tests.support.data.prepare_worker import FastForwardClock
 from tests.support.data.synth_rows import ROWS, write_synth
 
@@ -42,7 +43,7 @@ def rows(tmp_path: Path) -> Path:
     return tmp_path / "rows"
 
 
-def test_whole_rows_become_conversations(rows: Path, tmp_path: Path) -> None:
+def test_whole_chatsbecome_conversations(rows: Path, tmp_path: Path) -> None:
     manifest = prepare(plan_of(rows), tmp_path / "out")
     conversations = open_conversations(tmp_path / "out")
     assert (len(conversations), conversations.manifest) == (12, manifest)
@@ -62,9 +63,8 @@ def test_prompts_are_masked_in_a_runs_samples(rows: Path, tmp_path: Path) -> Non
     config = DataConfig(sequence_length=len(tokens) - 1, heldout_fraction=0)
     (sample,) = TokenSamples(manifest, tokens, config).train_samples(BatchInterval(0, 1))
     conversations = open_conversations(tmp_path / "out")
-    assert np.array_equal(
-        sample, np.concatenate([conversations[at] for at in range(len(conversations))])
-    )
+    chats = [conversations[at] for at in range(len(conversations))]
+    assert sample.tolist() == [t for row in chats for t in (mark_begin(row[0]), *row[1:])]
     assert 0 < np.count_nonzero(sample >= 0) < len(sample) / 2
 
 
@@ -142,7 +142,7 @@ def test_interrupted_preparation_resumes_with_the_same_result(
     write_synth(rows / "synth_003.parquet", [("Why?", "so " * 99, "yes", "memorization", "")] * 9)
     whole = prepare(plan_of(rows), tmp_path / "whole")
     monkeypatch.setattr(module, "_BATCH_BYTES", 100)
-    monkeypatch.setattr(synth, "_ROWS_AT_ONCE", 4)
+    monkeypatch.setattr(documents, "_ROWS_AT_ONCE", 4)
     for _ in range(30):
         left = iter(range(3))
 

@@ -80,7 +80,7 @@ async def test_run_is_described_to_joiners_and_members(tmp_path: Path) -> None:
         assert description.config == CONFIG
         assert description.head == HEAD
         assert (description.height, description.offers) == (5, (OFFER,))
-    assert served.asked_for == [1, 1]
+    assert served.asked_for == [None, 1], "only a member orders a snapshot"
 
 
 async def test_median_loss_ignores_false_report(tmp_path: Path) -> None:

@@ -205,7 +205,7 @@ async def test_parameters_are_fetched_from_four_donors_in_parallel(tmp_path: Pat
         assert {event.source for event in joiner.progress} == set(fetched.sources)
         assert joiner.progress[-1].chunks_here == CHUNKS
         assert joiner.store.has(sealed.blob_hash)
-        assert all(donor.offers.wanted_tiers() == {TIER} for donor in members)
+        assert not any(donor.offers.wanted_tiers() for donor in members), "only members order"
 
 
 def test_equal_parameters_give_equal_blobs() -> None:
