@@ -27,6 +27,7 @@ nav:
       - tutorials/pretrain.md
   - How-to:
       - how-to/create.md
+      - how-to/own-trainer.md
       - how-to/join.md
       - how-to/cluster.md
       - how-to/invite.md
@@ -35,6 +36,7 @@ nav:
       - how-to/monitor.md
       - how-to/service.md
       - how-to/administer.md
+      - how-to/continue.md
       - how-to/pay.md
       - how-to/export.md
       - how-to/score.md

@@ -1,33 +1,13 @@
 """Decentralized training of transformers: BFT consensus, audited updates, bit-identical weights.
 
 The names in `__all__` are the Python API (docs/reference/python-api.md). Each is imported on first
-use, so that importing the package loads neither torch nor the network.
+use, so that importing the package loads neither torch nor the network. `__init__.pyi` has their types.
 """
 
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from psyche_p2p.api.create import create_run
-    from psyche_p2p.api.models import load_model
-    from psyche_p2p.api.optimizer import Optimizer
-    from psyche_p2p.api.peers import Result, join, train
-    from psyche_p2p.api.run import Run
-    from psyche_p2p.api.trainer import attach
-    from psyche_p2p.node.options import PeerOptions
+from typing import Any
 
 __version__ = "0.1.0"
-__all__ = [
-    "Optimizer",
-    "PeerOptions",
-    "Result",
-    "Run",
-    "attach",
-    "create_run",
-    "join",
-    "load_model",
-    "train",
-]
 _MODULES = {
     "Optimizer": "api.optimizer",
     "PeerOptions": "node.options",
@@ -39,6 +19,7 @@ _MODULES = {
     "load_model": "api.models",
     "train": "api.peers",
 }
+__all__ = list(_MODULES)
 
 
 def __getattr__(name: str) -> Any:

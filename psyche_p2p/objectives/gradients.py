@@ -13,6 +13,7 @@ import torch
 from psyche_p2p.model.nn.moe import balance_loads
 from psyche_p2p.model.nn.precision import Precision, emulate_if_slow
 from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.model.spec.packing import find_begins
 from psyche_p2p.objectives.objective import LOSS, Batch, Policy, Terms
 
 
@@ -32,25 +33,30 @@ def accumulate_gradients(
     are held.
     """
     whole, size, parts = batch.weighed(), micro_batch or len(batch), list[Terms]()
-    predicted = max(1, int((batch.tokens_bt[:, 1:] >= 0).sum()))
+    labels_bt = batch.tokens_bt[:, 1:]
+    predicted, begins = torch.stack(((labels_bt >= 0).sum(), find_begins(labels_bt).sum())).tolist()
+    policy, predicted = Policy(model, may_be_packed=begins > 0), max(1, predicted)
     for begin in range(0, len(batch), max(1, size)):
         if own := share_of(range(len(batch))[begin : begin + size], *shard):
-            parts.append(backpropagate(whole[own.start : own.stop], model, precision, predicted))
+            parts.append(backpropagate(whole[own.start : own.stop], policy, precision, predicted))
         else:  # a rank without samples still joins the collectives
-            backpropagate(whole[:1], model, precision, predicted, 0.0)
+            backpropagate(whole[:1], policy, precision, predicted, 0.0)
         pause()
-    return add_terms(parts) if parts else {LOSS: 0.0}
+    read = (dict(zip(part, torch.stack([*part.values()]).tolist(), strict=True)) for part in parts)
+    return {LOSS: 0.0} | add_terms(read)
 
 
 def backpropagate(
-    part: Batch, model: Transformer, precision: Precision, predicted: int, scale: float = 1.0
+    part: Batch, policy: Policy, precision: Precision, predicted: int, scale: float = 1.0
 ) -> Terms:
     """Run a micro-batch forward and backward; its whole batch has so many predicted tokens."""
     device = part.tokens_bt.device
     with emulate_if_slow(precision.dtype, device):
         with precision.autocast(device):
-            terms = part.objective.compute(Policy(model), part)
-            if (balance := balance_loads(model)) is not None:  # experts see masked tokens too
+            terms = part.objective.compute(policy, part)
+            if (
+                balance := balance_loads(policy.model)
+            ) is not None:  # experts see masked tokens too
                 terms[LOSS] = terms[LOSS] + balance * (part.tokens_bt[:, 1:].numel() / predicted)
         (scale * terms[LOSS]).backward()  # type: ignore[no-untyped-call]
     return {name: term.detach() for name, term in terms.items()}

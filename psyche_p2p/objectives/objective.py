@@ -100,6 +100,7 @@ class Policy:
 
     model: Transformer
     view: FfnView | None = None
+    may_be_packed: bool = True
 
     def cross_entropy(self, tokens_bt: Tensor, weights_bt: Tensor) -> Tensor:
         """Return the weighted sum of the labels' negative log-probabilities."""
@@ -150,7 +151,8 @@ class Policy:
 
     def _run(self, tokens_bt: Tensor) -> tuple[Tensor, Tensor]:
         inputs_bt, labels_bt = split_tokens(tokens_bt)
-        return self.model.hidden(inputs_bt, self.view).flatten(0, 1), labels_bt.flatten()
+        hidden_btd = self.model.hidden(inputs_bt, self.view, self.may_be_packed)
+        return hidden_btd.flatten(0, 1), labels_bt.flatten()
 
 
 @dataclass(slots=True)

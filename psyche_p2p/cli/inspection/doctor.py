@@ -31,7 +31,7 @@ def doctor(code: str | None, home: Path, upnp: bool, as_json: bool) -> None:
     Bandwidth is measured by an echo, so it is the slower direction's. Nothing is joined or changed.
     The exit code is 0 even if there are problems.
     """
-    from psyche_p2p.node import doctor as checks  # torch is slow to load
+    from psyche_p2p.api import doctor as checks  # torch is slow to load
 
     def show(finding: checks.Finding) -> None:
         remedy = f"\n{'':18}-> {finding.remedy}" if finding.remedy else ""

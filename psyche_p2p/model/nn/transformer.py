@@ -220,8 +220,13 @@ class Transformer(nn.Module):
         logits_nv = F.linear(hidden_nd, self.output_weight)
         return (logits_nv / self.softcap).tanh() * self.softcap if self.softcap else logits_nv
 
-    def hidden(self, tokens_bt: Tensor, view: FfnView | None = None) -> Tensor:
-        """Return the final hidden states, before the LM head. Packed documents are kept apart."""
+    def hidden(
+        self, tokens_bt: Tensor, view: FfnView | None = None, may_be_packed: bool = True
+    ) -> Tensor:
+        """Return the final hidden states, before the LM head.
+
+        Packed documents are kept apart. Looking for them waits for the device.
+        """
         length = tokens_bt.shape[1]
         if length > self.config.max_seq_len:
             raise ModelError(
@@ -229,7 +234,8 @@ class Transformer(nn.Module):
                 "cut the input, or make a model with a larger model.max_seq_len",
             )
         used = view if view is not None else gated_view(self.width, self.suffix_gate)
-        hidden_btd: Tensor = self.model(tokens_bt & (BEGINS - 1), used, _find_starts(tokens_bt))
+        starts_bt = _find_starts(tokens_bt) if may_be_packed else None
+        hidden_btd: Tensor = self.model(tokens_bt & (BEGINS - 1), used, starts_bt)
         return hidden_btd
 
 

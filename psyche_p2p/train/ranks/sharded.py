@@ -29,7 +29,9 @@ class ShardedModel(Transformer):
         self.config, self.held_tier, self.softcap = own.config, own.held_tier, own.softcap
         self.model, self.lm_head = own.model, own.lm_head
 
-    def hidden(self, tokens_bt: Tensor, view: FfnView | None = None) -> Tensor:
+    def hidden(
+        self, tokens_bt: Tensor, view: FfnView | None = None, may_be_packed: bool = True
+    ) -> Tensor:  # noqa: ARG002
         view = view or self.view_at(self.held_tier)
         return torch.cat(self.team.call(Rank.compute_hidden, tokens_bt, view))
 

@@ -104,7 +104,7 @@ def test_run_file_of_another_model_behind_dead_addresses(
 
 
 def test_second_peer_with_the_same_key(founder: Founder, tmp_path: Path, capsys: Capture) -> None:
-    shutil.copy(founder.home / "owner.key", tmp_path)
+    shutil.copy(founder.home / "peer.key", tmp_path)
     code, line = refuse(capsys, tmp_path, "--bootstrap", founder.address)
     assert (code, "identity" in line) == (ExitCode.RESOURCES, True), line
 

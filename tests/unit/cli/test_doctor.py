@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
+from psyche_p2p.api.doctor import describe_nat
 from psyche_p2p.cli.inspection.doctor import doctor
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
-from psyche_p2p.node.doctor import describe_nat
 
 
 def examine(*arguments: str) -> dict[str, dict[str, str]]:

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -18,7 +18,7 @@ from psyche_p2p.errors import ConfigError, ExitCode
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.sync.light_client import sign_order
 from psyche_p2p.node.sync.stopped_run import read_local_state
-from psyche_p2p.wire import Envelope, Phase
+from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import Amendment, OwnerOrder
 from tests.support.cli import shell
 from tests.support.cli.stopped_run import CONFIG, ROUND, StoppedRun
@@ -34,11 +34,11 @@ def logged(stopped: StoppedRun, monkeypatch: pytest.MonkeyPatch) -> Iterator[lis
     """The amendments that reach the run, whose peer is up again. Only the gossip is left out."""
     home, amendments = Home(stopped.home), []
 
-    def submit(target: Run, make: Callable[[RunConfig, State], OwnerOrder]) -> Envelope:
+    def submit(target: Run, make: Callable[[RunConfig, State], OwnerOrder]) -> Mock:
         state = read_local_state(home.locate_run(run_id(CONFIG)))
         signed = sign_order(state, target.load_key(), make(CONFIG, state))
         amendments.append(signed.message.amendment)
-        return signed
+        return Mock(envelope=signed)
 
     monkeypatch.setattr(Run, "submit", submit)
     with home.locked():

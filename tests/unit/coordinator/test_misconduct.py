@@ -7,8 +7,10 @@ from dataclasses import replace
 import pytest
 
 from psyche_p2p.coordinator import AnyCommand, Mempool, due_commands, genesis_state
+from psyche_p2p.coordinator.misconduct import find_misconduct
+from psyche_p2p.coordinator.state.replicated import UNHELD
 from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import BlockHash, Height, PeerId, RoundIndex, View
+from psyche_p2p.ids import BlockHash, Height, ParamRoot, PeerId, RoundIndex, View
 from psyche_p2p.wire import Commitment, Phase, Vote, VoteStep
 from psyche_p2p.wire.commands import (
     EjectForCommitments,
@@ -181,3 +183,14 @@ def test_statements_from_another_genesis_prove_nothing() -> None:
     signed, again = first.sign(peer, old), second.sign(peer, new)
     with pytest.raises(Rejected, match="did not sign this Commitment"):
         second.decide(EjectForCommitments(peer, old, signed.signature, new, again.signature))
+
+
+def test_holder_of_a_tier_that_the_log_has_lost_has_not_diverged() -> None:
+    world = World.start(make_config(), 4)
+    world.run_until(Phase.TRAIN, rounds=2)
+    before, height = world.state, len(world.blocks)
+    world.run_until(Phase.TRAIN, rounds=3)
+    (block,) = world.blocks[height:]
+    for root, faults in ((UNHELD, 0), (ParamRoot(b"x" * 32), 1)):
+        after = replace(world.state, param_roots=(*world.state.param_roots[:-1], root))
+        assert min(1, len(list(find_misconduct(before, after, block)))) == faults

@@ -31,7 +31,7 @@ class Student(nn.Module):
 
         self.output_weight, self.softcap = self.head.weight, None
 
-    def hidden(self, tokens_bt: Tensor, _view: None) -> Any:
+    def hidden(self, tokens_bt: Tensor, *_: object) -> Any:
         return self.embedding(tokens_bt)
 
     @torch.no_grad()

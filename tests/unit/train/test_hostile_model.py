@@ -171,7 +171,7 @@ def test_custom_model_with_impossible_tensors_is_refused(
         "max_tier": 0,
         "pretrained": {"tensors": ["custom.layers.a 1"]},
     }
-    config = make_config(model=model, data={"provider": "custom"})
+    config = make_config(model=model, data={"provider": "custom"}, members={"open": False})
     config = with_model(config, "pretrained", tensors=(tensor,))
     with pytest.raises((ConfigError, ModelError), match=message):
         open_replica_state(make_setup(tmp_path, config, 0, only_applies=True))
