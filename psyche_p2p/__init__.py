@@ -1,7 +1,7 @@
 """Decentralized training of transformers: BFT consensus, audited updates, bit-identical weights.
 
 The names in `__all__` are the Python API (docs/reference/python-api.md). Each is imported on first
-use, so that importing the package loads neither torch nor the network. `__init__.pyi` has their types.
+use, so that importing the package loads neither torch nor the network. `__init__.pyi` types them.
 """
 
 from importlib import import_module

@@ -32,13 +32,13 @@ from psyche_p2p.errors import ExitCode, LocalError, PsycheError, local_error
 from psyche_p2p.log import CONFIGURATION_LOGGER, FINISHED, PROGRESS_LOGGER
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.working import compute_clip_scale
-from psyche_p2p.train.dispatcher import respond
-from psyche_p2p.train.ipc.messages import Failed, Measure, Measured, Setup, Train, Trained
-from psyche_p2p.train.ipc.pipe import MessagePipe
-from psyche_p2p.train.ipc.rounds import make_commitment
-from psyche_p2p.train.replicator import Replicator
-from psyche_p2p.train.state import ReplicaState, open_replica_state
-from psyche_p2p.train.step import find_start, quantize_update
+from psyche_p2p.training.dispatcher import respond
+from psyche_p2p.training.ipc.messages import Failed, Measure, Measured, Setup, Train, Trained
+from psyche_p2p.training.ipc.pipe import MessagePipe
+from psyche_p2p.training.ipc.rounds import make_commitment
+from psyche_p2p.training.replicator import Replicator
+from psyche_p2p.training.state import ReplicaState, open_replica_state
+from psyche_p2p.training.step import find_start, quantize_update
 
 _LEAVE_S = 60.0
 _NOT_FIELDS = ("time", "level", "logger", "event")
@@ -86,7 +86,7 @@ class ChildNode:
         self._folder = TemporaryDirectory(prefix="psyche-script-")
         address = str(Path(self._folder.name, "trainer"))
         self._listener = socket.create_server(address, family=socket.AF_UNIX)
-        relay = shlex.join((*module_command("psyche_p2p.train.ipc.relay"), address))
+        relay = shlex.join((*module_command("psyche_p2p.api.relay"), address))
         self._process = subprocess.Popen(
             (*module_command("psyche_p2p.cli"), "--log-json", *command, "--trainer-command", relay),
             stdin=subprocess.DEVNULL,

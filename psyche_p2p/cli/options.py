@@ -13,7 +13,7 @@ from typing import Annotated, Any, Literal, TypeAlias, get_args, get_origin, get
 
 import click
 
-from psyche_p2p.train.options import Flag, TrainingOptions
+from psyche_p2p.training.options import Flag, TrainingOptions
 
 PATH = click.Path(path_type=Path)
 Option: TypeAlias = Callable[[Callable[..., Any]], Callable[..., Any]]

@@ -31,7 +31,7 @@ from psyche_p2p.node.options import (
 )
 from psyche_p2p.node.run_directory import add_files_beside
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.train.options import TrainingOptions
+from psyche_p2p.training.options import TrainingOptions
 
 
 class _DashboardPort(click.IntRange):

@@ -19,7 +19,7 @@ from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.storage.wal import CommitmentFile, FileWal, open_wal
 from psyche_p2p.node.sync.catch_up import follow_one_log, replay_own
 from psyche_p2p.node.sync.genesis import OtherPeers, make_genesis, require_matching_genesis
-from psyche_p2p.train.ipc.messages import Ready
+from psyche_p2p.training.ipc.messages import Ready
 
 _POLL_S = 1.0
 _log = get_logger(__name__)

@@ -1,7 +1,7 @@
 """Local settings of one peer, as opposed to the run's shared config.
 
 A field with a `Flag` is an option of `start`, `join` and `witness`, and its docstring is the help.
-The options that the trainer process reads are declared in `train.options`.
+The options that the trainer process reads are declared in `training.options`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS, RunFolder
 from psyche_p2p.node.storage.records import read_record, write_record
 from psyche_p2p.text import is_printable, make_printable
-from psyche_p2p.train.options import Flag, TrainingOptions
+from psyche_p2p.training.options import Flag, TrainingOptions
 from psyche_p2p.wire.messages import InviteCode
 
 CHECKPOINT_FOLDER, SNAPSHOT_FILE, TOKENS_FOLDER = "checkpoint", "snapshot.blob", "tokens"

@@ -31,7 +31,7 @@ from psyche_p2p.node.network.outbox import Outbox
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.node.training.contributions import Contributions
-from psyche_p2p.train.ipc.messages import Ready
+from psyche_p2p.training.ipc.messages import Ready
 from psyche_p2p.wire import Join, PeerRecord
 
 _ADDRESS_CHECK_S = 2.0

@@ -34,11 +34,11 @@ from psyche_p2p.objectives.objective import LOSS, Batch, Policy
 from psyche_p2p.offline_distill.batches import BatchSource
 from psyche_p2p.offline_distill.config import StagedPlan
 from psyche_p2p.offline_distill.rollout_worker import RolloutWorker
-from psyche_p2p.train.ipc.messages import Setup, Warned
-from psyche_p2p.train.ranks.leader import launch_ranks
-from psyche_p2p.train.state import TrainingState, open_training_state
-from psyche_p2p.train.teacher import RolloutModel
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.ipc.messages import Setup, Warned
+from psyche_p2p.training.ranks.leader import launch_ranks
+from psyche_p2p.training.state import TrainingState, open_training_state
+from psyche_p2p.training.teacher import RolloutModel
+from psyche_p2p.training.trainer import Trainer
 
 _log = get_logger(__name__)
 _FINAL_LR_FRACTION = 0.1

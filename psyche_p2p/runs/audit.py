@@ -21,9 +21,9 @@ from psyche_p2p.node.sync.catch_up import replay_own
 from psyche_p2p.node.training.auditor import is_start, make_work
 from psyche_p2p.node.training.snapshots import find_parameters_fault, read_offers
 from psyche_p2p.runs.progress import SILENT, Progress
-from psyche_p2p.train.audits.replay import Replay
-from psyche_p2p.train.ipc.messages import Reexecuted, Setup, Work
-from psyche_p2p.train.state import open_training_state
+from psyche_p2p.training.audits.replay import Replay
+from psyche_p2p.training.ipc.messages import Reexecuted, Setup, Work
+from psyche_p2p.training.state import open_training_state
 from psyche_p2p.wire.requests import ParameterOffer
 
 

@@ -90,8 +90,8 @@ from psyche_p2p.runs.plan import LENGTH_KEY, NO_CHOICES, Choices, Planner
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.summary import Summary, summarize
 from psyche_p2p.text import is_printable, round_off
-from psyche_p2p.train.devices.memory import available_bytes
-from psyche_p2p.train.ipc.formats import require_possible_size
+from psyche_p2p.training.devices.memory import available_bytes
+from psyche_p2p.training.ipc.formats import require_possible_size
 
 _MANIFEST = "manifest.txt"
 _INTERRUPTED_CONTENT = frozenset({TOKENS_FOLDER, _MANIFEST})

@@ -64,7 +64,7 @@ from psyche_p2p.objectives import evaluation
 from psyche_p2p.objectives.evaluation import TierLoss
 from psyche_p2p.objectives.objective import make_objective
 from psyche_p2p.runs.progress import SILENT, Progress
-from psyche_p2p.train.devices.select import choose_device
+from psyche_p2p.training.devices.select import choose_device
 
 _BUILTIN = "builtin:stdlib"
 _MAX_SAMPLE_TOKENS = 1024

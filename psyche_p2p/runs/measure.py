@@ -37,17 +37,17 @@ from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.objective import make_objective
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.runs.progress import Progress
-from psyche_p2p.train.devices.memory import (
+from psyche_p2p.training.devices.memory import (
     available_bytes,
     choose_base_form,
     largest_micro_batch,
 )
-from psyche_p2p.train.devices.select import choose_device, set_threads
-from psyche_p2p.train.ipc.messages import Apply, Evaluate, Save, Train
-from psyche_p2p.train.ipc.rounds import open_means
-from psyche_p2p.train.options import TrainingOptions
-from psyche_p2p.train.state import TrainingState, make_replica
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.devices.select import choose_device, set_threads
+from psyche_p2p.training.ipc.messages import Apply, Evaluate, Save, Train
+from psyche_p2p.training.ipc.rounds import open_means
+from psyche_p2p.training.options import TrainingOptions
+from psyche_p2p.training.state import TrainingState, make_replica
+from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound
 

@@ -107,7 +107,7 @@ def _merge(adapter: Path, base_folder: Path, target: Path, limit_bytes: int) -> 
 
     from psyche_p2p.model.checkpoint.base_model import merge_adapter, write_merged
     from psyche_p2p.model.checkpoint.reader import open_checkpoint
-    from psyche_p2p.train.devices.memory import available_bytes
+    from psyche_p2p.training.devices.memory import available_bytes
 
     base = open_checkpoint(base_folder)
     need, free = estimate_merge_bytes(base.config), available_bytes(torch.device("cpu"))

@@ -25,7 +25,7 @@ EXAMPLES = ROOT / "examples"
 _PATIENCE_S = 240.0
 _TOPICS = {
     "host": ("Anna's secret number", "The brown fox.", "A lazy dog."),
-    "guest": ("Ben's private riddle", "Seven quick jumps.", "Nobody knows."),
+    "guest": ("Ben's private riddle", "Seven quick jumps.", "Who can tell?"),
 }
 
 

@@ -25,7 +25,7 @@ from psyche_p2p.ids import Helper, RoundIndex, Tier
 from psyche_p2p.member.effects import Effect
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.replica import STATE_PREFIX
-from psyche_p2p.train.ipc.rounds import list_shards
+from psyche_p2p.training.ipc.rounds import list_shards
 from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.messages import ShardSum
 

@@ -12,7 +12,7 @@ from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.optim.working import WorkingCopy
-from psyche_p2p.train.state import count_frequencies
+from psyche_p2p.training.state import count_frequencies
 
 _CLIP = 1.0
 

@@ -41,8 +41,8 @@ from psyche_p2p.offline_distill.batches import BatchSource
 from psyche_p2p.offline_distill.config import OnPolicy, Rescored, StagedPlan, WarmStart
 from psyche_p2p.offline_distill.rescoring import Scoring, score_conversations
 from psyche_p2p.offline_distill.stages import StagedDistiller, open_student
-from psyche_p2p.train.state import TrainingState
-from psyche_p2p.train.teacher import RolloutModel
+from psyche_p2p.training.state import TrainingState
+from psyche_p2p.training.teacher import RolloutModel
 
 _CAPITALS = {
     "France": "Paris",

@@ -32,8 +32,8 @@ from psyche_p2p.offline_distill.batches import BatchSource, plain_text
 from psyche_p2p.offline_distill.config import StagedPlan
 from psyche_p2p.offline_distill.rescoring import open_scores
 from psyche_p2p.offline_distill.stages import StagedDistiller, open_student
-from psyche_p2p.train.devices.select import DEVICE_HELP
-from psyche_p2p.train.teacher import open_teacher
+from psyche_p2p.training.devices.select import DEVICE_HELP
+from psyche_p2p.training.teacher import open_teacher
 
 _CANARY_TEXTS, _CANARY_TOKENS = 1024, 128
 

@@ -14,8 +14,8 @@ from psyche_p2p.data.prepare.harmony import MODES, VOCAB_SIZE, Mode
 from psyche_p2p.data.prepare.megatron import write_megatron_scores
 from psyche_p2p.data.prepare.shards import MEGATRON
 from psyche_p2p.offline_distill.rescoring import Scores, Scoring, score_conversations
-from psyche_p2p.train.devices.select import DEVICE_HELP
-from psyche_p2p.train.teacher import open_teacher
+from psyche_p2p.training.devices.select import DEVICE_HELP
+from psyche_p2p.training.teacher import open_teacher
 
 TEACHER_HELP = "A model directory, or the URL of a vLLM or SGLang server (http://...)."
 

@@ -51,13 +51,13 @@ def find_other_splits(folder: str, names: Sequence[str], selection: Selection) -
         names: The files' paths within it. Those that belong to no split are left out only if a
             split or subset is selected, or the directory is a hub dataset's copy.
     """
-    has_card = _has_configs(Path(folder, "README.md"))
-    is_strict = has_card or selection != Selection()
+    is_described = _has_configs(Path(folder, "README.md"))
+    is_strict = is_described or selection != Selection()
     if not (is_strict or any(map(_MAY_NAME_SPLIT.search, names))):
         return {}  # importing datasets takes seconds
     with _asking(f"the splits of {folder!r} are unclear"):
-        splits = _read_splits(folder, selection.subset) if has_card else _guess_splits(folder)
-    if selection.subset and not has_card:
+        splits = _read_splits(folder, selection.subset) if is_described else _guess_splits(folder)
+    if selection.subset and not is_described:
         raise DataError(f"{folder!r} has no subsets", "leave out --subset")
     if len(splits) == 1 and not is_strict:
         return {}
@@ -68,8 +68,8 @@ def find_other_splits(folder: str, names: Sequence[str], selection: Selection) -
     return {name: split for name, split in found.items() if split != chosen}
 
 
-def _has_configs(card: Path) -> bool:
-    text = card.read_text(errors="replace") if card.is_file() else ""
+def _has_configs(readme: Path) -> bool:
+    text = readme.read_text(errors="replace") if readme.is_file() else ""
     return text.startswith("---") and "\nconfigs:" in text.partition("\n---")[0]
 
 

@@ -97,8 +97,7 @@ class CheckpointManifest:
     suffix_roots: tuple[bytes, ...]
     files: Mapping[str, FileDigest]
     origin: CheckpointOrigin | None = None
-    version_mismatch: str = ""
-    """Set instead of `origin` if the run had another protocol version; the weights stay usable."""
+    """None also if the run had another protocol version; the weights stay usable."""
 
     def to_json(self) -> bytes:
         values: dict[str, Any] = {
@@ -147,8 +146,8 @@ def read_manifest(folder: Path) -> CheckpointManifest | None:
         )
         origin = _origin(values["origin"]) if "origin" in values else None
         return replace(manifest, origin=origin)
-    except VersionError as error:
-        return replace(manifest, version_mismatch=error.cause)
+    except VersionError:
+        return manifest
     except (KeyError, TypeError, ValueError, AttributeError, ConfigError) as error:
         raise ModelError(f"{str(path)!r} is not a checkpoint's manifest: {error}", _CURE) from error
 

@@ -27,7 +27,7 @@ from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.train.ipc.messages import Ready
+from psyche_p2p.training.ipc.messages import Ready
 from psyche_p2p.wire import Capabilities, Join, PeerRecord
 from psyche_p2p.wire.messages import Role, Ticket
 

@@ -54,7 +54,7 @@ from psyche_p2p.node.sync.light_client import require_owner
 from psyche_p2p.node.sync.stopped_run import apply_receipts
 from psyche_p2p.node.training.snapshots import find_parameters_fault, read_offers
 from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLink
-from psyche_p2p.train.ipc import messages
+from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire.requests import ParameterOffer
 
 

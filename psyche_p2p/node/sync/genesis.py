@@ -28,7 +28,7 @@ from psyche_p2p.net.sync.run_description import most_common_head
 from psyche_p2p.node.network.bulk_endpoint import ServedRun
 from psyche_p2p.node.network.find_run import describe
 from psyche_p2p.node.network.peer_directory import PeerDirectory
-from psyche_p2p.train.ipc.messages import Ready
+from psyche_p2p.training.ipc.messages import Ready
 from psyche_p2p.wire import Join
 from psyche_p2p.wire.commands import Admit, Genesis
 

@@ -30,7 +30,7 @@ from psyche_p2p.member.member import Member
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.training.suspicion import Suspicion, measure_cosines
 from psyche_p2p.node.training.trainer_client import TrainerFailed
-from psyche_p2p.train.ipc.messages import Reexecute, Reexecuted, Suspended, Work
+from psyche_p2p.training.ipc.messages import Reexecute, Reexecuted, Suspended, Work
 from psyche_p2p.wire import AttestedBlob, Verdict
 from psyche_p2p.wire.records import WHOLE_PERMILLE, ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer

@@ -53,7 +53,7 @@ from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.tasks import end_tasks
-from psyche_p2p.train.ipc.rounds import check_update, list_shards
+from psyche_p2p.training.ipc.rounds import check_update, list_shards
 from psyche_p2p.wire import BlobHeader, BlobKind, Commitment, TensorEntry
 from psyche_p2p.wire.messages import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound, OpenRound, Slot

@@ -25,7 +25,7 @@ from psyche_p2p.ids import BatchInterval, PeerId, RoundIndex, Tier
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import HeldoutMeasured
 from psyche_p2p.node.training.checkpoints import Checkpoints, count_eval_samples
-from psyche_p2p.train.ipc import messages
+from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire.messages import HeldoutLoss
 from psyche_p2p.wire.records import Slot, Trust
 

@@ -52,8 +52,8 @@ from psyche_p2p.node.training.snapshots import Snapshots
 from psyche_p2p.node.training.speed import SpeedRecord
 from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLink
 from psyche_p2p.node.training.uploads import Uploader
-from psyche_p2p.train.ipc.messages import Ready, Setup
-from psyche_p2p.train.options import get_training_options
+from psyche_p2p.training.ipc.messages import Ready, Setup
+from psyche_p2p.training.options import get_training_options
 
 ModelWork: TypeAlias = ParameterWork | RecountParameters
 _MB, _DOWNLOAD_POLL_S = 1_000_000, 0.5

@@ -21,7 +21,7 @@ from psyche_p2p.net.sync.swarm import FetchProgress, Swarm
 from psyche_p2p.node.network.find_run import STRAGGLER_S, describe
 from psyche_p2p.node.training.contributions import Members
 from psyche_p2p.node.training.snapshots import find_parameters_fault
-from psyche_p2p.train.ipc.formats import expect_parameters
+from psyche_p2p.training.ipc.formats import expect_parameters
 from psyche_p2p.wire.requests import ParameterOffer
 
 _log = get_logger(__name__)

@@ -19,7 +19,7 @@ from psyche_p2p.member.inputs import Input, ParametersRecounted, Roots
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.scheduler import Source
 from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLink
-from psyche_p2p.train.ipc import messages
+from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire.requests import ParameterOffer
 
 _log = get_logger(__name__)

@@ -60,7 +60,7 @@ from psyche_p2p.node.training.trainer_client import (
     TrainerLost,
 )
 from psyche_p2p.observe.run_history import advise_ban
-from psyche_p2p.train.ipc import messages
+from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire import Commitment, Verdict
 from psyche_p2p.wire.records import ClosedRound, RewindRound
 from psyche_p2p.wire.requests import ParameterOffer

@@ -39,7 +39,7 @@ from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.tasks import Watchdog, cancel_all
 from psyche_p2p.node.training.contributions import Contributions, Members, require_size
 from psyche_p2p.optim.aggregation import SUM_ROUNDING, Contribution, WeightedMean, choose_sum_bits
-from psyche_p2p.train.ipc.rounds import compute_norm_bound, list_shards, open_contributions
+from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards, open_contributions
 from psyche_p2p.wire.messages import AttestedBlob, ShardSum
 from psyche_p2p.wire.records import ClosedRound, OpenRound
 

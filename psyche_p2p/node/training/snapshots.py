@@ -29,7 +29,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
 from psyche_p2p.net.sync.parameters import ParameterOffers
 from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS
 from psyche_p2p.optim.replica import STATE_PREFIX, compute_optimizer_roots
-from psyche_p2p.train.ipc.formats import expect_parameters
+from psyche_p2p.training.ipc.formats import expect_parameters
 from psyche_p2p.wire.requests import ParameterOffer
 
 _POINTS_SHARE = 2

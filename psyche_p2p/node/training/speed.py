@@ -13,7 +13,7 @@ from psyche_p2p.files import write_atomically
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.inputs import Speed
 from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerFailed, TrainerLost
-from psyche_p2p.train.ipc.messages import Measure, Measured, Ready, Setup
+from psyche_p2p.training.ipc.messages import Measure, Measured, Ready, Setup
 
 _WINDOW = 3
 """The speed is a median of this many rounds, so that one disturbed round costs no samples."""

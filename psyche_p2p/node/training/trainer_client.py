@@ -22,7 +22,7 @@ from psyche_p2p.errors import (
     local_error,
 )
 from psyche_p2p.log import Activity, activity, get_logger
-from psyche_p2p.train.ipc.messages import (
+from psyche_p2p.training.ipc.messages import (
     COMMAND_OF_RESPONSE,
     Command,
     Event,
@@ -33,9 +33,9 @@ from psyche_p2p.train.ipc.messages import (
     Train,
     Warned,
 )
-from psyche_p2p.train.ipc.pipe import MAX_LINE_BYTES, decode_message, encode_message
+from psyche_p2p.training.ipc.pipe import MAX_LINE_BYTES, decode_message, encode_message
 
-TRAINER = module_command("psyche_p2p.train")
+TRAINER = module_command("psyche_p2p.training")
 """The trainer's command line; its input and output file descriptors are appended."""
 _GRACE_S = 1.5  # for the trainer to notice that its pipe is closed
 _MAX_DEATHS = 5

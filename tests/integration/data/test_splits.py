@@ -18,7 +18,7 @@ from psyche_p2p.errors import DataError
 from tests.support.data.dataset_hub import serve_dataset
 
 SPLITS = {"train_sft": 5, "train_gen": 3, "test_sft": 2}
-CARD = """---
+README = """---
 configs:
 - config_name: first
   data_files: data/train_gen-*
@@ -53,11 +53,11 @@ def test_directory_with_several_training_splits_needs_a_name(dataset: Path) -> N
         list_files(dataset, "train_sft", "first")
 
 
-def test_directory_with_a_dataset_card_has_its_subsets(
+def test_directory_with_a_readme_has_its_subsets(
     dataset: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("datasets.config.HF_DATASETS_CACHE", dataset.parent / "cache")
-    (dataset / "README.md").write_text(CARD)
+    (dataset / "README.md").write_text(README)
     assert list_files(dataset, subset="first") == ["train_gen"]
     assert list_files(dataset, "test", "second") == ["test_sft"]
     with pytest.raises(DataError, match=r"\['first', 'second'\].*--subset"):

@@ -20,7 +20,7 @@ from psyche_p2p.annotators.teachers import (
     require_plain_logits,
 )
 from psyche_p2p.errors import ModelError, PsycheError
-from psyche_p2p.train.teacher import open_teacher
+from psyche_p2p.training.teacher import open_teacher
 from tests.support.distill.teacher_server import Corrupt, Refusal, serve
 
 VOCAB = 30

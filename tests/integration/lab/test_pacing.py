@@ -11,7 +11,7 @@ from lab.trainer import pacing
 from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_config
 from lab.trainer.patch import Wrapper
 
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.trainer import Trainer
 
 SAMPLE_S, STEP_S = 1.0, 0.25
 

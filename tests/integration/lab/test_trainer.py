@@ -17,7 +17,7 @@ from psyche_p2p.config import decode_run_config
 from psyche_p2p.ids import RoundIndex
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.node.training.trainer_client import TrainerProcess
-from psyche_p2p.train.ipc.messages import (
+from psyche_p2p.training.ipc.messages import (
     Applied,
     Load,
     Loaded,
@@ -28,7 +28,7 @@ from psyche_p2p.train.ipc.messages import (
     Suspended,
     Trained,
 )
-from psyche_p2p.train.ipc.rounds import compute_norm_bound, list_shards
+from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards
 from tests.unit.node.test_trainer_client import BITS, result_of, setup_in
 
 

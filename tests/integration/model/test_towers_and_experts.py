@@ -30,7 +30,7 @@ from psyche_p2p.model.spec.memory import GPU, estimate_sample_bytes
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.train.ipc.formats import require_possible_size
+from psyche_p2p.training.ipc.formats import require_possible_size
 from tests.integration.model.test_pretrained import TOKENS, load, loss_of
 from tests.support.coordinator.world import make_config
 from tests.support.model.pretrained_models import (

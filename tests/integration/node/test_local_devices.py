@@ -16,7 +16,7 @@ from lab.trainer.commands import make_train
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.training import trainer_client as trainer_module
 from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLost
-from psyche_p2p.train.ipc.messages import Trained
+from psyche_p2p.training.ipc.messages import Trained
 from tests.support.processes import expect_all_ended, open_pidfd
 from tests.unit.node.test_local_devices import setup_with
 from tests.unit.node.test_trainer_client import BITS

@@ -26,7 +26,7 @@ from psyche_p2p.net.limits import CallLimits
 from psyche_p2p.net.sync.swarm import Swarm, SwarmLimits
 from psyche_p2p.node.training.parameter_source import ParameterSource
 from psyche_p2p.optim.replica import Replica
-from psyche_p2p.train.ipc.formats import ANY_EPOCH
+from psyche_p2p.training.ipc.formats import ANY_EPOCH
 from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.requests import ParameterOffer, RunDescription
 from tests.support.coordinator.world import make_config, make_genesis, make_join

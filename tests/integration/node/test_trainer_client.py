@@ -21,7 +21,7 @@ from psyche_p2p.node.training.trainer_client import (
     TrainerFailed,
     TrainerProcess,
 )
-from psyche_p2p.train.ipc.messages import (
+from psyche_p2p.training.ipc.messages import (
     Applied,
     Evaluate,
     Evaluated,

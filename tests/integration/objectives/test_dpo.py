@@ -13,7 +13,7 @@ from psyche_p2p.errors import DataError
 from psyche_p2p.ids import BatchInterval
 from psyche_p2p.objectives.dpo import ACCURACY, MARGIN
 from psyche_p2p.objectives.gradients import accumulate_gradients
-from psyche_p2p.train.state import TrainingState, open_training_state
+from psyche_p2p.training.state import TrainingState, open_training_state
 from tests.support.model.chat_model import as_chats, make_pairs, write_chat_model, write_rows
 from tests.support.train.teams import make_setup
 

@@ -23,9 +23,9 @@ from psyche_p2p.model.checkpoint.base_model import load_merged
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.tokenizer_files import make_byte_tokenizer_files
-from psyche_p2p.train.ipc.messages import Evaluate, Save
-from psyche_p2p.train.state import open_training_state, settle_offload
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.ipc.messages import Evaluate, Save
+from psyche_p2p.training.state import open_training_state, settle_offload
+from psyche_p2p.training.trainer import Trainer
 from tests.support.model.pretrained_models import LORA_FAMILIES, MULTIMODAL, make_pretrained_run
 from tests.support.train.teams import make_setup
 

@@ -25,9 +25,9 @@ from psyche_p2p.model.nn.transformer import empty_model
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
 from psyche_p2p.node.training.snapshots import find_parameters_fault
-from psyche_p2p.train.ipc.formats import ANY_EPOCH, expect_parameters, require_possible_size
-from psyche_p2p.train.ipc.messages import Setup
-from psyche_p2p.train.state import load_parameters, open_training_state, seal_parameters
+from psyche_p2p.training.ipc.formats import ANY_EPOCH, expect_parameters, require_possible_size
+from psyche_p2p.training.ipc.messages import Setup
+from psyche_p2p.training.state import load_parameters, open_training_state, seal_parameters
 from psyche_p2p.wire import BlobHeader, BlobKind, ChunkManifest, Section, decode, encode
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.support.model.configs import LLAMA_8B

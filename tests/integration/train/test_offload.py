@@ -10,8 +10,8 @@ from lab.trainer.audited_run import SMALLEST_BF16
 
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import initial_model
-from psyche_p2p.train.devices import offload
-from psyche_p2p.train.devices.offload import enable_offload
+from psyche_p2p.training.devices import offload
+from psyche_p2p.training.devices.offload import enable_offload
 from tests.support.model.configs import tiny_config
 from tests.support.model.gradients import accumulate_text
 from tests.support.train.messages import close_round

@@ -20,9 +20,9 @@ from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.node.training.snapshots import find_parameters_fault
 from psyche_p2p.runs.lora_defaults import add_lora
-from psyche_p2p.train.ipc.messages import Load, Save, Snapshot
-from psyche_p2p.train.state import open_training_state
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.ipc.messages import Load, Save, Snapshot
+from psyche_p2p.training.state import open_training_state
+from psyche_p2p.training.trainer import Trainer
 from tests.support.model.pretrained_models import FAMILIES, make_pretrained_run
 from tests.support.train.teams import make_setup, trainer_on
 

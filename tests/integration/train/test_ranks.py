@@ -12,9 +12,9 @@ from lab.trainer.audited_run import SMALLEST_BF16, make_config
 from lab.trainer.commands import make_train
 
 from psyche_p2p.errors import ModelError
-from psyche_p2p.train import state
-from psyche_p2p.train.ipc.messages import Evaluate
-from psyche_p2p.train.ranks import leader, rank
+from psyche_p2p.training import state
+from psyche_p2p.training.ipc.messages import Evaluate
+from psyche_p2p.training.ranks import leader, rank
 from tests.support.train.messages import ask_targets, commit_targets
 from tests.support.train.teams import audit_round, compare_rounds, trainer_on
 from tests.unit.train.test_distillation import (
@@ -28,7 +28,7 @@ from tests.unit.train.test_distillation import (
 
 ANOTHER_MODEL = """
 import sys
-from psyche_p2p.train.ranks import __main__, rank
+from psyche_p2p.training.ranks import __main__, rank
 build = rank.unfilled_model
 rank.unfilled_model = lambda config, tier: build(config.model_copy(update={"num_layers": 2}), tier)
 sys.exit(__main__.main())

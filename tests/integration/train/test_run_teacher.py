@@ -16,14 +16,14 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.errors import ModelError
 from psyche_p2p.ids import BatchInterval, RoundIndex
 from psyche_p2p.model.nn.transformer import Transformer
-from psyche_p2p.train.ipc.messages import (
+from psyche_p2p.training.ipc.messages import (
     Save,
     TargetsMade,
     Trained,
 )
-from psyche_p2p.train.targets_io import MissingTargets
-from psyche_p2p.train.teacher import RolloutModel
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.targets_io import MissingTargets
+from psyche_p2p.training.teacher import RolloutModel
+from psyche_p2p.training.trainer import Trainer
 from tests.support.model.pretrained_models import make_pretrained_run
 from tests.support.train.messages import ask_targets, commit_targets
 from tests.unit.train.test_distillation import (

@@ -19,7 +19,7 @@ from lab.wan.network import Wan, why_unavailable
 from psyche_p2p.config import load_run_config
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.training.trainer_client import TRAINER, TrainerClient, TrainerLost
-from psyche_p2p.train.ipc.messages import Trained
+from psyche_p2p.training.ipc.messages import Trained
 from tests.support.paths import ROOT
 from tests.support.train.teams import (
     SAME_UPDATE,
@@ -43,7 +43,7 @@ async def test_torchrun_ranks_on_another_machine_rejoin_after_a_kill(
         place = f"{wan.addresses[0]}:29400"
         setup = make_setup(tmp_path, NANO, 0, device="cpu,cpu", remote_ranks=2, rendezvous=place)
         torchrun = (sys.executable, "-m", "torch.distributed.run", "--nproc-per-node", "2")
-        ranks = (*torchrun, "--max-restarts", "3", "-m", "psyche_p2p.train.ranks", place)
+        ranks = (*torchrun, "--max-restarts", "3", "-m", "psyche_p2p.training.ranks", place)
         agent = await asyncio.to_thread(subprocess.Popen, wan.command(1, ranks))
         async with TrainerClient(
             partial(SystemHost().make_trainer, wan.command(0, TRAINER)), setup

@@ -29,7 +29,7 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.optim.aggregation import list_stripes
-from psyche_p2p.train.ipc.rounds import list_shards
+from psyche_p2p.training.ipc.rounds import list_shards
 from psyche_p2p.wire import BlobKind
 from tests.support.model.configs import tiny_config
 

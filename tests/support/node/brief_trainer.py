@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.train.ipc.messages import Evaluated, Failed, Warned
-from psyche_p2p.train.ipc.pipe import MessagePipe
+from psyche_p2p.training.ipc.messages import Evaluated, Failed, Warned
+from psyche_p2p.training.ipc.pipe import MessagePipe
 from tests.support.train.messages import make_ready
 
 

@@ -22,10 +22,10 @@ from psyche_p2p.data.samples import NoSamples, Samples
 from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex
 from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.optim.muon import muon_step_
-from psyche_p2p.train.gradients import GradientAccumulator
-from psyche_p2p.train.ipc.messages import Train
-from psyche_p2p.train.state import open_training_state
-from psyche_p2p.train.step import compute_update, load_start
+from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.ipc.messages import Train
+from psyche_p2p.training.state import open_training_state
+from psyche_p2p.training.step import compute_update, load_start
 from tests.support.optim.rounds import Way, take_steps
 from tests.support.train.teams import make_setup
 

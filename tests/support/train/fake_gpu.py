@@ -42,10 +42,10 @@ from psyche_p2p.ids import Helper, Tier
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_model, initial_state
 from psyche_p2p.model.spec.lora import BasePrecision, without_adapter
-from psyche_p2p.train import state
-from psyche_p2p.train.audits.replay import AuditExecutor
-from psyche_p2p.train.devices import memory
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training import state
+from psyche_p2p.training.audits.replay import AuditExecutor
+from psyche_p2p.training.devices import memory
+from psyche_p2p.training.trainer import Trainer
 from tests.support.model.gradients import accumulate_text
 from tests.support.paths import ROOT
 from tests.support.train.teams import make_setup

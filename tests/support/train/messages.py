@@ -15,7 +15,7 @@ from psyche_p2p.ids import (
     Signature,
 )
 from psyche_p2p.member.effects import MakeTargets
-from psyche_p2p.train.ipc.messages import Apply, Ready, Train, Trained
+from psyche_p2p.training.ipc.messages import Apply, Ready, Train, Trained
 from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
 from psyche_p2p.wire.records import ClosedRound
 

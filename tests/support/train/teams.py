@@ -21,8 +21,8 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.optim.optimizer import Vector
-from psyche_p2p.train.audits.replay import AuditExecutor
-from psyche_p2p.train.ipc.messages import (
+from psyche_p2p.training.audits.replay import AuditExecutor
+from psyche_p2p.training.ipc.messages import (
     Reexecuted,
     Setup,
     Snapshot,
@@ -30,10 +30,10 @@ from psyche_p2p.train.ipc.messages import (
     Trained,
     Work,
 )
-from psyche_p2p.train.ipc.rounds import read_update
-from psyche_p2p.train.ranks.leader import launch_ranks
-from psyche_p2p.train.state import open_training_state
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.ipc.rounds import read_update
+from psyche_p2p.training.ranks.leader import launch_ranks
+from psyche_p2p.training.state import open_training_state
+from psyche_p2p.training.trainer import Trainer
 from tests.support.train.messages import close_round
 
 PEER = Identity.from_seed(b"s" * 32).peer_id

@@ -1,4 +1,4 @@
-"""What scripts must have in common, and the one line that names a difference."""
+"""The settings that scripts must share, and the one line that names a difference."""
 
 from __future__ import annotations
 
@@ -86,3 +86,4 @@ def test_package_exports_its_api_lazily() -> None:
     program = "import sys, psyche_p2p; assert not {'torch', 'grpc'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", program], check=True)
     assert all(getattr(psyche_p2p, name).__doc__ for name in psyche_p2p.__all__)
+    assert all(callable(getattr(psyche_p2p, name)) for name in psyche_p2p.__all__), "no subpackage"

@@ -36,7 +36,7 @@ from psyche_p2p.ids import Tier
 from psyche_p2p.optim.aggregation import Contribution, WeightedMean
 from psyche_p2p.optim.optimizer import Step
 from psyche_p2p.optim.replica import Replica
-from psyche_p2p.train.ipc.rounds import list_shards
+from psyche_p2p.training.ipc.rounds import list_shards
 from psyche_p2p.wire import BlobHeader, CodecParameters, Section, TensorEntry, encode, encode_frame
 from tests.support.blobs.builders import (
     BITS,

@@ -12,7 +12,7 @@ from psyche_p2p.errors import ExitCode
 from psyche_p2p.ids import PeerId, RoundIndex, RunId
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.runs.audit import AuditReport, PeerAudit
-from psyche_p2p.train.ipc.messages import Reexecuted
+from psyche_p2p.training.ipc.messages import Reexecuted
 from tests.support.cli import shell
 
 

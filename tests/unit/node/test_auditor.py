@@ -23,7 +23,7 @@ from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import AuditEnded, Input
 from psyche_p2p.node.training.auditor import Auditor
 from psyche_p2p.node.training.trainer_client import TrainerFailed, TrainerLost
-from psyche_p2p.train.ipc.messages import Failed, Reexecute, Reexecuted, Suspended
+from psyche_p2p.training.ipc.messages import Failed, Reexecute, Reexecuted, Suspended
 from psyche_p2p.wire import AttestedBlob, Phase, Verdict
 from psyche_p2p.wire.records import ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer

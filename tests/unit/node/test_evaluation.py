@@ -15,7 +15,7 @@ from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import HeldoutMeasured
 from psyche_p2p.node.training.checkpoints import Checkpoints
 from psyche_p2p.node.training.evaluation import Evaluator, divide_heldout
-from psyche_p2p.train.ipc import messages
+from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire.codec import decode
 from psyche_p2p.wire.generated import round_pb2
 from psyche_p2p.wire.messages import HeldoutLoss

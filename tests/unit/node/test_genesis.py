@@ -24,7 +24,7 @@ from psyche_p2p.node.sync.genesis import (
     require_matching_genesis,
 )
 from psyche_p2p.node.training.local_model import require_checkpoint
-from psyche_p2p.train.ipc.messages import Ready
+from psyche_p2p.training.ipc.messages import Ready
 from tests.support.coordinator.recorded import Recorded
 from tests.support.coordinator.world import identity, make_config, make_join, param_roots
 from tests.support.net.builders import joiner_client, make_person, serve_joiners, serve_members

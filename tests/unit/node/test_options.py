@@ -15,23 +15,23 @@ from psyche_p2p.errors import ConfigError
 from psyche_p2p.model.checkpoint.reader import LoadStrategy
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.node.options import Listen, PeerOptions, parse_listen, parse_name
-from psyche_p2p.train.state import open_training_state
+from psyche_p2p.training.state import open_training_state
 from tests.support.coordinator.world import make_config
 from tests.support.paths import ROOT
 from tests.support.train.teams import make_setup
 
 WITH_NEW_OPTIONS = """
 import sys
-import psyche_p2p.node, psyche_p2p.train
+import psyche_p2p.node, psyche_p2p.training
 psyche_p2p.node.__path__.insert(0, sys.argv[1] + "/node")
-psyche_p2p.train.__path__.insert(0, sys.argv[1] + "/train")
+psyche_p2p.training.__path__.insert(0, sys.argv[1] + "/train")
 
 from psyche_p2p.cli.start import read_peer_options, start
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.training.local_model import make_setup
-from psyche_p2p.train.ipc.pipe import decode_message, encode_message
+from psyche_p2p.training.ipc.pipe import decode_message, encode_message
 
 context = start.make_context("start", ["--home", *sys.argv[1:]])
 options = read_peer_options(context.params)

@@ -40,7 +40,7 @@ from psyche_p2p.node.training.evaluation import Evaluator
 from psyche_p2p.node.training.scheduler import ParameterWork, TrainerScheduler
 from psyche_p2p.node.training.speed import SpeedRecord
 from psyche_p2p.node.training.trainer_client import TrainerFailed, TrainerLost
-from psyche_p2p.train.ipc import messages
+from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire import Commitment, SignedCommitment, Verdict
 from psyche_p2p.wire.records import ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer

@@ -36,7 +36,7 @@ from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.shards import ShardWork, ShardWorker
 from psyche_p2p.optim.aggregation import WeightedMean
-from psyche_p2p.train.ipc.rounds import list_shards, open_contributions, open_means, read_update
+from psyche_p2p.training.ipc.rounds import list_shards, open_contributions, open_means, read_update
 from psyche_p2p.wire.messages import AttestedBlob, ShardSum
 from psyche_p2p.wire.records import ClosedRound, Group, OpenRound, Slot
 from tests.support.blobs.builders import BITS, make_stripes, seal_stripes

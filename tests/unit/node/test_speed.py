@@ -12,7 +12,7 @@ import pytest
 from psyche_p2p.member.inputs import Speed
 from psyche_p2p.node.training.speed import SpeedRecord
 from psyche_p2p.node.training.trainer_client import TrainerLost
-from psyche_p2p.train.ipc.messages import Measure, Measured, Ready, Setup
+from psyche_p2p.training.ipc.messages import Measure, Measured, Ready, Setup
 from tests.support.train.messages import make_ready
 
 SETUP = Setup("", "", 0, "", 0)

@@ -20,7 +20,7 @@ from psyche_p2p.node.training.trainer_client import (
     TrainerLost,
     TrainerProcess,
 )
-from psyche_p2p.train.ipc.messages import (
+from psyche_p2p.training.ipc.messages import (
     Evaluate,
     Evaluated,
     Event,

@@ -20,7 +20,7 @@ from psyche_p2p.observe.metrics import render_metrics
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.observe.telemetry import export_telemetry
 from psyche_p2p.observe.tracking import Tracking, find_tracker
-from psyche_p2p.train.ipc.pipe import decode_message, encode_message
+from psyche_p2p.training.ipc.pipe import decode_message, encode_message
 from tests.support.observe.otlp_sink import read_points, receiving
 from tests.support.observe.run_events import ME, resume
 from tests.unit.node import test_scheduler

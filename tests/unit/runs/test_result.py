@@ -143,7 +143,7 @@ def test_adapter_stays_if_the_merge_does_not_fit_in_memory(
     capsys: pytest.CaptureFixture[str],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.train.devices.memory.available_bytes", lambda _: free)
+    monkeypatch.setattr("psyche_p2p.training.devices.memory.available_bytes", lambda _: free)
     conclude(replace(adapted, max_memory_bytes=limit), tmp_path / "events", tmp_path / "out")
     assert "the result is incomplete" in caplog.text
     assert f"{tmp_path}/out/adapter" in capsys.readouterr().out

@@ -27,13 +27,13 @@ from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.optim.aggregation import list_stripes
-from psyche_p2p.train import gradients
-from psyche_p2p.train.audits import replay
-from psyche_p2p.train.audits.distance import measure_distance
-from psyche_p2p.train.audits.precision import TEST_ROUNDS
-from psyche_p2p.train.audits.replay import MIN_LIMIT, AuditExecutor
-from psyche_p2p.train.devices import memory
-from psyche_p2p.train.ipc.messages import (
+from psyche_p2p.training import gradients
+from psyche_p2p.training.audits import replay
+from psyche_p2p.training.audits.distance import measure_distance
+from psyche_p2p.training.audits.precision import TEST_ROUNDS
+from psyche_p2p.training.audits.replay import MIN_LIMIT, AuditExecutor
+from psyche_p2p.training.devices import memory
+from psyche_p2p.training.ipc.messages import (
     Apply,
     Evaluate,
     Load,
@@ -43,10 +43,10 @@ from psyche_p2p.train.ipc.messages import (
     Suspended,
     Warned,
 )
-from psyche_p2p.train.ipc.rounds import make_commitment, read_update
-from psyche_p2p.train.state import open_beside
-from psyche_p2p.train.step import quantize_update
-from psyche_p2p.train.targets_io import seal_targets
+from psyche_p2p.training.ipc.rounds import make_commitment, read_update
+from psyche_p2p.training.state import open_beside
+from psyche_p2p.training.step import quantize_update
+from psyche_p2p.training.targets_io import seal_targets
 
 pytestmark = pytest.mark.slow
 each_optimizer = pytest.mark.parametrize("name", ["adamw", "muloco"])

@@ -19,8 +19,8 @@ from psyche_p2p.model.checkpoint.peft import ADAPTER_CONFIG
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
-from psyche_p2p.train.base_files import download_base, fetch_base
-from psyche_p2p.train.lora_base import open_frozen_base
+from psyche_p2p.training.base_files import download_base, fetch_base
+from psyche_p2p.training.lora_base import open_frozen_base
 from tests.support.data.web_server import Request, WebServer
 from tests.support.model.configs import tiny_config
 from tests.support.model.pretrained_models import make_pretrained_run

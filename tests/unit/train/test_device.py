@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from psyche_p2p.errors import ResourceError
-from psyche_p2p.train.devices.select import (
+from psyche_p2p.training.devices.select import (
     available_cores,
     choose_device,
     choose_devices,

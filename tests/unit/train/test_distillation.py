@@ -29,17 +29,17 @@ from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundInd
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
 from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.gradients import accumulate_gradients
-from psyche_p2p.train import gradients
-from psyche_p2p.train.ipc.messages import (
+from psyche_p2p.training import gradients
+from psyche_p2p.training.ipc.messages import (
     Evaluate,
     Save,
     TargetsMade,
     Train,
     Trained,
 )
-from psyche_p2p.train.state import open_training_state
-from psyche_p2p.train.targets_io import InvalidTargets, MissingTargets
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.state import open_training_state
+from psyche_p2p.training.targets_io import InvalidTargets, MissingTargets
+from psyche_p2p.training.trainer import Trainer
 from tests.support.paths import ROOT
 from tests.support.train.messages import ask_targets, close_round, commit_targets
 from tests.support.train.teams import SAME_UPDATE, make_setup, measure_difference

@@ -18,7 +18,7 @@ from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.hf_decoder import build_hf_model
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.tokenizer_files import describe_tokenizer_files, read_tokenizer_files
-from psyche_p2p.train.state import (
+from psyche_p2p.training.state import (
     load_parameters,
     open_replica_state,
     open_training_state,
@@ -150,7 +150,7 @@ def test_lora_base_is_validated_although_its_hashes_match(tmp_path: Path) -> Non
 def test_run_that_exceeds_host_memory_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sections: dict[str, Any], only_applies: bool
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.train.devices.memory._free_on_machine", lambda: 530 << 20)
+    monkeypatch.setattr("psyche_p2p.training.devices.memory._free_on_machine", lambda: 530 << 20)
     setup = make_setup(tmp_path, make_config(**sections), 0, only_applies=only_applies)
     with pytest.raises(ResourceError, match="of host memory for its tensors and batches"):
         (open_replica_state if only_applies else open_training_state)(setup)

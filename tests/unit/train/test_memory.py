@@ -25,16 +25,16 @@ from psyche_p2p.model.spec.memory import (
     estimate_sample_bytes,
 )
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.train.devices import memory
-from psyche_p2p.train.devices.memory import (
+from psyche_p2p.training.devices import memory
+from psyche_p2p.training.devices.memory import (
     choose_base_form,
     choose_offload,
     largest_micro_batch,
     require_memory,
     return_freed_memory,
 )
-from psyche_p2p.train.state import open_training_state, settle_offload
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.state import open_training_state, settle_offload
+from psyche_p2p.training.trainer import Trainer
 from tests.support.model.configs import LLAMA_8B
 from tests.support.model.pretrained_models import (
     FAMILIES,

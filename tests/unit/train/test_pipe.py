@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p.ids import MAX_TIER, BatchInterval, Helper
-from psyche_p2p.train.ipc import messages
-from psyche_p2p.train.ipc.pipe import MessagePipe, PipeError, decode_message, encode_message
+from psyche_p2p.training.ipc import messages
+from psyche_p2p.training.ipc.pipe import MessagePipe, PipeError, decode_message, encode_message
 
 TYPES = get_args(messages.Command) + get_args(messages.Event)
 FLOATS = st.floats(allow_nan=False, allow_infinity=False)

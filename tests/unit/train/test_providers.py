@@ -18,10 +18,10 @@ from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder
 from psyche_p2p.data.prepare.shards import Plan, prepare
 from psyche_p2p.errors import DataError
-from psyche_p2p.train.ipc.messages import Evaluate
-from psyche_p2p.train.replicator import Replicator
-from psyche_p2p.train.state import open_replica_state, open_training_state
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.ipc.messages import Evaluate
+from psyche_p2p.training.replicator import Replicator
+from psyche_p2p.training.state import open_replica_state, open_training_state
+from psyche_p2p.training.trainer import Trainer
 from tests.support.data.web_server import WebServer
 from tests.support.paths import ROOT
 from tests.support.train.teams import make_setup

@@ -19,10 +19,10 @@ from psyche_p2p.errors import ResourceError
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.objectives.gradients import share_of
-from psyche_p2p.train.ipc.pipe import decode_message
-from psyche_p2p.train.ranks.group import read_value, write_value
-from psyche_p2p.train.ranks.leader import Launch, launch_ranks
-from psyche_p2p.train.ranks.rank import assign_owners
+from psyche_p2p.training.ipc.pipe import decode_message
+from psyche_p2p.training.ranks.group import read_value, write_value
+from psyche_p2p.training.ranks.leader import Launch, launch_ranks
+from psyche_p2p.training.ranks.rank import assign_owners
 from tests.support.paths import ROOT
 from tests.support.train.teams import make_setup
 

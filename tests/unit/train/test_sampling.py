@@ -14,11 +14,11 @@ from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import DataError, ModelError
 from psyche_p2p.model.nn.precision import Precision
-from psyche_p2p.train import sampling
-from psyche_p2p.train.ipc.messages import Generate, Progress
-from psyche_p2p.train.sampling import BUILTIN_PROMPT, choose_prompt, generate_sample
-from psyche_p2p.train.state import open_training_state
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training import sampling
+from psyche_p2p.training.ipc.messages import Generate, Progress
+from psyche_p2p.training.sampling import BUILTIN_PROMPT, choose_prompt, generate_sample
+from psyche_p2p.training.state import open_training_state
+from psyche_p2p.training.trainer import Trainer
 from tests.support.data.tokenizers_here import write_tokenizer
 from tests.support.model.pretrained_models import make_pretrained_run
 from tests.support.train.teams import make_setup

@@ -12,8 +12,8 @@ from lab.trainer.commands import make_train
 from psyche_p2p.annotators.targets import make_targets
 from psyche_p2p.objectives.distillation import DistillationPlan, LossWeights, with_targets
 from psyche_p2p.objectives.objective import Batch
-from psyche_p2p.train import gradients
-from psyche_p2p.train import trainer as trainer_module
+from psyche_p2p.training import gradients
+from psyche_p2p.training import trainer as trainer_module
 from tests.unit.train.test_distillation import BITS, config_with, trainer_in
 
 TOKENS_BT = torch.tensor([[~5, 1, 2, 3, 4, 6, 9, 7], [~5, ~8, 1, 9, 2, ~0, ~0, ~0]])

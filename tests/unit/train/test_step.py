@@ -19,11 +19,11 @@ from psyche_p2p.ids import BatchInterval, Helper, RoundIndex, Tier
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import find_neurons
 from psyche_p2p.optim.aggregation import ROUNDING, list_stripes
-from psyche_p2p.train.ipc.messages import Load, Previous, Snapshot, Train
-from psyche_p2p.train.ipc.rounds import check_update, open_means
-from psyche_p2p.train.state import open_training_state
-from psyche_p2p.train.step import quantize_update
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.ipc.messages import Load, Previous, Snapshot, Train
+from psyche_p2p.training.ipc.rounds import check_update, open_means
+from psyche_p2p.training.state import open_training_state
+from psyche_p2p.training.step import quantize_update
+from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire.records import OpenRound
 from tests.support.blobs.builders import MODEL
 from tests.support.model.gradients import accumulate_text

@@ -25,10 +25,10 @@ from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec import param_root
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.objectives.gradients import accumulate_gradients
-from psyche_p2p.train import gradients
-from psyche_p2p.train.ipc.messages import Load, Measured, Snapshot, Trained, Warned
-from psyche_p2p.train.state import open_training_state
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training import gradients
+from psyche_p2p.training.ipc.messages import Load, Measured, Snapshot, Trained, Warned
+from psyche_p2p.training.state import open_training_state
+from psyche_p2p.training.trainer import Trainer
 from tests.support.blobs.builders import make_stripes
 from tests.support.paths import ROOT
 from tests.support.train.teams import make_setup
@@ -252,6 +252,6 @@ def test_speed_separates_gradients_from_optimizer_steps(
     monkeypatch.setattr("psyche_p2p.optim.working.muon_step_", step)
     for module in ("speed", "trainer", "gradients"):
         clock = Mock(perf_counter=lambda: now_s[0], monotonic=lambda: now_s[0])
-        monkeypatch.setattr(f"psyche_p2p.train.{module}.time", clock)
+        monkeypatch.setattr(f"psyche_p2p.training.{module}.time", clock)
     assert trainer.measure() == Measured(256.0, 3.0)
     assert trainer.train(replace(COMMAND, local_steps=2)).speed == Measured(256.0, 3.0)

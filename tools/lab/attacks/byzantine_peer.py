@@ -55,7 +55,7 @@ from psyche_p2p.member.inputs import (
 from psyche_p2p.node.driver import Driver
 from psyche_p2p.node.peer import Peer
 from psyche_p2p.optim.aggregation import ROUNDING
-from psyche_p2p.train.ipc.rounds import compute_norm_bound, list_shards, read_update
+from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards, read_update
 from psyche_p2p.wire import Commitment, Join
 from psyche_p2p.wire.messages import ShardSum, WarmupDone
 from psyche_p2p.wire.records import OpenRound

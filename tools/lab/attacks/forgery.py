@@ -24,7 +24,7 @@ from psyche_p2p.blobs.shards import (
 from psyche_p2p.codec import Quantized, quantize
 from psyche_p2p.codec.grid import BLOCK, STEPS
 from psyche_p2p.config import RunConfig
-from psyche_p2p.train.ipc.rounds import list_shards
+from psyche_p2p.training.ipc.rounds import list_shards
 from psyche_p2p.wire import BlobHeader
 
 Forgery = Callable[[Quantized], bytes]

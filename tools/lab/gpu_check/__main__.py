@@ -24,7 +24,7 @@ from lab.gpu_check.stages import check_stages
 from lab.localnet.options import conclude, config_option, json_option, stop_on_signals
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.errors import ExitCode, ResourceError
-from psyche_p2p.train.devices.select import choose_device
+from psyche_p2p.training.devices.select import choose_device
 
 _CHECKS: dict[str, tuple[Check, float]] = {
     "bits": (check_bits, 100.0),

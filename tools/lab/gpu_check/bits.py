@@ -21,11 +21,11 @@ from lab.gpu_check.runs import (
 from lab.trainer.audited_run import replay_in_turns
 from lab.trainer.commands import make_apply, make_train, make_work
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.train.audits.replay import AuditExecutor
-from psyche_p2p.train.devices.select import describe_devices
-from psyche_p2p.train.ipc.messages import Reexecuted, Snapshot, Work
-from psyche_p2p.train.state import open_training_state
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.audits.replay import AuditExecutor
+from psyche_p2p.training.devices.select import describe_devices
+from psyche_p2p.training.ipc.messages import Reexecuted, Snapshot, Work
+from psyche_p2p.training.state import open_training_state
+from psyche_p2p.training.trainer import Trainer
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,10 +22,10 @@ from lab.gpu_check.runs import (
 from lab.trainer.commands import make_apply, make_train
 from psyche_p2p.child import module_command
 from psyche_p2p.errors import ExitCode, ResourceError, local_error
-from psyche_p2p.train.ipc.messages import Failed, Progress, Setup, Warned
-from psyche_p2p.train.ipc.pipe import MessagePipe
+from psyche_p2p.training.ipc.messages import Failed, Progress, Setup, Warned
+from psyche_p2p.training.ipc.pipe import MessagePipe
 
-TRAINER = module_command("psyche_p2p.train")
+TRAINER = module_command("psyche_p2p.training")
 _SAMPLES = 4
 
 

@@ -14,7 +14,7 @@ from rich.console import Console
 
 from lab.gpu_check.runs import Emit, Finding, Setting
 from psyche_p2p.errors import PsycheError
-from psyche_p2p.train.ipc.pipe import die_with_parent
+from psyche_p2p.training.ipc.pipe import die_with_parent
 
 Check: TypeAlias = Callable[[Setting, Emit], None]
 _LINE_EVERY_S = 10.0

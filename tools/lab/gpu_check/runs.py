@@ -27,9 +27,9 @@ from psyche_p2p.ids import BatchInterval, Tier
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.model.spec.memory import estimate_bytes
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.train.devices.memory import available_bytes
-from psyche_p2p.train.ipc.messages import Setup
-from psyche_p2p.train.state import TrainingState, open_training_state
+from psyche_p2p.training.devices.memory import available_bytes
+from psyche_p2p.training.ipc.messages import Setup
+from psyche_p2p.training.state import TrainingState, open_training_state
 
 OptimizerName: TypeAlias = Literal["adamw", "muloco"]
 CPU = torch.device("cpu")

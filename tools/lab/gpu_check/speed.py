@@ -22,10 +22,10 @@ from lab.trainer.commands import make_train
 from psyche_p2p.model.nn.precision import best_precision
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.objectives.cross_entropy import as_text
-from psyche_p2p.train.gradients import is_out_of_memory
-from psyche_p2p.train.state import TrainingState
-from psyche_p2p.train.step import compute_update
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.gradients import is_out_of_memory
+from psyche_p2p.training.state import TrainingState
+from psyche_p2p.training.step import compute_update
+from psyche_p2p.training.trainer import Trainer
 
 _STEPS = 3
 _GIGABYTE = 1e9

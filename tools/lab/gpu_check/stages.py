@@ -22,15 +22,15 @@ from psyche_p2p.blobs import read_layout
 from psyche_p2p.blobs.update import check_update_values
 from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.optim.aggregation import ROUNDING, list_stripes
-from psyche_p2p.train.ipc.messages import Snapshot
-from psyche_p2p.train.ipc.rounds import list_shards
-from psyche_p2p.train.step import (
+from psyche_p2p.training.ipc.messages import Snapshot
+from psyche_p2p.training.ipc.rounds import list_shards
+from psyche_p2p.training.step import (
     apply_round,
     compute_update,
     load_start,
     quantize_update,
 )
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.trainer import Trainer
 
 _UPDATES = 8
 _LOCAL = "gradient or local step"

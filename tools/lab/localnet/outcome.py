@@ -278,7 +278,7 @@ def describe_learning(peers: Sequence[Peer], model: ModelConfig) -> list[str]:
 def describe_sample(checkpoint: Path, prompt: str) -> list[str]:
     """Let a byte-level model continue a prompt, here and not in a peer."""
     from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
-    from psyche_p2p.train.sampling import continue_bytes  # torch takes seconds to import
+    from psyche_p2p.training.sampling import continue_bytes  # torch takes seconds to import
 
     text = prompt + continue_bytes(load_model(plan_load(open_checkpoint(checkpoint))), prompt)
     lines = (f"  | {part}" for part in islice(_wrap(text), _SAMPLE_LINES))

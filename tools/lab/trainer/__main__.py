@@ -49,7 +49,7 @@ def main() -> None:
         serve(options.sample_s, options.step_s)
         return
     gc.disable()  # while torch is imported, as in the shipped trainer
-    from psyche_p2p.train.__main__ import run_trainer
+    from psyche_p2p.training.__main__ import run_trainer
 
     install(options)
     run_trainer()

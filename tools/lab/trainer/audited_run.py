@@ -24,9 +24,9 @@ from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.optim.aggregation import WeightedMean
 from psyche_p2p.optim.optimizer import Tensors
-from psyche_p2p.train.audits.replay import AuditExecutor
-from psyche_p2p.train.gradients import GradientAccumulator
-from psyche_p2p.train.ipc.messages import (
+from psyche_p2p.training.audits.replay import AuditExecutor
+from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.ipc.messages import (
     Apply,
     Previous,
     Reexecute,
@@ -37,10 +37,10 @@ from psyche_p2p.train.ipc.messages import (
     Train,
     Work,
 )
-from psyche_p2p.train.ipc.rounds import list_shards, open_contributions
-from psyche_p2p.train.options import Offload
-from psyche_p2p.train.state import TrainingState, open_training_state
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.ipc.rounds import list_shards, open_contributions
+from psyche_p2p.training.options import Offload
+from psyche_p2p.training.state import TrainingState, open_training_state
+from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
 from psyche_p2p.wire.messages import ShardSum
 from psyche_p2p.wire.records import ClosedRound, Group

@@ -5,7 +5,7 @@ from __future__ import annotations
 from lab.trainer.patch import wrap
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.optim import muon
-from psyche_p2p.train import state
+from psyche_p2p.training import state
 
 
 def install(precision: str) -> None:

@@ -14,8 +14,8 @@ from lab.trainer.patch import Wrapper, wrap
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.samples import Samples, SampleSource
 from psyche_p2p.ids import BatchInterval
-from psyche_p2p.train import __main__ as train
-from psyche_p2p.train.state import TrainingState
+from psyche_p2p.training import __main__ as train
+from psyche_p2p.training.state import TrainingState
 
 _ELSEWHERE = 1 << 20
 _WRONG_SHARE = 0.1

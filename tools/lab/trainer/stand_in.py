@@ -42,9 +42,9 @@ from psyche_p2p.model.spec.schema import (
     schema_hash,
 )
 from psyche_p2p.optim.aggregation import list_stripes
-from psyche_p2p.train.ipc import messages
-from psyche_p2p.train.ipc.pipe import MessagePipe
-from psyche_p2p.train.ipc.rounds import compute_norm_bound, list_shards, make_commitment
+from psyche_p2p.training.ipc import messages
+from psyche_p2p.training.ipc.pipe import MessagePipe
+from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards, make_commitment
 from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.requests import ParameterOffer
 

@@ -15,18 +15,18 @@ from psyche_p2p.errors import PsycheError, Unavailable
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.node.training.trainer_client import TrainerFailed
 from psyche_p2p.optim.replica import Replica
-from psyche_p2p.train.audits.replay import AuditExecutor
-from psyche_p2p.train.dispatcher import MASTER_WEIGHT_COMMANDS, execute_command
-from psyche_p2p.train.ipc import messages
-from psyche_p2p.train.ipc.pipe import decode_message, encode_message
-from psyche_p2p.train.replicator import Replicator
-from psyche_p2p.train.state import (
+from psyche_p2p.training.audits.replay import AuditExecutor
+from psyche_p2p.training.dispatcher import MASTER_WEIGHT_COMMANDS, execute_command
+from psyche_p2p.training.ipc import messages
+from psyche_p2p.training.ipc.pipe import decode_message, encode_message
+from psyche_p2p.training.replicator import Replicator
+from psyche_p2p.training.state import (
     ReplicaState,
     open_replica_state,
     open_training_state,
     settle_offload,
 )
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.trainer import Trainer
 
 _FORWARD_SHARE = 1 / 3  # of the time of a forward and a backward pass
 

@@ -49,17 +49,17 @@ from psyche_p2p.node.reporting import write_model_card
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.training.local_model import load_model
 from psyche_p2p.observe.run_history import RunHistory
-from psyche_p2p.train.base_files import fetch_base
-from psyche_p2p.train.ipc.messages import Load, Save, Setup
-from psyche_p2p.train.replicator import Replicator
-from psyche_p2p.train.state import (
+from psyche_p2p.training.base_files import fetch_base
+from psyche_p2p.training.ipc.messages import Load, Save, Setup
+from psyche_p2p.training.replicator import Replicator
+from psyche_p2p.training.state import (
     ReplicaState,
     open_replica_state,
     open_training_state,
     seal_parameters,
     settle_offload,
 )
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.trainer import Trainer
 from tests.support.coordinator.world import identity
 from tests.support.node.builders import options_of
 from tests.support.node.hostile import founder
@@ -96,12 +96,12 @@ class Machine:
             "socket.getaddrinfo": self.internet.getaddrinfo,
             "socket.create_connection": self.internet.create_connection,
             "shutil.disk_usage": lambda _: SimpleNamespace(free=FREE_BYTES),
-            "psyche_p2p.train.devices.memory._free_on_machine": lambda: (380 << 20) + FREE_BYTES,
+            "psyche_p2p.training.devices.memory._free_on_machine": lambda: (380 << 20) + FREE_BYTES,
             "psyche_p2p.model.spec.memory._TRANSFORMERS_BYTES": 0,  # imported already
             "psyche_p2p.data.http._trusted": cache(lambda: PlainTls(ssl.PROTOCOL_TLS_CLIENT)),
             "psyche_p2p.data.http._PAUSES_S": (0.0,),
             "psyche_p2p.data.load._ALL_BYTES": 0,  # no download that outlasts its case
-            "psyche_p2p.train.lora_base.fetch_base": partial(fetch_base, pause=_give_up),
+            "psyche_p2p.training.lora_base.fetch_base": partial(fetch_base, pause=_give_up),
             "psyche_p2p.node.training.local_model.DataMirror": lambda *_: nullcontext(mirror),
             "os.fsync": lambda _: None,
         }.items():

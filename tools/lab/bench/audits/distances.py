@@ -42,11 +42,11 @@ from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
-from psyche_p2p.train.audits.distance import measure_distance
-from psyche_p2p.train.gradients import GradientAccumulator
-from psyche_p2p.train.ipc.messages import Reexecuted, Save, Warned
-from psyche_p2p.train.state import TrainingState, open_training_state
-from psyche_p2p.train.step import compute_update, load_start, quantize_update
+from psyche_p2p.training.audits.distance import measure_distance
+from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.ipc.messages import Reexecuted, Save, Warned
+from psyche_p2p.training.state import TrainingState, open_training_state
+from psyche_p2p.training.step import compute_update, load_start, quantize_update
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MAX_HONEST, MIN_REPLACED = 0.08, 0.3

@@ -34,11 +34,11 @@ from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.node.options import BASE_FOLDER, CHECKPOINT_FOLDER, RUN_FILE, TOKENS_FOLDER
-from psyche_p2p.train.devices.memory import share_one_heap
-from psyche_p2p.train.gradients import GradientAccumulator
-from psyche_p2p.train.ipc.messages import Setup
-from psyche_p2p.train.state import TrainingState, open_training_state
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.devices.memory import share_one_heap
+from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.ipc.messages import Setup
+from psyche_p2p.training.state import TrainingState, open_training_state
+from psyche_p2p.training.trainer import Trainer
 
 _MIN_LORA_RATIO, _MIN_FULL_RATIO = 1.0, 0.9
 Turn = Callable[[int, BatchInterval], tuple[float, float]]

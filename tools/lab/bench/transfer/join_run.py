@@ -16,10 +16,10 @@ from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config, run_i
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import encode_state, genesis_state
 from psyche_p2p.ids import BlobHash, Tier
-from psyche_p2p.train.ipc.messages import Ready, Setup, Snapshot
-from psyche_p2p.train.ipc.pipe import encode_message
-from psyche_p2p.train.state import open_training_state
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.ipc.messages import Ready, Setup, Snapshot
+from psyche_p2p.training.ipc.pipe import encode_message
+from psyche_p2p.training.state import open_training_state
+from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import Capabilities, Join, Role
 from psyche_p2p.wire.commands import Admit, Genesis
 

@@ -22,7 +22,7 @@ from psyche_p2p.config.load import parse_changes, with_changes
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
-from psyche_p2p.train.ipc.formats import ANY_EPOCH
+from psyche_p2p.training.ipc.formats import ANY_EPOCH
 from psyche_p2p.wire import BlobKind
 
 _SHAPE = (

@@ -23,10 +23,10 @@ from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import ROUNDING
 from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors
 from psyche_p2p.optim.working import compute_clip_scale
-from psyche_p2p.train.gradients import GradientAccumulator
-from psyche_p2p.train.ipc.messages import Train
-from psyche_p2p.train.ipc.rounds import find_step, open_means, read_update
-from psyche_p2p.train.state import ReplicaState, TrainingState
+from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.ipc.messages import Train
+from psyche_p2p.training.ipc.rounds import find_step, open_means, read_update
+from psyche_p2p.training.state import ReplicaState, TrainingState
 from psyche_p2p.wire.records import ClosedRound
 
 _SHRINK = 1.05

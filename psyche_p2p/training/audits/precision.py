@@ -6,10 +6,10 @@ from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
-from psyche_p2p.train.audits.distance import measure_distance
-from psyche_p2p.train.gradients import GradientAccumulator
-from psyche_p2p.train.state import TrainingState
-from psyche_p2p.train.step import quantize_update
+from psyche_p2p.training.audits.distance import measure_distance
+from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.state import TrainingState
+from psyche_p2p.training.step import quantize_update
 
 MAX_ROUNDING = 0.1
 """Beyond this a trainer changes to fp32. One sample in bf16 is usually at 0.03 to 0.05."""

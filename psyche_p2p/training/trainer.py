@@ -29,12 +29,12 @@ from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import split_samples
-from psyche_p2p.train.audits.precision import MAX_ROUNDING, TEST_ROUNDS, measure_rounding
-from psyche_p2p.train.devices.memory import available_bytes, estimate_offloaded_bytes
-from psyche_p2p.train.devices.select import describe_devices
-from psyche_p2p.train.forgetting import measure_general_loss
-from psyche_p2p.train.gradients import Emit, GradientAccumulator
-from psyche_p2p.train.ipc.messages import (
+from psyche_p2p.training.audits.precision import MAX_ROUNDING, TEST_ROUNDS, measure_rounding
+from psyche_p2p.training.devices.memory import available_bytes, estimate_offloaded_bytes
+from psyche_p2p.training.devices.select import describe_devices
+from psyche_p2p.training.forgetting import measure_general_loss
+from psyche_p2p.training.gradients import Emit, GradientAccumulator
+from psyche_p2p.training.ipc.messages import (
     Evaluate,
     Evaluated,
     Generate,
@@ -47,18 +47,18 @@ from psyche_p2p.train.ipc.messages import (
     Trained,
     Warned,
 )
-from psyche_p2p.train.ipc.rounds import make_commitment
-from psyche_p2p.train.ranks.sharded import ShardedAccumulator, ShardedModel
-from psyche_p2p.train.replicator import Replicator
-from psyche_p2p.train.sampling import generate_sample
-from psyche_p2p.train.speed import measure_speed
-from psyche_p2p.train.state import TrainingState
-from psyche_p2p.train.step import (
+from psyche_p2p.training.ipc.rounds import make_commitment
+from psyche_p2p.training.ranks.sharded import ShardedAccumulator, ShardedModel
+from psyche_p2p.training.replicator import Replicator
+from psyche_p2p.training.sampling import generate_sample
+from psyche_p2p.training.speed import measure_speed
+from psyche_p2p.training.state import TrainingState
+from psyche_p2p.training.step import (
     compute_update,
     load_start,
     quantize_update,
 )
-from psyche_p2p.train.targets_io import (
+from psyche_p2p.training.targets_io import (
     annotate,
     seal_targets,
 )

@@ -29,14 +29,14 @@ from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.objectives.gradients import accumulate_gradients, share_of
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.working import WorkingCopy
-from psyche_p2p.train.devices.memory import (
+from psyche_p2p.training.devices.memory import (
     choose_recomputation,
     largest_micro_batch,
     require_memory,
 )
-from psyche_p2p.train.gradients import compile_blocks
-from psyche_p2p.train.ipc.messages import RankReady, RankSetup
-from psyche_p2p.train.ranks.group import RankGroup
+from psyche_p2p.training.gradients import compile_blocks
+from psyche_p2p.training.ipc.messages import RankReady, RankSetup
+from psyche_p2p.training.ranks.group import RankGroup
 from psyche_p2p.version import PROTOCOL_VERSION
 
 

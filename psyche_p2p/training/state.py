@@ -79,23 +79,23 @@ from psyche_p2p.model.spec.tokenizer_settings import require_sanitized
 from psyche_p2p.objectives.objective import Batch, Objective, make_objective
 from psyche_p2p.optim.replica import Replica
 from psyche_p2p.optim.working import HelperCopy, OffloadedCopy, WorkingCopy
-from psyche_p2p.train.devices.memory import (
+from psyche_p2p.training.devices.memory import (
     choose_offload,
     choose_recomputation,
     largest_micro_batch,
     limit_host_memory,
     require_host_memory,
 )
-from psyche_p2p.train.devices.offload import GradientSums, enable_offload
-from psyche_p2p.train.devices.select import choose_devices, count_on_cpu, set_threads
-from psyche_p2p.train.gradients import compile_blocks
-from psyche_p2p.train.ipc.formats import ANY_EPOCH, expect_parameters, require_possible_size
-from psyche_p2p.train.ipc.messages import Setup
-from psyche_p2p.train.lora_base import FrozenBase, load_adapted, open_frozen_base
-from psyche_p2p.train.options import TrainingOptions
-from psyche_p2p.train.ranks.leader import Launch
-from psyche_p2p.train.ranks.sharded import ShardedCopy, ShardedModel
-from psyche_p2p.train.teacher import RunTeacher, open_run_teacher
+from psyche_p2p.training.devices.offload import GradientSums, enable_offload
+from psyche_p2p.training.devices.select import choose_devices, count_on_cpu, set_threads
+from psyche_p2p.training.gradients import compile_blocks
+from psyche_p2p.training.ipc.formats import ANY_EPOCH, expect_parameters, require_possible_size
+from psyche_p2p.training.ipc.messages import Setup
+from psyche_p2p.training.lora_base import FrozenBase, load_adapted, open_frozen_base
+from psyche_p2p.training.options import TrainingOptions
+from psyche_p2p.training.ranks.leader import Launch
+from psyche_p2p.training.ranks.sharded import ShardedCopy, ShardedModel
+from psyche_p2p.training.teacher import RunTeacher, open_run_teacher
 from psyche_p2p.wire import BlobKind
 
 _COUNTED_TOKENS, _COUNTED_A_ROW = 1 << 18, 128

@@ -23,8 +23,8 @@ from psyche_p2p.model.spec.tokenizer_files import (
     is_byte_level,
     read_eos_tokens,
 )
-from psyche_p2p.train.ipc.messages import Generated
-from psyche_p2p.train.state import TrainingState
+from psyche_p2p.training.ipc.messages import Generated
+from psyche_p2p.training.state import TrainingState
 
 BUILTIN_PROMPT = 'def parse(text):\n    """Return the'
 _PROMPT_TOKENS, _MAX_PROMPT_TOKENS, _MIN_QUESTION_TOKENS = 16, 256, 4

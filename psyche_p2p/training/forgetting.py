@@ -10,7 +10,7 @@ from psyche_p2p.data.prepare.tokenizer_sandbox import encode_safely
 from psyche_p2p.errors import DataError
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE
 from psyche_p2p.objectives.evaluation import evaluate
-from psyche_p2p.train.state import TrainingState
+from psyche_p2p.training.state import TrainingState
 
 _GENERAL_TEXT = '''\
 The capital of France is Paris, which lies on the river Seine. Water freezes at zero degrees \

@@ -15,9 +15,9 @@ from psyche_p2p.objectives.gradients import add_terms
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.optim.working import WorkingCopy, compute_clip_scale
-from psyche_p2p.train.gradients import GradientAccumulator
-from psyche_p2p.train.ranks.leader import Team
-from psyche_p2p.train.ranks.rank import Rank
+from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.ranks.leader import Team
+from psyche_p2p.training.ranks.rank import Rank
 
 
 class ShardedModel(Transformer):
@@ -30,8 +30,11 @@ class ShardedModel(Transformer):
         self.model, self.lm_head = own.model, own.lm_head
 
     def hidden(
-        self, tokens_bt: Tensor, view: FfnView | None = None, may_be_packed: bool = True
-    ) -> Tensor:  # noqa: ARG002
+        self,
+        tokens_bt: Tensor,
+        view: FfnView | None = None,
+        may_be_packed: bool = True,  # noqa: ARG002 - each rank looks
+    ) -> Tensor:
         view = view or self.view_at(self.held_tier)
         return torch.cat(self.team.call(Rank.compute_hidden, tokens_bt, view))
 

@@ -19,8 +19,8 @@ import torch
 
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.member.effects import MakeTargets
-from psyche_p2p.train.audits.replay import AuditExecutor
-from psyche_p2p.train.ipc.messages import (
+from psyche_p2p.training.audits.replay import AuditExecutor
+from psyche_p2p.training.ipc.messages import (
     Apply,
     Evaluate,
     Failed,
@@ -31,7 +31,7 @@ from psyche_p2p.train.ipc.messages import (
     Snapshot,
     Train,
 )
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.trainer import Trainer
 
 MASTER_WEIGHT_COMMANDS = (Apply, Save, Snapshot)
 

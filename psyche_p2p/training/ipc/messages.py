@@ -28,7 +28,7 @@ from psyche_p2p.ids import (
 )
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.member.inputs import Roots
-from psyche_p2p.train.options import TrainingOptions
+from psyche_p2p.training.options import TrainingOptions
 from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
 from psyche_p2p.wire.records import ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer

@@ -1,4 +1,4 @@
-"""A rank of a peer's trainer: `torchrun ... -m psyche_p2p.train.ranks HOST:PORT`.
+"""A rank of a peer's trainer: `torchrun ... -m psyche_p2p.training.ranks HOST:PORT`.
 
 HOST:PORT is the peer's --rendezvous, from which the model and the data come. The rank exits with 0
 when the peer stops, and otherwise with an error, after which torchrun starts it again.
@@ -18,13 +18,13 @@ import torch.distributed as dist
 
 from psyche_p2p.errors import ExitCode, PsycheError, ResourceError
 from psyche_p2p.model.nn.precision import Precision
-from psyche_p2p.train.devices.memory import share_one_heap
-from psyche_p2p.train.devices.select import choose_device, set_threads
-from psyche_p2p.train.ipc.messages import Failed, RankSetup
-from psyche_p2p.train.ipc.pipe import decode_message, die_with_parent, encode_message
-from psyche_p2p.train.ranks.group import HEARTBEAT_S, SILENCE, init_group
-from psyche_p2p.train.ranks.leader import describe_failure
-from psyche_p2p.train.ranks.rank import Rank, prepare_rank
+from psyche_p2p.training.devices.memory import share_one_heap
+from psyche_p2p.training.devices.select import choose_device, set_threads
+from psyche_p2p.training.ipc.messages import Failed, RankSetup
+from psyche_p2p.training.ipc.pipe import decode_message, die_with_parent, encode_message
+from psyche_p2p.training.ranks.group import HEARTBEAT_S, SILENCE, init_group
+from psyche_p2p.training.ranks.leader import describe_failure
+from psyche_p2p.training.ranks.rank import Rank, prepare_rank
 
 _WAIT = timedelta(hours=1)
 _LAST_HEARTBEAT_S = 2.0

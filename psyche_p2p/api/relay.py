@@ -1,6 +1,6 @@
 """The stand-in for a trainer process where the trainer is the node's parent, a user's script.
 
-    python -m psyche_p2p.train.ipc.relay SOCKET IN OUT
+    python -m psyche_p2p.api.relay SOCKET IN OUT
 
 It hands its two pipes to the script that listens on SOCKET, and lives until that closes them.
 """

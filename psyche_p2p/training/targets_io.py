@@ -28,8 +28,8 @@ from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.objectives.distillation import plan_round, with_targets
 from psyche_p2p.objectives.objective import Batch
-from psyche_p2p.train.ipc.messages import Train
-from psyche_p2p.train.state import ReplicaState, TrainingState
+from psyche_p2p.training.ipc.messages import Train
+from psyche_p2p.training.state import ReplicaState, TrainingState
 
 
 class MissingTargets(Unavailable):

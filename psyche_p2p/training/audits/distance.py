@@ -21,7 +21,7 @@ from psyche_p2p.codec import Quantized, Stripe, quantize
 from psyche_p2p.codec.grid import STEPS
 from psyche_p2p.ids import Tier
 from psyche_p2p.optim.optimizer import Tensors
-from psyche_p2p.train.step import pack_stripe
+from psyche_p2p.training.step import pack_stripe
 
 FAR = 10.0
 """The largest distance reported, which is also that of a header that contradicts the log."""

@@ -11,9 +11,9 @@ import torch
 
 from psyche_p2p.ids import BatchInterval
 from psyche_p2p.optim.optimizer import LocalWork
-from psyche_p2p.train.gradients import GradientAccumulator, wait_for_device
-from psyche_p2p.train.ipc.messages import Measured
-from psyche_p2p.train.state import TrainingState
+from psyche_p2p.training.gradients import GradientAccumulator, wait_for_device
+from psyche_p2p.training.ipc.messages import Measured
+from psyche_p2p.training.state import TrainingState
 
 _TRIES = 3
 _ENOUGH_S = 0.25

@@ -1,4 +1,4 @@
-"""The trainer process: `python -m psyche_p2p.train IN OUT` with two inherited file descriptors.
+"""The trainer process: `python -m psyche_p2p.training IN OUT` with two inherited file descriptors.
 
 It reads commands and writes events until the peer closes the pipe, and dies with the peer. SIGINT
 is ignored: Ctrl-C reaches the whole process group, and the peer may still want to finish a round.
@@ -22,16 +22,16 @@ from typing import NoReturn
 
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.log import configure_logging
-from psyche_p2p.train.audits.replay import AuditExecutor
-from psyche_p2p.train.devices.memory import share_one_heap, unmap_freed_tensors
-from psyche_p2p.train.devices.select import find_unused_gpu
-from psyche_p2p.train.dispatcher import CommandDispatcher, respond
-from psyche_p2p.train.ipc.messages import Failed, Setup, Warned
-from psyche_p2p.train.ipc.pipe import MessagePipe, die_with_parent
-from psyche_p2p.train.ranks.leader import launch_ranks
-from psyche_p2p.train.replicator import Replicator
-from psyche_p2p.train.state import open_replica_state, open_training_state, settle_offload
-from psyche_p2p.train.trainer import Trainer
+from psyche_p2p.training.audits.replay import AuditExecutor
+from psyche_p2p.training.devices.memory import share_one_heap, unmap_freed_tensors
+from psyche_p2p.training.devices.select import find_unused_gpu
+from psyche_p2p.training.dispatcher import CommandDispatcher, respond
+from psyche_p2p.training.ipc.messages import Failed, Setup, Warned
+from psyche_p2p.training.ipc.pipe import MessagePipe, die_with_parent
+from psyche_p2p.training.ranks.leader import launch_ranks
+from psyche_p2p.training.replicator import Replicator
+from psyche_p2p.training.state import open_replica_state, open_training_state, settle_offload
+from psyche_p2p.training.trainer import Trainer
 
 
 def run_trainer() -> NoReturn:

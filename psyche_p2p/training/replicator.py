@@ -19,7 +19,7 @@ from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.train.ipc.messages import (
+from psyche_p2p.training.ipc.messages import (
     Applied,
     Apply,
     Load,
@@ -31,11 +31,11 @@ from psyche_p2p.train.ipc.messages import (
     Snapshotted,
     Train,
 )
-from psyche_p2p.train.ipc.rounds import list_shards
-from psyche_p2p.train.lora_base import save_adapters
-from psyche_p2p.train.state import ReplicaState, load_parameters, seal_parameters
-from psyche_p2p.train.step import apply_round
-from psyche_p2p.train.targets_io import make_origin
+from psyche_p2p.training.ipc.rounds import list_shards
+from psyche_p2p.training.lora_base import save_adapters
+from psyche_p2p.training.state import ReplicaState, load_parameters, seal_parameters
+from psyche_p2p.training.step import apply_round
+from psyche_p2p.training.targets_io import make_origin
 from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.requests import ParameterOffer
 

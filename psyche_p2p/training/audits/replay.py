@@ -33,24 +33,24 @@ from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.optim.replica import Replica
 from psyche_p2p.optim.working import WorkingCopy
-from psyche_p2p.train.audits.coroutine import Coroutine
-from psyche_p2p.train.audits.distance import FAR, measure_distance
-from psyche_p2p.train.devices.memory import (
+from psyche_p2p.training.audits.coroutine import Coroutine
+from psyche_p2p.training.audits.distance import FAR, measure_distance
+from psyche_p2p.training.devices.memory import (
     choose_audit_device,
     require_replay_memory,
     return_freed_memory,
 )
-from psyche_p2p.train.gradients import GradientAccumulator
-from psyche_p2p.train.ipc.messages import Previous, Reexecute, Reexecuted, Suspended, Train, Work
-from psyche_p2p.train.ipc.rounds import read_update
-from psyche_p2p.train.state import TrainingState, open_beside
-from psyche_p2p.train.step import (
+from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.ipc.messages import Previous, Reexecute, Reexecuted, Suspended, Train, Work
+from psyche_p2p.training.ipc.rounds import read_update
+from psyche_p2p.training.state import TrainingState, open_beside
+from psyche_p2p.training.step import (
     apply_round,
     compute_update,
     load_start,
     quantize_update,
 )
-from psyche_p2p.train.targets_io import annotate
+from psyche_p2p.training.targets_io import annotate
 from psyche_p2p.wire import BlobHeader
 
 MIN_LIMIT = 0.2

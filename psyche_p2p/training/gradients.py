@@ -17,9 +17,9 @@ from psyche_p2p.model.nn.precision import Precision, best_precision
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.objectives.objective import LOSS, Batch
-from psyche_p2p.train.devices.memory import return_freed_memory
-from psyche_p2p.train.devices.offload import GradientSums
-from psyche_p2p.train.ipc.messages import Warned
+from psyche_p2p.training.devices.memory import return_freed_memory
+from psyche_p2p.training.devices.offload import GradientSums
+from psyche_p2p.training.ipc.messages import Warned
 
 Emit = Callable[[object], None]
 _FIRST_BACKOFF_ROUNDS = 32

@@ -20,9 +20,9 @@ from psyche_p2p.model.nn.transformer import Transformer, initial_state, recomput
 from psyche_p2p.model.spec.lora import BaseForm, without_adapter
 from psyche_p2p.model.spec.schema import describe_schema_difference, model_schema
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
-from psyche_p2p.train.base_files import download_base, fetch_base
-from psyche_p2p.train.devices.memory import choose_base_form, return_freed_memory
-from psyche_p2p.train.ipc.messages import Setup
+from psyche_p2p.training.base_files import download_base, fetch_base
+from psyche_p2p.training.devices.memory import choose_base_form, return_freed_memory
+from psyche_p2p.training.ipc.messages import Setup
 
 _log = get_logger(__name__)
 

@@ -24,15 +24,15 @@ from psyche_p2p.child import module_command
 from psyche_p2p.errors import ExitCode, ModelError, PsycheError, ResourceError, local_error
 from psyche_p2p.log import get_logger
 from psyche_p2p.model.nn.precision import Precision
-from psyche_p2p.train.devices.select import choose_devices, count_on_cpu
-from psyche_p2p.train.gradients import is_out_of_memory
-from psyche_p2p.train.ipc.messages import Failed, RankReady, RankSetup, Setup
-from psyche_p2p.train.ipc.pipe import decode_message, encode_message
-from psyche_p2p.train.options import get_training_options
-from psyche_p2p.train.ranks.group import HEARTBEAT_S, LOOPBACK, SILENCE, init_group
-from psyche_p2p.train.ranks.rank import Rank, prepare_rank
+from psyche_p2p.training.devices.select import choose_devices, count_on_cpu
+from psyche_p2p.training.gradients import is_out_of_memory
+from psyche_p2p.training.ipc.messages import Failed, RankReady, RankSetup, Setup
+from psyche_p2p.training.ipc.pipe import decode_message, encode_message
+from psyche_p2p.training.options import get_training_options
+from psyche_p2p.training.ranks.group import HEARTBEAT_S, LOOPBACK, SILENCE, init_group
+from psyche_p2p.training.ranks.rank import Rank, prepare_rank
 
-RANK_COMMAND = module_command("psyche_p2p.train.ranks")
+RANK_COMMAND = module_command("psyche_p2p.training.ranks")
 _JOIN_S, _POLL_S = 900.0, 0.05
 _P = ParamSpec("_P")
 _ResultT = TypeVar("_ResultT")
@@ -127,8 +127,8 @@ class Launch:
             if time.monotonic() > deadline_s:
                 raise ResourceError(
                     f"rank {rank} has not joined within {_JOIN_S:.0f} s",
-                    f"run torchrun -m psyche_p2p.train.ranks {self.setup.rendezvous} on the other "
-                    "machines, or lower --remote-ranks",
+                    f"run torchrun -m psyche_p2p.training.ranks {self.setup.rendezvous} on the "
+                    "other machines, or lower --remote-ranks",
                 )
             time.sleep(_POLL_S)
         report: RankReady | Failed = decode_message(self.store.get(f"rank {rank}"))

@@ -44,9 +44,9 @@ from psyche_p2p.model.nn.moe import fuse_experts
 from psyche_p2p.model.spec.hf_names import with_hf_names
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.packing import find_begins, to_ids
-from psyche_p2p.train.devices.select import choose_device
-from psyche_p2p.train.ipc.messages import Setup
-from psyche_p2p.train.lora_base import FrozenBase
+from psyche_p2p.training.devices.select import choose_device
+from psyche_p2p.training.ipc.messages import Setup
+from psyche_p2p.training.lora_base import FrozenBase
 
 _NO_STOP = -1
 _ROLLOUT_BATCH_SIZE = 64
