@@ -2,15 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import re
 import signal
-import subprocess
-import sys
-import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack
-from dataclasses import dataclass
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,68 +13,19 @@ import torch
 
 from tests.support.model.chat_model import as_chats, make_pairs, write_chat_model, write_rows
 from tests.support.paths import ROOT
+from tests.support.scripts import PATIENCE_S, Start, starting
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # TRL's and Jupyter's
 EXAMPLES = ROOT / "examples"
-_PATIENCE_S = 240.0
 _TOPICS = {
     "host": ("Anna's secret number", "The brown fox.", "A lazy dog."),
     "guest": ("Ben's private riddle", "Seven quick jumps.", "Who can tell?"),
 }
 
 
-@dataclass
-class Script:
-    process: subprocess.Popen[bytes]
-    log: Path
-
-    def read(self, pattern: str) -> str:
-        """Wait for a pattern in the output, and return its last match."""
-        give_up_s = time.monotonic() + _PATIENCE_S
-        while True:
-            is_over = self.process.poll() is not None or time.monotonic() > give_up_s
-            if found := re.findall(pattern, self.log.read_text()):
-                return str(found[-1])
-            assert not is_over, f"no {pattern!r} in:\n{self.log.read_text()[-3000:]}"
-            time.sleep(0.1)
-
-    def finish(self) -> None:
-        assert self.process.wait(_PATIENCE_S) == 0, self.log.read_text()[-3000:]
-
-    @property
-    def code(self) -> str:
-        return self.read(r"join (psyche:\w+:\w+)")
-
-
-Start = Callable[..., Script]
-
-
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """Start a script on a machine of that name, which has its own directory and home."""
-
-    def start_script(machine: str, script: Path, *arguments: object, code: str = "") -> Script:
-        (folder := tmp_path / machine).mkdir(exist_ok=True)
-        variables = {
-            "PSYCHE_JOIN": code,
-            "PSYCHE_OPTIONS": "--home home --listen 127.0.0.1 --dashboard-port off",
-            "HF_HOME": str(folder / "cache"),
-            "HF_HUB_OFFLINE": "1",
-            "OMP_NUM_THREADS": "1",
-        }
-        with (folder / "log").open("w") as log:
-            process = subprocess.Popen(
-                [sys.executable, script, *map(str, arguments)],
-                cwd=folder,
-                env=os.environ | variables,
-                stdout=log,
-                stderr=log,
-            )
-        stack.enter_context(process)
-        stack.callback(process.terminate)
-        return Script(process, folder / "log")
-
-    with ExitStack() as stack:
+    with starting(tmp_path) as start_script:
         yield start_script
 
 
@@ -105,7 +50,7 @@ def test_loop_is_joined_late_left_and_resumed(tmp_path: Path, start: Start) -> N
     guest = start("guest", script, code=host.code)
     assert int(guest.read(r"step (\d+):")) > 0
     host.process.send_signal(signal.SIGINT)
-    host.process.wait(_PATIENCE_S)
+    host.process.wait(PATIENCE_S)
     host = start("host", script)
     host.read("step")
     gate.unlink()
@@ -199,7 +144,7 @@ except KeyboardInterrupt:
 """
     notebook.cells.insert(3, nbformat.v4.new_code_cell(interrupted))
     notebook.cells.insert(2, nbformat.v4.new_code_cell(settings))
-    NotebookClient(notebook, timeout=_PATIENCE_S).execute(cwd=tmp_path)
+    NotebookClient(notebook, timeout=PATIENCE_S).execute(cwd=tmp_path)
     left, _, trained, answered = (str(cell.get("outputs")) for cell in notebook.cells[-4:])
     assert re.search("left True (?!FINISHED)", left)
     assert "psyche-peer join psyche:" in left
