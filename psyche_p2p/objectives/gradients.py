@@ -42,8 +42,11 @@ def accumulate_gradients(
         else:  # a rank without samples still joins the collectives
             backpropagate(whole[:1], policy, precision, predicted, 0.0)
         pause()
-    read = (dict(zip(part, torch.stack([*part.values()]).tolist(), strict=True)) for part in parts)
-    return {LOSS: 0.0} | add_terms(read)
+    if not parts:
+        return {LOSS: 0.0}
+    # one transfer for all: the host waits for the device at each
+    read = torch.stack([torch.stack([*part.values()]) for part in parts]).tolist()
+    return add_terms(dict(zip(parts[0], values, strict=True)) for values in read)
 
 
 def backpropagate(
