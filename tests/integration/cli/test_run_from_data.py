@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import shutil
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -218,11 +217,8 @@ def test_invalid_text_leaves_no_directory(
     assert not (tmp_path / "run").exists()
 
 
-def test_unreadable_input_leaves_no_directory(
-    tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_unreadable_input_leaves_no_directory(tmp_path: Path, model: Path) -> None:
     """A leftover directory would block the corrected command."""
-    monkeypatch.setitem(sys.modules, "pyarrow.parquet", None)  # as if it were not installed
     for name in ("a.txt", "a.parquet"):
         (tmp_path / name).write_text(TEXT)
     without_tokenizer = shutil.ignore_patterns("tokenizer.json")
@@ -230,7 +226,7 @@ def test_unreadable_input_leaves_no_directory(
     mistakes = (
         (model, "nowhere", StorageError),
         (mute, "a.txt", StorageError),
-        (model, "a.parquet", ResourceError),
+        (model, "a.parquet", DataError),
     )
     for source, data, kind in mistakes:
         result = create(source, tmp_path / data, tmp_path / "run")

@@ -217,6 +217,7 @@ def _draft(model: str, data: str) -> dict[str, Any]:
     if model == "custom":
         config["model"]["architecture"] = config["data"]["provider"] = "custom"
         config["model"]["pretrained"]["tensors"] = ["custom.layers.a.weight 4 4"]
+        config["members"]["open"] = False
         config["data"] |= {"files": [], "mirrors": [], "parts": [], "serve_to_peers": False}
     elif model == "lora" or (model in FAMILIES and FAMILIES[model].needs_lora):
         family = draft["family"] = "qwen3" if model == "lora" else model
