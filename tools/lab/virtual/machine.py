@@ -167,6 +167,7 @@ class Machine:
     def attack(self, attack: Attack) -> None:
         assert issubclass(self.driver_type, ByzantineDriver), f"{self} cannot attack"
         self.is_honest = False
+        self.options.home.mkdir(exist_ok=True)
         set_attack(self.options.home, attack)
 
     # The host

@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any, TypeVar
+from unittest.mock import patch
 
 from lab.localnet.plan import write_run_file
 from lab.virtual.loop import Timeline
@@ -285,7 +286,9 @@ def open_world(seed: int) -> Iterator[World]:
     with tempfile.TemporaryDirectory(dir=_RAM_DISK if has_room else None) as folder:
         world = World(Path(folder), seed)
         save_key(world.owner, world.folder / OWNER_KEY)
-        with _logging_to(_MachineLogs(world)):
+        # a limit on memory holds for a whole process, and this one has all peers and the harness
+        unlimited = patch("psyche_p2p.training.state.limit_host_memory", lambda *_: None)
+        with _logging_to(_MachineLogs(world)), unlimited:
             try:
                 yield world
             finally:
