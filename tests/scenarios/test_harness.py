@@ -60,6 +60,7 @@ def test_unexpected_exit_and_a_stall_fail_the_scenario(world: World) -> None:
     stranger.start(bootstrap=(founder.address,), run="no-such-run")
     with pytest.raises(PsycheError):
         world.until_round(10**6)
+    stranger.kill()
     founder.kill()
     with pytest.raises(TimeoutError):
         world.pass_rounds(3)

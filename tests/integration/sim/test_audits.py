@@ -75,9 +75,9 @@ def test_founder_of_an_owned_run_convicts_the_only_other_trainer_alone() -> None
     assert list_workers(world) == {0}
 
 
-@pytest.mark.parametrize("peers", [2, 3, 4])
-def test_equivocating_in_the_last_round_changes_nothing_in_the_model(peers: int) -> None:
-    world = make_world(peers, 24)
+def equivocate_in_the_last_round(peers: int, seed: int) -> tuple[int, ...]:
+    """Check that the model is unharmed, and return the peers that were banned."""
+    world = make_world(peers, 24, seed=seed)
 
     def watch() -> None:
         attacker = world.peers[-1]
@@ -89,10 +89,16 @@ def test_equivocating_in_the_last_round_changes_nothing_in_the_model(peers: int)
 
     world.loop.call_at(0, watch)
     state = finish(world)
-    banned = [] if peers == 2 else [world.peer_id(peers - 1)]  # a decider's partner signs no vote
-    assert [account.peer for account in state.accounts if account.is_banned] == banned
     assert (state.rewinds, state.param_roots) == ((), stub_param_roots(state.closed_count))
     assert all(len(world.monitor.surviving[index]) == peers for index in range(23))
+    return tuple(world.index_of(account.peer) for account in state.accounts if account.is_banned)
+
+
+@pytest.mark.parametrize("peers", [2, 3, 4])
+def test_equivocating_in_the_last_round_changes_nothing_in_the_model(peers: int) -> None:
+    """The log may end before the proof is in it, and a decider's partner signs no vote."""
+    banned = {equivocate_in_the_last_round(peers, seed) for seed in range(4)}
+    assert banned - {()} == (set() if peers == 2 else {(peers - 1,)})
 
 
 @pytest.mark.parametrize("seed", range(10))
