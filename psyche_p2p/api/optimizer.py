@@ -53,7 +53,7 @@ class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
         max_grad_norm: Each machine clips its gradient to this norm; 0 for not at all.
         join: The host's invite code. Default: $PSYCHE_JOIN; without that, this machine hosts.
         machines: The number of machines that the host's first step waits for.
-        folder: Where the host keeps the run until it is finished, so that a restart resumes it.
+        folder: The host keeps `psyche-run` in it until the end, so that a restart resumes the run.
         options: Options of `psyche-peer start`, such as `--home`. Default: $PSYCHE_OPTIONS.
         description: A line about the loss, which all machines must share.
 
@@ -73,7 +73,7 @@ class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
         max_grad_norm: float = 0.0,
         join: str | None = None,
         machines: int = 1,
-        folder: str | Path = "psyche-run",
+        folder: str | Path = ".",
         options: Sequence[str] | None = None,
         description: str = "a script's own",
     ) -> None:
@@ -81,7 +81,8 @@ class Optimizer(torch.optim.Optimizer):  # type: ignore[misc]
         super().__init__(list(recipe.parameters.values()), {"lr": recipe.learning_rate})
         self._recipe = recipe
         code = join or os.environ.get("PSYCHE_JOIN")
-        self._folder = None if code else _prepare_run(recipe, Path(folder), steps, machines)
+        folder = Path(folder, "psyche-run")  # it is deleted at the end, so it must be ours alone
+        self._folder = None if code else _prepare_run(recipe, folder, steps, machines)
         command = ("join", code, "--yes") if code else ("start", str(folder))
         options = shlex.split(os.environ.get("PSYCHE_OPTIONS", "")) if options is None else options
         print(_NOTICE, file=sys.stderr)  # noqa: T201

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 from transformers import TrainerCallback
@@ -65,7 +64,7 @@ def attach(
         max_grad_norm=args.max_grad_norm,
         join=join,
         machines=machines,
-        folder=Path(args.output_dir, "psyche-run"),
+        folder=args.output_dir,
         options=options,
         description=" ".join((type(trainer).__name__, *settings)),
     )
