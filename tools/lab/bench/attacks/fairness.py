@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import cache
 from itertools import pairwise
 from statistics import median
@@ -53,7 +54,10 @@ def make_world(peers: int, rounds: int, *attacks: Attack, byzantine: Sequence[in
     """Set up a run in which `byzantine`, by default the last f peers, run these attacks."""
     count = max_faulty(peers) if attacks else 0
     attackers = tuple((index, attacks) for index in byzantine or range(peers)[::-1][:count])
-    return World(Schedule(seed=0, peers=peers, rounds=rounds, links=LINKS, byzantine=attackers))
+    schedule = Schedule(seed=0, peers=peers, rounds=rounds, links=LINKS, byzantine=attackers)
+    if Attack.RUNAWAY in attacks:  # it goes silent once accused, which must be in ten rounds
+        schedule = replace(schedule, audit_fraction=0.5)
+    return World(schedule)
 
 
 def list_durations_ms(world: World) -> list[int]:
