@@ -15,7 +15,7 @@ FORBIDDEN = (
     ("consensus", "time", "Agreement is pure"),
     ("coordinator", "torch", "Agreement is pure"),
     ("member", "asyncio", "Agreement is pure"),
-    ("train", "asyncio", "Training knows no network"),
+    ("training", "asyncio", "Training knows no network"),
     ("net", "torch", "Agreement and network run without torch"),
     ("net", "google", "Only the wire touches protobuf"),
     ("cli", "lab", "The package does not import the lab"),

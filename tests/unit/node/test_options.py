@@ -24,7 +24,7 @@ WITH_NEW_OPTIONS = """
 import sys
 import psyche_p2p.node, psyche_p2p.training
 psyche_p2p.node.__path__.insert(0, sys.argv[1] + "/node")
-psyche_p2p.training.__path__.insert(0, sys.argv[1] + "/train")
+psyche_p2p.training.__path__.insert(0, sys.argv[1] + "/training")
 
 from psyche_p2p.cli.start import read_peer_options, start
 from psyche_p2p.config import load_run_config, run_id
@@ -38,7 +38,7 @@ options = read_peer_options(context.params)
 config = load_run_config(options.run_file)
 folder = Home(options.home).run_folder(run_id(config))
 setup = make_setup(config, options, folder, "", compute_footprint(config, options), None)
-print(options.new_in_node.name, decode_message(encode_message(setup)).new_in_train.name)
+print(options.new_in_node.name, decode_message(encode_message(setup)).new_in_training.name)
 print(context.get_help())
 """
 
@@ -48,18 +48,18 @@ def parse(text: str) -> PeerOptions:
 
 
 def test_a_declaration_alone_makes_a_flag_that_reaches_its_process(tmp_path: Path) -> None:
-    for package, before in (("node", "    home: "), ("train", "    device: ")):
+    for package, before in (("node", "    home: "), ("training", "    device: ")):
         field = f"    new_in_{package}: Annotated[Path | None, Flag()] = None\n"
         field += f'    """New for {package}."""\n'
         source = (ROOT / "psyche_p2p" / package / "options.py").read_text()
         (tmp_path / package).mkdir()
         (tmp_path / package / "options.py").write_text(source.replace(before, field + before))
-    flags = "--run-file nano --new-in-node a/one --new-in-train b/two"
+    flags = "--run-file nano --new-in-node a/one --new-in-training b/two"
     command = [sys.executable, "-c", WITH_NEW_OPTIONS, str(tmp_path), *flags.split()]
     printed = " ".join(subprocess.check_output(command, text=True).split())
     assert printed.startswith("one two Usage:")
     assert "--new-in-node PATH New for node." in printed
-    assert "--new-in-train PATH New for train." in printed
+    assert "--new-in-training PATH New for training." in printed
 
 
 def test_trainer_keeps_its_options_whole(tmp_path: Path) -> None:
