@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from lab.virtual.machine import Machine
@@ -65,6 +66,18 @@ def test_follower_trains_in_three_runs_and_refuses_a_fourth_beyond_its_limits(wo
     stores = [path.parent.name for path in follower.options.home.glob("runs/*/store")]
     assert sorted(stores) == sorted(run[:16] for run in (runs[0], runs[-1]))
     assert all(result.newest.exists() for result in follower.results)
+
+
+def test_run_joined_unasked_is_held_to_the_followers_limit_of_memory(world: World) -> None:
+    founder = world.add()
+    found_next(world, founder, *_SHORT)
+    follower = follow(world, limits=Limits(memory_bytes=10**9))
+    world.until(lambda: follower.results)
+    with patch("psyche_p2p.training.state.limit_host_memory") as limit:
+        found_next(world, founder)
+        world.until(lambda: limit.call_count == 2)
+    founders, followers = sorted(call.args[1] for call in limit.call_args_list)
+    assert 0 == founders < followers < 10**9
 
 
 def test_follower_with_a_terminal_is_asked_again_about_a_new_host(world: World) -> None:
