@@ -196,7 +196,7 @@ class Stalled(Event):
 
 @dataclass(frozen=True, slots=True)
 class Metrics(Event):
-    """Numbers that this peer measured in a round, or `psyche-peer distill` in a step or batch.
+    """Numbers that this peer measured in a round.
 
     The dashboard, Prometheus, OpenTelemetry and trackers take them whatever their names.
     """
@@ -281,8 +281,8 @@ class Evaluated(Event):
     tokens: int = 0
     """The tokens that these weights were trained on, according to the block log."""
     general_loss: float = 0.0
-    """A pretrained model's loss on a built-in general text, at this peer's own tier, before the
-    first round and after the last; else 0.
+    """The loss on --canary, or a pretrained model's on a built-in general text before the first
+    round and after the last; else 0.
     """
 
 
@@ -449,22 +449,6 @@ class Finished(Event):
 
     NAME: ClassVar[str] = "finished"
     param_round: int
-
-
-@dataclass(frozen=True, slots=True)
-class DistillProgressed(Event):
-    """Progress of `psyche-peer distill`, emitted at each evaluation and after each stage."""
-
-    NAME: ClassVar[str] = "distill_progress"
-    stage: str
-    step: int
-    tokens: int
-    """Tokens trained on in this stage."""
-    tokens_per_s: int
-    loss: float
-    heldout: float
-    canary: float
-    """The loss on out-of-distribution text; null if there is none."""
 
 
 @dataclass(frozen=True, slots=True)

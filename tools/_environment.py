@@ -36,8 +36,6 @@ _MODULE = str(ROOT / "psyche_p2p" / "child.py")
 
 TOOLS = {
     "bench": ("dev", _MODULE, "lab.bench"),
-    "distill-in-miniature": ("dev", _MODULE, "lab.distill_in_miniature"),
-    "distill-on-network": ("dev", _MODULE, "lab.distill_on_network"),
     "experiments": ("run", _MODULE, "lab.experiments"),
     "generate-proto": ("dev", str(ROOT / "tools" / "_generate_proto.py")),
     "generate-reference": ("run", str(ROOT / "tools" / "_reference.py")),

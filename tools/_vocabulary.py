@@ -29,7 +29,7 @@ _BANNED = {
     r"mend(s|ed|ing)?|spoilt": "write repair, or corrupted",
     r"oddest|oddness": "write outlier",
 }
-_TRAINING = re.compile(r"\w+/(blobs|codec|data|distill|model|offline_distill|optim|train)/")
+_TRAINING = re.compile(r"\w+/(blobs|codec|data|distill|model|optim|train)/")
 _BANNED_IN_TRAINING = {r"vot(es?|ed|ing)": "votes belong to consensus: write sign update"}
 _VAGUE_OPENING = re.compile(r"(What|Whether|Who|Whom|Whose|Those|The same)\b")
 _INNER_CAPITAL = re.compile(r"[A-Z](?<=[a-z].)")

@@ -1,13 +1,13 @@
-"""On-policy rollouts in a run: prompts and deterministic sampling.
+"""On-policy rollouts in a run: their prompts, and their place in a sample.
 
-The teacher generates the rollouts of the run's model, since it can batch many students' prompts.
-Tokens are sampled by inverse CDF from uniforms that derive from the run, the round and the sample.
-So any peer with the weights gets the same rollout, up to rounding.
+The teacher samples the rollouts of the run's model, since it can batch many students' prompts.
 
-Shape suffixes: b sample, t token, n position, v vocabulary.
+Shape suffixes: b sample, t token.
 """
 
 from __future__ import annotations
+
+from statistics import fmean
 
 import numpy as np
 import numpy.typing as npt
@@ -15,13 +15,11 @@ import torch
 from blake3 import blake3
 from torch import Tensor
 
-from psyche_p2p.annotators.stats import summarize_rollouts
 from psyche_p2p.config.schema import OnPolicyConfig
 from psyche_p2p.ids import BatchInterval, RoundIndex, RunId
 
 _PADDING = ~0
 _MODES = ("low", "medium", "high")
-_ROLLOUT_CONTEXT = "psyche-p2p/v1/answers"
 _EFFORT_CONTEXT = "psyche-p2p/v1/thinking"
 
 
@@ -46,7 +44,7 @@ def prepare_prompts(
     rows_b -= rows_b % phase.rollouts_per_prompt
     prompts_bt = tokens_bt[rows_b]
     low_end, medium_end, total = np.cumsum([phase.low, phase.medium, phase.high])
-    uniforms_b = _draw(run_id, round_index, batch, 1, _EFFORT_CONTEXT)[rows_b.cpu(), 0]
+    uniforms_b = _draw(run_id, round_index, batch)[rows_b.cpu().numpy()]
     chosen_b = np.searchsorted((low_end, medium_end), uniforms_b * total, side="right")
     effort_tokens = torch.tensor(config.reasoning_effort_tokens, device=tokens_bt.device)
     effort_b1 = ~effort_tokens[torch.from_numpy(chosen_b).to(effort_tokens.device)].unsqueeze(1)
@@ -83,8 +81,13 @@ def join_rollouts(tokens_bt: Tensor, rollouts_bt: Tensor, config: OnPolicyConfig
     return joined_bt.masked_fill(is_over_bt, _PADDING)
 
 
-def measure_rollouts(joined_bt: Tensor, config: OnPolicyConfig) -> dict[str, float]:
-    """Compute length and completion statistics of a batch from `join_rollouts`."""
+def measure_rollouts(
+    joined_bt: Tensor, config: OnPolicyConfig, answer_token: int = 0
+) -> dict[str, float]:
+    """Return the metrics of a batch from `join_rollouts`, by reasoning effort.
+
+    A finished rollout has ended by itself, and after one answer if the run has a token for that.
+    """
     effort_tokens = (
         dict(zip(config.reasoning_effort_tokens, _MODES, strict=True))
         if config.reasoning_effort
@@ -99,37 +102,21 @@ def measure_rollouts(joined_bt: Tensor, config: OnPolicyConfig) -> dict[str, flo
                 (effort_tokens[~token] for token in sample if ~token in effort_tokens), "any"
             )
             lengths[mode].append(len(rollout))
-            ended += rollout[-1] == config.stop_token != 0
-    return summarize_rollouts(lengths, ended)
+            has_answer = not answer_token or rollout.count(answer_token) == 1
+            ended += has_answer and rollout[-1] == config.stop_token != 0
+    metrics = {"rollouts_finished_ratio": ended / max(1, sum(map(len, lengths.values())))}
+    for mode, sizes in lengths.items():
+        if sizes:
+            metrics[f"rollouts/mode={mode}"] = len(sizes)
+            metrics[f"rollout_tokens/mode={mode}"] = round(fmean(sizes), 1)
+    return metrics
 
 
-def derive_uniforms(
-    run_id: RunId, round_index: RoundIndex, batch: BatchInterval, count: int
-) -> npt.NDArray[np.float64]:
-    """Derive `count` uniforms in [0, 1) for each sample of a batch, one per rollout token."""
-    return _draw(run_id, round_index, batch, count, _ROLLOUT_CONTEXT)
-
-
-def _draw(
-    run_id: RunId, round_index: RoundIndex, batch: BatchInterval, count: int, purpose: str
-) -> npt.NDArray[np.float64]:
-    rows = []
-    for sample in range(batch.start, batch.end):
-        key = run_id + b"".join(number.to_bytes(8, "little") for number in (round_index, sample))
-        stream = blake3(key, derive_key_context=purpose).digest(length=8 * count)
-        rows.append(np.frombuffer(stream, "<u8") >> np.uint64(11))
-    return np.stack(rows).astype(np.float64) / 2**53
-
-
-def choose_tokens(log_p_bv: Tensor, uniforms_b: Tensor) -> Tensor:
-    """Sample by inverse CDF: return the token whose interval holds each uniform, as [b, 1]."""
-    ends_bv = _cdf(log_p_bv)
-    falls_b1 = uniforms_b.to(ends_bv.device).unsqueeze(1) * ends_bv[:, -1:]
-    chosen_b1 = torch.searchsorted(ends_bv, falls_b1, right=True)
-    return chosen_b1.clamp(max=log_p_bv.shape[1] - 1).to(log_p_bv.device)
-
-
-def _cdf(log_p_nv: Tensor) -> Tensor:
-    """Compute the CDF in float64, which large vocabularies need; on the CPU for Metal."""
-    exact_nv = log_p_nv if log_p_nv.device.type == "cuda" else log_p_nv.cpu()
-    return exact_nv.double().exp().cumsum(dim=1)
+def _draw(run_id: RunId, round_index: RoundIndex, batch: BatchInterval) -> npt.NDArray[np.float64]:
+    """Derive a uniform in [0, 1) for each sample of a batch."""
+    keys = (
+        run_id + np.array([round_index, sample], "<u8").tobytes()
+        for sample in range(batch.start, batch.end)
+    )
+    stream = b"".join(blake3(key, derive_key_context=_EFFORT_CONTEXT).digest(8) for key in keys)
+    return (np.frombuffer(stream, "<u8") >> np.uint64(11)).astype(np.float64) / 2**53

@@ -73,7 +73,7 @@ _COMMANDS = {
         "Score a dataset with a teacher model, for distillation.",
     ),
     "distill": LazyCommand(
-        "psyche_p2p.cli.model.distill:distill", "Distill a teacher model into a student, offline."
+        "psyche_p2p.cli.model.distill:distill", "Distill a teacher into a student, in three runs."
     ),
     "bootstrap": LazyCommand(
         "psyche_p2p.cli.bootstrap:bootstrap",

@@ -63,11 +63,6 @@ def load_run_config(path: Path, pretrained: ModelConfig | None = None) -> RunCon
     return parse_run_config(_read(path), str(path), pretrained)
 
 
-def load_section(path: Path, kind: type[SomeSection]) -> SomeSection:
-    """Load a TOML file that holds a single `Section`, such as a distillation plan."""
-    return _validate(kind, _parse(_read(path), str(path)), str(path))
-
-
 def parse_run_config(data: bytes, source: str, pretrained: ModelConfig | None = None) -> RunConfig:
     """Parse and validate a run configuration in TOML. `source` names it in error messages."""
     values = _parse(data, source)

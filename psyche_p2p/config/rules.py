@@ -320,6 +320,8 @@ def _data(config: RunConfig) -> Iterator[Problem]:
         prefix = f"data.parts.{number}"
         yield from _list_keys(prefix, part, ("files", "mirrors"))
         yield from _builtin(prefix, part, model)
+    if data.parts and not any(part.heldout for part in data.parts):
+        yield Problem("data.parts", None, "must have a part with heldout = true")
     counts = Counter(part.name for part in data.parts)
     for name in sorted(name for name, count in counts.items() if count > 1):
         yield Problem("data.parts", name, "must not name two parts the same")

@@ -376,6 +376,8 @@ class DataPartConfig(DataPlace):
     """The sampling weight: the dataset supplies weight / (sum of all weights) of the samples."""
     provider: Literal["builtin", "tokens", "parquet", "http"]
     """The source of this dataset; the values mean the same as for `data.provider`."""
+    heldout: bool = True
+    """Take held-out samples from it too. Not for a dataset that repeats samples of another."""
 
 
 class DataConfig(DataPlace):
@@ -577,7 +579,9 @@ class DistillationConfig(Section):
     warmup_rounds: Count = 0
     """The number of rounds over which the distillation weight grows to `beta_max`."""
     top_k: Annotated[int, Field(ge=1, le=4096)] = 64
-    """The number of teacher logits sent per token. The remaining probability is one tail bucket."""
+    """The number of teacher logits sent per token. The remaining probability is one tail bucket.
+    With 1, on-policy targets are the sampled tokens' logprobs: a far noisier estimate of the KL.
+    """
     logits_to_keep: Count = 0
     """Send teacher targets only for the last N positions of each sample. 0 sends all positions."""
     targets_form: Literal["compact", "plain"] = "compact"

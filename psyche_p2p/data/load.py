@@ -123,7 +123,7 @@ class _Loader:
     def load(self) -> SampleSource:
         data = self.data
         if data.provider == "mixture":
-            parts = [Part(part.name, part.weight, self._load_part(part)) for part in data.parts]
+            parts = [Part(p.name, p.weight, self._load_part(p), p.heldout) for p in data.parts]
             samples: SampleSource = MixedSamples(parts, data.shuffle_seed)
         else:
             samples = self._load_place(data)

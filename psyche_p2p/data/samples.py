@@ -108,6 +108,10 @@ class SlotSamples(ABC):
         end = min(start + count, self.heldout_count)
         return self._gather([self._slots[self.train_count + index] for index in range(start, end)])
 
+    def list_heldout_slots(self) -> list[int]:
+        """Return the places of the held-out samples in the corpus."""
+        return [self._slots[self.train_count + index] for index in range(self.heldout_count)]
+
     @abstractmethod
     def _gather(self, slots: Sequence[int]) -> Samples:
         """Return the content of these slots, one row each."""
@@ -169,6 +173,7 @@ class Part:
     name: str
     weight: int
     samples: SampleSource
+    heldout: bool = True
 
 
 class MixedSamples:
@@ -178,8 +183,10 @@ class MixedSamples:
         self.parts = parts
         self._mixing = Mixing([part.weight for part in parts], shuffle_seed)
         self._manifest = _join([(part.name, part.samples.manifest) for part in parts])
-        counts = [part.samples.heldout_count for part in parts]
-        self._heldout_count = self._mixing.longest_prefix(counts)
+        self._heldout_parts = held = [part for part in parts if part.heldout]
+        self._heldout_mixing = Mixing([part.weight for part in held], shuffle_seed)
+        counts = [part.samples.heldout_count for part in held]
+        self._heldout_count = self._heldout_mixing.longest_prefix(counts)
 
     @property
     def manifest(self) -> Manifest:
@@ -199,9 +206,10 @@ class MixedSamples:
         return self._gather(range(start, max(start, end)), is_heldout=True)
 
     def _gather(self, indices: range, *, is_heldout: bool) -> Samples:
-        places = [self._mixing.place(index) for index in indices]
+        mixing = self._heldout_mixing if is_heldout else self._mixing
+        places = [mixing.place(index) for index in indices]
         rows: dict[int, np.ndarray] = {}
-        for number, part in enumerate(self.parts):
+        for number, part in enumerate(self._heldout_parts if is_heldout else self.parts):
             wanted = [
                 (row, within) for row, (owner, within) in enumerate(places) if owner == number
             ]

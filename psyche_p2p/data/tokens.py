@@ -5,6 +5,7 @@ of their names, which is the same on every file system; the manifest hashes name
 contents. A file is opened once and the mapped bytes are the ones that were hashed, so replacing the
 path later changes nothing. In 4-byte tokens the highest bit is the loss mask: it marks a token that
 is not predicted, such as one of a chat's prompt. Of such a token, the next bit begins a document.
+Of any other, bits 24 to 29 are its weight (`model/spec/packing.py`).
 
 `psyche-peer data prepare` writes a directory with
 
@@ -45,7 +46,7 @@ from psyche_p2p.data.manifest import (
 from psyche_p2p.errors import DataError
 from psyche_p2p.files import open_regular_file, storage_error, write_atomically
 from psyche_p2p.hashing import DIGEST_BYTES
-from psyche_p2p.model.spec.packing import BEGINS
+from psyche_p2p.model.spec.packing import BEGINS, WEIGHT_MASK
 from psyche_p2p.text import is_printable
 
 Tokens = npt.NDArray[np.integer]
@@ -188,7 +189,7 @@ def ids_of(tokens: Tokens) -> Tokens:
     """Return a file's token ids without their marks."""
     if tokens.dtype != BIN_TYPES[4]:
         return tokens
-    return np.where(tokens < READ_ONLY, tokens, tokens & (BEGINS - 1))
+    return np.where(tokens < READ_ONLY, tokens & ~np.uint32(WEIGHT_MASK), tokens & (BEGINS - 1))
 
 
 def encoding_of(token_bytes: int) -> str:
@@ -210,6 +211,8 @@ class DatasetInfo:
     encoder: str
     fingerprint: str
     skipped: Skipped = field(default_factory=dict)
+    sample_tokens: int = 0
+    """The length of the samples that no chat spans; 0 if there is none."""
 
 
 def describe_skipped(skipped: Skipped) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """Next-token cross-entropy, for pre-training and supervised fine-tuning.
 
 With an answer token, a reply's reasoning and its answer have a mean each, so that long reasoning
-does not drown out a short answer.
+does not drown out a short answer. Within a mean, tokens count by the weights that the data has.
 
 Shape suffixes: b sample, t position.
 """
@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.config import RunConfig
+from psyche_p2p.model.spec.packing import read_weights, to_ids
 from psyche_p2p.objectives.objective import LOSS, Batch, Columns, Objective, Policy, Terms
 
 WEIGHTS = "weights"
@@ -28,10 +29,14 @@ class CrossEntropy(Objective):
     answer_weight: float = 0.5
 
     def weigh(self, batch: Batch) -> Columns:
+        trust_bt, shares = (
+            read_weights(batch.tokens_bt),
+            (1 - self.answer_weight, self.answer_weight),
+        )
         if not self.answer_token_id:
-            return {WEIGHTS: weigh_evenly(batch.tokens_bt[:, 1:] >= 0)}
+            return {WEIGHTS: weigh_evenly(trust_bt[:, 1:])}
         spans_bt = find_spans(batch.tokens_bt, self.answer_token_id)
-        return {WEIGHTS: span_shares(spans_bt, (1 - self.answer_weight, self.answer_weight))[:, 1:]}
+        return {WEIGHTS: span_shares(spans_bt, shares, trust_bt)[:, 1:]}
 
     def compute(self, policy: Policy, batch: Batch) -> Terms:
         return {LOSS: policy.cross_entropy(batch.tokens_bt, batch.columns[WEIGHTS])}
@@ -50,7 +55,7 @@ def as_text(tokens_bt: Tensor) -> Batch:
 
 
 def weigh_evenly(is_counted_bt: Tensor) -> Tensor:
-    """Return equal weights that sum to 1, or zeros if nothing counts."""
+    """Return proportional weights that sum to 1, or zeros if nothing counts."""
     return is_counted_bt / is_counted_bt.sum().clamp(min=1)
 
 
@@ -59,7 +64,7 @@ def find_spans(tokens_bt: Tensor, answer_token: int) -> Tensor:
     places_t = torch.arange(tokens_bt.shape[1], device=tokens_bt.device)
     answered_bt, masked_bt = (
         torch.where(found_bt, places_t, -1).cummax(dim=1).values
-        for found_bt in (tokens_bt == answer_token, tokens_bt < 0)
+        for found_bt in (to_ids(tokens_bt) == answer_token, tokens_bt < 0)
     )
     return (1 + (answered_bt > masked_bt)) * ((tokens_bt >= 0) & (places_t > 0))
 

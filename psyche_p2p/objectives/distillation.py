@@ -7,7 +7,7 @@ equals q on the top-k tokens and spreads the tail in proportion to p. So at T = 
 both terms. The tail's mass is summed over its tokens, never computed as 1 - sum(top-k).
 
 On-policy rounds use only the reverse KL(p || q), at T = 1, which penalizes the tokens that the
-student overproduces.
+student overproduces (arXiv 2306.13649).
 
 Shape suffixes: b sample, t position, n both, k top-k token, v vocabulary.
 """
@@ -15,13 +15,12 @@ Shape suffixes: b sample, t position, n both, k top-k token, v vocabulary.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass, field
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor
 
-from psyche_p2p.annotators.stats import DistillationStats
 from psyche_p2p.annotators.targets import TeacherTargets
 from psyche_p2p.config import DistillationConfig
 from psyche_p2p.coordinator.state.schedule import (
@@ -29,11 +28,13 @@ from psyche_p2p.coordinator.state.schedule import (
     is_on_policy_round,
 )
 from psyche_p2p.model.nn.loss import split_tokens, sum_type
-from psyche_p2p.objectives.cross_entropy import WEIGHTS, CrossEntropy, weigh_evenly
+from psyche_p2p.objectives.cross_entropy import WEIGHTS, CrossEntropy, find_spans, weigh_evenly
 from psyche_p2p.objectives.objective import LOSS, Batch, Columns, Policy, Terms
-from psyche_p2p.objectives.reverse_kl import reverse_divergence
 
 _MIN_PROBABILITY = 1e-30  # keeps the logarithm finite where float32 underflows
+_MIN_TAIL_MASS = 5e-4
+"""The floor on the teacher's tail mass, which bounds the gradient of a student that disagrees."""
+_SPANS = ("teacher_divergence/span=reasoning", "teacher_divergence/span=answer")
 _TARGETS = ("indices", "logits", "logsumexp")
 
 
@@ -56,6 +57,32 @@ class DistillationPlan:
     kd_scale: float
     q_topk_mass: float
     is_on_policy: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class DistillationStats:
+    """The loss terms of a student's batch, each a mean over its positions."""
+
+    ce: float
+    """Cross-entropy."""
+    kd_raw: float
+    """The KL divergence from the teacher."""
+    kd_scale: float
+    """The factor that compensates for a low top-k mass of the teacher."""
+    kd: float
+    """`kd_raw * kd_scale`."""
+    beta_requested: float
+    """The scheduled weight of the distillation loss."""
+    beta: float
+    """The applied weight: 0 if the teacher's top-k mass was too low."""
+    q_topk_mass: float
+    """The teacher's probability of its top-k tokens."""
+    p_topk_mass: float
+    """The student's probability of the teacher's top-k tokens."""
+
+    def as_metrics(self) -> dict[str, float]:
+        terms = {f"distillation/term={name}": value for name, value in asdict(self).items()}
+        return {"teacher_divergence": self.kd_raw, **terms}
 
 
 def plan_distillation(
@@ -88,7 +115,11 @@ class Distillation(CrossEntropy):
 
     def weigh(self, batch: Batch) -> Columns:
         is_predicted_bt, covered = batch.tokens_bt[:, 1:] >= 0, batch.columns["indices"].shape[1]
-        return weigh_labels(is_predicted_bt, covered) | dict(super().weigh(batch))
+        columns = weigh_labels(is_predicted_bt, covered) | dict(super().weigh(batch))
+        if self.answer_token_id and self.plan.is_on_policy:
+            spans_bt = find_spans(batch.tokens_bt, self.answer_token_id)[:, 1:]
+            columns |= {name: weigh_evenly(spans_bt == k) for k, name in enumerate(_SPANS, 1)}
+        return columns
 
     def compute(self, policy: Policy, batch: Batch) -> Terms:
         kind = OnPolicyLoss if self.plan.is_on_policy else DistilledLoss
@@ -100,12 +131,13 @@ class Distillation(CrossEntropy):
             "ce": sums.cross_entropy,
             "kd_raw": sums.divergence,
             "p_topk_mass": sums.student_top_mass,
+            **sums.by_span,
         }
 
     def report(self, means: Mapping[str, float]) -> tuple[float, dict[str, float]]:
         """Show the cross-entropy alone, which other trainers' losses can be compared with."""
         stats = self.summarize(means)
-        return stats.ce, stats.as_metrics()
+        return stats.ce, stats.as_metrics() | {key: means[key] for key in _SPANS if key in means}
 
     def summarize(self, means: Mapping[str, float]) -> DistillationStats:
         return DistillationStats(
@@ -148,6 +180,8 @@ class LossSums:
     cross_entropy: Tensor
     divergence: Tensor
     student_top_mass: Tensor
+    by_span: dict[str, Tensor] = field(default_factory=dict)
+    """The divergence of the reasoning and of the answers."""
 
 
 class DistilledLoss:
@@ -165,6 +199,7 @@ class DistilledLoss:
         self.shares_n = shares[WEIGHTS].flatten()
         self._even_shares_n = shares["even"].flatten()
         self._covered_shares_n = shares["covered"].flatten()
+        self._span_shares = {name: shares[name].flatten() for name in _SPANS if name in shares}
         self.sums = LossSums(*torch.zeros(3, device=labels_bt.device))
         self._weights = weights
         self._labels_n1 = labels_bt.flatten().clamp(min=0).unsqueeze(1)
@@ -210,6 +245,8 @@ class DistilledLoss:
         self.sums.cross_entropy += ce_n @ share_n
         self.sums.divergence += divergence_n @ covered_n
         self.sums.student_top_mass += p_nk.sum(dim=1) @ covered_n
+        for name, span_n in self._span_shares.items():
+            self.sums.by_span[name] = self.sums.by_span.get(name, 0) + divergence_n @ span_n[part]
         return self._weights.distillation * covered_n / share_n.clamp(min=_MIN_PROBABILITY)
 
     def _teacher(self, part: slice, vocab_size: int) -> tuple[Tensor, Tensor]:
@@ -234,13 +271,33 @@ class OnPolicyLoss(DistilledLoss):
         logits_nv = logits_nv.detach().float().requires_grad_(wants_gradient)
         with torch.set_grad_enabled(wants_gradient):
             logprobs_nv = logits_nv.log_softmax(dim=1)
-            losses_n = reverse_divergence(logprobs_nv, indices_nk, top_logprobs_nk)
+            formula = sampled_divergence if indices_nk.shape[1] == 1 else reverse_divergence
+            losses_n = formula(logprobs_nv, indices_nk, top_logprobs_nk)
         detached_n, detached_nv = losses_n.detach(), logprobs_nv.detach()
         ce_n = -detached_nv.gather(1, labels_n1).squeeze(1)
         self._accumulate(part, ce_n, detached_n, detached_nv.gather(1, indices_nk).exp())
         if not wants_gradient:
             return detached_n, None
         return detached_n, torch.autograd.grad(losses_n, logits_nv, torch.ones_like(losses_n))[0]
+
+
+def reverse_divergence(log_p_nv: Tensor, top_ids_nk: Tensor, top_logprobs_nk: Tensor) -> Tensor:
+    """Compute KL(student || teacher) over the teacher's top-k tokens and one tail bucket.
+
+    The student's tail is summed over its tokens: as 1 - sum(top-k) it would lose its gradient where
+    the student is confident.
+    """
+    own_nk = log_p_nv.gather(1, top_ids_nk)
+    own_rest_n = log_p_nv.scatter(1, top_ids_nk, -torch.inf).logsumexp(dim=1)
+    rest_n = (1 - top_logprobs_nk.exp().sum(dim=1)).clamp(min=_MIN_TAIL_MASS).log()
+    top_n = (own_nk.exp() * (own_nk - top_logprobs_nk)).sum(dim=1)
+    return top_n + own_rest_n.exp() * (own_rest_n - rest_n)
+
+
+def sampled_divergence(log_p_nv: Tensor, sampled_n1: Tensor, teacher_logprobs_n1: Tensor) -> Tensor:
+    """Estimate KL(student || teacher) from the sampled tokens, and its gradient by REINFORCE."""
+    own_n1 = log_p_nv.gather(1, sampled_n1)
+    return ((own_n1 - teacher_logprobs_n1).detach() * (1 + own_n1 - own_n1.detach())).squeeze(1)
 
 
 def _divergence(q_nk: Tensor, q_rest_n: Tensor, log_p_nk: Tensor, p_rest_n: Tensor) -> Tensor:

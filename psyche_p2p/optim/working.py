@@ -64,12 +64,6 @@ class WorkingCopy:
         for name, gradient in gradients.items():
             self._parameters[name].grad = gradient
 
-    @torch.no_grad()
-    def store(self, weights: Tensors) -> None:
-        """Copy the working weights to `weights`, to train alone and without updates."""
-        for name, parameter in self._parameters.items():
-            weights[name].copy_(parameter)
-
     def descend(
         self, gradients: Tensors, token_counts_v: Tensor, learning_rate: float, gain: float = 1.0
     ) -> Tensors:

@@ -389,6 +389,7 @@ def _add_weights(
             return replace(draft, state=state, is_computable=True)
     else:
         files = sanitize_settings(read_tokenizer_files(base.folder))
+        files = files if TOKENIZER in files else {**files, **_find_tokenizer(config, data_dir)}
         files = files if eos_id is None else with_eos_token(files, eos_id)
     config = _with_tokenizer_files(config, files)
     return replace(draft, config=config, state=state, tokenizer_files=files)
@@ -471,7 +472,7 @@ def _pin_data(
 
 
 def _find_tokenizer(config: RunConfig, data_dir: Path | None) -> TokenizerFiles:
-    """Return the tokenizer files of locally prepared data, for a model trained from scratch."""
+    """Return the tokenizer files of locally prepared data, for a model that has none."""
     if data_dir is None or config.data.provider != "tokens" or not (data_dir / TOKENIZER).exists():
         return {}
     return make_tokenizer_files(

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from functools import lru_cache
+from pathlib import Path
 
 import torch
 
 from psyche_p2p.data.prepare.tokenizer_sandbox import encode_safely
 from psyche_p2p.errors import DataError
-from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE
+from psyche_p2p.files import storage_error
+from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE, is_byte_level
 from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.training.state import TrainingState
 
+_CANARY_CHARACTERS = 20_000
 _GENERAL_TEXT = '''\
 The capital of France is Paris, which lies on the river Seine. Water freezes at zero degrees \
 Celsius and boils at one hundred. Plants use sunlight to turn water and carbon dioxide into sugar, \
@@ -31,23 +34,42 @@ def mean(numbers):
 '''
 
 
-def measure_general_loss(state: TrainingState) -> float:
-    """Return the working weights' loss; 0 unless the model is pretrained and has a tokenizer."""
-    config, files = state.config, state.read_tokenizer_files()
-    if not config.model.pretrained.config or TOKENIZER_FILE not in files:
+def read_canary(path: Path | None) -> str:
+    """Return the beginning of the operator's own general text; empty if there is none."""
+    if path is None:
+        return ""
+    try:
+        with path.open(errors="replace") as file:
+            text = file.read(_CANARY_CHARACTERS)
+    except OSError as error:
+        raise storage_error("cannot read the canary", path, error) from error
+    if not text.strip():
+        raise DataError(f"there is no text in {str(path)!r}", "give --canary a text file")
+    return text
+
+
+def measure_general_loss(state: TrainingState, canary: str = "") -> float:
+    """Return the working weights' loss on a canary, or a pretrained model's on the built-in text.
+
+    Returns 0 if the text cannot be tokenized.
+    """
+    model, tokenizer = state.config.model, state.read_tokenizer_files().get(TOKENIZER_FILE)
+    text = canary or _GENERAL_TEXT * bool(model.pretrained.config)
+    if tokenizer is not None and text:
+        ids = _encode(tokenizer, text)
+    else:
+        ids = list(text.encode()) * is_byte_level(model)
+    if len(ids) < 2 or max(ids) >= model.vocab_size:
         return 0.0
-    ids = _encode_general_text(files[TOKENIZER_FILE])
-    if len(ids) < 2 or max(ids) >= config.model.vocab_size:
-        return 0.0
-    length = config.data.sequence_length  # memory is planned for it
+    length = min(state.config.data.sequence_length, model.max_seq_len)  # memory is planned for it
     rows = (ids[start : start + length + 1] for start in range(0, len(ids) - 1, length))
     batches = (torch.tensor([row], device=state.device) for row in rows)
     return evaluate(state.model, batches, state.precision, (state.model.held_tier,))[0].loss
 
 
 @lru_cache(maxsize=1)
-def _encode_general_text(tokenizer: bytes) -> list[int]:
+def _encode(tokenizer: bytes, text: str) -> list[int]:
     try:
-        return encode_safely(tokenizer, _GENERAL_TEXT)[: len(_GENERAL_TEXT)]
+        return encode_safely(tokenizer, text)[: len(text.encode())]
     except DataError:
         return []

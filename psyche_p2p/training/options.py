@@ -104,8 +104,12 @@ class TrainingOptions:
     """Keep optimizer state in host memory and only the weights on a single GPU. auto: enable if the
     full state does not fit.
     """
+    canary: Annotated[Path | None, Flag(metavar="FILE")] = None
+    """Out-of-domain text that is never trained on. The loss on its first 20,000 characters is shown
+    with each evaluation, and rises if the model forgets.
+    """
     teacher: Annotated[str, Flag(metavar="DIR|URL")] = ""
-    """The teacher model of a peer listed in distillation.teachers: a model directory, or the URL of
+    """The teacher model of a peer that the run names as a teacher: a model directory, or the URL of
     an inference server.
     """
     teacher_api: Annotated[Literal["vllm", "sglang"], Flag()] = "vllm"

@@ -255,6 +255,8 @@ def open_training_state(
     require_possible_size(config.model)
     tier, devices = Tier(setup.tier), choose_devices(setup.device)
     device = devices[0]
+    if launch is not None and setup.teacher:
+        raise ResourceError("a teacher's peer needs a single device", "name one with --device")
     set_threads(setup.threads, count_on_cpu(devices))
     trained = as_tier(config, tier, setup.helper)
     refuse_tf32(count_parameters(trained[0].model, trained[1]))
@@ -286,7 +288,7 @@ def open_training_state(
         if checkpoint is not None and bundled_files(config.model)
         else {},
         base=plan.base,
-        teacher=open_run_teacher(config, setup, device, plan.base),
+        teacher=open_run_teacher(config, setup, engine.model),
         helper=setup.helper,
     )
     return state if snapshot is None else _inherit_state(state, snapshot)

@@ -32,7 +32,7 @@ from psyche_p2p.optim.optimizer import split_samples
 from psyche_p2p.training.audits.precision import MAX_ROUNDING, TEST_ROUNDS, measure_rounding
 from psyche_p2p.training.devices.memory import available_bytes, estimate_offloaded_bytes
 from psyche_p2p.training.devices.select import describe_devices
-from psyche_p2p.training.forgetting import measure_general_loss
+from psyche_p2p.training.forgetting import measure_general_loss, read_canary
 from psyche_p2p.training.gradients import Emit, GradientAccumulator
 from psyche_p2p.training.ipc.messages import (
     Evaluate,
@@ -73,6 +73,7 @@ class Trainer(Replicator):
         super().__init__(state)
         self._state = state
         self._emit = emit
+        self._canary = read_canary(state.options.canary)
         kind = ShardedAccumulator if isinstance(state.model, ShardedModel) else GradientAccumulator
         self.gradients = gradients or kind(
             state.config,
@@ -169,10 +170,10 @@ class Trainer(Replicator):
         """Compute teacher targets for a student's batch, and put them into the store."""
         began, state = time.monotonic(), self._state
         param_round = state.replica.rounds
+        state.model.load_weights(state.masters)
+        self.has_begun.set()
         if state.teacher is None:
             tokens_bt = self._tensor(state.samples.train_samples(command.batch))
-            state.model.load_weights(state.masters)
-            self.has_begun.set()
             state.model.suffix_gate = compute_gate(state.config, command.round)
             targets = make_targets(
                 state.model,
@@ -183,8 +184,6 @@ class Trainer(Replicator):
             )
             rollouts_bt, metrics = None, dict[str, float]()
         else:
-            state.teacher.sync_weights(state.masters, state.device)
-            self.has_begun.set()
             targets, rollouts_bt, metrics = state.teacher.make_targets(
                 command.round, command.batch, command.student_batches, state.samples
             )
@@ -211,7 +210,8 @@ class Trainer(Replicator):
             sum(result.loss * result.token_count for result in column) / tokens
             for column in zip(*rows, strict=True)
         )
-        general_loss = measure_general_loss(state) if command.has_general_text else 0.0
+        wants_general = command.has_general_text or bool(self._canary)
+        general_loss = measure_general_loss(state, self._canary) if wants_general else 0.0
         if not math.isfinite(total := sum(losses) + general_loss):
             raise LossDiverged(f"the held-out loss is {total}", "lower the learning rate")
         sample_losses = tuple(row[0].loss for row in rows)

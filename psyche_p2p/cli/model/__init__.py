@@ -1,1 +1,1 @@
-"""Commands that work on models: checkpoints, evaluation, generation and distillation."""
+"""Commands that work on models: checkpoints, evaluation, generation and teachers."""

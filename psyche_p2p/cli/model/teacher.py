@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from psyche_p2p.annotators.scores import Scores, Scoring, score_conversations
 from psyche_p2p.annotators.teachers import Api
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.cli.terminal import show_progress, show_reading
@@ -13,7 +14,6 @@ from psyche_p2p.data.prepare.conversations import open_conversations
 from psyche_p2p.data.prepare.harmony import MODES, VOCAB_SIZE, Mode
 from psyche_p2p.data.prepare.megatron import write_megatron_scores
 from psyche_p2p.data.prepare.shards import MEGATRON
-from psyche_p2p.offline_distill.rescoring import Scores, Scoring, score_conversations
 from psyche_p2p.training.devices.select import DEVICE_HELP
 from psyche_p2p.training.teacher import open_teacher
 
@@ -22,7 +22,7 @@ TEACHER_HELP = "A model directory, or the URL of a vLLM or SGLang server (http:/
 
 @click.group(epilog="Example: psyche-peer teacher score tokens --teacher gpt-oss-20b --out scores")
 def teacher() -> None:
-    """Score training data with a teacher model, for distillation."""
+    """Score training data with a teacher model."""
 
 
 @teacher.command(

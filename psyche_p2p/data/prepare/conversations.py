@@ -9,7 +9,7 @@ import numpy as np
 
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.prepare.encoders import Ids
-from psyche_p2p.data.prepare.harmony import RETURN, VOCAB_SIZE, HarmonyEncoder, gpt_oss_dialect
+from psyche_p2p.data.prepare.harmony import VOCAB_SIZE, Dialect, HarmonyEncoder, gpt_oss_dialect
 from psyche_p2p.data.samples import PADDING, without_prediction
 from psyche_p2p.data.tokens import (
     READ_ONLY,
@@ -28,12 +28,12 @@ _PADDING = without_prediction(np.array([PADDING]))[0] | READ_ONLY
 class Conversations:
     """Tokenized conversations; each ends with <|return|> and has its prompt masked as `~token`."""
 
-    def __init__(self, manifest: Manifest, tokens: JoinedTokens) -> None:
+    def __init__(self, manifest: Manifest, tokens: JoinedTokens, dialect: Dialect) -> None:
         self.manifest = manifest
-        self.dialect = gpt_oss_dialect()
-        self._tokens = tokens
+        self.dialect = dialect
+        self.tokens = tokens
         ends = [
-            start + np.flatnonzero(tokens[start : start + _TOKENS_AT_ONCE] == RETURN) + 1
+            start + np.flatnonzero(tokens[start : start + _TOKENS_AT_ONCE] == dialect.stop) + 1
             for start in range(0, len(tokens), _TOKENS_AT_ONCE)
         ]
         self.starts = np.concatenate([[0], *ends])
@@ -43,7 +43,7 @@ class Conversations:
         return len(self.starts) - 1
 
     def __getitem__(self, number: int) -> Ids:
-        stored = self._tokens[slice(self.starts[number], self.starts[number + 1])]
+        stored = self.tokens[slice(self.starts[number], self.starts[number + 1])]
         stored = stored[np.argmax(stored != _PADDING) :]
         ids = ids_of(stored).astype(np.int64)
         return np.where(stored < READ_ONLY, ids, without_prediction(ids))
@@ -56,4 +56,5 @@ def open_conversations(
     if read_dataset_info(folder).encoder != HarmonyEncoder().digest.hex():
         cure = "make it with psyche-peer data prepare --format synth"
         raise DataError(f"{str(folder)!r} holds other tokens than SYNTH's conversations", cure)
-    return Conversations(*open_token_files(folder, ("*.bin",), 4, VOCAB_SIZE, on_progress))
+    manifest, tokens = open_token_files(folder, ("*.bin",), 4, VOCAB_SIZE, on_progress)
+    return Conversations(manifest, tokens, gpt_oss_dialect())

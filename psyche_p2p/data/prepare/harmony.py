@@ -108,20 +108,22 @@ def join_conversation(question: Ids, reasoning: Ids, answer: Ids) -> Ids:
 class Dialect:
     """The Harmony control sequences, in GPT-OSS's token ids or those of a reduced vocabulary."""
 
-    think: Ids
-    """The tokens that open the reasoning."""
     conclude: Ids
     """The tokens that close the reasoning and open the answer."""
     stop: int
     modes: Mapping[Mode, int]
     mode_place: int
     """The position of the reasoning effort token in a prompt."""
-    first_control: int
+
+    @property
+    def answer_token(self) -> int:
+        """The token with which an answer begins: a predicted <|start|>."""
+        return int(self.conclude[1])
 
     def spans_of(self, conversation: Ids) -> npt.NDArray[np.uint8]:
         """Return the span of each token: READ, REASONING or ANSWER."""
         spans = np.where(conversation < 0, READ, REASONING).astype(np.uint8)
-        spans[np.cumsum(conversation == self.conclude[1]) > 0] = ANSWER  # a predicted <|start|>
+        spans[np.cumsum(conversation == self.answer_token) > 0] = ANSWER
         return spans
 
     def prompt_of(self, conversation: Ids, mode: Mode) -> Ids:
@@ -143,27 +145,6 @@ class Dialect:
         updated[self.mode_place] = ~self.modes[mode]
         return updated
 
-    def is_whole(self, reply: Ids) -> bool:
-        """Return True if a rollout has exactly one reasoning and one answer, and is terminated."""
-        controls = np.flatnonzero(reply >= self.first_control)
-        frame = np.concatenate((self.think, self.conclude, [self.stop]))
-        if len(controls) != np.count_nonzero(frame >= self.first_control):
-            return False
-        turn = controls[2]
-        actual = (reply[: len(self.think)], reply[turn : turn + len(self.conclude)], reply[-1:])
-        return np.array_equal(np.concatenate(actual), frame)
-
-    def renumbered(self, used: Ids) -> Dialect:
-        """Return the dialect for a vocabulary reduced to the sorted token ids `used`."""
-        return Dialect(
-            think=np.searchsorted(used, self.think),
-            conclude=np.searchsorted(used, self.conclude),
-            stop=int(np.searchsorted(used, self.stop)),
-            modes={mode: int(np.searchsorted(used, token)) for mode, token in self.modes.items()},
-            mode_place=self.mode_place,
-            first_control=int(np.searchsorted(used, self.first_control)),
-        )
-
     def _measure(self, conversation: Ids) -> int:
         """Return the length of a conversation's reasoning."""
         return int(np.count_nonzero(self.spans_of(conversation) == REASONING))
@@ -172,9 +153,9 @@ class Dialect:
 @cache
 def gpt_oss_dialect() -> Dialect:
     """Return the dialect in GPT-OSS's token ids."""
-    before, _, think, conclude = _frame()
+    before, _, _, conclude = _frame()
     place = int(np.flatnonzero(before == MODES["medium"])[0])
-    return Dialect(think, conclude, RETURN, MODES, place, TEXT_TOKENS)
+    return Dialect(conclude, RETURN, MODES, place)
 
 
 @cache

@@ -467,6 +467,7 @@ def _finish(
         encoder=plan.encoder.digest.hex(),
         fingerprint=plan.fingerprint,
         skipped=progress.skipped,
+        sample_tokens=plan.sample_tokens,
     )
     if plan.encoder.source:
         write_atomically(folder / TOKENIZER, plan.encoder.source)

@@ -19,7 +19,7 @@ from psyche_p2p.errors import DataError
 
 _CPU_S = 10.0
 _FIXED_BYTES, _GROWTH, _MAX_BYTES = 128 << 20, 16, 1 << 30
-_OUTPUT_BYTES = 1 << 16
+_OUTPUT_BYTES = 1 << 18
 
 
 def count_sandbox_bytes(source_bytes: int) -> int:

@@ -114,7 +114,13 @@ class _BoundFfn(nn.Module):
 
 
 def _as_causal_lm(model: Transformer) -> Any:
-    """Return a transformers model that shares this one's modules.
+    causal_lm = share_modules(model)
+    causal_lm.get_output_embeddings().register_buffer("weight", model.output_weight.float())
+    return causal_lm
+
+
+def share_modules(model: Transformer) -> Any:
+    """Return a transformers model that shares this one's decoder, and whose head has no weight.
 
     So tiers, adapters and quantized weights carry over, and no weight is copied.
     """
@@ -122,17 +128,21 @@ def _as_causal_lm(model: Transformer) -> Any:
     causal_lm = build_hf_model(config, tier_width(config, model.held_tier), has_head=True)
     for path, module in with_hf_names(dict(_list_modules(model)), read_hf_config(config)).items():
         causal_lm.set_submodule(path, module)
-    head = causal_lm.get_output_embeddings()
-    del head.weight
-    head.register_buffer("weight", model.output_weight.float())
+    del causal_lm.get_output_embeddings().weight
+    select_own_width(model)
     return causal_lm.to(model.output_weight.device)
+
+
+def select_own_width(model: Transformer) -> None:
+    """Undo what the last forward pass has left in the layers of a transformers decoder."""
+    if isinstance(model.model, HFDecoder):
+        model.model.select(model.view_at(model.held_tier))
 
 
 def _list_modules(model: Transformer) -> Iterator[tuple[str, nn.Module]]:
     """Yield modules that hold all the decoder's weights, and that transformers can call."""
     view, decoder = model.view_at(model.held_tier), model.model
     if isinstance(decoder, HFDecoder):
-        decoder.select(view)
         yield from ((f"model.{name}", part) for name, part in decoder.named_children())
         return
     for path, module in decoder.named_modules(prefix="model"):

@@ -57,7 +57,8 @@ class HFDecoder(nn.Module):
         self._run = hf_model.forward  # shares the submodules registered above
 
     def select(self, view: FfnView) -> None:
-        """Make the layers run with this view from now on."""
+        """Make the layers run with this view from now on, on samples that are not packed."""
+        self._starts[0] = None
         for ffn in self._feed_forwards:
             ffn.view = view
 

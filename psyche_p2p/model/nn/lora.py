@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import cast
 
 import torch
 from torch import Tensor, nn
@@ -96,18 +95,6 @@ def adapted_model(
                 layer, kind, value, precision if is_token_table(name) else BasePrecision.FLOAT32
             )
     return model if read is None else model.to(device)
-
-
-def add_adapters(hf_model: nn.Module, config: ModelConfig, precision: BasePrecision) -> None:
-    """Wrap the linear layers of a transformers model in zero-initialized LoRA adapters."""
-    shapes = parameter_shapes(config)
-    for path in {name.rpartition(".lora_")[0] for name in shapes}:
-        layer = hf_model.get_submodule(path)
-        factors = [torch.zeros(shapes[f"{path}.lora_{factor}.weight"]) for factor in "AB"]
-        frozen = QuantizedLinear(cast("Tensor", layer.weight).detach(), precision)
-        adapted = LoRALinear(frozen, cast("Tensor | None", layer.bias), *factors)
-        adapted.scale = _find_scale(config)
-        hf_model.set_submodule(path, adapted)
 
 
 def _find_scale(config: ModelConfig) -> float:

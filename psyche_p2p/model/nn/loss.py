@@ -20,6 +20,7 @@ from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
 from psyche_p2p.model.spec.memory import GPU_POSITIONS_AT_ONCE, POSITIONS_AT_ONCE
+from psyche_p2p.model.spec.packing import WEIGHT_MASK
 
 IGNORED = -100
 
@@ -29,9 +30,8 @@ def split_tokens(tokens_bt: Tensor) -> tuple[Tensor, Tensor]:
 
     Inputs keep their `BEGINS` bit, for `Transformer.hidden`.
     """
-    inputs_bt = torch.where(tokens_bt < 0, ~tokens_bt, tokens_bt)[:, :-1]
-    targets_bt = tokens_bt[:, 1:]
-    return inputs_bt, targets_bt.masked_fill(targets_bt < 0, IGNORED)
+    plain_bt = torch.where(tokens_bt < 0, ~tokens_bt, tokens_bt) & ~WEIGHT_MASK
+    return plain_bt[:, :-1], plain_bt[:, 1:].masked_fill(tokens_bt[:, 1:] < 0, IGNORED)
 
 
 class LogitsLoss(Protocol):

@@ -12,6 +12,7 @@ import pickle
 import re
 import socket
 from collections.abc import Callable
+from dataclasses import is_dataclass
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
@@ -24,15 +25,13 @@ import torch.distributed as dist
 from torch import Tensor
 
 from psyche_p2p.model.nn.feed_forward import GatedView, PrefixView, SuffixGate
-from psyche_p2p.objectives.distillation import DistillationPlan, LossWeights
-from psyche_p2p.objectives.objective import Batch, Objective
 
 LOOPBACK = "127.0.0.1"
 HEARTBEAT_S, SILENCE = 0.25, timedelta(minutes=2)
 """A rank or a rendezvous that is silent for so long counts as lost."""
 _IDLE = timedelta(days=3650)
-_ALLOWED = (PrefixView, GatedView, SuffixGate, Batch, DistillationPlan, LossWeights)
-"""The only classes that a message may name, beside objectives. None of them has an effect."""
+_ALLOWED = (PrefixView, GatedView, SuffixGate)
+"""The only classes that a message may name, beside the dataclasses of `objectives`."""
 Transfer = Callable[[Tensor], object]
 """Sends a CPU tensor, or fills it."""
 
@@ -115,7 +114,7 @@ def read_value(receive: Transfer, device: torch.device) -> Any:
                     return allowed
             if re.fullmatch(r"psyche_p2p\.objectives\.[a-z]\w*", module):
                 found = getattr(import_module(module), name, None)
-                if isinstance(found, type) and issubclass(found, Objective):
+                if isinstance(found, type) and is_dataclass(found) and found.__module__ == module:
                     return found
             raise pickle.UnpicklingError(f"a rank may not send {module}.{name}")
 

@@ -105,10 +105,6 @@ class Rank:
         self._has_descended = False
         self._publish()
 
-    def store_weights(self) -> None:
-        """Copy the owners' working weights to `masters`."""
-        self._gather(self._working)
-
     def gather_update(self) -> None:
         """Copy the owners' steps to `masters`, or their gradients if they have taken none."""
         update = self._owned.descent if self._has_descended else self.gradients

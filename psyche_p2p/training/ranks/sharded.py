@@ -73,10 +73,6 @@ class ShardedCopy(WorkingCopy):
     def load(self, weights: Tensors, round_index: int = 0) -> None:  # noqa: ARG002
         self._model.load_weights(weights)
 
-    def store(self, weights: Tensors) -> None:
-        self._team.rank.masters = weights
-        self._team.call(Rank.store_weights)
-
     def descend(
         self, gradients: Tensors, token_counts_v: Tensor, learning_rate: float, gain: float = 1.0
     ) -> Tensors:

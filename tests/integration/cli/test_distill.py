@@ -1,34 +1,33 @@
-"""`psyche-peer distill`: a model after each of three stages, and no stage run twice."""
+"""`psyche-peer distill`: three runs of real peers, and no stage run twice."""
 
 from __future__ import annotations
 
-import json
+from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import pytest
 import torch
 
+from psyche_p2p import events
 from psyche_p2p.cli.exit_codes import _exit_code
 from psyche_p2p.cli.main import cli
-from psyche_p2p.data.prepare.harmony import VOCAB_SIZE
+from psyche_p2p.config import load_run_config
+from psyche_p2p.data.load import load_samples
+from psyche_p2p.data.prepare.harmony import VOCAB_SIZE, gpt_oss_dialect
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.events import (
-    DistillProgressed,
-    Metrics,
-)
+from psyche_p2p.ids import BatchInterval
+from psyche_p2p.model.spec.packing import read_weights
 from psyche_p2p.observe.event_log import read_events
+from psyche_p2p.runs.plan import BATCH_KEYS
+from psyche_p2p.runs.stages import STAGES, StagedPlan, configure_stage
 from tests.integration.distill.test_teachers import save_tiny_model
-from tests.support.data.synth_rows import ROWS, write_synth
+from tests.support.data.synth_rows import write_synth
+from tests.unit.train.test_distillation import TEACHER
 
-PLAN = """
-evaluate_every = 1
-batch_conversations = 2
-heldout_conversations = 1
-warm_start.tokens = 1
-rescored.tokens = 1
-on_policy = { tokens = 1, max_new_tokens = 2, anchor = 0.0 }
-"""
-NO_TOKENS = "warm_start.tokens = 0\nrescored.tokens = 0\non_policy.tokens = 0"
+LENGTH = 88
+COMMAND = ["distill", "tokens", "--student", "small", "--out", "out"]
+COMMAND += [word for key in BATCH_KEYS for word in ("--set", f"{key}=1")]
 
 
 @pytest.fixture
@@ -47,101 +46,102 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         tie_word_embeddings=True,
     )
     LlamaForCausalLM(config).save_pretrained("small")
-    write_synth(tmp_path / "synth_001.parquet", ROWS * 2)
-    Path("plan.toml").write_text(PLAN)
+    rows = [(f"Why {n}?", f"It is {n}.", f"{n}", "memorization", "") for n in range(6)]
+    write_synth(tmp_path / "synth_001.parquet", rows)
     prepare = ["data", "prepare", "synth_001.parquet", "--format", "synth", "--out", "tokens"]
-    assert _exit_code(cli, prepare) == ExitCode.OK
+    assert _exit_code(cli, [*prepare, "--sample-tokens", str(LENGTH)]) == ExitCode.OK
     return tmp_path
 
 
-def test_three_stages_leave_three_models(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def list_events(home: str, kind: type[Any]) -> list[Any]:
+    records = read_events(Path("out", home, "events.jsonl"))
+    return [record.event for record in records if isinstance(record.event, kind)]
+
+
+def test_three_runs_leave_three_models(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     score = ["teacher", "score", "tokens", "--teacher", "small", "--share", "1", "--out", "scores"]
     assert _exit_code(cli, score) == ExitCode.OK
-    command = ["distill", "tokens", "--student", "small", "--plan", "plan.toml", "--out", "out"]
+    command = [*COMMAND, "--tokens", *(str(rounds * LENGTH) for rounds in (1, 1, 3))]
     assert _exit_code(cli, command) == ExitCode.USAGE
-    command += ["--scores", "scores", "--teacher", "small"]
     Path("other.txt").write_text("Plain text, which is no conversation.\n")
+    command += ["--scores", "scores", "--teacher", "small", "--canary", "other.txt"]
     capsys.readouterr()
-    assert _exit_code(cli, [*command, "--canary", "other.txt"]) == ExitCode.OK
-    output = capsys.readouterr()
-    assert output.err.count(" canary=1") == 3  # a loss above 10: untrained, on 200,000 tokens
-    assert output.out.splitlines() == [
-        "out/warm-start",
-        "out/rescored",
-        "out/on-policy",
-    ]
-    files = {path.name for path in (folder / "out" / "on-policy").iterdir()}
+    assert _exit_code(cli, command) == ExitCode.OK
+    assert capsys.readouterr().out.splitlines() == [f"out/{stage}/model" for stage in STAGES]
+    files = {path.name for path in (folder / "out" / "on-policy" / "model").iterdir()}
     assert {"config.json", "model.safetensors", "tokenizer.json"} <= files
-    require_events(folder)
+
+    evaluations = [list_events(f"{stage}/home", events.Evaluated) for stage in STAGES]
+    assert all(event.general_loss > 10 for stage in evaluations for event in stage)
+    for earlier, later in pairwise(evaluations):
+        assert later[0].general_loss == pytest.approx(earlier[-1].general_loss, abs=1e-4)
+        assert later[0].loss == pytest.approx(earlier[-1].loss, abs=1e-4), "the same held-out data"
+    mixture = load_samples(
+        load_run_config(Path("out/rescored/run.toml")), Path("out/rescored-tokens")
+    )
+    weights_bt = read_weights(mixture.train_samples(BatchInterval(0, 100)))
+    assert ((weights_bt != 0) & (weights_bt != 1)).any(axis=1).sum() == 65
+    learned = [event.values for event in list_events("on-policy/home", events.Metrics)]
+    assert sum("teacher_divergence/span=reasoning" in values for values in learned) == 3
+    taught = [event.values for event in list_events("teacher", events.Metrics)]
+    assert sum(values.get("rollouts_finished_ratio") == 0 for values in taught) == 3
+
     assert _exit_code(cli, command) == ExitCode.OK
     assert capsys.readouterr().out == ""
     (folder / "out" / "rescored").rename(folder / "elsewhere")
-    assert _exit_code(cli, command) == ExitCode.STORAGE, (
-        "a later stage exists without its predecessor"
-    )
+    assert _exit_code(cli, command) == ExitCode.STORAGE, "a later stage without its predecessor"
 
 
-def require_events(folder: Path) -> None:
-    """Check the events that the stages log."""
-    scored, *events = [record.event for record in read_events(folder / "out" / "events.jsonl")]
-    metadata = json.loads((folder / "scores" / "scores.json").read_text())
-    spans = ("reasoning", "answer")
-    means = {f"teacher_logprob/span={span}": metadata[f"{span}_mean"] for span in spans}
-    assert scored == Metrics(0, means)
-    progress = [event for event in events if isinstance(event, DistillProgressed)]
-    assert [event.stage for event in progress] == ["warm start", "rescored", "on policy"]
-    assert all(event.canary > 1 < event.heldout for event in progress)
-    assert all(event.tokens and event.tokens_per_s for event in progress)
-    first, second, rollouts, third = (
-        event.values for event in events if isinstance(event, Metrics)
+def test_last_stage_has_the_curriculum_an_anchor_and_overlap(folder: Path) -> None:
+    tokens = dict.fromkeys(STAGES, 1000 * 64 * LENGTH)
+    plan = StagedPlan(
+        data=folder / "tokens",
+        dialect=gpt_oss_dialect(),
+        out=folder / "out",
+        tokens=tokens,
+        changes={"distillation.top_k": 1},
     )
-    for steps in (first, second, third):
-        assert steps["free_memory_bytes"] > 0 <= steps["device_utilization_ratio"] <= 1
-    assert sum(count for key, count in rollouts.items() if key.startswith("rollouts/")) == 2
-    assert {mean for key, mean in rollouts.items() if key.startswith("rollout_tokens/")} == {2.0}
-    assert rollouts["rollouts_finished_ratio"] == 0
-    gap = rollouts["teacher_gap/span=reasoning"]
-    assert abs(gap) < 0.1, "a teacher that was the student two steps ago"
+    first, _, last = (configure_stage(plan, stage, folder / "small", TEACHER) for stage in STAGES)
+    assert not first.distillation.enabled
+    assert (last.distillation.top_k, last.optimizer.pipeline_depth) == (1, 1)
+    assert 0.1 <= 1 / last.distillation.on_policy.anchor_every <= 0.2
+    phases = last.distillation.on_policy.reasoning_effort
+    assert [(p.until_round, p.high, p.rollouts_per_prompt) for p in phases] == [
+        (300, 0, 1),
+        (600, 0.2, 1),
+        (700, 0.2, 2),
+        (1000, 0.6, 2),
+    ]
+
+
+def test_teacher_that_cannot_start_ends_the_stage(
+    folder: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    save_tiny_model(folder / "other", "llama", 64)
+    command = [*COMMAND, "--tokens", "0", "0", "1", "--teacher", "other"]
+    assert _exit_code(cli, command) != ExitCode.OK
+    assert "need the same vocabulary" in capsys.readouterr().err.splitlines()[-1]
 
 
 @pytest.mark.parametrize(
-    ("plan", "expected"),
+    ("family", "vocab_size", "change", "reason"),
     [
-        ("on_policy.anker = 0.1", "anker: is not a known key; did you mean on_policy.anchor?"),
-        (
-            'on_policy.objective = "likeliest"',
-            "objective = \"likeliest\": must be 'topk_reverse_kl'",
-        ),
-        (
-            "on_policy.phases = [{ until = 1, low = 0, medium = 0, high = 0 }]",
-            'phases.0 = {"until": 1, "low": 0, "medium": 0, "high": 0}: '
-            "must have low, medium or high above 0",
-        ),
+        ("phi", VOCAB_SIZE, "run.seed=1", "model_type"),
+        ("llama", 64, "run.seed=1", "need the same vocabulary"),
+        ("llama", VOCAB_SIZE, "distillation.top_q=1", "did you mean distillation.top_k?"),
     ],
 )
-def test_invalid_plan_is_refused_with_its_key(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], plan: str, expected: str
-) -> None:
-    (tmp_path / "plan.toml").write_text(plan)
-    command = ["distill", "tokens", "--student", "small", "--out", "out"]
-    assert _exit_code(cli, [*command, "--plan", str(tmp_path / "plan.toml")]) == ExitCode.CONFIG
-    assert f"plan.toml: on_policy.{expected}" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(
-    ("family", "vocab_size", "reason"),
-    [("phi", VOCAB_SIZE, "model_type"), ("llama", 64, "need the same vocabulary")],
-)
-def test_unsuitable_student_is_refused(
+def test_unsuitable_student_or_key_is_refused_before_any_stage(
     folder: Path,
     capsys: pytest.CaptureFixture[str],
     family: str,
     vocab_size: int,
+    change: str,
     reason: str,
 ) -> None:
+    student = "small" if "top_q" in change else family
     save_tiny_model(folder / family, family, vocab_size)
-    Path("plan.toml").write_text("heldout_conversations = 1\n" + NO_TOKENS)
-    command = ["distill", "tokens", "--student", family, "--plan", "plan.toml", "--out", "out"]
-    assert _exit_code(cli, command) == ExitCode.MODEL
+    command = [*COMMAND, "--student", student, "--tokens", "1", "0", "1", "--teacher", "small"]
+    assert _exit_code(cli, [*command, "--set", change]) in (ExitCode.MODEL, ExitCode.CONFIG)
     assert reason in capsys.readouterr().err
-    assert not (folder / "out").exists()
+    assert not (folder / "out" / "warm-start").exists()

@@ -18,7 +18,17 @@ from psyche_p2p.data.prepare import shards as module
 from psyche_p2p.data.prepare.conversations import open_conversations
 from psyche_p2p.data.prepare.documents import Cursor, find_sources
 from psyche_p2p.data.prepare.encoders import load_encoder
-from psyche_p2p.data.prepare.harmony import MODES, gpt_oss_dialect, load_vocabulary
+from psyche_p2p.data.prepare.harmony import (
+    CHANNEL,
+    END,
+    MESSAGE,
+    MODES,
+    RETURN,
+    START,
+    TEXT_TOKENS,
+    gpt_oss_dialect,
+    load_vocabulary,
+)
 from psyche_p2p.data.prepare.megatron import write_megatron
 from psyche_p2p.data.prepare.shards import Plan, prepare
 from psyche_p2p.data.prepare.synth import plan_synth, read_synth
@@ -54,7 +64,11 @@ def test_whole_chatsbecome_conversations(rows: Path, tmp_path: Path) -> None:
     assert "What is 2 + 2?" in texts[0]
     assert "Who won?\n\n<source_1>Ada won.</source_1>" in texts[1]
     assert "<|end|><|start|>system" in texts[2]
-    assert all(dialect.is_whole(conversations[at][conversations[at] >= 0]) for at in range(12))
+    for reply in (conversations[at][conversations[at] >= 0] for at in range(12)):
+        assert reply[reply >= TEXT_TOKENS].tolist() == [
+            *(CHANNEL, MESSAGE, END),
+            *(START, CHANNEL, MESSAGE, RETURN),
+        ]
 
 
 def test_prompts_are_masked_in_a_runs_samples(rows: Path, tmp_path: Path) -> None:

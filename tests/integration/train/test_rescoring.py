@@ -9,14 +9,19 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from psyche_p2p.annotators import scores as rescoring
+from psyche_p2p.annotators.scores import Scoring, open_scores, score_conversations, write_weighted
 from psyche_p2p.annotators.teachers import Logprobs, Reply
+from psyche_p2p.config import DataConfig
 from psyche_p2p.data.prepare.conversations import Conversations, open_conversations
-from psyche_p2p.data.prepare.harmony import ANSWER, READ
+from psyche_p2p.data.prepare.harmony import ANSWER, READ, VOCAB_SIZE
 from psyche_p2p.data.prepare.shards import prepare
 from psyche_p2p.data.prepare.synth import plan_synth
+from psyche_p2p.data.samples import TokenSamples
+from psyche_p2p.data.tokens import open_token_files
 from psyche_p2p.errors import DataError, Unavailable
-from psyche_p2p.offline_distill import rescoring
-from psyche_p2p.offline_distill.rescoring import Scoring, open_scores, score_conversations
+from psyche_p2p.ids import BatchInterval
+from psyche_p2p.model.spec.packing import WEIGHT_MASK, read_weights, to_ids
 from tests.support.data.synth_rows import ROWS, write_synth
 
 
@@ -119,3 +124,31 @@ def test_job_without_any_score_can_be_changed(conversations: Conversations, tmp_
     assert (
         scores.scoring == score_conversations(conversations, Teacher(), scoring, tmp_path).scoring
     )
+
+
+def test_weighted_samples_have_the_teachers_weights_and_none_is_held_out(tmp_path: Path) -> None:
+    rows = [
+        (f"Why {n}?", f"Since {n} is " + "so " * n, f"{n}", "memorization", "") for n in range(20)
+    ]
+    write_synth(tmp_path / "synth_001.parquet", rows)
+    prepare(replace(plan_synth([tmp_path]), sample_tokens=100), tmp_path / "out")
+    conversations = open_conversations(tmp_path / "out")
+    scoring = replace(scoring_of(conversations), conversations=20)
+    scores = score_conversations(conversations, Teacher(), scoring, tmp_path / "scores")
+    data = DataConfig(sequence_length=100, heldout_fraction=0.25)
+    write_weighted(scores, data, tmp_path / "weighted.bin")
+
+    whole = data.model_copy(update={"heldout_fraction": 0.0})
+    weighted = TokenSamples(*open_token_files(tmp_path, ["*.bin"], 4, VOCAB_SIZE), whole)
+    plain = TokenSamples(conversations.manifest, conversations.tokens, data)
+    marked_bt, trained_bt = (
+        s.train_samples(BatchInterval(0, 15))[:, :-1] for s in (weighted, plain)
+    )
+    assert weighted.train_count == plain.train_count == 15
+    unmarked_bt = np.where(marked_bt < 0, marked_bt, marked_bt & ~WEIGHT_MASK)
+    assert sorted(unmarked_bt.tolist()) == sorted(trained_bt.tolist())
+    means = np.array([0, scores.scoring.reasoning_mean, scores.scoring.answer_mean])
+    for marked_t, plain_t in zip(marked_bt, unmarked_bt, strict=True):
+        excess_t = -(to_ids(marked_t) % 7) - means[conversations.dialect.spans_of(plain_t)]
+        expected_t = np.exp(excess_t).clip(0.25, 4) * (plain_t >= 0)
+        np.testing.assert_allclose(read_weights(marked_t), expected_t, rtol=0.025)

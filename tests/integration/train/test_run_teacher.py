@@ -10,11 +10,12 @@ import pytest
 import torch
 from lab.trainer.commands import make_train
 
-from psyche_p2p.annotators.on_policy import choose_tokens, derive_uniforms
+from psyche_p2p.annotators.sampler import Noise
 from psyche_p2p.blobs import read_layout, read_rollouts, read_teacher_targets
 from psyche_p2p.config import RunConfig
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import BatchInterval, RoundIndex
+from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.training.ipc.messages import (
     Save,
@@ -22,9 +23,7 @@ from psyche_p2p.training.ipc.messages import (
     Trained,
 )
 from psyche_p2p.training.targets_io import MissingTargets
-from psyche_p2p.training.teacher import RolloutModel
 from psyche_p2p.training.trainer import Trainer
-from tests.support.model.pretrained_models import make_pretrained_run
 from tests.support.train.messages import ask_targets, commit_targets
 from tests.unit.train.test_distillation import (
     BITS,
@@ -105,7 +104,7 @@ def test_targets_on_data_match_the_teacher_model(tmp_path: Path, teacher_dir: Pa
     assert stats.kd > 0 < stats.ce
 
 
-def test_rollouts_are_sampled_from_the_run_model_with_the_round_uniforms(
+def test_rollouts_are_sampled_from_the_run_model_with_the_rounds_noise(
     tmp_path: Path, teacher_dir: Path
 ) -> None:
     config = config_of()
@@ -114,11 +113,9 @@ def test_rollouts_are_sampled_from_the_run_model_with_the_round_uniforms(
     rollouts_bt = torch.from_numpy(read_rollouts(read(teacher, made)))
     data_bt = torch.from_numpy(teacher._state.samples.train_samples(BATCH))
     joined_bt = torch.cat([data_bt[:, :4], rollouts_bt[:, 4:]], dim=1)
-    uniforms = derive_uniforms(
-        teacher._state.run_id, RoundIndex(made.commitment.round), BATCH, joined_bt.shape[1]
-    )
-    assert mismatch_of(student._state.model, joined_bt, uniforms) == 0
-    assert mismatch_of(student._state.model, data_bt, uniforms) > 0.8
+    noise = Noise(teacher._state.run_id, ON_POLICY, config.model.vocab_size, torch.device("cpu"))
+    assert mismatch_of(student._state.model, joined_bt, noise) == 0
+    assert mismatch_of(student._state.model, data_bt, noise) > 0.8
     room = data_bt.shape[1] - 4
     assert made.metrics == {
         "rollouts_finished_ratio": 0,
@@ -131,32 +128,31 @@ def test_rollouts_are_sampled_from_the_run_model_with_the_round_uniforms(
     assert trained.loss == stats_of(trained).ce > stats_of(trained).kd_raw > 0
 
 
-@pytest.mark.parametrize("kind", ["moe", "lora"])
-def test_rollout_model_matches_the_training_model(tmp_path: Path, kind: str) -> None:
-    config, places = config_of(), {}
-    if kind == "moe":
-        changes = {"num_experts": 8, "experts_per_token": 2}
-        config = config.model_copy(update={"model": config.model.model_copy(update=changes)})
-    else:
-        known = make_pretrained_run(tmp_path, "qwen3", lora=4)
-        config = known.model_copy(update={"distillation": config.distillation})
-        places = {"data_dir": tmp_path / "tokens", "base": str(tmp_path / "known")}
-    state = trainer_in(tmp_path, 0, config, **places)._state
-    rollout_model, tokens_bt = RolloutModel(config.model, state.base), torch.arange(40).view(2, 20)
+def mismatch_of(model: Transformer, tokens_bt: torch.Tensor, noise: Noise) -> float:
     with torch.no_grad():
-        for parameter in state.model.parameters():
-            parameter.add_(torch.randn(parameter.shape), alpha=0.1)
-        rollout_model.sync_weights(dict(state.model.named_parameters()), state.device)
-        logits_btv = rollout_model.model(tokens_bt).logits
-        torch.testing.assert_close(logits_btv, state.model(tokens_bt), atol=1e-4, rtol=1e-4)
-
-
-def mismatch_of(model: Transformer, tokens_bt: torch.Tensor, uniforms: Any) -> float:
-    with torch.no_grad():
-        logprobs_btv = model(tokens_bt[:, :-1]).log_softmax(dim=2)[:, 3:]
-    wanted_bt = torch.from_numpy(uniforms)[:, : logprobs_btv.shape[1]]
-    chosen_n = choose_tokens(logprobs_btv.flatten(0, 1), wanted_bt.flatten())[:, 0]
+        logits_btv = model(tokens_bt[:, :-1])[:, 3:]
+    windows = [noise.locate(sample, 0, logits_btv.shape[1]) for sample in range(BATCH.size)]
+    noise_nv = noise.read(torch.from_numpy(np.concatenate(windows)))
+    chosen_n = (logits_btv.flatten(0, 1) + noise_nv).argmax(dim=1)
     return float((chosen_n != tokens_bt[:, 4:].flatten()).float().mean())
+
+
+def test_with_one_target_the_teacher_scores_the_sampled_tokens(
+    tmp_path: Path, teacher_dir: Path
+) -> None:
+    from transformers import AutoModelForCausalLM
+
+    config = with_changes(config_of(), {"distillation.top_k": 1, "data.answer_token_id": 101})
+    teacher, student = open_trainer(tmp_path, config, teacher_dir), open_trainer(tmp_path, config)
+    view = read(teacher, made := teach(teacher, ON_POLICY))
+    found, data_bt = read_teacher_targets(view), teacher._state.samples.train_samples(BATCH)
+    joined_bt = torch.from_numpy(np.c_[data_bt[:, :4], read_rollouts(view)[:, 4:]])
+    with torch.no_grad():
+        logits_btv = AutoModelForCausalLM.from_pretrained(teacher_dir)(joined_bt[:, :-1]).logits
+    expected_bt = logits_btv.log_softmax(dim=2).gather(2, joined_bt[:, 1:, None])[:, 3:, 0]
+    assert (found.indices[:, 3:, 0] == joined_bt[:, 4:].numpy()).all()
+    np.testing.assert_allclose(-found.logsumexp[:, 3:], expected_bt, atol=1e-4)
+    assert learn(student, made).metrics["teacher_divergence/span=reasoning"] > 0
 
 
 def test_anchor_round_trains_on_the_data_alone(tmp_path: Path) -> None:

@@ -1,14 +1,11 @@
-"""On-policy rollouts: their place in a sample, and deterministic sampling."""
+"""On-policy rollouts: their prompts, and their place in a sample."""
 
 from __future__ import annotations
 
-import numpy as np
 import pytest
 import torch
 
 from psyche_p2p.annotators.on_policy import (
-    choose_tokens,
-    derive_uniforms,
     find_starts,
     join_rollouts,
     measure_rollouts,
@@ -103,22 +100,8 @@ def test_rollout_stats_are_grouped_by_reasoning_effort() -> None:
     }
 
 
-def test_uniforms_depend_on_round_and_sample_and_are_uniform() -> None:
-    numbers = derive_uniforms(RUN, RoundIndex(3), BatchInterval(4, 8), 5000)
-    assert numbers.shape == (4, 5000)
-    assert 0 <= numbers.min() < numbers.max() < 1
-    np.testing.assert_allclose(numbers.mean(axis=1), 0.5, atol=0.02)
-    single = derive_uniforms(RUN, RoundIndex(3), BatchInterval(6, 7), 10)
-    assert (numbers[2:3, :10] == single).all()
-    assert (
-        numbers[:, 0] != derive_uniforms(RUN, RoundIndex(4), BatchInterval(4, 8), 1)[:, 0]
-    ).all()
-
-
-def test_inverse_cdf_sampling_matches_the_distribution() -> None:
-    probabilities = torch.tensor([0.5, 0.2, 0.0, 0.3])
-    numbers = torch.from_numpy(derive_uniforms(RUN, RoundIndex(0), BatchInterval(0, 1), 20_000)[0])
-    drawn = choose_tokens(probabilities.log().expand(len(numbers), -1), numbers)[:, 0]
-    shares = torch.bincount(drawn, minlength=4) / len(drawn)
-    torch.testing.assert_close(shares, probabilities, atol=0.015, rtol=0)
-    assert shares[2] == 0
+def test_finished_rollout_has_exactly_one_answer() -> None:
+    answer, stop = 9, 2
+    joined = torch.tensor([[GIVEN, *reply, stop] for reply in ([8, 9], [8, 8], [9, 9], [9, 8])])
+    metrics = measure_rollouts(joined, OnPolicyConfig(stop_token=stop), answer)
+    assert metrics["rollouts_finished_ratio"] == 0.5

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 import torch
 
-from psyche_p2p.annotators.stats import DistillationStats
 from psyche_p2p.annotators.targets import TeacherTargets, make_targets
 from psyche_p2p.config import DistillationConfig
 from psyche_p2p.ids import Tier
@@ -18,6 +17,7 @@ from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.objectives.distillation import (
     Distillation,
     DistillationPlan,
+    DistillationStats,
     plan_distillation,
     with_targets,
 )

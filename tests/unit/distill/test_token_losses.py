@@ -8,11 +8,11 @@ import pytest
 import torch
 from torch import Tensor, nn
 
+from psyche_p2p.model.spec.packing import mark_weights
 from psyche_p2p.objectives.cross_entropy import WEIGHTS, CrossEntropy, find_spans, span_shares
+from psyche_p2p.objectives.distillation import reverse_divergence, sampled_divergence
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.objectives.objective import Batch
-from psyche_p2p.objectives.reverse_kl import reverse_divergence, sampled_divergence
-from psyche_p2p.offline_distill.batches import teacher_weights
 
 VOCAB, LENGTH = 40, 8
 SPANS_BT = torch.tensor(
@@ -92,13 +92,15 @@ def test_only_inputs_of_unmasked_labels_get_gradients() -> None:
     assert learned_from.tolist() == sorted(expected.tolist())
 
 
-def test_teacher_weights_are_clamped_and_spans_normalized() -> None:
-    logprobs_bt = torch.linspace(-12, 0, SPANS_BT.numel()).view(SPANS_BT.shape)
-    trust_bt = teacher_weights(logprobs_bt, torch.tensor(-3.0), 1.0, 0.25, 4.0)
-    assert (float(trust_bt.min()), float(trust_bt.max())) == (0.25, 4.0)
-    shares_bt = span_shares(SPANS_BT, (0.5, 2), trust_bt)
-    sums = [float(shares_bt[span == SPANS_BT].sum()) for span in (0, 1, 2)]
-    assert sums == pytest.approx([0, 0.5, 2])
+@pytest.mark.parametrize("answer_token", [0, 9])
+def test_tokens_count_by_the_weights_that_they_carry(answer_token: int) -> None:
+    student, plain_bt = Student(), torch.tensor([[~1, ~2, 3, 4, 5, 9, 6]])
+    steps_bt = torch.tensor([[0, 0, -30, 15, 0, 30, -15]])
+    batch = Batch(CrossEntropy(answer_token), mark_weights(plain_bt, steps_bt))
+    ce_t = -student.logprobs(torch.tensor([2, 3, 4, 5, 9])).gather(1, plain_bt[0, 2:, None])[:, 0]
+    weights_t = torch.tensor([0.25, 2, 1, 4, 0.5])
+    weights_t /= torch.tensor([6.5, 6.5, 6.5, 9, 9]) if answer_token else weights_t.sum()
+    assert accumulate_batch(student, batch, 1) == pytest.approx(float(ce_t @ weights_t), rel=1e-5)
 
 
 def gradient(losses: Tensor, logits: Tensor) -> Tensor:
@@ -119,7 +121,7 @@ def test_both_objectives_have_the_reverse_kl_gradient() -> None:
     every = torch.arange(VOCAB)
     p_v = logits.softmax(1)[0].detach()
     all_log_p = logits.log_softmax(1).expand(VOCAB, -1)
-    sampled = sampled_divergence(all_log_p, every, teacher[0], p_v.log())
+    sampled = sampled_divergence(all_log_p, every[:, None], teacher.T)
     torch.testing.assert_close(gradient(p_v * sampled, logits), exact)
 
 

@@ -14,7 +14,6 @@ import pytest
 from click.testing import CliRunner
 from prometheus_client.parser import text_string_to_metric_families
 
-from psyche_p2p.annotators.stats import DistillationStats, summarize_rollouts
 from psyche_p2p.cli.inspection.dashboard import dashboard
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.events import (
@@ -30,6 +29,7 @@ from psyche_p2p.events import (
     Started,
     Stopped,
 )
+from psyche_p2p.objectives.distillation import DistillationStats, summarize_rollouts
 from psyche_p2p.observe.dashboard import Dashboard
 from psyche_p2p.observe.event_log import EventLog
 from tests.support.observe import browser

@@ -73,7 +73,7 @@ def test_event_names_are_stable() -> None:
     assert sorted(EVENTS) == [
         "amended", "applied", "attested", "audit_result", "checkpoint_uploaded",
         "checkpoint_written",
-        "continued", "distill_progress", "diverged", "evaluated",
+        "continued", "diverged", "evaluated",
         "finished", "former_points",
         "idle", "invited", "join_refused", "member", "members", "metrics", "paths",
         "peer_fault", "phase", "received", "reduced", "restarted", "resynced",

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from psyche_p2p.annotators.stats import DistillationStats
 from psyche_p2p.events import Metrics, encode_event
 from psyche_p2p.log import configure_logging
 from psyche_p2p.node.reporting import log_event
+from psyche_p2p.objectives.distillation import DistillationStats
 from psyche_p2p.observe.dashboard import Dashboard
 from psyche_p2p.observe.metrics import render_metrics
 from psyche_p2p.observe.run_history import RunHistory

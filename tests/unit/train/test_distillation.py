@@ -12,7 +12,6 @@ import pytest
 import torch
 from lab.trainer.commands import make_train
 
-from psyche_p2p.annotators.stats import DistillationStats
 from psyche_p2p.blobs import (
     Origin,
     SealedBlob,
@@ -27,6 +26,7 @@ from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
+from psyche_p2p.objectives.distillation import DistillationStats
 from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.training import gradients

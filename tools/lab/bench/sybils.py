@@ -112,7 +112,8 @@ def train(log: Log, seed: int, sabotage: Sabotage) -> Outcome:
     parameters, replica = dict(model.named_parameters()), Replica(_OPTIMIZER, _MODEL, UNIVERSAL)
     masters = {name: torch.from_numpy(array) for name, array in replica.weights.items()}
     working, bound = WorkingCopy(parameters, 0.0), replica.optimizer.compute_norm_bound(1)
-    working.store(masters)
+    for name, parameter in parameters.items():
+        masters[name].copy_(parameter.detach())
     samples = load_builtin_samples(DataConfig(sequence_length=_MODEL.max_seq_len))
 
     def compute_gradient(number: int, index: int) -> Tensors:

@@ -18,12 +18,16 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from psyche_p2p.annotators.teachers import Reply, Teacher
+from psyche_p2p.annotators.teachers import Ids, Reply, Teacher
+from psyche_p2p.config import DataConfig
 from psyche_p2p.data.prepare.conversations import Conversations
 from psyche_p2p.data.prepare.harmony import ANSWER, REASONING, Mode
+from psyche_p2p.data.samples import TokenSamples
+from psyche_p2p.data.tokens import READ_ONLY
 from psyche_p2p.errors import DataError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.hashing import hash_bytes
+from psyche_p2p.model.spec.packing import MAX_WEIGHT_STEPS, STEPS_PER_DOUBLING, mark_weights
 
 _SCORES, _METADATA = "scores.bin", "scores.json"
 _TYPE = np.dtype("<f4")
@@ -103,6 +107,45 @@ def open_scores(folder: Path, conversations: Conversations) -> Scores:
         cause = f"{str(folder / _SCORES)!r} is damaged"
         raise DataError(cause, "remove the directory, and score the data again")
     return Scores(scoring, conversations, logprobs)
+
+
+def write_weighted(scores: Scores, data: DataConfig, path: Path) -> None:
+    """Write the scored samples as a token file, but none that `data` holds out.
+
+    A token's weight is exp(its logprob - its span's mean), between 1/4 and 4.
+    """
+    conversations, length = scores.conversations, data.sequence_length
+    heldout = TokenSamples(conversations.manifest, conversations.tokens, data).list_heldout_slots()
+    slots = sorted(set(range(-(-len(scores.logprobs) // length))).difference(heldout))
+    if len(slots) < 2:
+        raise DataError("too few conversations are scored", "raise --share of teacher score")
+    means = scores.scoring.reasoning_mean, scores.scoring.answer_mean
+    try:
+        with path.open("wb") as file:
+            for slot in slots:
+                span = slice(slot * length, (slot + 1) * length)
+                tokens_t = conversations.tokens[span].astype(np.int64)
+                logprobs_t = scores.logprobs[span]
+                is_answer_t = _find_answers(tokens_t, conversations.dialect.answer_token)
+                excess_t = logprobs_t - np.array(means)[is_answer_t[: len(logprobs_t)].astype(int)]
+                steps_t = np.nan_to_num(excess_t / np.log(2) * STEPS_PER_DOUBLING).round()
+                steps_t = steps_t.clip(-MAX_WEIGHT_STEPS, MAX_WEIGHT_STEPS).astype(np.int64)
+                tokens_t[: len(steps_t)] = mark_weights(tokens_t[: len(steps_t)], steps_t)
+                file.write(tokens_t.astype("<u4").tobytes())
+            file.write(READ_ONLY.to_bytes(4, "little"))  # a sample needs one token more
+    except OSError as error:
+        raise storage_error("cannot write", path, error) from error
+
+
+def _find_answers(stored_t: Ids, answer_token: int) -> npt.NDArray[np.bool_]:
+    """Return True from each predicted `answer_token` to the next prompt."""
+    places_t = np.arange(len(stored_t))
+    answered_t, asked_t = (
+        np.maximum.accumulate(np.where(found_t, places_t, -1))
+        for found_t in (stored_t == answer_token, stored_t >= READ_ONLY)
+    )
+    is_answer_t: npt.NDArray[np.bool_] = answered_t > asked_t
+    return is_answer_t
 
 
 def _write_scores(

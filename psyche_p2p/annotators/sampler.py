@@ -1,0 +1,157 @@
+"""Seeded sampling of rollouts, which one teacher-forced pass can verify.
+
+    token = argmax(logits / temperature + noise),  with standard Gumbel noise
+
+That is a sample of the softmax (the Gumbel-max trick). The noise follows from the run, the round,
+the sample, the rollout and the position, so rounding changes a token only at a near-tie (DiFR,
+arXiv 2511.20621).
+
+Shape suffixes: b rollout, t position, n token, d hidden, v vocabulary.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from inspect import signature
+from typing import Any, Protocol
+
+import numpy as np
+import numpy.typing as npt
+import torch
+from blake3 import blake3
+from torch import Tensor
+
+from psyche_p2p.ids import RunId
+from psyche_p2p.model.nn.generation import select_own_width, share_modules
+from psyche_p2p.model.nn.transformer import Transformer
+
+Ids = npt.NDArray[np.int64]
+_WINDOWS = 1 << 18
+
+
+@dataclass(frozen=True)
+class Noise:
+    """The noise of one round. A token's noise is a window of one table, so that it costs a copy."""
+
+    run_id: RunId
+    round: int
+    vocab_size: int
+    device: torch.device
+
+    def locate(self, sample: int, rollout: int, length: int) -> Ids:
+        """Return the window of each of a rollout's tokens."""
+        return self._draw("windows", length, sample, rollout).astype(np.int64) % _WINDOWS
+
+    def read(self, windows_n: Tensor) -> Tensor:
+        """Return the noise of these windows, as [n, v]."""
+        return self._table.unfold(0, self.vocab_size, 1)[windows_n]
+
+    @cached_property
+    def _table(self) -> Tensor:
+        uniforms = (self._draw("table", _WINDOWS + self.vocab_size) + 0.5) / 2**32
+        return torch.from_numpy(-np.log(-np.log(uniforms))).float().to(self.device)
+
+    def _draw(self, purpose: str, count: int, *numbers: int) -> npt.NDArray[np.uint32]:
+        key = self.run_id + np.array([self.round, *numbers], "<u8").tobytes()
+        stream = blake3(key, derive_key_context=f"psyche-p2p/v1/noise {purpose}")
+        return np.frombuffer(stream.digest(length=4 * count), "<u4")
+
+
+@dataclass(frozen=True, slots=True)
+class Prompt:
+    """A sample's prompt, and the rollouts that are wanted of it."""
+
+    sample: int
+    tokens: Ids
+    max_new_tokens: int
+    count: int = 1
+
+
+@dataclass(frozen=True, slots=True)
+class Decoding:
+    """The rule that chooses tokens. A rollout includes the stop token that ends it."""
+
+    noise: Noise
+    stop_tokens: Collection[int] = ()
+    temperature: float = 1.0
+
+    def score(self, logits_nv: Tensor, windows_n: Tensor) -> Tensor:
+        """Return the scores whose largest is the sampled token."""
+        return self.noise.read(windows_n).add_(logits_nv, alpha=1 / self.temperature)
+
+
+class Sampler(Protocol):
+    """An engine that generates at the trainer's working weights."""
+
+    def sample(self, prompts: Sequence[Prompt], decoding: Decoding) -> list[Ids]:
+        """Return the rollouts of each prompt in turn."""
+
+
+class CachedSampler:
+    """Batched generation with transformers' KV cache, on the modules of the model in training.
+
+    A prompt is computed once for all its rollouts, and a finished rollout leaves the batch.
+    """
+
+    def __init__(self, model: Transformer) -> None:
+        self._model = model
+
+    @cached_property
+    def _decoder(self) -> Any:
+        return share_modules(self._model).base_model
+
+    @torch.no_grad()
+    def sample(self, prompts: Sequence[Prompt], decoding: Decoding) -> list[Ids]:
+        decoder, device = self._decoder, self._model.output_weight.device
+        select_own_width(self._model)
+        is_renamed = "cache" in signature(decoder.forward).parameters  # by newer transformers
+        cache_name = "cache" if is_renamed else "past_key_values"
+        windows = [
+            decoding.noise.locate(prompt.sample, rollout, prompt.max_new_tokens)
+            for prompt in prompts
+            for rollout in range(prompt.count)
+        ]
+        rollouts: list[list[int]] = [[] for _ in windows]
+        feed_bt, mask_bt = (part_bt.to(device) for part_bt in _pad_left(prompts))
+        live, cache = list(range(len(windows))), None
+        rows = [row for row, prompt in enumerate(prompts) for _ in range(prompt.count)]
+        while True:  # `rows` has the row of the cache that each live rollout continues
+            positions_bt = (mask_bt.cumsum(1) - 1).clamp(min=0)[:, -feed_bt.shape[1] :]
+            out = decoder(
+                input_ids=feed_bt,
+                attention_mask=mask_bt,
+                position_ids=positions_bt,
+                use_cache=True,
+                **{cache_name: cache},
+            )
+            logits_bv, cache = (
+                self._model.project(out.last_hidden_state[:, -1]),
+                getattr(out, cache_name),
+            )
+            logits_bv = logits_bv[rows] if len(rows) > len(logits_bv) else logits_bv
+            windows_b = torch.tensor([windows[at][len(rollouts[at])] for at in live], device=device)
+            chosen = decoding.score(logits_bv, windows_b).argmax(dim=1).tolist()
+            going = []
+            for row, at, token in zip(rows, live, chosen, strict=True):
+                rollouts[at].append(token)
+                if token not in decoding.stop_tokens and len(rollouts[at]) < len(windows[at]):
+                    going.append((row, at, token))
+            if not going:
+                return [np.array(rollout, np.int64) for rollout in rollouts]
+            kept, live, tokens = map(list, zip(*going, strict=True))
+            if kept != list(range(len(mask_bt))):
+                cache.reorder_cache(kept_b := torch.tensor(kept, device=device))
+                mask_bt = mask_bt[kept_b]
+            feed_bt, rows = torch.tensor(tokens, device=device)[:, None], list(range(len(live)))
+            mask_bt = torch.cat([mask_bt, torch.ones_like(feed_bt)], dim=1)
+
+
+def _pad_left(prompts: Sequence[Prompt]) -> tuple[Tensor, Tensor]:
+    """Return the padded prompts and their attention mask."""
+    width = max(len(prompt.tokens) for prompt in prompts)
+    tokens_bt, mask_bt = np.zeros((2, len(prompts), width), np.int64)
+    for tokens_t, mask_t, prompt in zip(tokens_bt, mask_bt, prompts, strict=True):
+        tokens_t[-len(prompt.tokens) :], mask_t[-len(prompt.tokens) :] = prompt.tokens, 1
+    return torch.from_numpy(tokens_bt), torch.from_numpy(mask_bt)

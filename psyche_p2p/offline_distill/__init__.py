@@ -1,1 +1,0 @@
-"""Single-machine distillation in three stages. Only the CLI and the lab import it."""

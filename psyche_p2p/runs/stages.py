@@ -1,0 +1,170 @@
+"""The three runs of a staged distillation, each of which begins with the model of the one before.
+
+    warm-start   cross-entropy on the data, until the student has learned the format
+    rescored     the same on a mixture, in part with tokens weighted by the teacher's logprobs
+    on-policy    reverse KL on the student's rollouts, which a teacher peer samples and scores
+
+The defaults are those of the vpMoE project's plan for GPT-OSS-120B as the teacher.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from psyche_p2p.annotators.scores import Scores, write_weighted
+from psyche_p2p.config import RunConfig
+from psyche_p2p.config.load import apply_changes, check_run_config, with_changes
+from psyche_p2p.config.schema import MAX_INTEGER
+from psyche_p2p.data.load import describe_tokens
+from psyche_p2p.data.prepare.harmony import Dialect
+from psyche_p2p.data.tokens import read_dataset_info
+from psyche_p2p.errors import DataError, ModelError
+from psyche_p2p.files import new_folder
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.node.run_directory import write_run_file
+from psyche_p2p.runs.create import CreatedRun, create_run_from_file
+from psyche_p2p.runs.plan import BATCH_KEYS, CHECKPOINTS
+from psyche_p2p.runs.progress import SILENT, Progress
+
+WARM_START, RESCORED, ON_POLICY = STAGES = ("warm-start", "rescored", "on-policy")
+_SHARDS, _WEIGHTED = "shard-*.bin", "weighted.bin"
+_WARMUP_ROUNDS = 100
+_DEFAULTS = dict.fromkeys(BATCH_KEYS, 64) | {
+    "optimizer.name": "adamw",  # its overlap lets the teacher prepare a round while one trains
+    "optimizer.adam_beta2": 0.95,
+    "schedule.kind": "linear",
+    "schedule.learning_rate": 3e-4,
+    "rounds.max_round_train_s": 1800.0,
+    "rounds.epoch_s": 7200.0,
+}
+_CURRICULUM = (
+    (0.3, {"low": 0.7, "medium": 0.3}),
+    (0.6, {"low": 0.2, "medium": 0.6, "high": 0.2}),
+    (0.7, {"low": 0.2, "medium": 0.6, "high": 0.2, "rollouts_per_prompt": 2}),
+    (1.0, {"low": 0.1, "medium": 0.3, "high": 0.6, "rollouts_per_prompt": 2}),
+)
+"""The share of the last stage at which a phase ends, and its mix of reasoning efforts."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class StagedPlan:
+    """The data and the budgets of the three runs."""
+
+    data: Path
+    """Conversations that were prepared for samples of one length."""
+    dialect: Dialect
+    out: Path
+    tokens: Mapping[str, int]
+    """The budget of each stage."""
+    scores: Scores | None = None
+    scored_share: float = 0.65
+    """The fraction of weighted samples in the second stage."""
+    changes: Mapping[str, Any] = field(default_factory=dict)
+    """Values by dotted key. Those of `distillation` hold for the last stage, the others for all."""
+
+    def find_data(self, stage: str) -> Path:
+        """Return the directory of a stage's token files."""
+        return self.out / f"{RESCORED}-tokens" if stage == RESCORED else self.data
+
+
+def configure_stage(plan: StagedPlan, stage: str, student: Path, teacher: str) -> RunConfig:
+    """Return a stage's configuration; `teacher` is the id of the teacher's peer.
+
+    Raises:
+        ConfigError: A change or a budget is invalid.
+        DataError: A sample of the data may begin inside a conversation.
+        ModelError: The student has another vocabulary than the data.
+    """
+    dataset, model = read_dataset_info(plan.data), open_checkpoint(student).config
+    if not dataset.sample_tokens:
+        cause = f"the samples of {str(plan.data)!r} do not begin with a prompt"
+        raise DataError(cause, "prepare it with --sample-tokens, such as 4096")
+    if model.vocab_size != dataset.vocab_size:
+        cause = f"the student has {model.vocab_size} tokens, the data {dataset.vocab_size}"
+        raise ModelError(cause, "teacher and student need the same vocabulary")
+    data = describe_tokens(dataset, dataset.sample_tokens, 0, is_served=stage != RESCORED)
+    values = {
+        "run": {"name": stage, "total_tokens": MAX_INTEGER},
+        "model": model.model_dump() | {"max_tier": 0},
+        "data": data | {"answer_token_id": plan.dialect.answer_token},
+    }
+    changes = {
+        key: value
+        for key, value in plan.changes.items()
+        if stage == ON_POLICY or not key.startswith("distillation.")
+    }
+    common = {key: value for key, value in changes.items() if not key.startswith("distillation.")}
+    config = check_run_config(apply_changes(values, _DEFAULTS | common), f"stage {stage}")
+    rounds = max(1, plan.tokens[stage] // config.round_tokens)
+    planned: dict[str, Any] = {
+        "run.total_tokens": rounds * config.round_tokens,
+        "schedule.warmup_tokens": min(_WARMUP_ROUNDS, rounds // 10) * config.round_tokens,
+        "checkpoint.every_rounds": -(-rounds // CHECKPOINTS),
+    }
+    if stage == RESCORED:
+        planned |= _mix(plan.scored_share)
+    if stage == ON_POLICY:
+        planned |= _teach(plan.dialect, rounds, teacher)
+    return with_changes(config, planned | changes)
+
+
+def create_stage(
+    plan: StagedPlan, config: RunConfig, student: Path, progress: Progress = SILENT
+) -> CreatedRun:
+    """Create the run directory of a configured stage, and the token files that it needs."""
+    stage, data_dir = config.run.name, plan.find_data(config.run.name)
+    if stage == RESCORED and not data_dir.exists():
+        assert plan.scores is not None, "the caller has checked"
+        progress.on_step("weighting the tokens")
+        with new_folder(data_dir) as partial:
+            write_weighted(plan.scores, config.data, partial / _WEIGHTED)
+            for shard in plan.data.glob(_SHARDS):
+                _link(shard, partial / shard.name)
+    with TemporaryDirectory() as folder:
+        return create_run_from_file(
+            write_run_file(Path(folder), config),
+            plan.out / stage,
+            pretrained=str(student),
+            data_dir=data_dir,
+            progress=progress,
+        )
+
+
+def _mix(scored_share: float) -> dict[str, Any]:
+    part, scored = {"provider": "tokens", "token_bytes": 4}, min(99, round(100 * scored_share))
+    return {
+        "data.provider": "mixture",
+        "data.files": (),
+        "data.parts": (
+            part | {"name": "plain", "weight": 100 - scored, "files": (_SHARDS,)},
+            part | {"name": "scored", "weight": scored, "files": (_WEIGHTED,), "heldout": False},
+        ),
+    }
+
+
+def _teach(dialect: Dialect, rounds: int, teacher: str) -> dict[str, Any]:
+    phases = {max(1, round(share * rounds)): mix for share, mix in _CURRICULUM}
+    return {
+        "members.init_min_members": 2,
+        "distillation.enabled": True,
+        "distillation.teachers": (teacher,),
+        "distillation.top_k": 8,
+        "distillation.on_policy.enabled": True,
+        "distillation.on_policy.stop_token": dialect.stop,
+        "distillation.on_policy.reasoning_effort_tokens": tuple(dialect.modes.values()),
+        "distillation.on_policy.reasoning_effort": [
+            {"until_round": end, **mix} for end, mix in phases.items()
+        ],
+    }
+
+
+def _link(source: Path, target: Path) -> None:
+    try:
+        target.hardlink_to(source)
+    except OSError:  # another file system
+        shutil.copyfile(source, target)
