@@ -51,6 +51,7 @@ class RunFound(Event):
     """The training data, in words."""
     learning_rate: float = 0.0
     """The peak of the schedule."""
+    objective: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -288,7 +289,7 @@ class Evaluated(Event):
 
 @dataclass(frozen=True, slots=True)
 class Sampled(Event):
-    """This peer's model continued a prompt, on request. The prompt is the same throughout a run."""
+    """This peer's model continued a prompt: on request, or in a round of GRPO."""
 
     NAME: ClassVar[str] = "sampled"
     param_round: int
@@ -296,6 +297,8 @@ class Sampled(Event):
     """The tokens that these weights were trained on, according to the block log."""
     prompt: str
     text: str
+    reward: float | None = None
+    """A rollout's reward; null for a sample on request."""
 
 
 @dataclass(frozen=True, slots=True)

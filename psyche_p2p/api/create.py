@@ -13,9 +13,11 @@ from psyche_p2p.api.run import Run
 from psyche_p2p.data.prepare.records import TEXT_FIELD
 from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.errors import ConfigError
+from psyche_p2p.files import write_atomically
 from psyche_p2p.runs.create import CreatedRun, create_run_from_data, create_run_from_file
 from psyche_p2p.runs.plan import BATCH_KEYS, LENGTH_KEY, Choices
 from psyche_p2p.runs.progress import Progress
+from psyche_p2p.runs.rewards import REWARD_FILE, Reward, describe_rewards
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -39,6 +41,10 @@ def create_run(
     subset: str = "",
     field: str = TEXT_FIELD,
     objective: str | None = None,
+    reward: Reward | list[Reward] | tuple[Reward, ...] = (),
+    reward_weights: Sequence[float] = (),
+    num_generations: int | None = None,
+    max_completion_length: int | None = None,
     lora_rank: int | None = None,
     lora_alpha: float | None = None,
     minutes: float | None = None,
@@ -68,7 +74,12 @@ def create_run(
         split: The dataset's split. Default: `train`.
         subset: The dataset's subset, if it has several.
         field: The column of the text or chats, if it has no usual name.
-        objective: `cross_entropy` or `dpo`. Default: by the data's columns.
+        objective: `cross_entropy`, `dpo` or `grpo`. Default: by `reward` and the data's columns.
+        reward: For GRPO, one or more: the name of a built-in reward, a function with TRL's
+            signature, or a file that defines `reward`. Every trainer must be given your own too.
+        reward_weights: The weight of each reward. Default: 1.
+        num_generations: The rollouts of each prompt.
+        max_completion_length: The most tokens of a rollout.
         lora_rank: Train LoRA adapters of this rank, and freeze the model.
         lora_alpha: As in peft. Default: twice the rank.
         minutes: The budget in time on this machine.
@@ -100,13 +111,17 @@ def create_run(
         "schedule.learning_rate": learning_rate,
         "model.lora.alpha": lora_alpha,
         LENGTH_KEY: sequence_length,
+        "objective.reward_weights": tuple(map(float, reward_weights)),
+        "objective.num_generations": num_generations,
+        "objective.max_completion_length": max_completion_length,
     }
-    changes = {key: value for key, value in named.items() if value} | dict(settings or {})
+    changes, source = describe_rewards(reward if isinstance(reward, list | tuple) else [reward])
+    changes |= {key: value for key, value in named.items() if value} | dict(settings or {})
     common: dict[str, Any] = {
         "lora_rank": lora_rank,
         "trainers": trainers,
         "is_open": is_open,
-        "choices": Choices(minutes, passes, tokens, changes, tuple(speeds), link_mbit),
+        "choices": Choices(minutes, passes, tokens, changes, tuple(speeds), link_mbit, source),
         "progress": progress or Progress(partial(print, file=sys.stderr)),
     }
     if run_file is None and model is not None and data is not None:
@@ -131,4 +146,6 @@ def create_run(
         )
     else:
         raise ConfigError("a run needs either `model` and `data`, or `run_file`")
+    if source:  # to hand to the other machines; no peer runs it unasked
+        write_atomically(Path(out, REWARD_FILE), source)
     return NewRun(Path(out), created=created)

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -26,6 +26,7 @@ from psyche_p2p.api.session import (
 )
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.events import Event, Recorded
+from psyche_p2p.files import write_atomically
 from psyche_p2p.log import PROGRESS_LOGGER, ROOT_LOGGER, HumanFormatter
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER, PeerOptions
 from psyche_p2p.node.storage.home import Home
@@ -33,6 +34,7 @@ from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.dashboard import write_report
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.runs.result import export_result
+from psyche_p2p.runs.rewards import REWARD_FILE, Reward, read_source
 
 _POLL_S = 0.2
 OnEvent = Callable[[Event], None]
@@ -57,6 +59,7 @@ def train(
     run: Run | str | Path,
     options: PeerOptions | None = None,
     *,
+    reward: Reward | None = None,
     on_event: OnEvent | None = None,
     verbose: bool = True,
 ) -> Result:
@@ -68,6 +71,7 @@ def train(
     Args:
         run: The result of `create_run`, or its directory.
         options: This machine's settings, such as `PeerOptions(device="cuda:1")`.
+        reward: Your own reward of a GRPO run: the function or file that `create_run` was given.
         on_event: Receives every event (docs/reference/events.md), on the caller's thread.
         verbose: Show a progress bar and the log on stderr.
 
@@ -77,13 +81,14 @@ def train(
     if isinstance(run, Run):
         options, run = options or PeerOptions(home=Path(run.home)), run.path or Path()
     options = with_directory(options or PeerOptions(), Path(run))
-    return _take_part(options, on_event, verbose, None)
+    return _take_part(options, reward, on_event, verbose, None)
 
 
 def join(
     code: str | None = None,
     options: PeerOptions | None = None,
     *,
+    reward: Reward | None = None,
     confirm: Callable[[str], str] = input,
     on_event: OnEvent | None = None,
     verbose: bool = True,
@@ -93,6 +98,7 @@ def join(
     Args:
         code: An invite code. Without one, knock at the LAN's only run.
         options: This machine's settings. `assume_yes=True` accepts the run's footprint unasked.
+        reward: The run's own reward, if it has one: the same function, or the run's reward.py.
         confirm: Shows the footprint with a question, and returns the answer.
         on_event: Receives every event, on the caller's thread.
         verbose: Show a progress bar and the log on stderr.
@@ -100,17 +106,23 @@ def join(
     Raises:
         PsycheError: The peer cannot take part; the message has the cause and the remedy.
     """
-    return _take_part(with_invitation(options or PeerOptions(), code), on_event, verbose, confirm)
+    return _take_part(
+        with_invitation(options or PeerOptions(), code), reward, on_event, verbose, confirm
+    )
 
 
 def _take_part(
     options: PeerOptions,
+    reward: Reward | None,
     on_event: OnEvent | None,
     verbose: bool,
     confirm: Callable[[str], str] | None,
 ) -> Result:
     options = with_environment(options)
     with Home(options.home).locked():
+        if reward is not None:
+            write_atomically(path := options.home / REWARD_FILE, read_source(reward))
+            options = replace(options, reward=path)
         with _showing(verbose) as bar, open_session(options) as session:
             watcher = _Watcher(session, bar, on_event or (lambda _: None), confirm)
             trained = watcher.watch()

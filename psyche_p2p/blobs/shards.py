@@ -35,6 +35,8 @@ from psyche_p2p.wire import BlobHeader, BlobKind, encode
 
 _INDEX_ENTRY, _TABLE_ENTRY = struct.Struct("<32sQ32sd"), struct.Struct("<I32s")
 _INDEX, _TABLE, _STRIPES, SALT = "pieces", "table", "stripes", "salt"
+ROLLOUTS = "rollouts"
+"""In a run that has rollouts, they are an update's last section, in place of its salt."""
 _MAX_SQUARED_NORM = 1e30  # so that sums of them stay finite
 HEADER_BYTES = 1 << 10
 """The size limit of a piece's or a sum's header."""
@@ -91,7 +93,7 @@ def seal_sum(origin: Origin, shard: Shard, stripes: Sequence[bytes]) -> SealedBl
 
 def read_index(view: BlobView) -> list[PieceEntry]:
     """Return the pieces that an index lists, or raise BlobError."""
-    count, names = view.header.shard_count, [section.name for section in view.header.sections]
+    count, names = view.header.shard_count, _list_names(view)
     if names != [_INDEX, SALT] or count < 2 or len(view.sections()[0]) != count * _INDEX_ENTRY.size:
         raise BlobError(f"the sections are not a list of {count} pieces and a salt")
     entries = [PieceEntry(*entry) for entry in _INDEX_ENTRY.iter_unpack(view.sections()[0])]
@@ -103,7 +105,7 @@ def read_index(view: BlobView) -> list[PieceEntry]:
 def split_stripes(view: BlobView) -> list[tuple[BlobHash, memoryview]]:
     """Return each stripe of a blob with the hash that its table claims."""
     salt = [SALT] if view.header.kind is BlobKind.UPDATE else []
-    if [section.name for section in view.header.sections] != [_TABLE, _STRIPES, *salt]:
+    if _list_names(view) != [_TABLE, _STRIPES, *salt]:
         raise BlobError("the sections are not a table and its stripes")
     table, data, *_ = view.sections()
     if len(table) % _TABLE_ENTRY.size:
@@ -179,6 +181,10 @@ def read_excerpt(excerpt: bytes, entry: PieceEntry, shard: Shard, place: int) ->
     if (len(data), hash_bytes(data)) != _TABLE_ENTRY.unpack_from(table, place * _TABLE_ENTRY.size):
         raise BlobError("the excerpt's stripe is not what its table says")
     return data
+
+
+def _list_names(view: BlobView) -> list[str]:
+    return [SALT if part.name == ROLLOUTS else part.name for part in view.header.sections]
 
 
 def _draft(kind: BlobKind, origin: Origin, shard: Shard) -> BlobHeader:

@@ -14,6 +14,7 @@ from dataclasses import replace
 from psyche_p2p.blobs.layout import BlobView, Origin, SealedBlob, seal_blob
 from psyche_p2p.blobs.manifest import BlobError
 from psyche_p2p.blobs.shards import (
+    ROLLOUTS,
     SALT,
     Shard,
     check_table,
@@ -32,7 +33,7 @@ _MAX_PARAMETERS = 1 << 40
 
 
 def seal_update(
-    draft: BlobHeader, shards: Sequence[Shard], stripes: Sequence[Quantized]
+    draft: BlobHeader, shards: Sequence[Shard], stripes: Sequence[Quantized], rollouts: bytes = b""
 ) -> tuple[SealedBlob, list[SealedBlob]]:
     """Seal all stripes of an update, in the model's order; return its blob and its pieces."""
     encoded = [[stripes[stripe.index].encode() for stripe in shard.stripes] for shard in shards]
@@ -40,7 +41,7 @@ def seal_update(
         math.fsum(stripes[stripe.index].compute_squared_norm() for stripe in shard.stripes)
         for shard in shards
     ]
-    salt = SALT, _make_salt(draft, math.fsum(norms))
+    salt = (ROLLOUTS, rollouts) if rollouts else (SALT, _make_salt(draft, math.fsum(norms)))
     if len(shards) == 1:
         return seal_blob(draft, [*encode_stripes(encoded[0]), salt]), []
     origin = Origin(draft.run_id, draft.epoch, draft.round, draft.tier, draft.schema_hash)
@@ -70,7 +71,8 @@ def check_update_values(view: BlobView, whole: Shard, bits: int, max_norm: float
         squared_norm = measure_stripes(view, whole, bits)
     if (norm := math.sqrt(squared_norm)) > max_norm:
         raise BlobError(f"the update's norm is {norm:.4g}, at most {max_norm:.4g} is allowed")
-    if view.sections()[-1] != _make_salt(view.header, squared_norm):
+    has_salt = view.header.sections[-1].name == SALT
+    if has_salt and view.sections()[-1] != _make_salt(view.header, squared_norm):
         raise BlobError("the salt is not the first sample of a zero update, or else empty")
 
 

@@ -216,6 +216,8 @@ def _render_run(summary: Summary) -> Iterator[tuple[str, RenderableType]]:
         if label == TRAINING_LOSS:
             text.append(f" {_draw_sparkline([point.loss for point in summary.loss])}", "blue")
         yield label, text
+    for moment, asked, reply in summary.rollouts:
+        yield moment, Text.assemble(_text(asked[-40:], "dim"), _text(reply[:120]))
 
 
 def _render_members(members: Sequence[Row]) -> Table:

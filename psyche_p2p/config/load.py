@@ -34,6 +34,13 @@ MAX_CONFIG_BYTES = 1 << 20
 _MAX_PROBLEMS = 100  # a suggestion for an unknown key takes milliseconds, and 30,000 keys fit
 _COMMENT_COLUMNS = 98
 SomeSection = TypeVar("SomeSection", bound=Section)
+_REFUSED = {
+    "objective.loss_type": "it is dr_grpo; dapo and bnpo need the other peers' token counts",
+    "objective.scale_rewards": "it is none; batch needs the other peers' rewards",
+    "objective.top_entropy_quantile": "it needs the other peers' entropies",
+    "objective.num_iterations": "every round samples at the weights that it trains",
+}
+"""Options of TRL's `GRPOConfig` that a run cannot have."""
 _FIXED_WORDING = {
     "missing": "is required",
     "finite_number": "must be a finite number",
@@ -82,6 +89,11 @@ def check_run_config(values: Mapping[str, Any], source: str) -> RunConfig:
     if contradictions:
         raise InvalidConfigError(source, contradictions)
     return config
+
+
+def check_section(kind: type[SomeSection], values: Mapping[str, Any], name: str) -> SomeSection:
+    """Validate one section by itself, or raise InvalidConfigError."""
+    return _validate(kind, values, f"[{name}] of the new run")
 
 
 def parse_changes(texts: Iterable[str]) -> dict[str, Any]:
@@ -222,6 +234,8 @@ def _problem(detail: ErrorDetails, kind: type[Section]) -> Problem:
 
 
 def _unknown_key(key: str, kind: type[Section]) -> Problem:
+    if key in _REFUSED:
+        return Problem(key, None, f"is not supported: {_REFUSED[key]}")
     return Problem(key, None, f"is not a known key{_suggestion(key, kind)}")
 
 

@@ -19,6 +19,7 @@ from psyche_p2p.config.schema import (
     DataConfig,
     DataPartConfig,
     ModelConfig,
+    ObjectiveConfig,
     OnPolicyConfig,
     RunConfig,
 )
@@ -83,6 +84,7 @@ def find_contradictions(config: RunConfig) -> list[Problem]:
         *find_model_contradictions(config.model),
         *_tiers(config),
         *_data(config),
+        *_objective(config),
         *_schedule(config),
         *_distillation(config),
         *_teachers(config),
@@ -295,7 +297,7 @@ def _tiers(config: RunConfig) -> Iterator[Problem]:
 def _data(config: RunConfig) -> Iterator[Problem]:
     """Check the data section against its provider and the model."""
     data, model = config.data, config.model
-    if data.sequence_length > model.max_seq_len:
+    if data.sequence_length > model.max_seq_len and config.objective.name != "grpo":
         yield Problem(
             "data.sequence_length",
             data.sequence_length,
@@ -305,8 +307,6 @@ def _data(config: RunConfig) -> Iterator[Problem]:
         yield Problem("data.provider", data.provider, "must be custom if model.architecture is")
     if data.provider == "custom" and config.members.open:
         yield Problem("members.open", True, "must be false for a script's run, which has no audits")
-    if config.objective.name == "dpo" and (not model.lora.rank or config.distillation.enabled):
-        yield Problem("objective.name", "dpo", "needs model.lora, and no teacher")
     if data.bos_token_id >= model.vocab_size:
         allowed = f"must be below model.vocab_size ({model.vocab_size})"
         yield Problem("data.bos_token_id", data.bos_token_id, allowed)
@@ -357,6 +357,30 @@ def _builtin(
         yield Problem(
             f"{prefix}.provider", "builtin", f"{allowed}yours with psyche-peer data prepare"
         )
+
+
+def _objective(config: RunConfig) -> Iterator[Problem]:
+    objective, model, has_teacher = config.objective, config.model, config.distillation.enabled
+    if objective.name == "dpo" and (not model.lora.rank or has_teacher):
+        yield Problem("objective.name", "dpo", "needs model.lora, and no teacher")
+    if (objective.name == "grpo") != bool(objective.rewards):
+        allowed = "must name a reward (--reward) if and only if objective.name is grpo"
+        yield Problem("objective.rewards", objective.rewards, allowed)
+    if len(objective.reward_weights) not in (0, len(objective.rewards)):
+        yield Problem("objective.reward_weights", objective.reward_weights, "must be one a reward")
+    if ("own" in objective.rewards) != bool(objective.reward_hash):
+        yield Problem("objective.reward_hash", None, "must be set if and only if a reward is own")
+    if objective.name != "grpo":
+        return
+    if config.optimizer.name != "adamw" or has_teacher or model.max_tier:
+        yield Problem("objective.name", "grpo", "needs adamw, no teacher, and model.max_tier = 0")
+    if objective.beta != ObjectiveConfig().beta:
+        yield Problem("objective.beta", objective.beta, "is for dpo; grpo has no KL term")
+    if objective.max_completion_length >= (
+        most := min(config.data.sequence_length, model.max_seq_len)
+    ):
+        allowed = f"must leave room for a prompt in {most} tokens"
+        yield Problem("objective.max_completion_length", objective.max_completion_length, allowed)
 
 
 def _schedule(config: RunConfig) -> Iterator[Problem]:

@@ -84,6 +84,8 @@ FilePattern = Annotated[
 MirrorAddress = Annotated[str, Field(max_length=512), AfterValidator(_require_mirror)]
 Name = Annotated[str, Field(pattern=r"^[a-z0-9][a-z0-9._-]{0,63}$")]
 
+RewardName = Literal["exact-match", "last-number", "choice", "tags", "length", "json", "own"]
+RewardWeight = Annotated[float, Field(ge=-1e3, le=1e3, allow_inf_nan=False)]
 TensorLine = Annotated[
     str,
     Field(
@@ -416,12 +418,29 @@ class DataConfig(DataPlace):
 class ObjectiveConfig(Section):
     """The loss that the run minimizes."""
 
-    name: Literal["cross_entropy", "dpo"] = "cross_entropy"
+    name: Literal["cross_entropy", "dpo", "grpo"] = "cross_entropy"
     """`cross_entropy`: next-token prediction, for pre-training and SFT. `dpo`: direct preference
-    optimization on pairs; it needs LoRA, whose base model is the reference.
+    optimization on pairs; it needs LoRA, whose base model is the reference. `grpo`: reinforcement
+    learning on prompts, with rewards.
     """
     beta: PositiveFloat = 0.1
     """For `dpo`: the inverse temperature. A higher one keeps the model closer to the reference."""
+    rewards: Annotated[tuple[RewardName, ...], Field(strict=False, max_length=16)] = ()
+    """For `grpo`: the rewards, of which the first measures accuracy. `own` is the function `reward`
+    in a file that each machine's owner passes as `--reward`.
+    """
+    reward_weights: Annotated[tuple[RewardWeight, ...], Field(strict=False, max_length=16)] = ()
+    """For `grpo`: the weight of each reward in their sum. If empty, each is 1."""
+    reward_hash: HashText | Literal[""] = ""
+    """For `grpo`: the BLAKE3 hash of the file of the reward `own`."""
+    num_generations: Annotated[int, Field(ge=2, le=256)] = 8
+    """For `grpo`: the rollouts of each prompt, which form its group."""
+    max_completion_length: Annotated[int, Field(ge=1, le=1 << 16)] = 256
+    """For `grpo`: the most tokens of a rollout."""
+    temperature: Annotated[float, Field(ge=0.1, le=10, allow_inf_nan=False)] = 1.0
+    """For `grpo`: the temperature of sampling."""
+    stop_tokens: Annotated[tuple[Count, ...], Field(strict=False, max_length=16)] = ()
+    """For `grpo`: the token ids that end a rollout. `run create` sets them."""
 
 
 class OptimizerConfig(Section):

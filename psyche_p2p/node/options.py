@@ -271,7 +271,7 @@ def write_options(folder: RunFolder, options: PeerOptions) -> None:
     """Remember how a peer takes part in a run, for the run's successor."""
     paths = {
         name: path.absolute()
-        for name in ("run_file", "data_dir", "result_dir", "events", "canary")
+        for name in ("run_file", "data_dir", "result_dir", "events", "canary", "reward")
         if (path := getattr(options, name)) is not None
     }
     base = (

@@ -67,6 +67,7 @@ def run_event(config: RunConfig) -> events.RunFound:
         model=name_model(config),
         data=_name_data(config),
         learning_rate=config.schedule.learning_rate,
+        objective=config.objective.name,
     )
 
 

@@ -57,7 +57,7 @@ _OPEN_ROUNDS = 8
 FAILED_AUDIT = "failed an audit"
 _MAX_NOTICES = 50
 _MOST_CREDITS = 1000
-_MOST_SAMPLES = 3
+_MOST_SAMPLES, _MOST_ROLLOUTS = 3, 4
 _MOST_METRICS = 1000
 _NEAR_ROUNDS = 2
 _CATCH_UP_RATIO = 3
@@ -222,6 +222,7 @@ class RunHistory:
         self.last_closed: RoundClosed | None = None
         self.checkpoint: CheckpointWritten | None = None
         self.samples: list[Sampled] = []
+        self.rollouts: list[Sampled] = []
         """The first generated text, and the newest ones."""
         self.loss = Curve()
         self.heldout: dict[int, Curve] = {}
@@ -322,6 +323,8 @@ class RunHistory:
                 if event.general_loss > 0:
                     point = Point(time_ms, event.tokens, event.param_round, event.general_loss)
                     self.general.add(point)
+            case Sampled(reward=float()):
+                self.rollouts = [*self.rollouts[1 - _MOST_ROLLOUTS :], event]
             case Sampled():
                 earlier = [made for made in self.samples if made.param_round < event.param_round]
                 self.samples = [*earlier[:1], *earlier[1:][2 - _MOST_SAMPLES :], event]

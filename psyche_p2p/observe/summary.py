@@ -25,6 +25,11 @@ from psyche_p2p.text import show_bytes, show_count, show_duration
 
 TRAINING_LOSS = "training loss"
 _REWARD = "reward/kind="
+_ROLLOUT_FIGURES = (
+    ("completion_tokens", "answer length", "{:.1f} tokens"),
+    ("groups_without_signal_ratio", "without signal", "{:.0%} of groups"),
+    ("groups_skipped_total", "skipped", "{:.0f} groups"),
+)
 _SILENT_MS = 15_000
 """A running peer emits an event every 5 s."""
 _PHASES = {
@@ -88,6 +93,8 @@ class Summary:
     """The label and the curve of each tier."""
     samples: list[tuple[str, str, str]]
     """Generated texts: when, the prompt, and its continuation."""
+    rollouts: list[tuple[str, str, str]]
+    """The newest of those that have a reward."""
     members: list[Row]
     former: str
     """The contributors that have left."""
@@ -115,6 +122,10 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int, *, is_report: bool 
     notices = sorted(notices, key=lambda notice: notice.time_ms)[-_MAX_NOTICES:]
     work = (work for closed in seen.rounds for work in closed.work)
     mentioned = {row.peer for rows in (notices, work) for row in rows}
+    rollouts = [
+        (f"round {made.param_round:,}, reward {made.reward:.3g}", made.prompt, made.text)
+        for made in seen.rollouts
+    ]
     budget = seen.run.total_tokens if seen.run else 0
     tokens = f"{show_count(seen.tokens)} of {show_count(budget)} tokens"
     return Summary(
@@ -138,7 +149,9 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int, *, is_report: bool 
         samples=[
             (_name_moment(made.tokens, made.param_round), made.prompt, made.text)
             for made in seen.samples
-        ],
+        ]
+        + rollouts,
+        rollouts=rollouts[-2:],
         members=list(_list_members(seen, {history.peer for history in histories})),
         former=_describe_former(seen),
         peers=[_describe_peer(seen, history, now_ms) for history in histories],
@@ -173,6 +186,9 @@ def describe_figures(seen: RunHistory) -> Iterator[Fact]:
             heldout = seen.metrics.get(f"heldout_{key}")
             note = "" if heldout is None else f", {heldout:.3f} on this peer's held-out share"
             yield Fact(f"reward {key.removeprefix(_REWARD)}", f"{value:.3f}", f"in training{note}")
+    for key, label, form in _ROLLOUT_FIGURES:
+        if key in seen.metrics and (seen.metrics[key] or not key.endswith("_total")):
+            yield Fact(label, form.format(seen.metrics[key]), "on this peer")
     if seen.tokens_per_s and not seen.stall:
         yield Fact("speed", show_count(seen.tokens_per_s), "tokens/s together")
     if seen.speedup is not None and not seen.stall:
@@ -308,6 +324,8 @@ def _list_metrics(seen: RunHistory, history: PeerHistory) -> Iterator[Row]:
 
 
 def _name_heldout(seen: RunHistory, tier: int) -> str:
+    if seen.run is not None and seen.run.objective == "grpo":
+        return "held-out error rate"
     return f"held-out, tier {tier}" if tier or len(seen.heldout) > 1 else "held-out loss"
 
 

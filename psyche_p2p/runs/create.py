@@ -8,12 +8,14 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from psyche_p2p.config import RunConfig, load_run_config
-from psyche_p2p.config.load import check_run_config, with_changes
+from psyche_p2p.config.load import apply_changes, check_run_config, check_section, with_changes
+from psyche_p2p.config.schema import ObjectiveConfig
 from psyche_p2p.data.load import Downloads, load_samples, pin_data
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.data.prepare.encoders import (
@@ -23,7 +25,7 @@ from psyche_p2p.data.prepare.encoders import (
     load_encoder,
     render_sample,
 )
-from psyche_p2p.data.prepare.records import TEXT_FIELD
+from psyche_p2p.data.prepare.records import TEXT_FIELD, WHOLE_ROW
 from psyche_p2p.data.prepare.shards import (
     PREPARE_CHECKPOINT,
     Plan,
@@ -88,10 +90,12 @@ from psyche_p2p.runs.lora_defaults import (
 from psyche_p2p.runs.measure import measure_loss, measure_model
 from psyche_p2p.runs.plan import LENGTH_KEY, NO_CHOICES, Choices, Planner
 from psyche_p2p.runs.progress import SILENT, Progress
+from psyche_p2p.runs.rewards import check_prompts, find_stop_tokens
 from psyche_p2p.runs.summary import Summary, summarize
 from psyche_p2p.text import is_printable, round_off
 from psyche_p2p.training.devices.memory import available_bytes
 from psyche_p2p.training.ipc.formats import require_possible_size
+from psyche_p2p.training.scoring import open_scorer
 
 _MANIFEST = "manifest.txt"
 _INTERRUPTED_CONTENT = frozenset({TOKENS_FOLDER, _MANIFEST})
@@ -230,11 +234,13 @@ def create_run_from_data(
     """
     _require_usable(out)
     progress.on_step(f"opening {data}")
+    field = WHOLE_ROW if choices.changes.get(OBJECTIVE_KEY) == "grpo" else field
     plan = plan_preparation([data], ByteEncoder(), field, selection=selection)
     changes = {OBJECTIVE_KEY: plan.objective, **choices.changes}
     require_objective(plan, changes[OBJECTIVE_KEY], lora_rank or 0)  # before the model's download
     base = _open_pretrained(pretrained, out, lora_rank, progress)
     plan = replace(plan, encoder=load_encoder(base.folder / TOKENIZER, None))
+    changes = _plan_prompts(plan, base, changes) if field == WHOLE_ROW else changes
     choices = replace(choices, changes=changes)
     description = "" if private_data else _describe_run(base, data)
     spec = RunSpec(out.name, description, trainers or 1, not private_data, is_open)
@@ -318,7 +324,7 @@ def _draft_from_data(
     """Tokenize a dataset into the run directory and draft a run with default hyperparameters."""
     if rank is None:
         require_possible_size(base.config)
-    path, changes = base.folder / TOKENIZER, choices.changes
+    path, changes = base.folder / TOKENIZER, dict(choices.changes)
     length = _get_length(choices)
     if plan.has_chats:
         length = length or choose_chat_length(base.config, plan.size_bytes)
@@ -329,12 +335,13 @@ def _draft_from_data(
             base.config,
             dataset,
             spec,
-            {key: value for key, value in changes.items() if key != OBJECTIVE_KEY},
+            changes | ({OBJECTIVE_KEY: "cross_entropy"} if plan.has_pairs else {}),  # until LoRA
             length=length or choose_text_length(base.config, dataset),
             bos_token_id=0 if plan.has_chats else find_bos_token(path),  # templates add their own
         )
         config, samples = _pin_data(defaults, out / TOKENS_FOLDER, progress)
-        progress.on_message(render_sample(path, samples.train_samples(BatchInterval(0, 1))[0]))
+        if plan.field != WHOLE_ROW:
+            progress.on_message(render_sample(path, samples.train_samples(BatchInterval(0, 1))[0]))
         if rank is not None:
             config = _make_lora_config(config, base, samples, rank, progress)
             config = with_optimizer(config, LORA_OPTIMIZER, changes)
@@ -345,6 +352,18 @@ def _draft_from_data(
             eos_id = find_answer_end(path) if plan.has_chats and has_template else None
             draft = _add_weights(draft, base, None, progress, eos_id=eos_id)
     return draft
+
+
+def _plan_prompts(plan: Plan, base: Checkpoint, changes: dict[str, Any]) -> dict[str, Any]:
+    """Check the prompts of a GRPO run, and add the keys that follow from them and the model."""
+    given = check_section(ObjectiveConfig, apply_changes({}, changes)["objective"], "objective")
+    planned = {
+        LENGTH_KEY: check_prompts(plan, given, base.config.max_seq_len),
+        OPTIMIZER_KEY: LORA_OPTIMIZER,
+        "model.max_tier": 0,
+        "objective.stop_tokens": find_stop_tokens(base.folder),
+    }
+    return planned | changes
 
 
 def _get_length(choices: Choices) -> int:
@@ -362,7 +381,8 @@ def _plan(
     progress: Progress,
 ) -> tuple[RunConfig, Summary]:
     """Measure the model, and return the planned run with its estimates."""
-    measured = measure_model(config, samples, base, progress)
+    scorer = open_scorer(config, choices.reward_source)
+    measured = measure_model(config, samples, base, progress, scorer)
     blob_bytes = max(config.network.max_blob_bytes, _UPDATE_MARGIN * estimate_update_bytes(config))
     config = with_changes(config, {"network.max_blob_bytes": blob_bytes, **choices.changes})
     planner = Planner(config, samples, measured, choices)
@@ -492,7 +512,7 @@ def _make_initial_weights(
     tokens_bt = _read_unmasked(samples, -(-_IMPORTANCE_TOKENS // config.data.sequence_length))
     require_same_loss(model, tokens_bt[:1, :_COMPARED_TOKENS])
     if not config.model.learned_gate_tier:  # it scales neurons by their position
-        sort_ffn_by_importance(model, tokens_bt)
+        sort_ffn_by_importance(model, tokens_bt[:, : config.model.max_seq_len + 1])
     return dict(model.named_parameters())
 
 

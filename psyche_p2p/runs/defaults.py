@@ -106,6 +106,7 @@ def _choose_learning_rate(config: RunConfig, *, is_pretrained: bool) -> float:
         return _LORA_RATE[name] if config.objective.name == "cross_entropy" else _PREFERENCE_RATE
     if is_pretrained:
         rate = _FULL_RATE_TIMES_WIDTH[name] / max(_NARROWEST_FULL, model.hidden_size)
+        rate /= 1 if config.objective.name == "cross_entropy" else 10
     else:
         rate = _SCRATCH_RATE_TIMES_WIDTH[name] / model.hidden_size
     return float(f"{rate:.1g}")

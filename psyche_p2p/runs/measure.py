@@ -9,10 +9,12 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TypeVar
 
+import numpy as np
 import torch
 
 from psyche_p2p.blobs import BlobStore
@@ -21,6 +23,7 @@ from psyche_p2p.config.families import resolve_pretrained
 from psyche_p2p.config.schema import MAX_BLOB_BYTES
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.data.samples import SampleSource
+from psyche_p2p.errors import ConfigError, ResourceError
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex
 from psyche_p2p.model.checkpoint.pretrained import take_first_layers, with_first_layers
@@ -32,11 +35,13 @@ from psyche_p2p.model.spec.lora import is_experts, is_token_table, without_adapt
 from psyche_p2p.model.spec.memory import estimate_bytes, limit_cpu_micro_batch
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 from psyche_p2p.node.training.checkpoints import count_eval_samples
 from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.objective import make_objective
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.runs.progress import Progress
+from psyche_p2p.text import make_printable
 from psyche_p2p.training.devices.memory import (
     available_bytes,
     choose_base_form,
@@ -46,6 +51,8 @@ from psyche_p2p.training.devices.select import choose_device, set_threads
 from psyche_p2p.training.ipc.messages import Apply, Evaluate, Save, Train
 from psyche_p2p.training.ipc.rounds import open_means
 from psyche_p2p.training.options import TrainingOptions
+from psyche_p2p.training.rollouts import measure_groups, sample_groups, show_rollouts
+from psyche_p2p.training.scoring import Scorer
 from psyche_p2p.training.state import TrainingState, make_replica
 from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import AttestedBlob
@@ -56,6 +63,7 @@ _MAX_PARAMETERS = 200_000_000
 _LONGEST_EVALUATION_S = 30.0
 _MAX_ROUNDS, _ENOUGH_S = 3, 3.0
 """The first round also allocates memory, so a short one is repeated."""
+_TRIED_PROMPTS = 8
 _DECODINGS = 2  # of a received update: to validate it, and to add it
 _Result = TypeVar("_Result")
 
@@ -106,19 +114,58 @@ class InitialLoss:
 
 
 def measure_model(
-    config: RunConfig, samples: SampleSource, base: Checkpoint | None, progress: Progress
+    config: RunConfig,
+    samples: SampleSource,
+    base: Checkpoint | None,
+    progress: Progress,
+    scorer: Scorer | None = None,
 ) -> Measurement:
     """Time a trainer with the device and threads that `psyche-peer start` defaults to.
 
     Args:
         base: The pretrained model; None for random weights.
+        scorer: The rewards of a GRPO run, which are tried on the whole model if it fits.
     """
     device = choose_device("auto")
     part = _shorten(config, _count_measured_layers(config, device))
-    progress.on_step("measuring the model's speed")
     with _default_threads(), TemporaryDirectory(prefix="psyche-measure-") as scratch:
-        state, load_s = _time(lambda: _open_state(part, samples, base, device, Path(scratch)))
+        open_state = partial(_open_state, samples, base, device, Path(scratch), scorer)
+        if scorer is not None:
+            progress.on_step("trying the rewards")
+            try:
+                progress.on_message("\n".join(_try_rewards(open_state(config))))
+            except ResourceError as error:
+                progress.on_message(f"the rewards were not tried: {error.cause}")
+        progress.on_step("measuring the model's speed")
+        state, load_s = _time(lambda: open_state(part))
         return _measure(state, config.model, load_s, Path(scratch))
+
+
+def _try_rewards(state: TrainingState) -> Iterator[str]:
+    """Describe the rewards of the first prompts; raise ConfigError if they are unusable."""
+    samples_bt = state.samples.train_samples(BatchInterval(0, _TRIED_PROMPTS))
+    groups = sample_groups(state, samples_bt, 0, 0, state.precision, state.micro_batch)
+    assert state.scorer is not None, "it has sampled"
+    for group in groups:
+        if group.failure:
+            raise ConfigError(
+                group.failure, "it gets TRL's keywords, and returns a list of numbers"
+            )
+        if not np.array_equal(
+            state.scorer.score(group.row, group.rollouts).rewards_g, group.rewards_g
+        ):
+            cause = "the reward differs between two calls, so honest peers would fail their audits"
+            raise ConfigError(cause, "make it a pure function of its arguments")
+    for shown in show_rollouts(state, groups):
+        yield make_printable(
+            f"  reward {shown.reward:g} | {shown.prompt[-120:]!r} -> {shown.text!r}"
+        )
+    _, metrics = measure_groups(groups)
+    reward, idle = metrics["reward/kind=mean"], metrics["groups_without_signal_ratio"]
+    yield f"tried {len(groups)} prompts: a mean reward of {reward:.2f}, {idle:.0%} without signal"
+    if idle == 1:
+        found = "all rollouts of a prompt earn the same" if reward else "no rollout earns a reward"
+        yield f"warning: {found}, so there is nothing to learn; check the reward and the task"
 
 
 def measure_loss(
@@ -133,7 +180,7 @@ def measure_loss(
     Returns None for a model that was too large to be measured whole, or without held-out data.
     """
     count = min(count_eval_samples(config), samples.heldout_count)
-    if not (count and measured.is_whole):
+    if not (count and measured.is_whole) or config.objective.rewards:
         return None
     count = min(count, math.ceil(_LONGEST_EVALUATION_S / measured.evaluate_s))
     progress.on_step("measuring the loss before training")
@@ -236,11 +283,12 @@ def _count_multiplied(model: ModelConfig) -> int:
 
 
 def _open_state(
-    config: RunConfig,
     samples: SampleSource,
     base: Checkpoint | None,
     device: torch.device,
     scratch: Path,
+    scorer: Scorer | None,
+    config: RunConfig,
 ) -> TrainingState:
     model = _load_model(config, base, device)
     batch = config.rounds.global_batch_size_end
@@ -257,7 +305,8 @@ def _open_state(
         samples=samples,
         store=BlobStore.open(scratch / "store", MAX_BLOB_BYTES),
         first_roots=(),
-        tokenizer_files={},
+        tokenizer_files=dict(read_tokenizer_files(base.folder)) if base and scorer else {},
+        scorer=scorer,
     )
 
 

@@ -50,6 +50,8 @@ class Choices:
     """
     link_mbit: float = 100.0
     """The bandwidth of each of these machines, in Mbit/s."""
+    reward_source: bytes = b""
+    """The user's own reward file, for GRPO."""
 
     def __post_init__(self) -> None:
         if self.budget_count > 1:

@@ -16,7 +16,7 @@ from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.load import describe_tokens, load_samples, pin_data
 from psyche_p2p.data.prepare.encoders import ByteEncoder, Encoder, find_bos_token, load_encoder
-from psyche_p2p.data.prepare.records import TEXT_FIELD
+from psyche_p2p.data.prepare.records import TEXT_FIELD, WHOLE_ROW
 from psyche_p2p.data.prepare.shards import plan_preparation, prepare, require_objective
 from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.data.tokens import TOKENIZER, read_dataset_info
@@ -36,6 +36,7 @@ from psyche_p2p.node.succession.search import read_successor
 from psyche_p2p.node.succession.successor import Predecessor, Successor, make_successor
 from psyche_p2p.node.sync.stopped_run import find_original
 from psyche_p2p.runs.progress import SILENT, Progress
+from psyche_p2p.runs.rewards import check_prompts
 
 _NEW_DATA_PASSES = 3
 
@@ -157,10 +158,14 @@ def _replace_data(
     with TemporaryDirectory() as temporary:
         path = (base or _unpack_tokenizer(out / SNAPSHOT_FILE, Path(temporary))) / TOKENIZER
         encoder: Encoder = load_encoder(path, None) if path.exists() else ByteEncoder()
-        plan = plan_preparation([str(wish.data)], encoder, wish.field, selection=wish.selection)
+        field = WHOLE_ROW if config.objective.rewards else wish.field
+        plan = plan_preparation([str(wish.data)], encoder, field, selection=wish.selection)
         require_objective(plan, config.objective.name, config.model.lora.rank)
+        length = config.data.sequence_length
+        if config.objective.rewards:
+            length = max(length, check_prompts(plan, config.objective, config.model.max_seq_len))
         if plan.has_chats:
-            plan = replace(plan, sample_tokens=config.data.sequence_length)
+            plan = replace(plan, sample_tokens=length)
         progress.report_skipped(plan.left_out)
         with progress.track_bytes("preparing", plan.size_bytes) as on_done:
             prepare(plan, out / TOKENS_FOLDER, on_done=on_done)
@@ -168,7 +173,7 @@ def _replace_data(
     dataset, old = read_dataset_info(out / TOKENS_FOLDER), config.data
     progress.report_lost_rows(dataset.skipped)
     is_private = bool(old.files) and not old.serve_to_peers
-    values = describe_tokens(dataset, old.sequence_length, bos_token_id, is_served=not is_private)
+    values = describe_tokens(dataset, length, bos_token_id, is_served=not is_private)
     model = config.run.description.partition(", fine-tuned on ")[0]
     config = config.model_copy(update={"data": type(old).model_validate(values)})
     config = with_changes(config, {"resume.sample": 0, "run.description": model})

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import torch
 
-from psyche_p2p.data.prepare.tokenizer_sandbox import encode_safely
+from psyche_p2p.data.prepare.tokenizer_sandbox import SafeTokenizer
 from psyche_p2p.errors import DataError
 from psyche_p2p.files import storage_error
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE, is_byte_level
@@ -70,6 +70,6 @@ def measure_general_loss(state: TrainingState, canary: str = "") -> float:
 @lru_cache(maxsize=1)
 def _encode(tokenizer: bytes, text: str) -> list[int]:
     try:
-        return encode_safely(tokenizer, text)[: len(text.encode())]
+        return SafeTokenizer(tokenizer).encode(text)[: len(text.encode())]
     except DataError:
         return []

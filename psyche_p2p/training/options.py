@@ -104,6 +104,10 @@ class TrainingOptions:
     """Keep optimizer state in host memory and only the weights on a single GPU. auto: enable if the
     full state does not fit.
     """
+    reward: Annotated[Path | None, Flag(metavar="FILE")] = None
+    """The Python file with the function `reward`, for a GRPO run that pins one by its hash. It runs
+    with your rights, so read it first.
+    """
     canary: Annotated[Path | None, Flag(metavar="FILE")] = None
     """Out-of-domain text that is never trained on. The loss on its first 20,000 characters is shown
     with each evaluation, and rises if the model forgets.

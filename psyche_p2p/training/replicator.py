@@ -75,7 +75,13 @@ class Replicator:
                 raise LocalError(f"{type(command).__name__} is not a command here")
 
     def store_update(
-        self, command: Train, parts: Sequence[Quantized], tokens: int, loss: float, param_round: int
+        self,
+        command: Train,
+        parts: Sequence[Quantized],
+        tokens: int,
+        loss: float,
+        param_round: int,
+        rollouts: bytes = b"",
     ) -> SealedBlob:
         """Put the quantized stripes of an update into the store, and return its blob."""
         state, model = self._replicated, self._replicated.config.model
@@ -91,7 +97,9 @@ class Replicator:
             previous=None if command.previous is None else command.previous.blob,
             max_tier=model.max_tier,
         )
-        sealed, pieces = seal_update(draft, list_shards(model, command.shard_count), parts)
+        sealed, pieces = seal_update(
+            draft, list_shards(model, command.shard_count), parts, rollouts
+        )
         for blob in (*pieces, sealed):
             state.store.add(blob)
         return sealed

@@ -9,7 +9,7 @@ from contextlib import suppress
 import numpy as np
 import torch
 
-from psyche_p2p.data.prepare.tokenizer_sandbox import decode_safely
+from psyche_p2p.data.prepare.tokenizer_sandbox import SafeTokenizer
 from psyche_p2p.data.samples import Samples
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
@@ -83,7 +83,7 @@ def _generate_sample(state: TrainingState, limit_s: float) -> Generated:
     with suppress(_OutOfTime), torch.no_grad(), precision.autocast(state.device):
         generate(state.model, prompt, _SAMPLING, count, read_eos_tokens(files), on_token)
     both = (prompt, prompt + tokens)  # decoded together: a token's text depends on the one before
-    start, whole = decode_safely(tokenizer, both) if tokenizer else map(_decode_bytes, both)
+    start, whole = SafeTokenizer(tokenizer).decode(both) if tokenizer else map(_decode_bytes, both)
     return Generated(start[-_MAX_CHARACTERS:], whole[len(start) :][:_MAX_CHARACTERS])
 
 

@@ -4,15 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 
 import torch
 
-from psyche_p2p.ids import BatchInterval
 from psyche_p2p.optim.optimizer import LocalWork
 from psyche_p2p.training.gradients import GradientAccumulator, wait_for_device
 from psyche_p2p.training.ipc.messages import Measured
+from psyche_p2p.training.rollouts import rehearse
 from psyche_p2p.training.state import TrainingState
 
 _TRIES = 3
@@ -25,10 +24,9 @@ _GROWTH = 4
 
 def measure_speed(state: TrainingState, gradients: GradientAccumulator) -> Measured:
     """Time the gradient of a few samples and one local step, on the working copy."""
-    sample = state.read_batch(BatchInterval(0, 1))
 
     def compute(count: int) -> None:
-        gradients.compute(0, replace(sample, tokens_bt=sample.tokens_bt.repeat(count, 1)))
+        gradients.compute(0, rehearse(state, count, gradients.precision, gradients.micro_batch))
 
     def step() -> None:
         work = LocalWork(1, lambda _: gradients.read(), lambda: state.token_counts_v, 0.0, 1)

@@ -11,6 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from psyche_p2p.annotators.rewards import read_reward_file
+from psyche_p2p.annotators.sampler import CachedSampler, Sampler
 from psyche_p2p.blobs import (
     BlobStore,
     Expectation,
@@ -95,6 +97,7 @@ from psyche_p2p.training.lora_base import FrozenBase, load_adapted, open_frozen_
 from psyche_p2p.training.options import TrainingOptions
 from psyche_p2p.training.ranks.leader import Launch
 from psyche_p2p.training.ranks.sharded import ShardedCopy, ShardedModel
+from psyche_p2p.training.scoring import Scorer, open_scorer
 from psyche_p2p.training.teacher import RunTeacher, open_run_teacher
 from psyche_p2p.wire import BlobKind
 
@@ -152,6 +155,8 @@ class TrainingState(ReplicaState):
     samples: SampleSource
     teacher: RunTeacher | None = None
     """The teacher model, if this peer is one of the run's named teachers."""
+    scorer: Scorer | None = None
+    """The rewards, if the run's objective has rollouts."""
     sums: GradientSums | None = None
     """The gradients in host memory, with offload."""
     recomputes: bool = False
@@ -179,6 +184,10 @@ class TrainingState(ReplicaState):
         """Put training samples on the device, as a batch of the run's objective."""
         tokens_bt = torch.as_tensor(self.samples.train_samples(samples))
         return Batch(self.objective, tokens_bt.to(self.device))
+
+    @cached_property
+    def sampler(self) -> Sampler:
+        return CachedSampler(self.model)
 
     @cached_property
     def objective(self) -> Objective:
@@ -255,8 +264,10 @@ def open_training_state(
     require_possible_size(config.model)
     tier, devices = Tier(setup.tier), choose_devices(setup.device)
     device = devices[0]
-    if launch is not None and setup.teacher:
-        raise ResourceError("a teacher's peer needs a single device", "name one with --device")
+    scorer = open_scorer(config, read_reward_file(setup.reward))
+    if launch is not None and (setup.teacher or scorer):
+        cause = "a peer that samples rollouts needs a single device"
+        raise ResourceError(cause, "name one with --device, and start a peer for each other")
     set_threads(setup.threads, count_on_cpu(devices))
     trained = as_tier(config, tier, setup.helper)
     refuse_tf32(count_parameters(trained[0].model, trained[1]))
@@ -290,7 +301,10 @@ def open_training_state(
         base=plan.base,
         teacher=open_run_teacher(config, setup, engine.model),
         helper=setup.helper,
+        scorer=scorer,
     )
+    if scorer is not None and plan.base is not None:  # other tokenizers come with the weights
+        scorer.load_tokenizer(state.read_tokenizer_files())
     return state if snapshot is None else _inherit_state(state, snapshot)
 
 

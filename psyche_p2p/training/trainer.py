@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 import torch
@@ -17,6 +17,7 @@ from torch import Tensor
 
 from psyche_p2p.annotators.targets import make_targets
 from psyche_p2p.data.manifest import encode_manifest
+from psyche_p2p.data.samples import Samples
 from psyche_p2p.errors import LossDiverged, ModelError, ResourceError
 from psyche_p2p.ids import BlobHash, Tier
 from psyche_p2p.member.effects import MakeTargets
@@ -50,7 +51,18 @@ from psyche_p2p.training.ipc.messages import (
 from psyche_p2p.training.ipc.rounds import make_commitment
 from psyche_p2p.training.ranks.sharded import ShardedAccumulator, ShardedModel
 from psyche_p2p.training.replicator import Replicator
+from psyche_p2p.training.rollouts import (
+    HELDOUT_ROUND,
+    collect_rollouts,
+    evaluate_groups,
+    make_batch,
+    measure_groups,
+    rehearse,
+    sample_groups,
+    show_rollouts,
+)
 from psyche_p2p.training.sampling import generate_sample
+from psyche_p2p.training.scoring import Group
 from psyche_p2p.training.speed import measure_speed
 from psyche_p2p.training.state import TrainingState
 from psyche_p2p.training.step import (
@@ -86,6 +98,7 @@ class Trainer(Replicator):
         )
         self._milestones: Iterator[Progress] = iter(())
         """The progress after each micro-batch of the current round."""
+        self._skipped_groups = 0
         self._next_self_test = 0
         """The round from which the precision is tested again."""
         self._measured_at, self._measured_busy_s = time.perf_counter(), 0.0
@@ -127,6 +140,8 @@ class Trainer(Replicator):
         gradients.terms.clear()
         load_start(state, command)
         self.has_begun.set()
+        groups = self._explore(command)
+        batch = make_batch(state, groups) if groups else batch
         self._milestones = _list_milestones(command, len(batch), gradients.micro_batch)
         update = compute_update(state, command, gradients, batch)
         stripes = list_stripes(state.config.model, command.shard_count)
@@ -135,19 +150,49 @@ class Trainer(Replicator):
         count = batch.count()
         means = {name: total / max(1, count) for name, total in gradients.terms.items()}
         loss, metrics = batch.objective.report(means)
-        sealed = self.store_update(command, parts, count, loss, param_round)
+        rollouts = b""
+        if groups:
+            (loss, metrics), rollouts = (
+                self._measure(groups),
+                collect_rollouts(groups).encode(command.batch),
+            )
+        sealed = self.store_update(command, parts, count, loss, param_round, rollouts)
         gradient_s, steps = gradients.seconds - earlier_s, min(command.local_steps, len(batch))
         planned_tokens = command.batch.size * state.config.data.sequence_length
         return Trained(
             commitment=make_commitment(sealed),
             loss=loss,
-            tokens=batch.tokens_bt[:, 1:].numel(),
+            tokens=data.tokens_bt[:, 1:].numel(),
             seconds=time.monotonic() - began,
             speed=Measured(
                 planned_tokens / gradient_s, (time.monotonic() - steps_began - gradient_s) / steps
             ),
+            examples=show_rollouts(state, groups),
             metrics=self.measure_steps() | metrics,
         )
+
+    def _explore(self, command: Train) -> list[Group]:
+        """Sample and score GRPO's rollouts, whose time counts as that of the gradient."""
+        state, gradients, began = self._state, self.gradients, time.perf_counter()
+        if state.scorer is None:
+            return []
+        samples_bt = state.samples.train_samples(command.batch)
+        groups = self._sample_groups(samples_bt, command.batch.start, command.round)
+        gradients.seconds += time.perf_counter() - began
+        return groups
+
+    def _sample_groups(self, samples_bt: Samples, first: int, round_index: int) -> list[Group]:
+        precision, micro_batch = self.gradients.precision, self.gradients.micro_batch
+        return sample_groups(self._state, samples_bt, first, round_index, precision, micro_batch)
+
+    def _measure(self, groups: Sequence[Group]) -> tuple[float, dict[str, float]]:
+        """Return the loss and the metrics of a round's groups, and count the skipped ones."""
+        for failure in (group.failure for group in groups if group.failure):
+            self._skipped_groups += 1
+            if self._skipped_groups.bit_count() == 1:  # ever more rarely
+                self._emit(Warned(f"skipped groups: {self._skipped_groups}; {failure}"))
+        loss, metrics = measure_groups(groups)
+        return loss, metrics | {"groups_skipped_total": self._skipped_groups}
 
     def _test_precision(self, round_index: int, sample: Batch) -> None:
         """Change to fp32 for good if bf16 is too far from it. Ranks and offload have no fp32."""
@@ -158,6 +203,8 @@ class Trainer(Replicator):
             return
         self._next_self_test = round_index + TEST_ROUNDS
         try:
+            if state.scorer is not None:
+                sample = rehearse(state, 1, gradients.precision, 1)
             distance = measure_rounding(state, round_index, sample)
         except ResourceError:  # a sample fits only in bf16, so there is nothing to change to
             return
@@ -204,7 +251,13 @@ class Trainer(Replicator):
             raise ModelError("there is nothing to evaluate on", "hold out more of the data")
         self._load_masters()
         precision, objective = self.gradients.precision, state.objective
-        rows = [evaluate(state.model, [row[None]], precision, tiers, objective) for row in rows_bt]
+        if state.scorer is None:
+            rows = [
+                evaluate(state.model, [row[None]], precision, tiers, objective) for row in rows_bt
+            ]
+        else:
+            groups = self._sample_groups(rows_bt.cpu().numpy(), command.first, HELDOUT_ROUND)
+            rows = evaluate_groups(groups, state)
         tokens = sum(row[0].token_count for row in rows)
         losses = tuple(
             sum(result.loss * result.token_count for result in column) / tokens

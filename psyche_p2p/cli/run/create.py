@@ -55,7 +55,21 @@ _POSITIVE = click.FloatRange(0, 1e9, min_open=True)
 @click.option(
     "--objective",
     type=click.Choice(get_args(ObjectiveConfig.model_fields["name"].annotation)),
-    help="The loss; dpo needs --lora-rank.  [default: by the data's columns]",
+    help="The loss; dpo needs --lora-rank.  [default: by --reward and the data's columns]",
+)
+@click.option(
+    "--reward",
+    metavar="NAME|FILE",
+    multiple=True,
+    help="For GRPO: exact-match, last-number, choice, tags, length or json, or a Python file that "
+    "defines `reward` as for TRL. Repeatable; the first measures accuracy.",
+)
+@click.option(
+    "--reward-weight", "reward_weights", type=float, multiple=True, help="One for each --reward."
+)
+@click.option("--num-generations", type=int, help="GRPO's rollouts of each prompt.  [default: 8]")
+@click.option(
+    "--max-completion-length", type=int, help="The most tokens of a rollout.  [default: 256]"
 )
 @click.option("--out", type=PATH, required=True, help="The run directory to create.")
 @click.option(
@@ -74,7 +88,8 @@ _POSITIVE = click.FloatRange(0, 1e9, min_open=True)
     "--learning-rate",
     type=_POSITIVE,
     help="The peak learning rate. A higher one learns more of the data, and forgets more of the "
-    "rest.  [default: 0.04 / hidden size, at most 1e-4; 1e-3 with --lora-rank; 1e-4 for DPO]",
+    "rest.  [default: 0.04 / hidden size, at most 1e-4; 1e-3 with --lora-rank; "
+    "a tenth of these for DPO and GRPO]",
 )
 @click.option(
     "--sequence-length",
@@ -241,5 +256,8 @@ def _print_next_steps(out: Path, config: RunConfig, data_dir: Path | None) -> No
     words = ["psyche-peer", "start", str(out)]
     if data_dir is not None:
         words += ["--data-dir", str(data_dir), *["--share-data"] * config.data.serve_to_peers]
+    if config.objective.reward_hash:
+        words += ["--reward", str(out / "reward.py")]
+        click.echo("every trainer needs a copy of the reward file, and passes it as --reward")
     click.echo(f"begin it with: {shlex.join(words)}")
     click.echo("others on this LAN: psyche-peer join; elsewhere with the invite code it prints")

@@ -43,6 +43,7 @@ from psyche_p2p.data.prepare.records import (
     EXTRA_COLUMNS,
     NO_FIELD,
     TEXT_FIELD,
+    WHOLE_ROW,
     Example,
     choose_keys,
     read_record,
@@ -438,8 +439,9 @@ def _record_pieces(file: BinaryIO, source: Source, start: Cursor, field: str) ->
 
 
 def _to_pieces(record: Any, field: str, place: str, after: Cursor) -> Iterator[Piece]:
-    value = read_record(record, place, field)
-    if isinstance(value, Example):
+    if field == WHOLE_ROW:
+        yield Piece(json.dumps(record, default=str).encode(), True, after, True, place=place)
+    elif isinstance(value := read_record(record, place, field), Example):
         yield Piece(json.dumps(value).encode(), True, after, True, len(value.replies) > 1, place)
     else:
         yield from _document_pieces(value.encode(errors="surrogatepass"), after)
@@ -447,6 +449,8 @@ def _to_pieces(record: Any, field: str, place: str, after: Cursor) -> Iterator[P
 
 def _parquet_pieces(file: BinaryIO, name: str, start: Cursor, field: str) -> Iterator[Piece]:
     def choose(schema: Any) -> list[str]:
+        if field == WHOLE_ROW:
+            return list(schema.names)
         keys = choose_keys(schema.names, field)
         if not keys or not all("string" in str(schema.field(key).type) for key in keys):
             listed = ", ".join(f"{column.name} ({column.type})" for column in schema)

@@ -108,6 +108,12 @@ class TokenizerEncoder:
             parts += encode(list(group))
         return parts
 
+    def encode_prompt(self, prompt: Any) -> Ids:
+        """Encode text, or messages with the template's generation prompt, as TRL does."""
+        is_plain = isinstance(prompt, str)
+        text = prompt if is_plain else self._template.ask(prompt)
+        return np.array(self._tokenizer.encode(text, add_special_tokens=is_plain).ids, np.int64)
+
     def _encode_text(self, pieces: Sequence[Piece]) -> Iterator[Ids]:
         texts = [piece.data.decode() for piece in pieces]
         encodings = self._tokenizer.encode_batch_fast(texts, add_special_tokens=False)

@@ -19,6 +19,8 @@ from typing import Any, NamedTuple
 from psyche_p2p.data.prepare.formats import InputError
 
 TEXT_FIELD = "text"
+WHOLE_ROW = "*"
+"""As a field: all columns, whatever they are (`prompts.py`)."""
 NO_FIELD = "name it `text`, or `question` and `answer` for chats, or choose a column with --field"
 EXTRA_COLUMNS = ("system", "system_prompt", "tools", "label", "prompt", "question", "instruction")
 """Columns that are read beside those that `choose_keys` returns."""

@@ -40,7 +40,8 @@ from psyche_p2p.data.prepare.documents import (
 )
 from psyche_p2p.data.prepare.encoders import Encoder, Ids, TokenizerEncoder
 from psyche_p2p.data.prepare.formats import InputError
-from psyche_p2p.data.prepare.records import TEXT_FIELD
+from psyche_p2p.data.prepare.prompts import read_prompt
+from psyche_p2p.data.prepare.records import TEXT_FIELD, WHOLE_ROW
 from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.data.samples import PADDING, without_prediction
 from psyche_p2p.data.tokens import (
@@ -114,7 +115,7 @@ class Plan:
     @property
     def objective(self) -> str:
         """The name of the objective that this data is for."""
-        return "dpo" if self.has_pairs else "cross_entropy"
+        return "grpo" if self.field == WHOLE_ROW else "dpo" if self.has_pairs else "cross_entropy"
 
     @property
     def token_bytes(self) -> int:
@@ -392,7 +393,9 @@ def _make_batches(plan: Plan, start: Cursor) -> Iterator[Batch]:
     for pieces, after in group_pieces(plan, start):
         if any(piece.is_pair != plan.has_pairs for piece in pieces):
             raise InputError("only some of the rows are preference pairs", "prepare them apart")
-        if plan.sample_tokens and isinstance(plan.encoder, TokenizerEncoder):
+        if plan.field == WHOLE_ROW:
+            yield Batch(pieces, [_fit_prompt(plan, piece) for piece in pieces], after)
+        elif plan.sample_tokens and isinstance(plan.encoder, TokenizerEncoder):
             yield _fit_chats(plan.encoder, pieces, after, plan.sample_tokens)
         else:
             yield Batch(pieces, [_encode(plan, pieces, start)], after)
@@ -429,6 +432,15 @@ def _fit_chats(encoder: TokenizerEncoder, pieces: list[Piece], after: Cursor, le
         tokens += cut
         losses += [(CUT, piece.place)] * is_long
     return Batch(kept, tokens, after, losses)
+
+
+def _fit_prompt(plan: Plan, piece: Piece) -> Ids:
+    """Encode a prompt and its row as one whole sample."""
+    ids = read_prompt(piece, plan.encoder).encode()
+    if (room := plan.sample_tokens - len(ids)) < 0:
+        cause = f"{piece.place}: the row takes {len(ids)} tokens, a sample has {plan.sample_tokens}"
+        raise InputError(cause, "remove the columns that no reward needs")
+    return np.pad(ids, (0, room), constant_values=PADDING)
 
 
 def _encode(plan: Plan, pieces: list[Piece], start: Cursor) -> Ids:

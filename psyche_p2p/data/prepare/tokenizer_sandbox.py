@@ -1,4 +1,4 @@
-"""One call of a run's tokenizer, in a child process with limits on memory, CPU time and output.
+"""A run's tokenizer in a child process with limits on memory, CPU time and output.
 
 A tokenizer.json is a program too: a few chained `Replace` rules turn a word into gigabytes. A
 trainer runs the founder's without its operator asking for it, so the kernel bounds that process.
@@ -9,17 +9,17 @@ from __future__ import annotations
 import json
 import os
 import signal
-import subprocess
 import sys
 from collections.abc import Sequence
 from typing import Any
 
-from psyche_p2p.child import limit_memory, module_command
+from psyche_p2p.child import limit_memory
 from psyche_p2p.errors import DataError
+from psyche_p2p.sandbox import Worker, WorkerEnded, serve
 
 _CPU_S = 10.0
 _FIXED_BYTES, _GROWTH, _MAX_BYTES = 128 << 20, 16, 1 << 30
-_OUTPUT_BYTES = 1 << 18
+_OUTPUT_BYTES, _OUTPUT_GROWTH = 1 << 16, 128
 
 
 def count_sandbox_bytes(source_bytes: int) -> int:
@@ -27,45 +27,49 @@ def count_sandbox_bytes(source_bytes: int) -> int:
     return min(_FIXED_BYTES + _GROWTH * source_bytes, _MAX_BYTES)
 
 
-def encode_safely(source: bytes, text: str) -> list[int]:
-    """Tokenize a text with a tokenizer.json; raise DataError if that fails or exceeds a limit."""
-    return list(_call(source, {"encode": text}))
+class SafeTokenizer:
+    """A tokenizer.json in a child process. A failed or excessive call raises DataError."""
 
+    def __init__(self, source: bytes) -> None:
+        self._worker = Worker(__name__, f"{len(source)}\n".encode() + source)
 
-def decode_safely(source: bytes, sequences: Sequence[Sequence[int]]) -> list[str]:
-    """Decode sequences with a tokenizer.json; raise DataError if that fails or exceeds a limit."""
-    return list(_call(source, {"decode": sequences}))
+    def encode(self, text: str) -> list[int]:
+        return self._call({"encode": text})
 
+    def decode(self, sequences: Sequence[Sequence[int]]) -> list[str]:
+        """Return the texts, without special tokens."""
+        return self._call({"decode": sequences})
 
-def _call(source: bytes, request: dict[str, Any]) -> Any:
-    done = subprocess.run(
-        module_command(__name__),
-        input=json.dumps(request | {"size_bytes": len(source)}).encode() + b"\n" + source,
-        capture_output=True,
-        env=os.environ | {"TOKENIZERS_PARALLELISM": "false"},
-        check=False,
-    )
-    if done.returncode:
-        raise DataError("the run's tokenizer is invalid, or takes too much memory or time")
-    return json.loads(done.stdout)
+    def _call(self, request: dict[str, Any]) -> list[Any]:
+        try:
+            return list(self._worker.call(request))
+        except WorkerEnded as error:
+            cause = "the run's tokenizer is invalid, or takes too much memory or time"
+            raise DataError(cause) from error
 
 
 def _serve() -> None:
+    os.environ["TOKENIZERS_PARALLELISM"] = "false"
     from tokenizers import Tokenizer
 
-    request = json.loads(sys.stdin.buffer.readline())
-    limit_memory(count_sandbox_bytes(request["size_bytes"]))
+    size_bytes = int(sys.stdin.buffer.readline())
+    limit_memory(count_sandbox_bytes(size_bytes))
     signal.setitimer(signal.ITIMER_PROF, _CPU_S)  # unhandled, so it ends a loop in Rust as well
-    tokenizer = Tokenizer.from_buffer(sys.stdin.buffer.read())
+    tokenizer = Tokenizer.from_buffer(sys.stdin.buffer.read(size_bytes))
     tokenizer.no_truncation()
     tokenizer.no_padding()
-    if "encode" in request:
-        reply = json.dumps(tokenizer.encode(request["encode"]).ids)
-    else:
-        reply = json.dumps([tokenizer.decode(ids) for ids in request["decode"]])
-    if len(reply) > _OUTPUT_BYTES:
-        sys.exit("too much output")
-    sys.stdout.write(reply)
+
+    def respond(request: dict[str, Any]) -> Any:
+        signal.setitimer(signal.ITIMER_PROF, _CPU_S)
+        if "encode" in request:
+            reply = tokenizer.encode(request["encode"]).ids
+        else:
+            reply = [tokenizer.decode(ids) for ids in request["decode"]]
+        if len(json.dumps(reply)) > _OUTPUT_BYTES + _OUTPUT_GROWTH * len(json.dumps(request)):
+            sys.exit("too much output")
+        return reply
+
+    serve(respond)
 
 
 if __name__ == "__main__":

@@ -217,7 +217,9 @@ class Transformer(nn.Module):
 
     def project(self, hidden_nd: Tensor) -> Tensor:
         """Return the logits of final hidden states, soft-capped if the model's are."""
-        logits_nv = F.linear(hidden_nd, self.output_weight)
+        weight_vd = self.output_weight  # of a quantized base it is bf16, whatever the precision
+        is_cast = torch.is_autocast_enabled(hidden_nd.device.type)
+        logits_nv = F.linear(hidden_nd, weight_vd if is_cast else weight_vd.to(hidden_nd.dtype))
         return (logits_nv / self.softcap).tanh() * self.softcap if self.softcap else logits_nv
 
     def hidden(

@@ -53,7 +53,7 @@ from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.tasks import end_tasks
-from psyche_p2p.training.ipc.rounds import check_update, list_shards
+from psyche_p2p.training.ipc.rounds import bound_payload_bytes, check_update, list_shards
 from psyche_p2p.wire import BlobHeader, BlobKind, Commitment, TensorEntry
 from psyche_p2p.wire.messages import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound, OpenRound, Slot
@@ -426,9 +426,8 @@ class Contributions:
     ) -> int:
         if isinstance(request, FetchTargets):
             return expected.most_bytes
-        opened = request.opened
-        (whole,) = list_shards(self.config.model, 1)
-        return expected.most_header_bytes + whole.bound_bytes(opened.bits)
+        bits, samples = request.opened.bits, request.slot.batch.size
+        return expected.most_header_bytes + bound_payload_bytes(self.config, bits, samples)
 
     def _describe_received(self, header: BlobHeader, slot: Slot) -> Received:
         batch, tokens = slot.batch, slot.batch.size * self.config.data.sequence_length

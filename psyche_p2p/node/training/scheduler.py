@@ -197,6 +197,7 @@ class TrainerScheduler:
                 opened.round, batch.start, batch.end, made.loss, made.tokens, made.seconds
             )
         )
+        self._show(*made.examples)
         speed = self._speed.on_round(made.speed)
         self._dispatch(speed)
         commitment = replace(made.commitment, tokens_per_s=speed.tokens_per_s)
@@ -323,8 +324,14 @@ class TrainerScheduler:
             made = await self._ask(messages.Generate(_GENERATE_S), messages.Generated)
         finally:
             self._is_sample_queued = False
-        tokens = self._history.tokens_after(self._applied)
-        self._dispatch(events.Sampled(self._applied, tokens, made.prompt, made.text))
+        self._show(made)
+
+    def _show(self, *examples: messages.Generated) -> None:
+        for made in examples:
+            tokens = self._history.tokens_after(self._applied)
+            self._dispatch(
+                events.Sampled(self._applied, tokens, made.prompt, made.text, made.reward)
+            )
 
     async def save_now(self) -> tuple[RoundIndex, Path] | None:
         """Return a checkpoint of the current weights, written ahead of all queued jobs if need be.

@@ -19,8 +19,11 @@ from dataclasses import replace
 from functools import partial
 from typing import TypeVar
 
+from torch import Tensor
+
 from psyche_p2p.annotators.targets import TeacherTargets, make_targets
 from psyche_p2p.blobs import read_dense, read_layout
+from psyche_p2p.blobs.rollouts import decode_rollouts
 from psyche_p2p.codec import Quantized, Stripe
 from psyche_p2p.errors import LocalError, ResourceError, StorageError
 from psyche_p2p.ids import PeerId
@@ -29,6 +32,7 @@ from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.tiers import as_tier
 from psyche_p2p.objectives.distillation import get_targets
+from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.optim.replica import Replica
@@ -43,6 +47,7 @@ from psyche_p2p.training.devices.memory import (
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import Previous, Reexecute, Reexecuted, Suspended, Train, Work
 from psyche_p2p.training.ipc.rounds import read_update
+from psyche_p2p.training.rollouts import compare_margins, make_batch, measure_margins, recall_groups
 from psyche_p2p.training.state import TrainingState, open_beside
 from psyche_p2p.training.step import (
     apply_round,
@@ -155,6 +160,7 @@ class Replay:
         self._state = state
         self._work = work
         self._pause = pause
+        self._has_experts = any("experts" in name for name, _ in state.model.named_modules())
         self.samples = 0
         """The samples computed so far."""
         self.is_confirming = False
@@ -165,12 +171,43 @@ class Replay:
         header = read_header(self._state, self._work)
         if self._work.is_targets:
             return self._check_targets(header, precision)
-        return self._check_update(header, precision)
-
-    def _check_update(self, header: BlobHeader, precision: Precision) -> Reexecuted:
-        state, work = self._state, self._work
-        command = _recall_command(state, work, header)
+        state, command = self._state, _recall_command(self._state, self._work, header)
+        if state.scorer is not None:
+            return self._check_rollouts(header, command, precision)
         batch = annotate(state, command, state.read_batch(command.batch))
+        return self._check_update(header, command, batch, precision)
+
+    def _check_rollouts(
+        self, header: BlobHeader, command: Train, precision: Precision
+    ) -> Reexecuted:
+        """Check GRPO's rewards, then its tokens against their noise, and then their gradient."""
+        state, work, first = self._state, self._work, command.batch.start
+        view = read_layout(state.store.read(work.update.blob_hash))
+        groups = recall_groups(state, command.batch, decode_rollouts(state.config, view))
+        if groups is None:
+            return Reexecuted(work.round, FAR, MIN_LIMIT)
+
+        def compute(precision: Precision) -> Tensor:
+            load_start(self._rebuild(header.param_round), command)
+            return measure_margins(
+                state, groups, first, work.round, precision, self._on_micro_batch
+            )
+
+        def measure(theirs: Tensor | None, ours: Tensor) -> float:
+            return min(
+                FAR, MIN_LIMIT * compare_margins(theirs, ours, has_experts=self._has_experts)
+            )
+
+        tokens = self._judge(compute, measure, precision, _MARGIN)
+        if tokens.outcome == "fail":
+            return tokens
+        update = self._check_update(header, command, make_batch(state, groups), precision)
+        return tokens if (tokens.outcome, update.outcome) == ("abstain", "pass") else update
+
+    def _check_update(
+        self, header: BlobHeader, command: Train, batch: Batch, precision: Precision
+    ) -> Reexecuted:
+        state, work = self._state, self._work
         named = None if command.previous is None else command.previous.blob
         if (header.previous, header.tokens) != (named, batch.count()):
             return Reexecuted(work.round, FAR, MIN_LIMIT)
@@ -247,9 +284,8 @@ class Replay:
         # bf16 even for a float32 model: ill-conditioning amplifies any rounding
         results |= {other: compute(other) for other in Precision if other is not precision}
         exact = results[Precision.FLOAT32]
-        has_experts = any("experts" in name for name, _ in self._state.model.named_modules())
         rounding = measure(results[Precision.BFLOAT16], exact)
-        limit = max(_ROUTED_LIMIT if has_experts else MIN_LIMIT, margin * rounding)
+        limit = max(_ROUTED_LIMIT if self._has_experts else MIN_LIMIT, margin * rounding)
         return Reexecuted(self._work.round, measure(None, exact), min(limit, FAR))
 
     def _rebuild(self, rounds: int) -> TrainingState:

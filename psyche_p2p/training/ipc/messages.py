@@ -237,6 +237,15 @@ class WithMetrics:
 
 
 @dataclass(frozen=True, slots=True)
+class Generated:
+    """A prompt, and the model's continuation of it."""
+
+    prompt: str
+    text: str
+    reward: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
 class Trained(WithMetrics):
     """The contribution is in the store."""
 
@@ -247,6 +256,8 @@ class Trained(WithMetrics):
     seconds: float
     speed: Measured
     """`step_s` includes a step's share of the time that encoding the update took."""
+    examples: tuple[Generated, ...] = ()
+    """Texts that the model generated in this round, to show."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -293,14 +304,6 @@ class Reexecuted:
         if self.distance > self.limit:
             return "fail"
         return "pass" if self.limit < 0.5 else "abstain"
-
-
-@dataclass(frozen=True, slots=True)
-class Generated:
-    """A prompt, and the model's continuation of it."""
-
-    prompt: str
-    text: str
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from psyche_p2p.blobs import BlobError, BlobStore, BlobView, SealedBlob, read_layout
-from psyche_p2p.blobs.shards import Shard, as_blob_error, map_stripes, read_index
+from psyche_p2p.blobs.rollouts import bound_rollouts_bytes, decode_rollouts
+from psyche_p2p.blobs.shards import ROLLOUTS, Shard, as_blob_error, map_stripes, read_index
 from psyche_p2p.blobs.update import check_update_values
 from psyche_p2p.codec import Quantized, Stripe
 from psyche_p2p.config import ModelConfig, RunConfig
@@ -30,6 +31,11 @@ def list_shards(model: ModelConfig, count: int) -> list[Shard]:
 def compute_norm_bound(config: RunConfig, local_steps: int) -> float:
     """Return the norm to which the trainers of a round clip their updates."""
     return make_optimizer(config.optimizer, config.model).compute_norm_bound(local_steps)
+
+
+def bound_payload_bytes(config: RunConfig, bits: int, samples: int) -> int:
+    """Return the size limit of the sections of an update."""
+    return list_shards(config.model, 1)[0].bound_bytes(bits) + bound_rollouts_bytes(config, samples)
 
 
 def make_commitment(sealed: SealedBlob) -> Commitment:
@@ -65,6 +71,10 @@ def check_update(config: RunConfig, opened: OpenRound, view: BlobView) -> None:
         raise BlobError("it looks ahead from weights that have the previous round")
     max_norm = ROUNDING * compute_norm_bound(config, opened.local_steps)
     check_update_values(view, list_shards(config.model, 1)[0], opened.bits, max_norm)
+    if bound_rollouts_bytes(config, header.batch.size):
+        decode_rollouts(config, view)
+    elif header.sections[-1].name == ROLLOUTS:
+        raise BlobError("the updates of this run have no rollouts")
 
 
 def open_update(

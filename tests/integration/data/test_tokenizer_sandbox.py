@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from psyche_p2p.data.prepare.encoders import parse_tokenizer
-from psyche_p2p.data.prepare.tokenizer_sandbox import decode_safely, encode_safely
+from psyche_p2p.data.prepare.tokenizer_sandbox import SafeTokenizer
 from psyche_p2p.errors import DataError
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE, make_byte_tokenizer_files
 
@@ -24,16 +24,18 @@ def doctor(stage: str, *rules: tuple[str, str]) -> bytes:
 
 
 def test_results_are_those_of_the_tokenizer() -> None:
-    ids = encode_safely(HONEST, "Grüße")
+    ids = SafeTokenizer(HONEST).encode("Grüße")
     assert ids == parse_tokenizer(HONEST, "").encode("Grüße").ids
-    assert decode_safely(HONEST, [ids[:2], ids]) == ["Gr", "Grüße"]
+    assert SafeTokenizer(HONEST).decode([ids[:2], ids]) == ["Gr", "Grüße"]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits a process's memory")
 def test_few_kilobytes_of_rules_cannot_take_a_gigabyte() -> None:
     growth = [("Q", "Q" * 300)] * 3
     with pytest.raises(DataError, match="too much memory"):
-        encode_safely(doctor("normalizer", *growth, ("Q" * 1000, "")), "Q")
+        SafeTokenizer(doctor("normalizer").encode(*growth, ("Q" * 1000, "")), "Q")
     with pytest.raises(DataError, match="too much memory"):
-        decode_safely(doctor("decoder", *growth, *growth), [[ord("Q")]])
-    assert encode_safely(doctor("normalizer", growth[0], ("Q" * 300, "a")), "Q") == [ord("a")]
+        SafeTokenizer(doctor("decoder").decode(*growth, *growth), [[ord("Q")]])
+    assert SafeTokenizer(doctor("normalizer").encode(growth[0], ("Q" * 300, "a")), "Q") == [
+        ord("a")
+    ]

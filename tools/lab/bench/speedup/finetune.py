@@ -108,13 +108,13 @@ def time_peers(trial: Trial) -> Result:
     ]
     peers = [Peer(n, Tally(PeerId(""), 0, "trainer"), work / f"peer{n}") for n in range(2)]
     began_s, cpu_s = time.monotonic(), _measure_children_s()
-    _run(_pin(0, (*PSYCHE_PEER, "run", "create", *options)))
+    run_checked(pin(0, (*PSYCHE_PEER, "run", "create", *options)))
     created_s = time.monotonic()
     with ExitStack() as stack:
         for peer in peers:
             stack.enter_context(closing(peer))
         stack.callback(end_all, peers)
-        written_s = _train(trial, peers)
+        written_s = train_peers(trial, peers)
     tallies = [peer.tally for peer in peers]
     last_roots = {tally.roots[max(tally.roots)] for tally in tallies}
     accepted = Counter(map(len, tallies[0].accepted.values()))
@@ -130,11 +130,11 @@ def time_peers(trial: Trial) -> Result:
     }
 
 
-def _train(trial: Trial, peers: Sequence[Peer]) -> float:
+def train_peers(trial: Trial, peers: Sequence[Peer], *flags: str) -> float:
     """Run both peers to their exit, and return the time at which the adapter appeared."""
     (founder, joiner), invitation, written_s = peers, None, 0.0
     shown, shown_s = None, time.monotonic()
-    _start(founder, "start", str(trial.run), "--no-merge")
+    _start(founder, "start", str(trial.run), "--no-merge", *flags)
     while any(peer.is_up for peer in peers):
         time.sleep(_POLL_S)
         for peer in peers:
@@ -143,7 +143,7 @@ def _train(trial: Trial, peers: Sequence[Peer]) -> float:
                     f"{peer.name} failed: {peer.last_log_line()}", f"see {peer.log_path}"
                 )
         if not invitation and (invitation := _INVITATION.search(founder.log_path.read_text())):
-            _start(joiner, "join", invitation[1], "--base", str(trial.base))
+            _start(joiner, "join", invitation[1], "--base", str(trial.base), *flags)
         if not written_s and (trial.run / ADAPTER_FOLDER).exists():
             written_s = time.monotonic()
         if (closed := len(founder.tally.accepted)) != shown:
@@ -157,7 +157,7 @@ def _train(trial: Trial, peers: Sequence[Peer]) -> float:
 
 
 def _start(peer: Peer, *words: str) -> None:
-    peer.start(_pin(peer.number, (*PSYCHE_PEER, *words, "--home", str(peer.home), *_LOCAL)))
+    peer.start(pin(peer.number, (*PSYCHE_PEER, *words, "--home", str(peer.home), *_LOCAL)))
 
 
 def time_peft(trial: Trial) -> Result:
@@ -165,7 +165,7 @@ def time_peft(trial: Trial) -> Result:
     (path := trial.folder / "peft" / "job.pt").parent.mkdir(exist_ok=True)
     torch.save(make_job(trial.load_setting(), trial.base), path)
     began_s, cpu_s = time.monotonic(), _measure_children_s()
-    _run(_pin(0, (*module_command("lab.bench.speedup.peft_alone"), str(path))))
+    run_checked(pin(0, (*module_command("lab.bench.speedup.peft_alone"), str(path))))
     written_s = max(file.stat().st_mtime for file in path.with_name(ADAPTER_FOLDER).iterdir())
     wall_s = time.monotonic() - began_s - (time.time() - written_s)
     return {"wall_s": round(wall_s, 1), "cpu_s": round(_measure_children_s() - cpu_s, 1)}
@@ -229,7 +229,7 @@ def compare(base: Result, peers: Result, peft: Result, *, is_full: bool) -> Iter
     )
 
 
-def _pin(number: int, command: Sequence[str]) -> tuple[str, ...]:
+def pin(number: int, command: Sequence[str]) -> tuple[str, ...]:
     return ("taskset", "-c", str(_list_cores()[number]), "env", "OMP_NUM_THREADS=1", *command)
 
 
@@ -238,7 +238,7 @@ def _list_cores() -> list[int]:
     return sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []
 
 
-def _run(command: Sequence[str]) -> None:
+def run_checked(command: Sequence[str]) -> None:
     if subprocess.run(command, stdin=subprocess.DEVNULL, stdout=sys.stderr, check=False).returncode:
         raise LocalError(f"this failed: {' '.join(command)}", "see its output above")
 

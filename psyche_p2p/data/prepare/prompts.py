@@ -1,0 +1,68 @@
+"""Prompts for GRPO, in TRL's columns: `prompt`, and whatever the rewards need.
+
+A sample is one prompt's tokens, masked, followed by the bytes of its whole row as JSON. So the row
+is pinned, shuffled and served like any other data.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any, NamedTuple
+
+import numpy as np
+
+from psyche_p2p.data.prepare.documents import Piece
+from psyche_p2p.data.prepare.encoders import Encoder, Ids, TokenizerEncoder
+from psyche_p2p.data.prepare.formats import InputError
+from psyche_p2p.model.spec.packing import to_ids
+
+_QUESTIONS, _ANSWERS = ("question", "problem"), ("answer", "solution", "ground_truth")
+
+
+class PromptRow(NamedTuple):
+    """A prompt's tokens, and the columns of its row."""
+
+    tokens: Ids
+    columns: dict[str, Any]
+
+    @property
+    def answer(self) -> str:
+        """The expected answer; empty if the row has none."""
+        given = (self.columns[key] for key in _ANSWERS if self.columns.get(key) is not None)
+        return str(next(given, "")).strip()
+
+    def encode(self) -> Ids:
+        """Return the row as a sample, without padding."""
+        text = json.dumps(self.columns, separators=(",", ":"))
+        return np.concatenate((~self.tokens, np.frombuffer(text.encode(), np.uint8)))
+
+
+def read_prompt(piece: Piece, encoder: Encoder) -> PromptRow:
+    """Tokenize a row's prompt: text as it is, and messages or a `question` as a chat.
+
+    Raises:
+        InputError: The row has no prompt.
+    """
+    columns = json.loads(piece.data) if piece.is_chat else None
+    columns = columns if isinstance(columns, dict) else {}
+    for question in (columns[key] for key in _QUESTIONS if columns.get(key)):
+        columns.setdefault("prompt", [{"role": "user", "content": str(question)}])
+    prompt = columns.get("prompt")
+    is_chat = isinstance(prompt, list) and all(isinstance(turn, dict) for turn in prompt)
+    if prompt and isinstance(encoder, TokenizerEncoder) and (is_chat or isinstance(prompt, str)):
+        return PromptRow(encoder.encode_prompt(prompt), columns)
+    if prompt and isinstance(prompt, str):
+        return PromptRow(np.frombuffer(prompt.encode(), np.uint8).astype(np.int64), columns)
+    cure = "give rows of JSON, CSV or parquet with a column `prompt` or `question`"
+    raise InputError(f"{piece.place or 'the data'} has no prompt of text or messages", cure)
+
+
+def decode_prompt(sample_t: Ids) -> PromptRow | None:
+    """Invert `PromptRow.encode` on an untrusted sample; None if it holds no such row."""
+    is_text_t = sample_t >= 0
+    try:
+        columns = json.loads(sample_t[is_text_t].astype(np.uint8).tobytes())
+    except (ValueError, RecursionError):
+        return None
+    tokens = to_ids(sample_t[: is_text_t.argmax()])
+    return PromptRow(tokens, columns) if len(tokens) and isinstance(columns, dict) else None

@@ -1,0 +1,120 @@
+"""The rewards and the prompts of a new GRPO run."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import textwrap
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from types import FunctionType, ModuleType
+from typing import Any, TypeAlias
+
+from psyche_p2p.annotators.rewards import ANSWERS, BUILT_IN, OWN, Completion, read_reward_file
+from psyche_p2p.config.schema import ObjectiveConfig
+from psyche_p2p.data.prepare.documents import Cursor
+from psyche_p2p.data.prepare.encoders import ChatTemplate, find_answer_end, load_tokenizer
+from psyche_p2p.data.prepare.prompts import read_prompt
+from psyche_p2p.data.prepare.shards import Plan
+from psyche_p2p.data.tokens import TOKENIZER
+from psyche_p2p.errors import ConfigError, DataError
+from psyche_p2p.hashing import hash_bytes
+from psyche_p2p.model.spec.tokenizer_files import (
+    has_chat_template,
+    read_eos_tokens,
+    read_tokenizer_files,
+)
+
+Reward: TypeAlias = str | Path | Callable[..., Any]
+"""A built-in reward's name, a file that defines `reward`, or a function with TRL's signature."""
+REWARD_FILE = "reward.py"
+
+
+def describe_rewards(rewards: Sequence[Reward]) -> tuple[dict[str, Any], bytes]:
+    """Return the keys that name these rewards in a run, and the source of the user's own."""
+    names = [
+        reward if isinstance(reward, str) and reward in BUILT_IN else OWN for reward in rewards
+    ]
+    own = [reward for reward, name in zip(rewards, names, strict=True) if name == OWN]
+    for reward in own:
+        if not callable(reward) and not Path(reward).is_file():
+            cause = f"the reward {str(reward)!r} is neither built in nor a file"
+            raise ConfigError(cause, f"choose from {', '.join(BUILT_IN)}")
+    if len(own) > 1:
+        raise ConfigError("a run has one reward of your own", "add yours up in one function")
+    if not names:
+        return {}, b""
+    source = read_source(own[0]) if own else b""
+    pin = {"objective.reward_hash": hash_bytes(source).hex()} if source else {}
+    return {"objective.name": "grpo", "objective.rewards": tuple(names), **pin}, source
+
+
+def read_source(reward: Reward) -> bytes:
+    """Return a reward file, or make one of a function and of the globals that it uses."""
+    if not callable(reward):
+        return read_reward_file(Path(reward))
+    name = getattr(reward, "__name__", "")
+    lines = [
+        "from __future__ import annotations",
+        *_define(name, reward, set()),
+        f"reward = {name}",
+    ]
+    return ("\n".join(lines) + "\n").encode()
+
+
+def _define(name: str, value: Any, done: set[str], module: str = "") -> Iterator[str]:
+    """Yield statements that give `name` this value. Functions of `module` are copied."""
+    done.add(name)
+    home = getattr(value, "__module__", None)
+    try:
+        if isinstance(value, ModuleType):
+            yield f"import {value.__name__} as {name}"
+        elif isinstance(value, FunctionType) and module in ("", home):
+            source = _read_definition(name, value)
+            known = value.__globals__ | dict(inspect.getclosurevars(value).nonlocals)
+            used = {node.id for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Name)}
+            for other in sorted(used & known.keys() - set(value.__code__.co_varnames)):
+                yield from () if other in done else _define(other, known[other], done, str(home))
+            yield source
+        elif callable(value) and module and home != module:
+            yield f"from {home} import {value.__name__} as {name}"
+        else:
+            yield f"{name} = {ast.literal_eval(repr(value))!r}"
+    except (OSError, ValueError, SyntaxError, AttributeError) as error:
+        cause = f"the reward needs {name or value!r:.60}, which cannot be copied to a trainer"
+        raise ConfigError(cause, "define `reward` in a file, and pass its path") from error
+
+
+def _read_definition(name: str, function: FunctionType) -> str:
+    source = textwrap.dedent(inspect.getsource(function))
+    if not source.startswith(f"def {name}("):
+        raise ValueError("a lambda, an alias or a decorated function")
+    return source
+
+
+def find_stop_tokens(model: Path) -> tuple[int, ...]:
+    """Return the tokens with which a model ends a reply."""
+    files, path = read_tokenizer_files(model), model / TOKENIZER
+    ends = {
+        *read_eos_tokens(files),
+        load_tokenizer(path).token_to_id(ChatTemplate(model).eos_token),
+    }
+    ends.add(find_answer_end(path) if has_chat_template(files) else None)
+    return tuple(sorted(token for token in ends if token is not None))
+
+
+def check_prompts(plan: Plan, objective: ObjectiveConfig, max_seq_len: int) -> int:
+    """Return the sample length that the prompts need; raise DataError for an unusable row."""
+    length, room = 0, max_seq_len - objective.max_completion_length
+    for piece in plan.read(plan.sources, Cursor(0, 0), plan.field):
+        row = read_prompt(piece, plan.encoder)
+        if len(row.tokens) > room:
+            cause = f"{piece.place}: a prompt of {len(row.tokens)} tokens and its completion exceed"
+            cure = "shorten or remove it, or lower --max-completion-length"
+            raise DataError(f"{cause} the model's {max_seq_len} positions", cure)
+        for name in ANSWERS.keys() & set(objective.rewards):
+            if not row.answer or not BUILT_IN[name](Completion(row.answer, 0, row.answer)):
+                cause = f"{piece.place}: the reward {name} needs an answer that is {ANSWERS[name]}"
+                raise DataError(cause, "give it in a column `answer` or `solution`")
+        length = max(length, len(row.encode()), len(row.tokens) + objective.max_completion_length)
+    return length

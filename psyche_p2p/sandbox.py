@@ -1,0 +1,78 @@
+"""A child process for code that may loop, hang or exhaust memory. It sets its own limits.
+
+Requests and replies are JSON lines on the child's standard input and output.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import threading
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from psyche_p2p.child import module_command
+
+
+class WorkerEnded(Exception):
+    """The child process ended without a reply."""
+
+    def __init__(self, returncode: int) -> None:
+        super().__init__(f"its process ended with code {returncode}")
+        self.returncode = returncode
+
+
+class Worker:
+    """A module's process, started on first use and again after a limit has ended it.
+
+    It first receives `greeting`, and ends with this object.
+    """
+
+    def __init__(self, module: str, greeting: bytes = b"") -> None:
+        self._command, self._greeting = module_command(module), greeting
+        self._lock = threading.Lock()
+        self._running: list[subprocess.Popen[bytes]] = []
+        weakref.finalize(self, _stop, self._running)
+
+    def call(self, request: Any) -> Any:
+        """Return the reply to a request, or raise WorkerEnded."""
+        with self._lock:
+            data, line = json.dumps(request).encode() + b"\n", b""
+            if not self._running:
+                pipe, quiet = subprocess.PIPE, subprocess.DEVNULL
+                self._running.append(subprocess.Popen(self._command, -1, None, pipe, pipe, quiet))
+                data = self._greeting + data
+            (process,) = self._running
+            assert process.stdin is not None
+            assert process.stdout is not None
+            try:
+                with suppress(BrokenPipeError):
+                    process.stdin.write(data)
+                    process.stdin.flush()
+                    line = process.stdout.readline()
+            finally:
+                if not line.endswith(b"\n"):  # also after Ctrl-C, or its reply would come later
+                    _stop(self._running)
+            if not line.endswith(b"\n"):
+                raise WorkerEnded(process.returncode)
+            return json.loads(line)
+
+
+def _stop(running: list[subprocess.Popen[bytes]]) -> None:
+    while running:
+        process = running.pop()
+        process.kill()
+        process.communicate()
+
+
+def serve(respond: Callable[[Any], Any]) -> None:
+    """In the child: answer requests until the parent is gone. What is printed is discarded."""
+    with os.fdopen(os.dup(1), "w") as replies:
+        os.dup2(2, 1)
+        for line in sys.stdin.buffer:
+            replies.write(json.dumps(respond(json.loads(line))) + "\n")
+            replies.flush()

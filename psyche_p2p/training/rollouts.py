@@ -1,0 +1,222 @@
+"""The rollouts of GRPO in a trainer: sampling, scoring and showing them, and checking another's.
+
+A token's *margin* is its score, logit plus noise, less the best other one. It is positive for the
+token that the sampler draws, and rounding makes it slightly negative at a near-tie.
+
+Shape suffixes: b sample, t position, g rollout of a group, n token, d hidden, v vocabulary.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from statistics import fmean
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from psyche_p2p.annotators.sampler import Decoding, Ids, Noise, Prompt
+from psyche_p2p.blobs.rollouts import Rollouts
+from psyche_p2p.data.prepare.prompts import PromptRow, decode_prompt
+from psyche_p2p.data.samples import Samples
+from psyche_p2p.errors import LocalError
+from psyche_p2p.ids import BatchInterval
+from psyche_p2p.model.nn.loss import split_tokens
+from psyche_p2p.model.nn.precision import Precision, emulate_if_slow
+from psyche_p2p.model.spec.memory import POSITIONS_AT_ONCE
+from psyche_p2p.objectives.evaluation import TierLoss
+from psyche_p2p.objectives.grpo import count_positions, pack_documents, weigh_rollouts
+from psyche_p2p.objectives.objective import Batch
+from psyche_p2p.training.ipc.messages import Generated
+from psyche_p2p.training.scoring import Group
+from psyche_p2p.training.state import TrainingState
+
+HELDOUT_ROUND = 1 << 63
+"""Held-out prompts always get the noise of this round, so that evaluations are comparable."""
+_ROLLOUTS_A_SAMPLE = 16
+"""So many rollouts' KV caches take about the memory of one sample's activations."""
+_MAX_DEFICIT, _MEAN_DEFICIT, _SPARE_DEFICIT = 1.0, 0.01, 0.5
+"""Limits on negative margins, in nats: of one token, and of their sum by token and beside that."""
+_SHOWN_CHARACTERS = 400
+_NO_TOKENS = np.empty(0, np.int64)
+
+
+def sample_groups(
+    state: TrainingState,
+    samples_bt: Samples,
+    first: int,
+    round_index: int,
+    precision: Precision,
+    micro_batch: int,
+) -> list[Group]:
+    """Sample and score the group of each prompt, at the working weights; `first` numbers them."""
+    assert state.scorer is not None, "only GRPO has rollouts"
+    state.scorer.load_tokenizer(state.read_tokenizer_files())
+    rows = _read_rows(state, samples_bt)
+    rollouts = _sample(state, rows, first, round_index, precision, micro_batch)
+    return [state.scorer.score(*pair) for pair in zip(rows, rollouts, strict=True)]
+
+
+def rehearse(state: TrainingState, count: int, precision: Precision, micro_batch: int) -> Batch:
+    """Return a batch of the first sample to time or to test. GRPO's gets made-up rewards."""
+    sample = state.read_batch(BatchInterval(0, 1))
+    if state.scorer is None:
+        return Batch(sample.objective, sample.tokens_bt.repeat(count, 1))
+    rows = _read_rows(state, sample.tokens_bt.cpu().numpy()) * count
+    rollouts = _sample(state, rows, 0, 0, precision, micro_batch)
+    rewards_g = np.arange(len(rollouts[0]), dtype=np.float32) % 2 * (rows[0] is not None)
+    return make_batch(state, [Group(*pair, rewards_g) for pair in zip(rows, rollouts, strict=True)])
+
+
+def make_batch(state: TrainingState, groups: Sequence[Group]) -> Batch:
+    """Return the batch whose gradient is that of these groups."""
+    prompts = [_NO_TOKENS if group.row is None else group.row.tokens for group in groups]
+    return weigh_rollouts(state.config, prompts, *collect_rollouts(groups)).to(state.device)
+
+
+def collect_rollouts(groups: Sequence[Group]) -> Rollouts:
+    """Return what an update carries of its groups."""
+    tokens = [rollout for group in groups for rollout in group.rollouts]
+    return Rollouts(tokens, np.stack([group.rewards_g for group in groups]))
+
+
+def measure_groups(groups: Sequence[Group]) -> tuple[float, dict[str, float]]:
+    """Return the loss to show, which is the error rate, and the metrics of some groups."""
+    rollouts, rewards_bg = collect_rollouts(groups)
+    accuracy = fmean(group.accuracy for group in groups)
+    return 1 - accuracy, {
+        "reward/kind=mean": float(np.nan_to_num(rewards_bg).mean()),
+        "reward/kind=accuracy": accuracy,
+        "completion_tokens": fmean(map(len, rollouts)),
+        "groups_without_signal_ratio": float(1 - (np.ptp(rewards_bg, axis=1) > 0).mean()),
+    }
+
+
+def evaluate_groups(groups: Sequence[Group], state: TrainingState) -> list[list[TierLoss]]:
+    """Return each held-out prompt's error rate, as `evaluate` returns a sample's losses."""
+    measured = (measure_groups([group]) for group in groups)
+    return [[TierLoss(state.tier, loss, 1, metrics)] for loss, metrics in measured]
+
+
+def show_rollouts(state: TrainingState, groups: Sequence[Group]) -> tuple[Generated, ...]:
+    """Return the best and the worst rollout of the group in which they differ the most."""
+    scored = [group for group in groups if not group.failure]
+    group = max(scored, key=lambda group: np.ptp(group.rewards_g), default=None)
+    if group is None or group.row is None or state.scorer is None:
+        return ()
+    prompt = state.scorer.decode([group.row.tokens.tolist()])[0][-_SHOWN_CHARACTERS:]
+    ends = dict.fromkeys((group.rewards_g.argmax(), group.rewards_g.argmin()))
+    return tuple(
+        Generated(prompt, group.texts[at][:_SHOWN_CHARACTERS], float(group.rewards_g[at]))
+        for at in ends
+    )
+
+
+def recall_groups(
+    state: TrainingState, batch: BatchInterval, published: Rollouts
+) -> list[Group] | None:
+    """Return another trainer's groups; None if a rollout is missing or a reward is false.
+
+    An operator's own function may fail on one machine only, so a group in which it failed here or
+    there counts as published.
+
+    Raises:
+        LocalError: That function gives other rewards each time, so it proves nothing.
+    """
+    assert state.scorer is not None, "only GRPO has rollouts"
+    state.scorer.load_tokenizer(state.read_tokenizer_files())
+    groups, size = [], published.rewards_bg.shape[1]
+    for at, row in enumerate(_read_rows(state, state.samples.train_samples(batch))):
+        rollouts, claimed_g = published.tokens[at * size :][:size], published.rewards_bg[at]
+        if any(bool(len(rollout)) != (row is not None) for rollout in rollouts):
+            return None
+        own = state.scorer.score(row, rollouts)
+        may_fail = bool(state.config.objective.reward_hash) and row is not None
+        is_excused = may_fail and (own.failure or np.isnan(claimed_g).all())
+        if not is_excused and not np.allclose(claimed_g, own.rewards_g, 1e-4, 1e-6, equal_nan=True):
+            again_g = state.scorer.score(row, rollouts).rewards_g
+            if not np.array_equal(own.rewards_g, again_g, equal_nan=True):
+                raise LocalError("the reward differs between two calls", "make it a pure function")
+            return None
+        groups.append(Group(row, rollouts, claimed_g))
+    return groups
+
+
+@torch.no_grad()
+def measure_margins(
+    state: TrainingState,
+    groups: Sequence[Group],
+    first: int,
+    round_index: int,
+    precision: Precision,
+    pause: Callable[[], None],
+) -> Tensor:
+    """Return the margin of every sampled token at the working weights, by teacher forcing."""
+    decoding, model, margins = _make_decoding(state, round_index), state.model, [torch.zeros(1)]
+    documents = [
+        (group.row.tokens, rollout, decoding.noise.locate(sample, number, len(rollout)))
+        for sample, group in enumerate(groups, first)
+        for number, rollout in enumerate(group.rollouts)
+        if group.row is not None
+    ]
+    if not documents:
+        return margins[0]
+    packed = pack_documents(documents, count_positions(state.config))
+    parts = (torch.split(part_bt.to(state.device), state.micro_batch) for part_bt in packed)
+    for tokens_bt, windows_bt in zip(*parts, strict=True):
+        inputs_bt, labels_bt = split_tokens(tokens_bt)
+        with emulate_if_slow(precision.dtype, state.device), precision.autocast(state.device):
+            columns = (model.hidden(inputs_bt), labels_bt[..., None], windows_bt)
+            chunks = (torch.split(part[labels_bt >= 0], POSITIONS_AT_ONCE) for part in columns)
+            for hidden_nd, labels_n1, windows_n in zip(*chunks, strict=True):
+                scores_nv = decoding.score(model.project(hidden_nd), windows_n)
+                own_n = scores_nv.gather(1, labels_n1)[:, 0]
+                margins.append((own_n - scores_nv.scatter_(1, labels_n1, -torch.inf).amax(1)).cpu())
+        pause()
+    return torch.cat(margins)
+
+
+def compare_margins(theirs_n: Tensor | None, ours_n: Tensor, *, has_experts: bool) -> float:
+    """Return the negative margins in units of their limit, or how far rounding has moved margins.
+
+    The first is for `theirs_n` of None. With experts no single token decides: a route may flip.
+    """
+    if theirs_n is not None:  # the sum of deficits grows with the square of the error
+        error = float((theirs_n - ours_n).abs().max())
+        return error + error**2
+    deficits_n = (-ours_n).clamp(0, _MAX_DEFICIT if has_experts else None)
+    allowed = _SPARE_DEFICIT + _MEAN_DEFICIT * len(deficits_n)
+    return max(float(deficits_n.max()) / _MAX_DEFICIT, float(deficits_n.sum()) / allowed)
+
+
+def _read_rows(state: TrainingState, samples_bt: Samples) -> list[PromptRow | None]:
+    room = count_positions(state.config) - state.config.objective.max_completion_length
+    rows = map(decode_prompt, samples_bt)
+    return [row if row is not None and len(row.tokens) <= room else None for row in rows]
+
+
+def _sample(
+    state: TrainingState,
+    rows: Sequence[PromptRow | None],
+    first: int,
+    round_index: int,
+    precision: Precision,
+    micro_batch: int,
+) -> list[list[Ids]]:
+    size, longest = (
+        state.config.objective.num_generations,
+        state.config.objective.max_completion_length,
+    )
+    prompts = [Prompt(at, row.tokens, longest, size) for at, row in enumerate(rows, first) if row]
+    decoding, rollouts = _make_decoding(state, round_index), list[Ids]()
+    at_once = max(1, _ROLLOUTS_A_SAMPLE * micro_batch // size)
+    with emulate_if_slow(precision.dtype, state.device), precision.autocast(state.device):
+        for begin in range(0, len(prompts), at_once):
+            rollouts += state.sampler.sample(prompts[begin : begin + at_once], decoding)
+    drawn = iter(rollouts)
+    return [[next(drawn) if row else _NO_TOKENS for _ in range(size)] for row in rows]
+
+
+def _make_decoding(state: TrainingState, round_index: int) -> Decoding:
+    noise = Noise(state.run_id, round_index, state.config.model.vocab_size, state.device)
+    return Decoding(noise, state.config.objective.stop_tokens, state.config.objective.temperature)

@@ -1,0 +1,102 @@
+"""Scoring the rollouts of GRPO with a run's rewards."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+import numpy.typing as npt
+
+from psyche_p2p.annotators.rewards import BUILT_IN, OWN, Completion, OwnReward, RewardFailed
+from psyche_p2p.annotators.sampler import Ids
+from psyche_p2p.config import RunConfig
+from psyche_p2p.data.prepare.prompts import PromptRow
+from psyche_p2p.data.prepare.tokenizer_sandbox import SafeTokenizer
+from psyche_p2p.errors import ConfigError, ModelError
+from psyche_p2p.hashing import hash_bytes
+from psyche_p2p.model.spec.tokenizer_files import (
+    TOKENIZER_FILE,
+    TokenizerFiles,
+    describe_tokenizer_files,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Group:
+    """A prompt's rollouts with their rewards."""
+
+    row: PromptRow | None
+    """None if the sample is no usable prompt; its rollouts are then empty."""
+    rollouts: Sequence[Ids]
+    rewards_g: npt.NDArray[np.float32]
+    """The weighted sums; NaN if the group is skipped."""
+    accuracy: float = 0.0
+    """The mean of the first reward, with each value clipped to [0, 1]."""
+    texts: Sequence[str] = field(default_factory=list)
+    failure: str = ""
+    """Why the group is skipped."""
+
+
+class Scorer:
+    """A run's rewards on this machine."""
+
+    def __init__(self, config: RunConfig, source: bytes = b"") -> None:
+        """`source` is the operator's reward file, which must be the one that the run pins."""
+        pinned = config.objective.reward_hash
+        if pinned != (hash_bytes(source).hex() if source else ""):
+            needs = f"the file with BLAKE3 hash {pinned[:16]}..." if pinned else "no file"
+            cause = f"this run's reward is {needs}" + ", and --reward is another" * bool(source)
+            cure = "get it from the run's owner, read it, and pass it as --reward: it runs as you"
+            raise ConfigError(cause, cure if pinned else "leave out --reward")
+        self._config = config
+        self._own = OwnReward(source)
+        self._tokenizer: SafeTokenizer | None = None
+
+    def load_tokenizer(self, files: TokenizerFiles) -> None:
+        """Take the run's tokenizer, if it has one. With another, honest rewards would be false."""
+        pins = [line for line in self._config.model.pretrained.files if TOKENIZER_FILE in line]
+        if pins and self._tokenizer is None:
+            source = files.get(TOKENIZER_FILE, b"")
+            if describe_tokenizer_files({TOKENIZER_FILE: source})[0] not in pins:
+                cause = f"the model's {TOKENIZER_FILE} here is missing, or is not the run's"
+                raise ModelError(cause, "copy it from the run's founder")
+            self._tokenizer = SafeTokenizer(source)
+
+    def score(self, row: PromptRow | None, rollouts: Sequence[Ids]) -> Group:
+        """Return a group's rewards. Only an operator's own function can fail."""
+        objective, ids = self._config.objective, [rollout.tolist() for rollout in rollouts]
+        skipped_g = np.full(len(rollouts), np.nan, np.float32)
+        if row is None:
+            return Group(row, rollouts, skipped_g, failure="a sample is no prompt, or is too long")
+        texts = self.decode(ids)
+        completions = [
+            Completion(text, len(tokens) / objective.max_completion_length, row.answer)
+            for text, tokens in zip(texts, ids, strict=True)
+        ]
+        try:
+            rewards_kg = np.array(
+                [
+                    self._own.score(row.columns, texts, ids)
+                    if name == OWN
+                    else [*map(BUILT_IN[name], completions)]
+                    for name in objective.rewards
+                ],
+                np.float64,
+            )
+        except RewardFailed as error:
+            return Group(row, rollouts, skipped_g, failure=f"the reward fails: {error}")
+        weights_k = np.array(objective.reward_weights or [1.0] * len(rewards_kg))
+        rewards_g = (weights_k[:, None] * rewards_kg).sum(axis=0).astype(np.float32)
+        return Group(row, rollouts, rewards_g, float(rewards_kg[0].clip(0, 1).mean()), texts)
+
+    def decode(self, ids: Sequence[Sequence[int]]) -> list[str]:
+        """Return the texts of some sequences; without a tokenizer, tokens are bytes."""
+        if self._tokenizer is not None:
+            return self._tokenizer.decode(ids)
+        return [bytes(t for t in tokens if 0 < t < 256).decode(errors="replace") for tokens in ids]
+
+
+def open_scorer(config: RunConfig, source: bytes) -> Scorer | None:
+    """Return the scorer of a GRPO run; raise ConfigError unless `source` is the run's reward."""
+    return Scorer(config, source) if config.objective.name == "grpo" else None

@@ -1,0 +1,102 @@
+"""GRPO on a real model: learning on three real peers, and the audits of bf16 and of forgers."""
+
+from __future__ import annotations
+
+import json
+from itertools import permutations
+from pathlib import Path
+
+import pytest
+from lab.trainer.audited_run import AuditedRun, Participant
+from lab.virtual.world import open_world
+
+import psyche_p2p
+from psyche_p2p.model.checkpoint.pretrained import find_model
+from psyche_p2p.model.nn.precision import Precision
+from tests.scenarios.test_grpo import play
+from tests.support.model.chat_model import write_rows
+from tests.support.scripts import starting
+from tests.support.train.grpo import (
+    FORGERIES,
+    create_grpo_run,
+    forging,
+    train_again,
+    train_as_if_unquantized,
+)
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+_PEER = """
+import json, sys
+from dataclasses import asdict
+import psyche_p2p
+from psyche_p2p.node.options import parse_listen
+
+def show(event):
+    if event.NAME in ("evaluated", "audit_result"):
+        print(event.NAME, json.dumps(asdict(event)), flush=True)
+
+listen = parse_listen("127.0.0.1")
+options = psyche_p2p.PeerOptions(home="home", listen=listen, assume_yes=True, threads=1)
+take_part = psyche_p2p.join if sys.argv[1].startswith("psyche:") else psyche_p2p.train
+assert take_part(sys.argv[1], options, on_event=show).is_finished
+"""
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_three_peers_teach_smollm2_the_larger_number(tmp_path: Path, seed: int) -> None:
+    pairs = [*permutations(range(10, 100), 2)][::7]
+    rows = ({"prompt": f"max({a}, {b}) = ", "answer": max(a, b)} for a, b in pairs)
+    settings = {"run.seed": seed, "data.shuffle_seed": seed, "schedule.kind": "constant"}
+    run = psyche_p2p.create_run(
+        tmp_path / "run",
+        model=MODEL,
+        data=write_rows(tmp_path / "prompts.jsonl", rows),
+        reward="exact-match",
+        max_completion_length=2,
+        lora_rank=8,
+        sequence_length=64,
+        batch_size=6,
+        tokens=24 * 6 * 64,
+        learning_rate=1e-3,
+        trainers=3,
+        settings=settings | {"checkpoint.every_rounds": 0},
+    )
+    (script := tmp_path / "peer.py").write_text(_PEER)
+    with starting(tmp_path) as start:
+        host = start("host", script, run.path)
+        assert host.code
+        code = psyche_p2p.Run(run.path, tmp_path / "host" / "home").invite(uses=2)
+        peers = [host, *(start(name, script, code) for name in ("second", "third"))]
+        for peer in peers:
+            peer.finish()
+    lines = [line for peer in peers for line in peer.log.read_text().splitlines()]
+    evaluations, audits = (
+        [json.loads(line.split(name)[1]) for line in lines if name + "{" in line]
+        for name in ("evaluated ", "audit_result ")
+    )
+    accuracy = {event["param_round"]: 1 - event["loss"] for event in evaluations}
+    print(accuracy, [round(audit["distance"], 4) for audit in audits])  # noqa: T201
+    assert accuracy[0] < 0.2
+    assert accuracy[24] >= 0.8
+    assert {audit["verdict"] for audit in audits} == {"pass"}
+    report = (tmp_path / "run" / "report.html").read_text()
+    assert all(words in report for words in ("held-out error rate", "without signal", ", reward "))
+
+
+def test_smollm2s_bf16_rollouts_pass_and_forged_ones_fail(tmp_path: Path) -> None:
+    rows = [{"prompt": f"In {year}, the"} for year in range(1900, 1960)]
+    config, places = create_grpo_run(tmp_path, find_model(MODEL), rows, max_completion_length=24)
+    trainers = Participant(Precision.BFLOAT16), Participant(base="nf4")
+    (run := AuditedRun(tmp_path, config, trainers, samples=2, **places)).play()
+    found = {"bf16": run.audit(0), "undeclared NF4": run.audit(1, train_as_if_unquantized(run, 1))}
+    for kind in FORGERIES:
+        with forging(kind):
+            update = train_again(run)
+        found[kind] = run.audit(0, update)
+    print(found)  # noqa: T201
+    assert [result.outcome for result in found.values()] == ["pass", *["fail"] * 4]
+
+
+def test_no_honest_peer_is_accused_in_200_rounds(tmp_path: Path) -> None:
+    with open_world(0) as world:
+        play(world, tmp_path, 200)
