@@ -24,6 +24,7 @@ nav:
   - Tutorials:
       - tutorials/fine-tune.md
       - tutorials/lora.md
+      - tutorials/grpo.md
       - tutorials/pretrain.md
   - How-to:
       - how-to/create.md

@@ -506,6 +506,8 @@ def _decoders_of(name: str) -> tuple[tuple[str, Callable[[Any], Any]], ...]:
 
 
 def _decoder_of(hint: Any) -> Callable[[Any], Any]:
+    if hint == float | None:
+        return lambda value: None if value is None else _decode_number(value)
     if get_origin(hint) is tuple:
         return partial(_decode_tuple, _decoder_of(get_args(hint)[0]))
     if get_origin(hint) is dict:

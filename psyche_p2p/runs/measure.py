@@ -130,7 +130,7 @@ def measure_model(
     part = _shorten(config, _count_measured_layers(config, device))
     with _default_threads(), TemporaryDirectory(prefix="psyche-measure-") as scratch:
         open_state = partial(_open_state, samples, base, device, Path(scratch), scorer)
-        if scorer is not None:
+        if scorer is not None and part != config:
             progress.on_step("trying the rewards")
             try:
                 progress.on_message("\n".join(_try_rewards(open_state(config))))
@@ -138,6 +138,8 @@ def measure_model(
                 progress.on_message(f"the rewards were not tried: {error.cause}")
         progress.on_step("measuring the model's speed")
         state, load_s = _time(lambda: open_state(part))
+        if scorer is not None and part == config:
+            progress.on_message("\n".join(_try_rewards(state)))
         return _measure(state, config.model, load_s, Path(scratch))
 
 
