@@ -118,5 +118,5 @@ def _draw(run_id: RunId, round_index: RoundIndex, batch: BatchInterval) -> npt.N
         run_id + np.array([round_index, sample], "<u8").tobytes()
         for sample in range(batch.start, batch.end)
     )
-    stream = b"".join(blake3(key, derive_key_context=_EFFORT_CONTEXT).digest(8) for key in keys)
-    return (np.frombuffer(stream, "<u8") >> np.uint64(11)).astype(np.float64) / 2**53
+    stream = b"".join(blake3(key, derive_key_context=_EFFORT_CONTEXT).digest(4) for key in keys)
+    return np.frombuffer(stream, "<u4").astype(np.float64) / 2**32

@@ -70,7 +70,7 @@ def weigh_rollouts(
     weights = advantages / (len(rollouts) * config.objective.max_completion_length)
     documents: list[Document] = [
         (prompts[at // size], rollouts[at], np.full(len(rollouts[at]), weights[at], np.float32))
-        for at in np.flatnonzero(weights)
+        for at in np.flatnonzero(weights).tolist()
     ]
     nothing = (np.zeros(1, np.int64), np.zeros(1, np.int64), np.zeros(1, np.float32))
     tokens_bt, weights_bt = pack_documents(documents or [nothing], count_positions(config))

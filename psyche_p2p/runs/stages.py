@@ -31,7 +31,8 @@ from psyche_p2p.runs.create import CreatedRun, create_run_from_file
 from psyche_p2p.runs.plan import BATCH_KEYS, CHECKPOINTS
 from psyche_p2p.runs.progress import SILENT, Progress
 
-WARM_START, RESCORED, ON_POLICY = STAGES = ("warm-start", "rescored", "on-policy")
+RESCORED, ON_POLICY = "rescored", "on-policy"
+STAGES = ("warm-start", RESCORED, ON_POLICY)
 _SHARDS, _WEIGHTED = "shard-*.bin", "weighted.bin"
 _WARMUP_ROUNDS = 100
 _DEFAULTS = dict.fromkeys(BATCH_KEYS, 64) | {

@@ -105,7 +105,7 @@ def show_rollouts(state: TrainingState, groups: Sequence[Group]) -> tuple[Genera
     if group is None or group.row is None or state.scorer is None:
         return ()
     prompt = state.scorer.decode([group.row.tokens.tolist()])[0][-_SHOWN_CHARACTERS:]
-    ends = dict.fromkeys((group.rewards_g.argmax(), group.rewards_g.argmin()))
+    ends = dict.fromkeys((int(group.rewards_g.argmax()), int(group.rewards_g.argmin())))
     return tuple(
         Generated(prompt, group.texts[at][:_SHOWN_CHARACTERS], float(group.rewards_g[at]))
         for at in ends

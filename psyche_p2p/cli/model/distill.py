@@ -105,7 +105,7 @@ def distill(
         dialect=conversations.dialect,
         out=out,
         tokens=dict(zip(STAGES, map(round, tokens), strict=True)),
-        scores=scores and open_scores(scores, conversations),
+        scores=open_scores(scores, conversations) if scores else None,
         scored_share=scored_share,
         changes=parse_changes(changes),
     )

@@ -123,16 +123,3 @@ def upcycle(dense: Mapping[str, Tensor], config: ModelConfig, seed: int) -> dict
         else:
             state[name] = dense[source] * (0.5 if "down_proj" in name else 1.0)
     return state
-
-
-def fuse_experts(state: Mapping[str, Tensor], count: int) -> dict[str, Tensor]:
-    """Stack each layer's experts into two tensors, the layout that transformers uses."""
-    fused = {name: tensor for name, tensor in state.items() if _EXPERTS not in name}
-    for layer in {name.partition(_EXPERTS)[0] + _EXPERTS for name in state.keys() - fused.keys()}:
-        gates, ups, downs = (
-            torch.stack([state[f"{layer}{number}.{part}_proj.weight"] for number in range(count)])
-            for part in ("gate", "up", "down")
-        )
-        fused[f"{layer}gate_up_proj"] = torch.cat((gates, ups), dim=1)
-        fused[f"{layer}down_proj"] = downs
-    return fused

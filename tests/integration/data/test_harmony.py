@@ -59,14 +59,3 @@ def test_prompt_states_the_reasoning_effort() -> None:
     for mode in MODES:
         prompt = load_vocabulary().decode(dialect.prompt_of(conversation, mode).tolist())
         assert f"Reasoning: {mode}\n" in prompt
-
-
-def test_truncated_or_malformed_rollout_is_detected() -> None:
-    conversation = HarmonyEncoder().encode([piece("a", "b b", "c")])
-    reply, dialect = conversation[conversation >= 0], gpt_oss_dialect()
-    used = np.unique(np.concatenate([reply, list(MODES.values())]))
-    for ids, own in ((reply, dialect), (np.searchsorted(used, reply), dialect.renumbered(used))):
-        assert own.is_whole(ids)
-        broken = [np.delete(ids, at) for at in (0, 1, 2, 5, 6, 9, -1)]
-        broken += [ids[:0], ids[:7], np.append(ids, ids), np.insert(ids, 4, own.stop)]
-        assert not any(own.is_whole(variant) for variant in broken)

@@ -33,9 +33,9 @@ def test_results_are_those_of_the_tokenizer() -> None:
 def test_few_kilobytes_of_rules_cannot_take_a_gigabyte() -> None:
     growth = [("Q", "Q" * 300)] * 3
     with pytest.raises(DataError, match="too much memory"):
-        SafeTokenizer(doctor("normalizer").encode(*growth, ("Q" * 1000, "")), "Q")
+        SafeTokenizer(doctor("normalizer", *growth, ("Q" * 1000, ""))).encode("Q")
     with pytest.raises(DataError, match="too much memory"):
-        SafeTokenizer(doctor("decoder").decode(*growth, *growth), [[ord("Q")]])
-    assert SafeTokenizer(doctor("normalizer").encode(growth[0], ("Q" * 300, "a")), "Q") == [
+        SafeTokenizer(doctor("decoder", *growth, *growth)).decode([[ord("Q")]])
+    assert SafeTokenizer(doctor("normalizer", growth[0], ("Q" * 300, "a"))).encode("Q") == [
         ord("a")
     ]

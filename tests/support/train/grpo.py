@@ -32,7 +32,11 @@ def create_grpo_run(
     folder: Path, model: Path, rows: Sequence[Any] = ROWS, **options: Any
 ) -> tuple[RunConfig, dict[str, Any]]:
     """Create FOLDER/run; return its configuration, and the options that its trainers need."""
-    defaults = {"reward": count_vowels, "num_generations": 4, "max_completion_length": 8}
+    defaults: dict[str, Any] = {
+        "reward": count_vowels,
+        "num_generations": 4,
+        "max_completion_length": 8,
+    }
     data = write_rows(folder / "prompts.jsonl", rows)
     run = psyche_p2p.create_run(
         folder / "run", model=model, data=data, **{"lora_rank": 4} | defaults | options

@@ -29,7 +29,7 @@ from psyche_p2p.events import (
     Started,
     Stopped,
 )
-from psyche_p2p.objectives.distillation import DistillationStats, summarize_rollouts
+from psyche_p2p.objectives.distillation import DistillationStats
 from psyche_p2p.observe.dashboard import Dashboard
 from psyche_p2p.observe.event_log import EventLog
 from tests.support.observe import browser
@@ -223,7 +223,9 @@ def test_prometheus_reads_the_metrics(page: Dashboard) -> None:
 
 def test_metrics_include_distillation(page: Dashboard, events: Path) -> None:
     student = DistillationStats(3.0, 0.25, 1.0, 0.25, 1.0, 1.0, 0.9, 0.8).as_metrics()
-    teacher = summarize_rollouts({"low": [40] * 5, "medium": [90], "high": [300, 301]}, 6)
+    teacher = {"rollouts_finished_ratio": 0.75}
+    for mode, count, tokens in (("low", 5, 40), ("medium", 1, 90), ("high", 2, 300.5)):
+        teacher |= {f"rollouts/mode={mode}": count, f"rollout_tokens/mode={mode}": tokens}
     write(events, Metrics(20, student), Metrics(20, teacher))
     families = text_string_to_metric_families(request(page, "/metrics")[2].decode())
     found = {

@@ -20,7 +20,7 @@ def train(recipe: dict[str, Any], model: str, rows: list[Any]) -> list[tuple[flo
     """Return each step's time and mean reward."""
     curve: list[tuple[float, float]] = []
 
-    class Timer(TrainerCallback):
+    class Timer(TrainerCallback):  # type: ignore[misc]
         def on_log(self, *_: Any, **given: Any) -> None:
             if "reward" in given["logs"]:
                 curve.append((time.time(), float(given["logs"]["reward"])))
