@@ -28,7 +28,6 @@ ROUTER_BIAS = "e_score_correction_bias"
 BALANCE_SIZE = 1e-5
 """Scale of the bias gradients: far above Adam's epsilon, and too small to affect clipping."""
 
-_EXPERTS = ".mlp.experts."
 
 
 class Router(nn.Module):
