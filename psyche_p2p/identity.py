@@ -66,7 +66,7 @@ _SMALL_ORDER_KEYS = frozenset(
 _ED25519_PREFIX = bytes.fromhex("08011240")
 _SHORT_FORM_PREFIX = bytes.fromhex("08011220")
 _OTHER_KEY_TYPES = {0: "an RSA", 2: "a Secp256k1", 3: "an ECDSA"}
-_NEW_KEY = "make one with: psyche-peer keys new --out FILE"
+_NEW_KEY = "make one with: psyche-peer inspect key --new FILE"
 
 
 @dataclass(frozen=True)

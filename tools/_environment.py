@@ -1,7 +1,7 @@
 """Makes .venv on first use and runs a tool inside it. Needs nothing but Python's own library.
 
-The environment is made again when the lock, the package's requirements or the Python version
-change. Two tools that start at once are safe: one makes the environment, the other waits for it.
+It is updated when the lock or the package's requirements change, and made again for another Python,
+place or torch index. Two tools that start at once are safe: the second waits for the first.
 
     PSYCHE_TORCH_INDEX=URL    override the index that torch comes from, now and later
 """
@@ -40,7 +40,7 @@ TOOLS = {
     "generate-proto": ("dev", str(ROOT / "tools" / "_generate_proto.py")),
     "generate-reference": ("run", str(ROOT / "tools" / "_reference.py")),
     "gpu-check": ("run", _MODULE, "lab.gpu_check"),
-    "inspect-blob": ("run", _MODULE, "psyche_p2p.cli", "inspect-blob"),
+    "inspect-blob": ("run", _MODULE, "psyche_p2p.cli", "inspect", "blob"),
     "localnet": ("run", _MODULE, "lab.localnet"),
     "lock": ("dev", str(ROOT / "tools" / "_lock.py")),
     "sim": ("run", _MODULE, "lab.sim"),
@@ -85,10 +85,12 @@ class Environment:
 
     def _make(self, profile: str) -> None:
         stamp = self._read_stamp()
-        if stamp.get("inputs") != self._inputs():
-            stamp = {"inputs": self._inputs(), "profiles": [], "torch_index": self.torch_index}
+        if stamp.get("base") != self._base():
             shutil.rmtree(self.folder, ignore_errors=True)
             self.folder.mkdir()
+            stamp = {"base": self._base(), "torch_index": self.torch_index}
+        if stamp.get("inputs") != self._inputs():
+            stamp |= {"inputs": self._inputs(), "profiles": []}
             self._write_stamp(stamp)  # so that the next try takes torch from there, too
         self._install(self, profile)
         self._write_stamp(stamp | {"profiles": sorted({*stamp["profiles"], profile})})
@@ -109,10 +111,11 @@ class Environment:
         digest = hashlib.sha256()
         for name in _INPUTS:
             digest.update((self.root / name).read_bytes())
-        digest.update(platform.python_version().encode())
-        digest.update(str(self.root).encode())
-        digest.update(self.torch_index.encode())
+        digest.update(self._base().encode())
         return digest.hexdigest()
+
+    def _base(self) -> str:
+        return f"{platform.python_version()} {self.root} {self.torch_index}"
 
     @contextmanager
     def _lock(self) -> Iterator[None]:
@@ -127,12 +130,12 @@ class Environment:
 
 def install_profile(environment: Environment, profile: str) -> None:
     """Create the environment if it is not there; install the package with a profile's extras."""
-    if not environment.python.exists():
+    if not environment.python.with_name("pip").exists():
         _say("making .venv: the first use takes a few minutes")
         # not sys.executable: in an activated .venv that is the one just removed
         base = getattr(sys, "_base_executable", sys.executable)
         _run([base, "-m", "venv", str(environment.folder)], _venv_cure())
-        _install_torch(environment)
+    _install_torch(environment)  # first, or the package would take a new one from the default index
     package = f"{environment.root}[dev]" if profile == "dev" else str(environment.root)
     _pip(environment, f"psyche-p2p ({profile})", ["--editable", package])
     if profile == "dev":
@@ -250,7 +253,7 @@ def launch(launcher: str) -> NoReturn:
         _say(f"error: cannot make .venv: {error}")
         sys.exit(EXIT_RESOURCES)
     except KeyboardInterrupt:
-        _say("interrupted: the next start makes .venv again")
+        _say("interrupted: the next start goes on")
         sys.exit(130)
     # The lab is not installed: its programs and their child processes import it from here.
     paths = [str(ROOT / "tools"), *filter(None, [os.environ.get("PYTHONPATH")])]

@@ -99,7 +99,7 @@ def open_scores(folder: Path, conversations: Conversations) -> Scores:
     scoring = _read_metadata(folder)
     if scoring is None or not scoring.digest:
         cause = f"the scores in {str(folder)!r} are not complete"
-        raise DataError(cause, "make them with psyche-peer teacher score")
+        raise DataError(cause, "make them with psyche-peer data score")
     if scoring.data != conversations.manifest.digest.hex():
         raise DataError(f"{str(folder)!r} holds scores of other data", "score this data")
     logprobs = _map(folder)
@@ -118,7 +118,7 @@ def write_weighted(scores: Scores, data: DataConfig, path: Path) -> None:
     heldout = TokenSamples(conversations.manifest, conversations.tokens, data).list_heldout_slots()
     slots = sorted(set(range(-(-len(scores.logprobs) // length))).difference(heldout))
     if len(slots) < 2:
-        raise DataError("too few conversations are scored", "raise --share of teacher score")
+        raise DataError("too few conversations are scored", "raise --share of data score")
     means = scores.scoring.reasoning_mean, scores.scoring.answer_mean
     try:
         with path.open("wb") as file:

@@ -257,7 +257,7 @@ def damaged_blob(blob_hash: BlobHash) -> StorageError:
     """Build the error for a stored blob that no longer matches its hash."""
     return StorageError(
         f"blob {short_id(blob_hash)} on this disk is damaged",
-        "stop the peer, repair its store with `psyche-peer store check`, and start it again",
+        "stop the peer, run `psyche-peer inspect blob --repair`, and start it again",
     )
 
 

@@ -17,6 +17,7 @@ class LazyCommand(NamedTuple):
 
     import_path: str
     summary: str
+    section: str = "Commands"
     is_slow: bool = False
     """True if its import loads torch, which takes long enough to be announced."""
 
@@ -40,8 +41,11 @@ class LazyGroup(click.Group):
         return command
 
     def format_commands(self, _ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        own = {name: command.get_short_help_str(200) for name, command in self.commands.items()}
-        with formatter.section("Commands"):
-            formatter.write_dl(
-                [*((name, lazy.summary) for name, lazy in self._lazy.items()), *own.items()]
-            )
+        sections: dict[str, list[tuple[str, str]]] = {"Commands": []}
+        for name, command in self.commands.items():
+            sections["Commands"].append((name, command.get_short_help_str(200)))
+        for name, lazy in self._lazy.items():
+            sections.setdefault(lazy.section, []).append((name, lazy.summary))
+        for title, rows in sections.items():
+            with formatter.section(title):
+                formatter.write_dl(rows)

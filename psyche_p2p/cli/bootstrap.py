@@ -38,7 +38,7 @@ _log = get_logger(__name__)
     "key_path",
     type=PATH,
     metavar="FILE",
-    help="The identity key, from `psyche-peer keys new`.  [default: a temporary key]",
+    help="The identity key, from `psyche-peer inspect key --new`.  [default: a temporary key]",
 )
 @click.option(
     "--listen",

@@ -1,4 +1,4 @@
-"""`psyche-peer data`: tokenize training data, inspect it, and compare it between peers."""
+"""`psyche-peer data` and `inspect data`: tokenize data, describe it, and compare it."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from psyche_p2p.cli import LazyCommand, LazyGroup
 from psyche_p2p.cli.options import PATH, allow_host_option, selection_options
 from psyche_p2p.cli.terminal import TERMINAL, show_progress, show_reading
 from psyche_p2p.config import load_run_config
@@ -33,24 +34,50 @@ from psyche_p2p.errors import DataError, ExitCode
 from psyche_p2p.files import storage_error, write_atomically
 
 
-@click.group(epilog="Example: psyche-peer data manifest run.toml --data-dir tokens/")
+@click.group(
+    cls=LazyGroup,
+    lazy={
+        "score": LazyCommand(
+            "psyche_p2p.cli.model.teacher:score",
+            "Store a teacher's logprobs of prepared conversations.",
+            is_slow=True,
+        )
+    },
+    epilog="Example: psyche-peer data prepare books/ --tokenizer tokenizer.json --out tokens",
+)
 def data() -> None:
-    """Tokenize training data, inspect it, and compare it with other peers' data."""
+    """Tokenize or score a large dataset ahead of a run."""
 
 
-@data.command(epilog="Example: psyche-peer data manifest run.toml --data-dir d --out mine.txt")
-@click.argument("config_path", metavar="FILE", type=PATH)
-@click.option("--data-dir", type=PATH, help="The local directory of the run's data.")
+@click.command(epilog="Example: psyche-peer inspect data run.toml --data-dir d --out mine.txt")
+@click.argument("path", metavar="PATH", type=PATH)
+@click.option("--check", is_flag=True, help="For a directory: verify every shard.")
+@click.option("--data-dir", type=PATH, help="For a run file: the local directory of its data.")
 @allow_host_option
-@click.option("--out", type=PATH, help="Write the manifest to this file.")
-@click.option("--json", "as_json", is_flag=True, help="Print the manifest, one JSON line per file.")
+@click.option("--out", type=PATH, help="For a run file: write the manifest to this file.")
 @click.option(
     "--compare",
     "other_path",
     type=PATH,
-    help="Compare with another peer's manifest, and name the file that differs.",
+    help="For a run file: name the file that differs from this manifest of another peer.",
 )
-def manifest(
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+def inspect_data(path: Path, check: bool, as_json: bool, **of_run: Any) -> int:
+    """Describe a directory from `data prepare` or a parquet file, or validate a run file's data.
+
+    For a run file it prints the hash that data.manifest pins. Of data on mirrors, only the manifest
+    is fetched.
+
+    Exit codes: 0: the data is valid, intact and identical, as far as asked. 9: it is not.
+    """
+    if path.suffix == ".toml":
+        return _show_manifest(path, as_json=as_json, **of_run)
+    if any(of_run.values()):
+        raise click.UsageError("--data-dir, --allow-host, --out and --compare are for a run file")
+    return _show_info(path, check, as_json)
+
+
+def _show_manifest(
     config_path: Path,
     data_dir: Path | None,
     allowed_hosts: tuple[str, ...],
@@ -58,13 +85,6 @@ def manifest(
     as_json: bool,
     other_path: Path | None,
 ) -> int:
-    """Validate every token of the data of the run file FILE, and print the manifest hash.
-
-    This hash is the value of data.manifest. With data.provider = http only the manifest is fetched;
-    shards are verified when they are downloaded.
-
-    Exit codes: 0: the data is valid and, with --compare, identical. 9: it is not.
-    """
     config = load_run_config(config_path)
     if other_path is not None or out is not None:  # comparing must work even if the pin differs
         config = unpin_data(config)
@@ -236,15 +256,7 @@ def _choose_encoder(tokenizer: Path | None, separator: str | None, *, as_bytes: 
     return ByteEncoder() if tokenizer is None else load_encoder(tokenizer, separator)
 
 
-@data.command("info", epilog="Example: psyche-peer data info tokens --check")
-@click.argument("path", metavar="PATH", type=PATH)
-@click.option("--check", is_flag=True, help="Verify every shard and list the corrupted ones.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-def show_info(path: Path, check: bool, as_json: bool) -> int:
-    """Describe PATH: a directory written by `psyche-peer data prepare`, or a parquet file.
-
-    Exit codes: 0: readable and, with --check, intact. 9: not so; corrupted files are listed.
-    """
+def _show_info(path: Path, check: bool, as_json: bool) -> int:
     if path.is_dir():
         values, bad = _describe_folder(path, check)
     elif path.suffix == ".parquet":

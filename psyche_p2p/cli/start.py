@@ -43,6 +43,16 @@ class _DashboardPort(click.IntRange):
         return None if value == "off" else super().convert(value, param, ctx)
 
 
+_COMMON = (
+    "--device",
+    "--max-memory",
+    "--name",
+    "--home",
+    "--yes",
+    "--follow",
+    "--reward",
+    "--help",
+)
 _WORDS = f"{__name__}.words"
 _display_options = with_options(
     click.option(
@@ -78,7 +88,25 @@ def _peer_options(command: str) -> Option:
     return with_options(*options, _display_options)
 
 
-@click.command(epilog="Example: psyche-peer start my-run")
+class _PeerCommand(click.Command):
+    """A command that lists its common options first, and keeps its words for a service."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        ctx.meta[_WORDS] = tuple(args)
+        return super().parse_args(ctx, args)
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        rows = {option.opts[0]: option.get_help_record(ctx) for option in self.get_params(ctx)}
+        common = [row for name in _COMMON if (row := rows.pop(name, None))]
+        for title, listed in (
+            ("Options", common),
+            ("More options", [*filter(None, rows.values())]),
+        ):
+            with formatter.section(title):
+                formatter.write_dl(listed)
+
+
+@click.command(cls=_PeerCommand, epilog="Example: psyche-peer start my-run")
 @click.argument("directory", metavar="[RUN]", type=PATH, required=False)
 @bootstrap_option
 @_peer_options("start")
@@ -117,15 +145,7 @@ def start(directory: Path | None, **args: Any) -> int:
     return run_peer(options, args["dashboard_port"], args["track"])
 
 
-class _Join(click.Command):
-    """A command that keeps its words, which a service repeats."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        ctx.meta[_WORDS] = tuple(args)
-        return super().parse_args(ctx, args)
-
-
-@click.command(cls=_Join, epilog="Example: psyche-peer join psyche:... --tier 1")
+@click.command(cls=_PeerCommand, epilog="Example: psyche-peer join psyche:...")
 @click.argument("invitation", metavar="[psyche:...]", required=False)
 @_peer_options("join")
 @click.option(

@@ -32,7 +32,7 @@ BYTE_VALUES = 256
 _ALL_BYTES = 1 << 30
 """Data up to this size is downloaded in full, so that the peers serving it may leave."""
 _HELDOUT_SAMPLES, _MAX_HELDOUT_FRACTION = 32, 0.1
-_COMPARE = "compare with another peer's: psyche-peer data manifest --compare FILE"
+_COMPARE = "compare with another peer's: psyche-peer inspect data --compare FILE"
 
 
 @dataclass(frozen=True, slots=True)

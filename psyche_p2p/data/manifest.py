@@ -20,7 +20,7 @@ from psyche_p2p.text import is_printable
 BLOCK_BYTES = 64 << 10
 BLOCKS_SUFFIX = ".blocks"
 """Suffix of the sidecar file that lists a file's chunk hashes."""
-_MANIFEST_CURE = "make it with: psyche-peer data manifest"
+_MANIFEST_CURE = "make it with: psyche-peer inspect data"
 
 
 @dataclass(frozen=True, slots=True, order=True)

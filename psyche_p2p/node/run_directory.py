@@ -18,7 +18,7 @@ from psyche_p2p.node.options import (
 )
 
 _PREFACE = """\
-# The values of this run that differ from the defaults; `psyche-peer run show FILE` lists all.
+# The values of this run that differ from the defaults; `psyche-peer inspect run FILE` lists all.
 # Every value is part of the run id, so edit this file only before the run begins."""
 
 

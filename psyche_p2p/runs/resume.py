@@ -1,6 +1,6 @@
 """`run continue`: make the directory of a run's successor, perhaps with other data.
 
-To unpause a live run, its owner uses `run resume`.
+To unpause a live run, its owner uses `run amend --resume`.
 """
 
 from __future__ import annotations

@@ -497,7 +497,7 @@ def _open_checkpoint(config: RunConfig, folder: Path | None) -> Checkpoint | Non
         if stored != wanted:
             raise ModelError(
                 f"{str(folder)!r} has schema {stored}, the run has {wanted}",
-                "psyche-peer schema-diff shows which field differs",
+                "psyche-peer inspect model --diff shows which field differs",
             )
     if checkpoint.config.pretrained.files != config.model.pretrained.files:
         raise ModelError(

@@ -106,5 +106,7 @@ def expect_observer_to_hear(run_file: Path, address: str) -> None:
     if importlib.util.find_spec("libp2p") is None:
         assert os.environ.get("PSYCHE_TEST_SKIPS") != "fail", "the observer extra is not installed"
         return
-    lines = call("observe", "--config", run_file, "--peer", address, "--count", 20, "--json")
+    lines = call(
+        "inspect", "gossip", "--config", run_file, "--peer", address, "--count", 20, "--json"
+    )
     assert len({json.loads(line)["sender"] for line in lines.splitlines()}) > 1, "one is forwarded"

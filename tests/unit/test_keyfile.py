@@ -41,7 +41,9 @@ def test_an_existing_file_is_never_overwritten(tmp_path: Path) -> None:
 
 
 def test_a_missing_file_says_how_to_make_one(tmp_path: Path) -> None:
-    with pytest.raises(IdentityError, match="does not exist; make one with: psyche-peer keys new"):
+    with pytest.raises(
+        IdentityError, match="does not exist; make one with: psyche-peer inspect key --new"
+    ):
         load_key(tmp_path / "none")
 
 

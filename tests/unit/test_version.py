@@ -69,7 +69,7 @@ def test_version_option_shows_the_protocol_version(capsys: pytest.CaptureFixture
 # Run files
 
 
-@pytest.mark.parametrize("command", ["run validate", "start --run-file"])
+@pytest.mark.parametrize("command", ["inspect run", "start --run-file"])
 def test_run_file_with_unknown_and_missing_keys_is_no_schema_error(
     command: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -160,7 +160,7 @@ def test_log_of_another_version_is_refused_and_left_as_it_is(
     bootstrap = f"/ip4/127.0.0.1/tcp/9/p2p/{identity(1).peer_id}"
     place = ("--run", NEWER_RUN.hex(), "--bootstrap", bootstrap, "--listen", "127.0.0.1")
     assert_refused(capsys, "witness", "--home", tmp_path, "--dashboard-port", "off", *place)
-    assert_refused(capsys, "log", "verify", log)
+    assert_refused(capsys, "inspect", "log", "--verify", log)
     assert log.read_bytes() == content
 
 

@@ -1,4 +1,4 @@
-"""`psyche-peer audit`: re-execute a round and compare its trainers' updates."""
+"""`psyche-peer inspect audit`: re-execute a round and compare its trainers' updates."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from psyche_p2p.ids import short_id
 from psyche_p2p.runs.audit import PeerAudit, audit_run
 
 
-@click.command(epilog="Example: psyche-peer audit --home ~/.psyche-p2p --data-dir data")
+@click.command(epilog="Example: psyche-peer inspect audit --home ~/.psyche-p2p --data-dir data")
 @click.argument("peers", metavar="[PEER]...", nargs=-1)
 @home_option("The home directory of a trainer of the run. The trainer may be running.")
 @click.option("--data-dir", type=PATH, metavar="DIR", help="The local directory of the run's data.")

@@ -1,4 +1,4 @@
-"""The reports of `inspect-blob`, as JSON values and as tables."""
+"""The reports of `inspect blob`, as JSON values and as tables."""
 
 from __future__ import annotations
 

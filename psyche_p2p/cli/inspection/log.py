@@ -1,4 +1,4 @@
-"""`psyche-peer log`: show a stored block log, or verify it from genesis."""
+"""`psyche-peer inspect log`: show a stored block log, or verify it from genesis."""
 
 from __future__ import annotations
 
@@ -45,30 +45,25 @@ def _find_log(_ctx: click.Context, _param: click.Parameter, path: Path) -> Path:
     return newest.log
 
 
-_file = click.argument(
-    "path", metavar="[FILE|HOME]", type=PATH, default=DEFAULT_HOME, callback=_find_log
+@click.command(epilog="Example: psyche-peer inspect log --json | tail -n 1")
+@click.argument("path", metavar="[FILE|HOME]", type=PATH, default=DEFAULT_HOME, callback=_find_log)
+@click.option(
+    "--verify",
+    is_flag=True,
+    help="Replay the log from genesis, checking every certificate, signature and state root. Where "
+    "an epoch's blocks are pruned, its anchor is checked.",
 )
+@click.option("--json", "as_json", is_flag=True, help="Print JSON, with the hashes of the updates.")
+def log(path: Path, verify: bool, as_json: bool) -> int:
+    """Print one line per block of a log FILE, or of a HOME's newest run, or verify the log.
 
-
-@click.group(epilog="Example: psyche-peer log verify")
-def log() -> None:
-    """Show a run's block log, or verify it from genesis.
-
-    The commands take a log FILE, or a HOME directory for its newest run. The default is the home of
-    this machine's peer.
+    Exit codes: 0: valid. 3: the log has another protocol version. 11: a block is corrupted or
+    invalid; the error names it and the reason.
     """
+    return (_verify if verify else _show)(path, as_json)
 
 
-@log.command(epilog="Example: psyche-peer log show --json | tail -n 1")
-@_file
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per block.")
-def show(path: Path, as_json: bool) -> int:
-    """Print one line per block of a log, without verifying its certificates.
-
-    With --json, each round also lists the hashes of its updates, for `psyche-peer inspect-blob`.
-
-    Exit codes: 0: the whole log was read. 11: it is corrupted; the blocks before that are printed.
-    """
+def _show(path: Path, as_json: bool) -> int:
     try:
         with _read_frames(path) as frames:
             decode_log_head(frames)
@@ -86,18 +81,7 @@ def show(path: Path, as_json: bool) -> int:
     return ExitCode.OK
 
 
-@log.command(epilog="Example: psyche-peer log verify ~/.psyche-p2p")
-@_file
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-def verify(path: Path, as_json: bool) -> int:
-    """Replay a log from genesis, verifying every certificate, signature and state root.
-
-    Where an epoch's blocks are pruned, its anchor is verified: the state at its end, confirmed by
-    the voters of its start.
-
-    Exit codes: 0: valid. 3: the log has another protocol version. 11: a block is invalid; the error
-    names it and the reason.
-    """
+def _verify(path: Path, as_json: bool) -> int:
     try:
         head, state = verify_log(path)
     except BrokenLog as broken:

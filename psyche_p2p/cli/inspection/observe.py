@@ -1,4 +1,4 @@
-"""`psyche-peer observe`: print a run's gossip messages through py-libp2p, without joining.
+"""`psyche-peer inspect gossip`: print a run's gossip messages through py-libp2p, without joining.
 
 An observer has no run state and so does not know the committee. It reports how many peers
 precommitted a block, not whether they form a quorum.
@@ -41,11 +41,13 @@ def _parse_run_id(
     except ValueError:
         raw = b""
     if len(raw) != DIGEST_BYTES:
-        raise click.BadParameter("needs 64 hexadecimal digits (psyche-peer run id FILE)")
+        raise click.BadParameter("needs 64 hexadecimal digits (psyche-peer inspect run FILE)")
     return RunId(raw)
 
 
-@click.command(epilog=f"Example: psyche-peer observe --config my-run/run.toml --peer {EXAMPLE}")
+@click.command(
+    epilog=f"Example: psyche-peer inspect gossip --config my-run/run.toml --peer {EXAMPLE}"
+)
 @click.option("--config", "config_path", type=PATH, metavar="FILE", help="The run's configuration.")
 @click.option(
     "--run-id", callback=_parse_run_id, metavar="HEX", help="The run id, in place of --config."

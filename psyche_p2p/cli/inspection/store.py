@@ -1,4 +1,4 @@
-"""`psyche-peer store`: check and repair a peer's local blob store."""
+"""`psyche-peer inspect blob --repair`: check and repair a peer's local blob store."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ import click
 
 from psyche_p2p.blobs import BlobStore, DamagedBlob, check_store
 from psyche_p2p.blobs.folders import StoreFolders
-from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.terminal import show_progress
 from psyche_p2p.errors import ExitCode, StorageError
 from psyche_p2p.node.storage.home import Home
@@ -18,30 +17,12 @@ from psyche_p2p.node.storage.home import Home
 _MB = 1_000_000
 
 
-@click.group(epilog="Example: psyche-peer store check")
-def store() -> None:
-    """Maintain a peer's local blob store: updates, teacher targets and weight snapshots."""
-
-
-@store.command(epilog="Example: psyche-peer store check --home ~/.psyche-p2p")
-@home_option("The peer's home directory. The peer must not be running.")
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-def check(home: Path, as_json: bool) -> int:
-    """Verify every stored blob, and discard corrupted chunks.
-
-    A corrupted blob is no longer used or served. Its intact chunks are kept, so that the restarted
-    peer downloads only the missing ones.
-
-    Exit codes: 0: all blobs are intact. 5: the store is missing or unreadable. 10: a peer is
-    running there; stop it with `psyche-peer run withdraw`. 11: corrupted blobs were found and are
-    listed.
-    """
+def repair_stores(home: Path, as_json: bool) -> int:
+    """Verify every blob of a stopped peer, discard corrupted chunks, and return the exit code."""
     folder = Home(home.expanduser())
     roots = [run.store for run in folder.known_runs() if run.store.is_dir()]
     if not roots:
-        raise StorageError(
-            f"no peer has kept blobs in {str(home)!r}", "give its directory with --home"
-        )
+        raise StorageError(f"no peer has kept blobs in {str(home)!r}", "give its home with --store")
     with folder.locked():
         stores = [BlobStore(StoreFolders(root), max_bytes=0) for root in roots]
         blobs, damaged = _check_all(stores)

@@ -1,4 +1,4 @@
-"""`psyche-peer checkpoint`, `print-schema-hash` and `schema-diff`: checkpoint tools."""
+"""`psyche-peer checkpoint` and `inspect model`: checkpoint tools."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from psyche_p2p.model.checkpoint.safetensors import StoredDtype
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import fold_gate, fold_learned_gate
 from psyche_p2p.model.nn.moe import upcycle
-from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.param_root import ParamTree, extend_root
 from psyche_p2p.model.spec.schema import Schema, model_schema, schema_differences, schema_hash
 from psyche_p2p.model.spec.tiers import UNIVERSAL, merge_prefix, tier_width
@@ -39,54 +38,18 @@ _dtype = click.option(
     show_default=True,
     help="The dtype of the stored weights.",
 )
-_tier = click.option(
-    "--tier",
-    type=click.IntRange(min=0),
-    required=True,
-    help="The tier to extract. Each tier halves the FFN width.",
-)
 
 
-@click.group(epilog="Example: psyche-peer checkpoint init --config configs/nano.toml --out nano")
+@click.group(epilog="Example: psyche-peer checkpoint export --dtype bfloat16 my-run/model hf")
 def checkpoint() -> None:
-    """Create, slice, merge, export and verify checkpoints.
+    """Export, merge or upcycle a checkpoint.
 
     A checkpoint is a directory in Hugging Face format (config.json, model.safetensors, tokenizer
     files), plus psyche.json, which holds the hash of every file and the param root.
     """
 
 
-@checkpoint.command(
-    epilog="Example: psyche-peer checkpoint init --config configs/nano.toml --seed 0 --out nano"
-)
-@click.option(
-    "--config", "config_path", type=PATH, required=True, help="The run's TOML configuration."
-)
-@click.option(
-    "--seed", type=click.IntRange(min=0), help="The initialization seed.  [default: run.seed]"
-)
-@click.option("--out", type=PATH, required=True, help="The checkpoint directory to create.")
-@_dtype
-@_replace
-def init(
-    config_path: Path, seed: int | None, out: Path, dtype: StoredDtype, replace_old: bool
-) -> None:
-    """Write a run's randomly initialized model, which is bit-identical on every machine."""
-    config = load_run_config(config_path)
-    with show_activity(f"initializing the weights of {config.run.name}"):
-        state = initial_state(config.model, config.run.seed if seed is None else seed)
-        options = WriteOptions(dtype=dtype, replace=replace_old)
-        root = write_checkpoint(out, config.model, state, options=options).param_root
-    _print_written(out, root)
-
-
-@checkpoint.command("slice", epilog="Example: psyche-peer checkpoint slice --tier 1 nano nano-t1")
-@_tier
-@click.argument("source", metavar="IN", type=PATH)
-@click.argument("out", metavar="OUT", type=PATH)
-@_replace
-def slice_(tier: int, source: Path, out: Path, replace_old: bool) -> None:
-    """Extract a smaller tier (a MatFormer sub-model) of the checkpoint IN to OUT."""
+def _slice(tier: int, source: Path, out: Path, replace_old: bool) -> None:
     full = _open(source)
     if tier <= full.held_tier:
         raise ModelError(
@@ -171,7 +134,7 @@ def _require_slice(part: Checkpoint, full: Checkpoint) -> None:
         field, left, right = differences[0]
         raise ModelError(
             f"the checkpoints are not of one model: {field} is {left} and {right}",
-            "psyche-peer schema-diff shows every difference",
+            "psyche-peer inspect model --diff shows every difference",
         )
     if part.held_tier <= full.held_tier:
         raise ModelError(
@@ -183,17 +146,28 @@ def _require_slice(part: Checkpoint, full: Checkpoint) -> None:
 
 @checkpoint.command(epilog="Example: psyche-peer checkpoint export --dtype bfloat16 nano nano-hf")
 @click.option("--tier", type=click.IntRange(min=0), help="Export only the sub-model of this tier.")
+@click.option(
+    "--slice",
+    "slices",
+    is_flag=True,
+    help="With --tier: write a slice that a peer can start from, which proves its param root.",
+)
 @click.argument("source", metavar="IN", type=PATH)
 @click.argument("out", metavar="OUT", type=PATH)
 @_dtype
 @_replace
 def export(
-    tier: int | None, source: Path, out: Path, dtype: StoredDtype, replace_old: bool
+    tier: int | None, slices: bool, source: Path, out: Path, dtype: StoredDtype, replace_old: bool
 ) -> None:
     """Export the checkpoint IN to OUT as a plain Hugging Face model: no tiers, no psyche.json.
 
     A partly open suffix gate and its learnable scalars are folded into the weights.
     """
+    if slices:
+        if tier is None:
+            raise click.UsageError("--slice needs --tier")
+        _slice(tier, source, out, replace_old)
+        return
     full = _open(source)
     held = full.held_tier if tier is None else Tier(tier)
     options = WriteOptions(
@@ -209,29 +183,43 @@ def export(
     _print_written(out, root)
 
 
-@checkpoint.command(epilog="Example: psyche-peer checkpoint info nano --json")
-@click.argument("folder", metavar="DIR", type=PATH)
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-def info(folder: Path, as_json: bool) -> None:
-    """Describe the checkpoint in DIR, without reading its weights."""
-    opened = open_checkpoint(folder, verify_hashes=False)
-    values = _describe(opened)
-    if as_json:
-        click.echo(json.dumps(values, indent=2))
-        return
-    for key, value in values.items():
-        click.echo(f"{key + ':':28} {value}")
-
-
-@checkpoint.command(epilog="Example: psyche-peer checkpoint verify nano-t1 --against nano")
-@click.argument("folder", metavar="DIR", type=PATH)
+@click.command(epilog="Example: psyche-peer inspect model my-run/model --verify")
+@click.argument("source", metavar="DIR|RUN_FILE", type=PATH)
+@click.option("--tier", type=click.IntRange(min=0), help="Fail unless the model has this tier.")
+@click.option("--verify", is_flag=True, help="Verify the files, values, hashes and param root.")
 @click.option("--against", type=PATH, help="Also verify that DIR is a slice of this checkpoint.")
+@click.option(
+    "--diff", type=PATH, help="List the schema's fields that differ in this checkpoint or run file."
+)
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-def verify(folder: Path, against: Path | None, as_json: bool) -> int:
-    """Verify the files, values, hashes and param root of the checkpoint in DIR.
+def inspect_model(
+    source: Path,
+    tier: int | None,
+    verify: bool,
+    against: Path | None,
+    diff: Path | None,
+    as_json: bool,
+) -> int:
+    """Describe a checkpoint without reading its weights, or print a run file's schema hash.
 
-    Exit codes: 0: intact. 8: corrupted, or not a slice of the --against checkpoint.
+    The schema hash describes the full model, so peers at different tiers agree on it.
+
+    Exit codes: 0: as asked. 8: corrupted, no such tier, or not a slice. 11: the schemas differ.
     """
+    schema = _read_schema(source, None if tier is None else Tier(tier))
+    if diff is not None:
+        return _show_differences(schema, _read_schema(diff), as_json)
+    values: dict[str, Any] = {"schema_hash": schema_hash(schema).hex()}
+    if verify or against:
+        values |= _verify(source, against)
+    elif source.is_dir():
+        values = _describe(open_checkpoint(source, verify_hashes=False))
+    lines = (f"{key + ':':28} {value}" for key, value in values.items())
+    click.echo(json.dumps(values, indent=2) if as_json else "\n".join(lines))
+    return ExitCode.OK
+
+
+def _verify(folder: Path, against: Path | None) -> dict[str, Any]:
     opened = _open(folder)
     root = _tree(opened).root()
     if opened.manifest is not None and opened.manifest.param_root != root:
@@ -249,39 +237,11 @@ def verify(folder: Path, against: Path | None, as_json: bool) -> int:
         values["full_param_root"] = extend_root(root, opened.manifest.suffix_roots).hex()
     if against is not None:
         values["part_of"] = _require_part(opened, root, against)
-    for line in [json.dumps(values)] if as_json else [f"{k}: {v}" for k, v in values.items()]:
-        click.echo(line)
-    return ExitCode.OK
+    return values
 
 
-@click.command(epilog="Example: psyche-peer print-schema-hash --checkpoint nano --matformer-tier 1")
-@click.option(
-    "--checkpoint", "source", type=PATH, required=True, help="A checkpoint directory or a run file."
-)
-@click.option(
-    "--matformer-tier",
-    "tier",
-    type=click.IntRange(min=0),
-    help="Fail unless the model has this tier.",
-)
-def print_schema_hash(source: Path, tier: int | None) -> None:
-    """Print the model schema hash of a checkpoint or run file.
-
-    The hash describes the full model, so peers at different tiers agree on it.
-    """
-    click.echo(schema_hash(_read_schema(source, None if tier is None else Tier(tier))).hex())
-
-
-@click.command(epilog="Example: psyche-peer schema-diff nano configs/nano.toml")
-@click.argument("left", metavar="A", type=PATH)
-@click.argument("right", metavar="B", type=PATH)
-@click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
-def schema_diff(left: Path, right: Path, as_json: bool) -> int:
-    """List the schema fields in which A and B differ. Each is a checkpoint or a run file.
-
-    Exit codes: 0: the schemas are equal. 11: they differ.
-    """
-    differences = schema_differences(_read_schema(left), _read_schema(right))
+def _show_differences(left: Schema, right: Schema, as_json: bool) -> int:
+    differences = schema_differences(left, right)
     if as_json:
         rows = [{"field": field, "a": a, "b": b} for field, a, b in differences]
         click.echo(json.dumps({"equal": not rows, "differences": rows}))

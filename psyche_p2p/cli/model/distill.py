@@ -27,7 +27,7 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
 )
 @click.argument("data", metavar="DATA", type=PATH)
 @click.option("--student", type=PATH, required=True, help="The student's initial checkpoint.")
-@click.option("--scores", type=PATH, help="From psyche-peer teacher score, for the second stage.")
+@click.option("--scores", type=PATH, help="From psyche-peer data score, for the second stage.")
 @click.option("--teacher", metavar="PLACE", help=f"For the third stage. {TEACHER_HELP}")
 @click.option(
     "--api",

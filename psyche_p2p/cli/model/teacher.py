@@ -1,4 +1,4 @@
-"""`psyche-peer teacher`: score training data with a teacher model."""
+"""`psyche-peer data score`: score training data with a teacher model."""
 
 from __future__ import annotations
 
@@ -20,13 +20,8 @@ from psyche_p2p.training.teacher import open_teacher
 TEACHER_HELP = "A model directory, or the URL of a vLLM or SGLang server (http://...)."
 
 
-@click.group(epilog="Example: psyche-peer teacher score tokens --teacher gpt-oss-20b --out scores")
-def teacher() -> None:
-    """Score training data with a teacher model."""
-
-
-@teacher.command(
-    epilog="Example: psyche-peer teacher score tokens --teacher http://gpu:8000 --out scores"
+@click.command(
+    epilog="Example: psyche-peer data score tokens --teacher http://gpu:8000 --out scores"
 )
 @click.argument("data", metavar="DATA", type=PATH)
 @click.option("--teacher", "place", required=True, metavar="PLACE", help=TEACHER_HELP)

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from psyche_p2p.cli.run.control import directory_argument, find_target, owners_options
+from psyche_p2p.cli.run.control import directory_argument, find_target, owners_options, print_order
 from psyche_p2p.cli.run.report import describe_amendment
 from psyche_p2p.config.schema import MAX_INTEGER
 from psyche_p2p.errors import ConfigError
@@ -42,10 +42,16 @@ _CHANGES = ("tokens", "passes", "minutes", "learning_rate", "min_protocol_versio
     type=click.IntRange(0, MAX_INTEGER),
     help="The membership epoch from which the change holds.  [default: the next, begun at once]",
 )
+@click.option(
+    "--pause/--resume",
+    "pauses",
+    default=None,
+    help="In place of a change: pause the run, once its open rounds are settled, or resume it.",
+)
 @directory_argument
 @owners_options
 def amend(**args: Any) -> None:
-    """Change a run's budget, learning rate or least protocol version, as its owner.
+    """Change a run's budget, learning rate or least protocol version, or pause it, as its owner.
 
     The run keeps its id, weights, members and points. Its open rounds are settled first, and the
     learning rate then follows the schedule of the new budget. RUN_DIR is the directory that `run
@@ -54,9 +60,15 @@ def amend(**args: Any) -> None:
     The run must be up. A finished run cannot be amended: use `psyche-peer run continue`.
 
     Exit codes: 3: the budget cannot be computed. 6: the run is not up, or the order was not
-    committed in time. 7: the key is not the owner's, the change lies in the past, or the run is
-    finished.
+    committed in time. 7: the key is not the owner's, or the run is finished or cannot take this
+    order now.
     """
+    if args["pauses"] is not None:
+        if any(args[name] is not None for name in _CHANGES):
+            raise click.UsageError("give --pause or --resume alone")
+        target = find_target(args)
+        print_order(target.pause() if args["pauses"] else target.resume(), args)
+        return
     _check_options(args)
     signed = find_target(args).amend(**{name: args[name] for name in _CHANGES}).envelope
     values = asdict(signed.message.amendment) | {"run_id": signed.run_id.hex()}
@@ -70,7 +82,9 @@ def _check_options(args: dict[str, Any]) -> None:
     if len(budgets) > 1:
         raise click.UsageError("give only one of --tokens, --passes and --minutes")
     if not (budgets or args["learning_rate"] or version) or any(map(math.isnan, budgets)):
-        raise click.UsageError("give a new budget, --learning-rate or --min-protocol-version")
+        raise click.UsageError(
+            "give a new budget, --learning-rate, --min-protocol-version or --pause"
+        )
     if version and version > PROTOCOL_VERSION:
         raise ConfigError(
             f"this software speaks protocol version {PROTOCOL_VERSION}, not {version}",

@@ -1,4 +1,4 @@
-"""`psyche-peer run status|pause|resume|ban|rewind|withdraw`: administer a run."""
+"""`psyche-peer run status|ban|rewind`, and what the owner's commands share."""
 
 from __future__ import annotations
 
@@ -19,9 +19,7 @@ from psyche_p2p.cli.network import (
 from psyche_p2p.cli.options import PATH, with_options
 from psyche_p2p.cli.run.report import run_sheets
 from psyche_p2p.cli.terminal import print_sheets
-from psyche_p2p.errors import ResourceError
 from psyche_p2p.ids import PeerId, RoundIndex, public_key_from_peer_id
-from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.sync.light_client import (
     DecidedOrder,
 )
@@ -83,31 +81,6 @@ def status(bootstrap: tuple[str, ...], run: str | None, home: Path, as_json: boo
         print_sheets(run_sheets(report), sys.stdout)
 
 
-@click.command(epilog="Example: psyche-peer run pause")
-@owners_options
-def pause(**args: Any) -> None:
-    """Pause a run, as its owner.
-
-    Open rounds are settled and checkpoints are written first.
-
-    Exit codes: 6: no such run, or the command was not committed in time. 7: the key is not the
-    owner's, or there is nothing to pause.
-    """
-    print_order(find_target(args).pause(), args)
-
-
-@click.command(epilog="Example: psyche-peer run resume")
-@owners_options
-def resume(**args: Any) -> None:
-    """Resume a paused run or cancel a pending pause, as the run's owner.
-
-    If no peer of the run is left, use `psyche-peer run continue`.
-
-    Exit codes: as for `psyche-peer run pause`.
-    """
-    print_order(find_target(args).resume(), args)
-
-
 @click.command(epilog="Example: psyche-peer run ban 12D3KooW...")
 @click.argument("peer")
 @click.option(
@@ -123,7 +96,7 @@ def ban(peer: str, failed_round: RoundIndex | None, **args: Any) -> None:
     The peer loses its voting rights, its delegates and its unvested points, and the
     invite code that admitted it is revoked. Only `psyche-peer run invite PEER` lifts a ban.
 
-    Exit codes: as for `psyche-peer run pause`.
+    Exit codes: as for `psyche-peer run amend`.
     """
     print_order(find_target(args).ban(parse_peer(peer), failed_round), args)
 
@@ -138,28 +111,9 @@ def rewind(to_round: RoundIndex, **args: Any) -> None:
     later checkpoints are deleted. Round numbers, points and bans go on. `psyche-peer run status`
     lists the rewind points. A paused run is rewound once it resumes.
 
-    Exit codes: as for `psyche-peer run pause`.
+    Exit codes: as for `psyche-peer run amend`.
     """
     print_order(find_target(args).rewind(to_round), args)
-
-
-@click.command(epilog="Example: psyche-peer run withdraw --home ~/.psyche-p2p")
-@home_option("The home directory of the peer to stop.")
-@wait_option
-def withdraw(home: Path, wait_s: float) -> None:
-    """Make the peer that is running in --home leave its run gracefully, like Ctrl-C.
-
-    The peer notifies the other members, so that they stop waiting for it, and exits.
-
-    Exit codes: 6: it did not exit in time. 10: no peer is running there.
-    """
-    folder = Home(home.expanduser())
-    if folder.runner() is None:
-        raise ResourceError(
-            f"no peer is running in {str(home)!r}", "give its directory with --home"
-        )
-    Run(home=home, wait_s=wait_s).withdraw()
-    click.echo(f"the peer in {home} has left")
 
 
 def print_order(result: DecidedOrder, args: Mapping[str, Any]) -> None:

@@ -1,28 +1,22 @@
-"""`psyche-peer run invite` and `run revoke`: let machines in, and void invitations."""
+"""`psyche-peer run invite` and `run invite --revoke`: let machines in, and void invitations."""
 
 from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Mapping
 from datetime import datetime, timezone
-from pathlib import Path
 from typing import Any
 
 import click
 
 from psyche_p2p.api.discovery import find_run, parse_bootstrap
 from psyche_p2p.api.run import Run
-from psyche_p2p.cli.network import bootstrap_option
-from psyche_p2p.cli.options import with_options
 from psyche_p2p.cli.run.control import (
     find_target,
-    json_option,
-    key_option,
     owners_options,
     parse_peer,
     print_order,
-    run_home_option,
-    wait_option,
 )
 from psyche_p2p.cli.terminal import Sheet, print_sheets
 from psyche_p2p.clock import SystemClock
@@ -71,6 +65,12 @@ from psyche_p2p.wire.messages import InviteCode, OwnerAction
     "[default: 7; 365 with --standing]",
 )
 @click.option("--list", "lists", is_flag=True, help="List this home's unexpired invitations.")
+@click.option(
+    "--revoke",
+    metavar="CODE|ID",
+    help="Revoke the remaining uses of a code, or of an ID from --list. The machines that it has "
+    "admitted stay, and are listed; `run ban` removes them.",
+)
 @owners_options
 def invite(
     whom: str | None,
@@ -79,6 +79,7 @@ def invite(
     uses: int,
     days: float | None,
     lists: bool,
+    revoke: str | None,
     **args: Any,
 ) -> None:
     """Print an invite code, with which another machine runs `psyche-peer join CODE`.
@@ -91,12 +92,14 @@ def invite(
     machine. With PEER, the owner admits that peer id, even if it was banned or is in
     members.denylist.
 
-    Exit codes: as for `psyche-peer run pause`; 7 also means a wrong CODE.
+    Exit codes: as for `psyche-peer run amend`; 7 also means a wrong CODE.
     """
     home, now_ms = Home(args["home"].expanduser()), SystemClock().time_ms()
     if delegate and (args["key_path"] or whom or standing):
         raise click.UsageError("--delegate takes no --key, --standing, CODE or PEER")
-    if lists:
+    if revoke is not None:
+        _revoke(revoke, args)
+    elif lists:
         _print_issued(home, now_ms, as_json=args["as_json"])
     elif whom is None:
         code = find_target(args).invite(uses=uses, days=days, standing=standing, delegate=delegate)
@@ -152,25 +155,9 @@ def _print_issued(home: Home, now_ms: int, *, as_json: bool) -> None:
     print_sheets([Sheet("invitations", tuple(rows[0]), table)], sys.stdout)
 
 
-@click.command(epilog="Example: psyche-peer run revoke 3fa9c210")
-@click.argument("text", metavar="CODE|ID")
-@with_options(bootstrap_option, key_option, wait_option, run_home_option, json_option)
-def revoke(
-    text: str,
-    bootstrap: tuple[str, ...],
-    key_path: Path | None,
-    wait_s: float,
-    home: Path,
-    as_json: bool,
-) -> None:
-    """Revoke the remaining uses of an invite code, or of an ID from `run invite --list`.
-
-    The owner can revoke any code, and a member those that it has made for its delegates. Machines
-    that the code has admitted stay in this run, and are listed; remove them with `psyche-peer run
-    ban`. A standing invitation is also void in the runs that this home founds from now on.
-
-    Exit codes: as for `psyche-peer run pause`.
-    """
+def _revoke(text: str, args: Mapping[str, Any]) -> None:
+    home, key_path, bootstrap = args["home"], args["key_path"], args["bootstrap"]
+    wait_s, as_json = args["wait_s"], args["as_json"]
     here, target = Home(home.expanduser()), Run(home=home, key_path=key_path)
     code, entry = _find_invitation(text, Issued(here))
     invitation = entry.signed.invitation

@@ -237,7 +237,7 @@ def plan_load(
         raise ModelError(
             f"{str(checkpoint.folder)!r} holds tier {checkpoint.held_tier}, so it is not sliced to "
             f"tier {wanted}",
-            f"use strategy auto, or first: psyche-peer checkpoint slice --tier {wanted}",
+            f"use strategy auto, or first: psyche-peer checkpoint export --slice --tier {wanted}",
         )
     return LoadPlan(checkpoint, strategy, wanted, tier)
 

@@ -29,7 +29,6 @@ BALANCE_SIZE = 1e-5
 """Scale of the bias gradients: far above Adam's epsilon, and too small to affect clipping."""
 
 
-
 class Router(nn.Module):
     """Top-k sigmoid router with a load-balancing bias."""
 

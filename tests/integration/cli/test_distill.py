@@ -59,7 +59,7 @@ def list_events(home: str, kind: type[Any]) -> list[Any]:
 
 
 def test_three_runs_leave_three_models(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    score = ["teacher", "score", "tokens", "--teacher", "small", "--share", "1", "--out", "scores"]
+    score = ["data", "score", "tokens", "--teacher", "small", "--share", "1", "--out", "scores"]
     assert _exit_code(cli, score) == ExitCode.OK
     command = [*COMMAND, "--tokens", *(str(rounds * LENGTH) for rounds in (1, 1, 3))]
     assert _exit_code(cli, command) == ExitCode.USAGE

@@ -212,14 +212,14 @@ def test_owner_invites_pauses_pays_amends_rewinds_and_resumes(
         key, elsewhere = founder.home / "owner.key", tmp_path / "elsewhere"
         remote = ("--key", key, "--bootstrap", founder.address, "--home", elsewhere)
         read_until(founder.process, "root agreed rounds=2")
-        run_json(capsys, "run", "pause", *remote)
+        run_json(capsys, "run", "amend", "--pause", *remote)
         read_until(founder.process, "phase=PAUSED")
         status = run_json(capsys, "run", "status", *home)
         assert (status["phase"], status["param_round"]) == ("PAUSED", status["round"])
         (member,) = status["members"]
 
         code = run_json(capsys, "run", "invite", "--uses", 5, *remote)["code"]
-        assert run_json(capsys, "run", "revoke", code, *remote)["admitted"] == []
+        assert run_json(capsys, "run", "invite", "--revoke", code, *remote)["admitted"] == []
         assert parse_invite_code(
             run_json(capsys, "run", "invite", "--delegate", *home)["code"]
         ).voucher
@@ -238,10 +238,10 @@ def test_owner_invites_pauses_pays_amends_rewinds_and_resumes(
         assert run(*ban, status["round"]) == ExitCode.REJECTED, "that round is not closed"
         assert run_json(capsys, *ban, 0)["rewind_target"] is None, "it has never trained"
         assert run_json(capsys, "run", "rewind", 1, *remote)["rewind_target"] == 1
-        run_json(capsys, "run", "resume", *remote)
+        run_json(capsys, "run", "amend", "--resume", *remote)
         printed, _ = founder.process.communicate(timeout=WAIT_S)
     assert f"psyche-peer generate {tmp_path} --prompt" in printed
-    final = run_json(capsys, "log", "verify", founder.home)
+    final = run_json(capsys, "inspect", "log", "--verify", founder.home)
     assert (final["phase"], final["total_tokens"]) == ("FINISHED", tokens)
     assert final["learning_rate"] == 2**-16
     assert [old["to_round"] for old in run_json(capsys, "run", "status", *home)["rewinds"]] == [0]

@@ -1,4 +1,4 @@
-"""`psyche-peer teacher score`: from prepared data and a server to a directory of scores."""
+"""`psyche-peer data score`: from prepared data and a server to a directory of scores."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def test_a_server_scores_prepared_data(tmp_path: Path, capsys: pytest.CaptureFix
     rows, tokens = str(write_synth(tmp_path / "synth_001.parquet")), str(tmp_path / "tokens")
     assert _exit_code(cli, ["data", "prepare", rows, "--format", "synth", "--out", tokens]) == 0
     uniform = np.full(VOCAB_SIZE, -np.log(VOCAB_SIZE), np.float32)
-    command = ["teacher", "score", tokens, "--share", "1", "--out", str(tmp_path / "scores")]
+    command = ["data", "score", tokens, "--share", "1", "--out", str(tmp_path / "scores")]
     with serve(np.broadcast_to(uniform, (VOCAB_SIZE, VOCAB_SIZE))) as address:
         assert _exit_code(cli, [*command, "--teacher", address]) == ExitCode.OK
     assert "3 conversations; mean log-probability of reasoning -12.211" in capsys.readouterr().out
@@ -33,7 +33,7 @@ def test_megatron_scores_align_with_its_tokens(
     assert _exit_code(cli, [*command, "--sample-tokens", "128"]) == ExitCode.OK
     uniform = np.full(VOCAB_SIZE, -np.log(VOCAB_SIZE), np.float32)
     scores = tmp_path / "scores"
-    command = ["teacher", "score", str(tokens), "--share", "0.7", "--out", str(scores)]
+    command = ["data", "score", str(tokens), "--share", "0.7", "--out", str(scores)]
     with serve(np.broadcast_to(uniform, (VOCAB_SIZE, VOCAB_SIZE))) as address:
         assert _exit_code(cli, [*command, "--teacher", address]) == ExitCode.OK
         assert _exit_code(cli, [*command, "--teacher", address, "--megatron"]) == ExitCode.OK
@@ -55,7 +55,7 @@ def test_directory_without_a_model_is_refused(
 ) -> None:
     rows, tokens = str(write_synth(tmp_path / "synth_001.parquet")), str(tmp_path / "tokens")
     assert _exit_code(cli, ["data", "prepare", rows, "--format", "synth", "--out", tokens]) == 0
-    command = ["teacher", "score", tokens, "--out", str(tmp_path / "scores")]
+    command = ["data", "score", tokens, "--out", str(tmp_path / "scores")]
     assert _exit_code(cli, [*command, "--teacher", str(tmp_path)]) == ExitCode.MODEL
     assert "transformers cannot open" in capsys.readouterr().err
     assert not (tmp_path / "scores").exists()

@@ -1,4 +1,4 @@
-"""The errors and verdicts of `psyche-peer audit`. A scenario covers a real audit."""
+"""The errors and verdicts of `psyche-peer inspect audit`. A scenario covers a real audit."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_audit_without_a_block_log_is_a_storage_error(
 ) -> None:
     if has_run:
         Home(tmp_path).run_folder(RunId(b"r" * 32)).log.write_bytes(b"")
-    assert shell.run("audit", "--home", tmp_path) == ExitCode.STORAGE
+    assert shell.run("inspect", "audit", "--home", tmp_path) == ExitCode.STORAGE
     assert cause in capsys.readouterr().err
 
 
@@ -46,7 +46,7 @@ def test_only_conclusive_rounds_pass(
 ) -> None:
     report = AuditReport(RoundIndex(0), (PeerAudit(PeerId("trainer"), result),))
     monkeypatch.setattr(audit, "audit_run", lambda *_, **__: report)
-    code = shell.run("audit", "--json")
+    code = shell.run("inspect", "audit", "--json")
     row = json.loads(capsys.readouterr().out)
     assert (row["verdict"], row["passed"]) == (verdict, passed)
     assert code == (ExitCode.INVALID if verdict == "fail" else ExitCode.OK)

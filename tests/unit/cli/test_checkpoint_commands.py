@@ -11,6 +11,8 @@ import pytest
 
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.prepare.encoders import load_tokenizer
+from psyche_p2p.model.checkpoint.writer import write_checkpoint
+from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 from tests.support.cli.shell import run
 from tests.support.data.tokenizers_here import TEXT, write_tokenizer
@@ -47,66 +49,65 @@ def shell(capfd: pytest.CaptureFixture[str]) -> Shell:
 def nano(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """An untrained nano checkpoint and its slice to tier 1, at `nano` and `nano-t1`."""
     folder = tmp_path_factory.mktemp("checkpoints")
-    for arguments in (
-        ["checkpoint", "init", "--config", NANO, "--seed", "3", "--out", folder / "nano"],
-        ["checkpoint", "slice", "--tier", "1", folder / "nano", folder / "nano-t1"],
-    ):
-        assert run(*arguments) == 0
+    write_initial(NANO, 3, folder / "nano")
+    assert (
+        run("checkpoint", "export", "--slice", "--tier", 1, folder / "nano", folder / "nano-t1")
+        == 0
+    )
     return folder / "nano"
 
 
-def test_init_is_deterministic_per_seed(shell: Shell, nano: Path, tmp_path: Path) -> None:
-    roots = {
-        shell("checkpoint", "init", "--config", NANO, "--seed", seed, "--out", tmp_path / str(i))
-        .strip()
-        .rpartition(" ")[2]
-        for i, seed in enumerate((3, 3, 4))
-    }
-    assert len(roots) == 2
-    assert shell.json("checkpoint", "info", nano)["param_root"] in roots
+def write_initial(run_file: Path, seed: int, out: Path) -> None:
+    model = load_run_config(run_file).model
+    write_checkpoint(out, model, initial_state(model, seed))
 
 
 def test_info_reports_the_held_tier(shell: Shell, nano: Path) -> None:
-    whole = shell.json("checkpoint", "info", nano)
-    part = shell.json("checkpoint", "info", f"{nano}-t1")
+    whole = shell.json("inspect", "model", nano)
+    part = shell.json("inspect", "model", f"{nano}-t1")
     assert (whole["tier"], whole["ffn_width"], whole["parameters"]) == (0, 512, 1_115_264)
     assert (part["tier"], part["ffn_width"], part["base_ffn_width"]) == (1, 256, 512)
     assert part["schema_hash"] == whole["schema_hash"]
-    assert "param_root" in shell("checkpoint", "info", nano)
+    assert "param_root" in shell("inspect", "model", nano)
 
 
 def test_verify_proves_a_slice_against_the_full_model(
     shell: Shell, nano: Path, tmp_path: Path
 ) -> None:
-    whole = shell.json("checkpoint", "verify", nano)
-    part = shell.json("checkpoint", "verify", f"{nano}-t1", "--against", nano)
+    whole = shell.json("inspect", "model", "--verify", nano)
+    part = shell.json("inspect", "model", "--verify", f"{nano}-t1", "--against", nano)
     assert part["full_param_root"] == part["part_of"] == whole["param_root"]
     assert part["param_root"] != whole["param_root"]
     other = tmp_path / "other"
-    shell("checkpoint", "init", "--config", NANO, "--seed", "9", "--out", other)
-    shell("checkpoint", "verify", f"{nano}-t1", "--against", other, code=8)
+    write_initial(NANO, 9, other)
+    shell("inspect", "model", "--verify", f"{nano}-t1", "--against", other, code=8)
     assert "is not a part of" in shell.error
 
 
 def test_a_slice_of_a_slice_still_proves_its_root(shell: Shell, nano: Path, tmp_path: Path) -> None:
-    shell("checkpoint", "slice", "--tier", 2, f"{nano}-t1", tmp_path / "t2")
-    shown = shell.json("checkpoint", "verify", tmp_path / "t2")
-    assert shown["full_param_root"] == shell.json("checkpoint", "verify", nano)["param_root"]
+    shell("checkpoint", "export", "--slice", "--tier", 2, f"{nano}-t1", tmp_path / "t2")
+    shown = shell.json("inspect", "model", "--verify", tmp_path / "t2")
+    assert (
+        shown["full_param_root"] == shell.json("inspect", "model", "--verify", nano)["param_root"]
+    )
 
 
 def test_merging_a_slice_back_gives_the_same_root(shell: Shell, nano: Path, tmp_path: Path) -> None:
     out = shell("checkpoint", "merge", f"{nano}-t1", nano, tmp_path / "merged")
-    assert out.strip().endswith(shell.json("checkpoint", "info", nano)["param_root"])
+    assert out.strip().endswith(shell.json("inspect", "model", nano)["param_root"])
 
 
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["slice", "--tier", "1", "{nano}-t1", "{out}"], "nothing to cut at tier 1"),
-        (["slice", "--tier", "3", "{nano}", "{out}"], "tier 3 is not one of this model's tiers"),
+        (["export", "--slice", "--tier", "1", "{nano}-t1", "{out}"], "nothing to cut at tier 1"),
+        (
+            ["export", "--slice", "--tier", "3", "{nano}", "{out}"],
+            "tier 3 is not one of this model's tiers",
+        ),
         (["merge", "{nano}", "{nano}-t1", "{out}"], "is not a slice of"),
         (["export", "--tier", "0", "{nano}-t1", "{out}"], "not the larger tier 0"),
-        (["info", "{out}"], "is not a checkpoint: it has no config.json"),
+        (["export", "{out}", "{out}"], "is not a checkpoint: it has no config.json"),
     ],
 )
 def test_invalid_request_is_refused_and_writes_nothing(
@@ -123,7 +124,7 @@ def test_invalid_request_is_refused_and_writes_nothing(
 def test_an_existing_checkpoint_is_only_replaced_on_request(
     shell: Shell, nano: Path, tmp_path: Path
 ) -> None:
-    arguments = ["checkpoint", "init", "--config", NANO, "--out", tmp_path / "c", "--seed"]
+    arguments = ["checkpoint", "export", "--slice", nano, tmp_path / "c", "--tier"]
     shell(*arguments, 1)
     shell(*arguments, 2, code=5)
     assert "exists already; choose another name, or --replace" in shell.error
@@ -132,29 +133,32 @@ def test_an_existing_checkpoint_is_only_replaced_on_request(
 
 def test_the_schema_hash_is_the_same_for_every_tier(shell: Shell, nano: Path) -> None:
     printed = {
-        shell("print-schema-hash", "--checkpoint", source, *tier)
+        shell.json("inspect", "model", source, *tier)["schema_hash"]
         for source, tier in (
             (nano, []),
-            (nano, ["--matformer-tier", "0"]),
-            (nano, ["--matformer-tier", "2"]),
+            (nano, ["--tier", "0"]),
+            (nano, ["--tier", "2"]),
             (f"{nano}-t1", []),
-            (f"{nano}-t1", ["--matformer-tier", "1"]),
+            (f"{nano}-t1", ["--tier", "1"]),
             (NANO, []),
-            (NANO, ["--matformer-tier", "1"]),
+            (NANO, ["--tier", "1"]),
         )
     }
     assert len(printed) == 1
     assert len(printed.pop().strip()) == 64
-    shell("print-schema-hash", "--checkpoint", f"{nano}-t1", "--matformer-tier", "0", code=8)
-    shell("print-schema-hash", "--checkpoint", NANO, "--matformer-tier", "5", code=8)
+    shell("inspect", "model", f"{nano}-t1", "--tier", "0", code=8)
+    shell("inspect", "model", NANO, "--tier", "5", code=8)
 
 
 def test_schema_diff_names_the_field(shell: Shell, nano: Path, tmp_path: Path) -> None:
-    assert shell("schema-diff", nano, f"{nano}-t1") == "the schemas are equal\n"
+    assert shell("inspect", "model", nano, "--diff", f"{nano}-t1") == "the schemas are equal\n"
     changed = tmp_path / "changed.toml"
     changed.write_text(NANO.read_text().replace("max_seq_len = 128", "max_seq_len = 256"))
-    assert shell("schema-diff", nano, changed, code=11) == "config.max_seq_len: 128 | 256\n"
-    shown = shell.json("schema-diff", nano, changed, code=11)
+    assert (
+        shell("inspect", "model", nano, "--diff", changed, code=11)
+        == "config.max_seq_len: 128 | 256\n"
+    )
+    shown = shell.json("inspect", "model", nano, "--diff", changed, code=11)
     assert shown["differences"] == [{"field": "config.max_seq_len", "a": "128", "b": "256"}]
 
 
@@ -304,7 +308,7 @@ def test_new_model_keeps_the_tokenizer_of_its_data_and_generates(
     assert theirs("Die Würde")["input_ids"] == load_tokenizer(tokenizer).encode("Die Würde").ids
     assert theirs.eos_token == "<|endoftext|>"
     plain = tmp_path / "plain"
-    shell("checkpoint", "init", "--config", run_file, "--out", plain)
+    write_initial(run_file, 0, plain)
     words = ["generate", plain, "--prompt", "Die", "--tokens", 1]
     shell(*words, code=9)
     assert "--tokenizer" in shell.error

@@ -1,4 +1,4 @@
-"""`psyche-peer data manifest`: the hash to pin, and which file differs."""
+"""`psyche-peer inspect data`: the hash to pin, and which file differs."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 def manifest(folder: Path, peer: str, *options: str) -> tuple[int, str]:
-    arguments = ["data", "manifest", str(folder / "run.toml"), "--data-dir", str(folder / peer)]
+    arguments = ["inspect", "data", str(folder / "run.toml"), "--data-dir", str(folder / peer)]
     result = CliRunner().invoke(cli, [*arguments, *options], standalone_mode=False)
     if result.exception is not None:
         return getattr(result.exception, "exit_code", -1), str(result.exception)
@@ -80,6 +80,6 @@ def test_corrupted_data_gives_the_documented_exit_code(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (folder / "mine" / "a.bin").write_bytes(b"abc")
-    arguments = ["data", "manifest", str(folder / "run.toml"), "--data-dir", str(folder / "mine")]
+    arguments = ["inspect", "data", str(folder / "run.toml"), "--data-dir", str(folder / "mine")]
     assert _exit_code(cli, arguments) == ExitCode.DATA
     assert "error: a.bin has 3 bytes, not a multiple of 2" in capsys.readouterr().err

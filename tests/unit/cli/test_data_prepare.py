@@ -1,4 +1,4 @@
-"""`psyche-peer data prepare` and `data info`: what they print, and how they refuse."""
+"""`psyche-peer data prepare` and `inspect data`: what they print, and how they refuse."""
 
 from __future__ import annotations
 
@@ -16,8 +16,12 @@ from tests.support.data.synth_rows import write_synth
 from tests.support.data.tokenizers_here import TEXT, write_tokenizer
 
 
+def name_command(verb: str, *arguments: str) -> list[str]:
+    return [*(("inspect", "data") if verb == "info" else ("data", verb)), *arguments]
+
+
 def run(*arguments: str) -> tuple[int, str]:
-    result = CliRunner().invoke(cli, ["data", *arguments], standalone_mode=False)
+    result = CliRunner().invoke(cli, name_command(*arguments), standalone_mode=False)
     if result.exception is not None:
         return getattr(result.exception, "exit_code", -1), str(result.exception)
     return int(result.return_value or 0), result.stdout
@@ -102,7 +106,7 @@ def test_every_corrupted_shard_is_listed(texts: Path, capsys: pytest.CaptureFixt
     data[200_000] ^= 1
     first.write_bytes(data)
     (out / f"{last.name}.blocks").unlink()
-    assert _exit_code(cli, ["data", "info", str(out), "--check"]) == ExitCode.DATA
+    assert _exit_code(cli, ["inspect", "data", str(out), "--check"]) == ExitCode.DATA
     said = capsys.readouterr().err
     assert f"error: {first.name} is damaged: 1 of 16 blocks, the first from byte 196608" in said
     assert f"error: {last.name} has no hashes that are the manifest's" in said
@@ -129,7 +133,7 @@ def test_refusals_end_in_the_documented_exit_code(
     texts: Path, monkeypatch: pytest.MonkeyPatch, arguments: list[str], code: ExitCode
 ) -> None:
     monkeypatch.chdir(texts)
-    assert _exit_code(cli, ["data", *arguments]) == code
+    assert _exit_code(cli, name_command(*arguments)) == code
 
 
 def test_progress_without_a_terminal_prints_periodic_lines(

@@ -92,7 +92,7 @@ def test_standing_invitation_is_listed_and_revoked_between_runs(
         Issued(Home(home)).add(IssuedInvitation(signed, "to laptop"))
     (row,) = list_codes()
     assert (row["run"], row["issued"]) == ("every run", "to laptop")
-    assert shell.run("run", "revoke", "0" * 8, "--home", home) == ExitCode.CONFIG
-    assert shell.run("run", "revoke", row["id"], "--home", home) == ExitCode.OK
+    assert shell.run("run", "invite", "--revoke", "0" * 8, "--home", home) == ExitCode.CONFIG
+    assert shell.run("run", "invite", "--revoke", row["id"], "--home", home) == ExitCode.OK
     assert list_codes() == [row | {"until": "revoked"}]
     assert [full[:8] for full in Issued(Home(home)).list_revoked(OWNER.peer_id)] == [row["id"]]

@@ -1,4 +1,4 @@
-"""`psyche-peer inspect-blob`: output and exit codes, on a terminal and in a pipe."""
+"""`psyche-peer inspect blob`: output and exit codes, on a terminal and in a pipe."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ from tests.support.cli import shell
 Output = pytest.CaptureFixture[str]
 
 
-inspect = partial(shell.run, "inspect-blob")
+inspect = partial(shell.run, "inspect", "blob")
 
 
 def inspect_json(capsys: Output, *arguments: object) -> tuple[int, Any]:
@@ -322,7 +322,7 @@ def test_invalid_arguments_are_usage_errors(tmp_path: Path, capsys: Output) -> N
 @pytest.mark.slow
 def test_command_runs_as_a_subprocess(tmp_path: Path) -> None:
     path = save(tmp_path, "a", make_update())
-    command = [sys.executable, "-m", "psyche_p2p.cli", "inspect-blob", str(path)]
+    command = [sys.executable, "-m", "psyche_p2p.cli", "inspect", "blob", str(path)]
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     assert "valid" in result.stdout

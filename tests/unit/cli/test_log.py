@@ -31,16 +31,16 @@ CONFIG = make_config(run={"total_rounds": 3})
 RECORDED = Recorded(CONFIG)
 
 
-def run(command: str, path: Path, *options: str) -> Result:
-    return CliRunner().invoke(log, [command, str(path), *options], standalone_mode=False)
+def run(*words: str | Path) -> Result:
+    return CliRunner().invoke(log, [*map(str, words)], standalone_mode=False)
 
 
 def test_intact_log_is_valid(tmp_path: Path) -> None:
     path = RECORDED.write(tmp_path / "run.log")
-    result = run("verify", path)
+    result = run("--verify", path)
     assert result.return_value == ExitCode.OK
     assert "blocks of run test are valid; FINISHED, epoch 1, 3 rounds settled" in result.output
-    values = json.loads(run("verify", path, "--json").output)
+    values = json.loads(run("--verify", path, "--json").output)
     state = RECORDED.world.state
     assert values["block_hash"] == state.block_hash.hex()
     roots = {str(tier): state.param_root_of(Tier(tier)).hex() for tier in range(3)}
@@ -51,11 +51,11 @@ def test_intact_log_is_valid(tmp_path: Path) -> None:
 
 def test_show_names_every_block(tmp_path: Path) -> None:
     path = RECORDED.write(tmp_path / "run.log")
-    lines = run("show", path).output.splitlines()
+    lines = run(path).output.splitlines()
     assert len(lines) == len(RECORDED.decided)
     assert "OpenEpoch" in lines[0]
     assert "CloseRound 0" in lines[2]
-    first = json.loads(run("show", path, "--json").output.splitlines()[0])
+    first = json.loads(run(path, "--json").output.splitlines()[0])
     assert (first["height"], first["commands"], first["signatures"]) == (1, ["OpenEpoch"], 3)
 
 
@@ -63,7 +63,7 @@ def test_show_as_json_names_the_updates_of_a_round(tmp_path: Path) -> None:
     path = RECORDED.write(tmp_path / "run.log")
     close = decode_command(RECORDED.decided[2].block.commands[0])
     assert isinstance(close, CloseRound)
-    third = json.loads(run("show", path, "--json").output.splitlines()[2])
+    third = json.loads(run(path, "--json").output.splitlines()[2])
     blobs = [contribution.blob_hash.hex() for contribution in close.contributions]
     assert [update["blob"] for update in third["updates"]] == blobs
     assert {update["round"] for update in third["updates"]} == {0}
@@ -75,16 +75,16 @@ def test_home_directory_resolves_to_its_newest_log(tmp_path: Path) -> None:
         folder.mkdir(parents=True)
         path = RECORDED.write(folder / "log", RECORDED.decided[: number + 1])
         os.utime(path, (number, number))
-    assert json.loads(run("verify", tmp_path, "--json").output)["height"] == 2
-    assert json.loads(run("verify", tmp_path / "runs" / "b", "--json").output)["height"] == 1
-    assert isinstance(run("show", tmp_path / "runs").exception, StorageError)
+    assert json.loads(run("--verify", tmp_path, "--json").output)["height"] == 2
+    assert json.loads(run("--verify", tmp_path / "runs" / "b", "--json").output)["height"] == 1
+    assert isinstance(run(tmp_path / "runs").exception, StorageError)
 
 
 @pytest.mark.slow
 def test_broken_pipe_is_not_an_error(tmp_path: Path) -> None:
     path = RECORDED.write(tmp_path / "run.log")
     code = "from psyche_p2p.cli.main import main; main()"
-    command = [sys.executable, "-c", code, "log", "show", str(path)]
+    command = [sys.executable, "-c", code, "inspect", "log", str(path)]
     reading, writing = os.pipe()
     os.close(reading)
     found = subprocess.run(command, stdout=writing, stderr=subprocess.PIPE, check=False)
@@ -97,7 +97,7 @@ def changed(index: int, decided: DecidedBlock) -> list[DecidedBlock]:
 
 
 def fault_of(path: Path) -> tuple[int, str]:
-    result = run("verify", path, "--json")
+    result = run("--verify", path, "--json")
     assert result.return_value == ExitCode.INVALID
     values = json.loads(result.stdout.splitlines()[0])
     return values["height"], values["reason"]
@@ -148,7 +148,7 @@ def test_truncated_log_is_detected(tmp_path: Path) -> None:
     height, reason = fault_of(path)
     assert height == len(RECORDED.decided)
     assert "the stream ends inside a frame" in reason
-    assert run("show", path).return_value == ExitCode.INVALID
+    assert run(path).return_value == ExitCode.INVALID
 
 
 def test_genesis_without_the_founders_signature_is_invalid(tmp_path: Path) -> None:
@@ -174,9 +174,9 @@ def test_every_flipped_byte_is_found(tmp_path: Path) -> None:
         damaged[position] ^= 0x10
         path = tmp_path / "damaged.log"
         path.write_bytes(damaged)
-        assert run("verify", path).return_value == ExitCode.INVALID, position
+        assert run("--verify", path).return_value == ExitCode.INVALID, position
 
 
 def test_a_missing_file_is_a_storage_error(tmp_path: Path) -> None:
-    result = run("verify", tmp_path / "none.log")
+    result = run("--verify", tmp_path / "none.log")
     assert "no such file; check the path" in str(result.exception)

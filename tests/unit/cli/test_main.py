@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import stat
 import subprocess
 import sys
@@ -59,29 +60,29 @@ def test_exit_skips_the_final_garbage_collection() -> None:
 
 def test_keys_new_and_show_print_the_same_peer_id(tmp_path: Path) -> None:
     path = tmp_path / "peer.key"
-    made = peer_process("keys", "new", "--out", path)
+    made = peer_process("inspect", "key", "--new", path)
     assert (made.returncode, made.stderr) == (0, "")
     public_key_from_peer_id(PeerId(made.stdout.strip()))
     assert made.stdout == made.stdout.strip() + "\n"
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    assert peer("keys", "show", path).stdout == made.stdout
+    assert peer("inspect", "key", path).stdout == made.stdout
 
 
 def test_bad_keys_are_one_line_and_exit_code_4(tmp_path: Path) -> None:
     path = tmp_path / "peer.key"
-    assert refused("keys", "show", path)[0] is ExitCode.IDENTITY
-    peer("keys", "new", "--out", path)
+    assert refused("inspect", "key", path)[0] is ExitCode.IDENTITY
+    peer("inspect", "key", "--new", path)
     path.chmod(0o644)
-    code, line = refused("keys", "show", path)
+    code, line = refused("inspect", "key", path)
     assert code is ExitCode.IDENTITY
     assert line.endswith(f"can be read by others (mode 0644); close it with: chmod 600 {path}")
     path.chmod(0o600)
     path.write_bytes(path.read_bytes()[:-1])
-    assert "cut short: 67 of 68 bytes" in refused("keys", "show", path)[1]
+    assert "cut short: 67 of 68 bytes" in refused("inspect", "key", path)[1]
 
 
 def test_log_json_also_formats_errors(tmp_path: Path) -> None:
-    result = peer_process("--log-json", "keys", "show", tmp_path / "peer.key")
+    result = peer_process("--log-json", "inspect", "key", tmp_path / "peer.key")
     record = json.loads(result.stderr)
     assert (record["level"], record["exit_code"]) == ("error", ExitCode.IDENTITY)
     assert "peer.key' does not exist" in record["event"]
@@ -89,11 +90,11 @@ def test_log_json_also_formats_errors(tmp_path: Path) -> None:
 
 def test_a_key_is_never_overwritten_and_never_half_written(tmp_path: Path) -> None:
     path = tmp_path / "peer.key"
-    peer("keys", "new", "--out", path)
+    peer("inspect", "key", "--new", path)
     before = path.read_bytes()
-    assert refused("keys", "new", "--out", path)[0] is ExitCode.STORAGE
+    assert refused("inspect", "key", "--new", path)[0] is ExitCode.STORAGE
     assert path.read_bytes() == before
-    assert refused("keys", "new", "--out", path / "peer.key")[0] is ExitCode.STORAGE
+    assert refused("inspect", "key", "--new", path / "peer.key")[0] is ExitCode.STORAGE
     assert [entry.name for entry in tmp_path.iterdir()] == ["peer.key"]
 
 
@@ -101,34 +102,26 @@ def test_a_read_only_folder_is_one_line_and_exit_code_5(tmp_path: Path) -> None:
     tmp_path.chmod(0o500)
     if os.access(tmp_path, os.W_OK):
         pytest.skip("this user may write anywhere")
-    code, line = refused("keys", "new", "--out", tmp_path / "peer.key")
+    code, line = refused("inspect", "key", "--new", tmp_path / "peer.key")
     assert code is ExitCode.STORAGE
     assert "Permission denied; choose a writable directory" in line
 
 
 @pytest.mark.skipif(not Path("/proc").is_dir(), reason="needs a file system that refuses files")
 def test_a_folder_that_takes_no_files_is_one_line_and_exit_code_5() -> None:
-    code, line = refused("keys", "new", "--out", "/proc/peer.key")
+    code, line = refused("inspect", "key", "--new", "/proc/peer.key")
     assert code is ExitCode.STORAGE
     assert "cannot write '/proc/peer.key'" in line
 
 
-def test_run_id_is_alone_on_its_line(tmp_path: Path) -> None:
+def test_inspect_run_prints_the_id_first(tmp_path: Path) -> None:
     path, config = tmp_path / "run.toml", make_config()
     path.write_text("\n".join(toml_lines(config)))
-    assert peer("run", "id", path).stdout == f"{run_id(config).hex()}\n"
-    for command in ("validate", "show"):
-        assert run_id(config).hex() in peer("run", command, path).stdout
-
-
-def test_a_template_has_no_run_id() -> None:
-    code, line = refused("run", "id", CONFIGS / "nano.toml")
-    assert code is ExitCode.CONFIG
-    assert "is a template" in line
+    assert peer("inspect", "run", path).stdout.startswith(f"# run id {run_id(config).hex()}\n")
 
 
 def test_run_show_output_loads_as_the_same_run() -> None:
-    shown = peer("run", "show", CONFIGS / "nano.toml").stdout
+    shown = peer("inspect", "run", CONFIGS / "nano.toml").stdout
     assert shown.startswith("# a template")
     written, original = (
         parse_run_config(text.encode(), "shown")
@@ -140,7 +133,7 @@ def test_run_show_output_loads_as_the_same_run() -> None:
 
 
 def test_run_show_as_json_agrees_with_the_file() -> None:
-    shown = json.loads(peer("run", "show", CONFIGS / "small.toml", "--json").stdout)
+    shown = json.loads(peer("inspect", "run", CONFIGS / "small.toml", "--json").stdout)
     original = load_run_config(CONFIGS / "small.toml").model_dump(mode="json")
     assert shown["config"] == original
     assert shown["run_id"] is None
@@ -150,15 +143,15 @@ def test_validate_lists_every_mistake(tmp_path: Path) -> None:
     text = (CONFIGS / "nano.toml").read_text()
     path = tmp_path / "bad.toml"
     path.write_text(text.replace("max_tier = 2", "max_tier = -1").replace("1.2e-2", "nan"))
-    result = peer("run", "validate", path)
+    result = peer("inspect", "run", path)
     assert result.returncode == ExitCode.CONFIG
     assert result.stderr.splitlines() == [
         f"error: {path}: model.max_tier = -1: must be at least 0",
         f"error: {path}: schedule.learning_rate = NaN: must be a finite number",
     ]
-    code, line = refused("run", "id", path)
+    code, line = refused("start", path)
     assert code is ExitCode.CONFIG
-    assert line.endswith("must be at least 0; 1 more: see psyche-peer run validate")
+    assert line.endswith("must be at least 0; 1 more: see psyche-peer inspect run")
 
 
 @pytest.mark.slow
@@ -175,9 +168,9 @@ def test_an_upload_without_a_login_is_refused_before_anything_is_trained(
 
 
 def test_wrong_usage_is_exit_code_2() -> None:
-    result = peer("keys", "new")
+    result = peer("inspect", "key")
     assert result.returncode == ExitCode.USAGE
-    assert "Missing option '--out'" in result.stderr
+    assert "Missing argument 'FILE'" in result.stderr
     assert peer("nonsense").returncode == ExitCode.USAGE
 
 
@@ -221,10 +214,27 @@ def _help(root: click.Command, path: tuple[str, ...]) -> str:
 def test_help_does_not_import_torch() -> None:
     code = (
         "import sys; from psyche_p2p.cli.main import main\n"
-        "try: main(['keys', '--help'])\n"
+        "try: main(['inspect', 'key', '--help'])\n"
         "finally: print([name for name in ('torch', 'hivemind', 'grpc') if name in sys.modules])"
     )
     result = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True
     )
     assert result.stdout.splitlines()[-1] == "[]"
+
+
+def list_commands(command: click.Command | None) -> list[click.Command | None]:
+    if not isinstance(command, click.Group):
+        return [command]
+    context = click.Context(command)
+    children = (command.get_command(context, name) for name in command.list_commands(context))
+    return [leaf for child in children for leaf in list_commands(child)]
+
+
+@pytest.mark.slow
+def test_there_are_at_most_30_commands_and_help_leads_with_the_common_ones() -> None:
+    assert len(list_commands(cli)) <= 30
+    common = peer("--help").stdout.split("Commands:\n")[1].split("More commands:")[0]
+    names = re.findall(r"^  (\w+)", common, re.MULTILINE)
+    assert names == ["run", "start", "join", "generate", "eval", "dashboard", "doctor"]
+    assert peer("start", "--help").stdout.split("Options:\n")[1].startswith("  --device")

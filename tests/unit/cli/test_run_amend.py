@@ -53,7 +53,7 @@ def test_order_to_a_run_that_is_not_up_is_one_line_with_the_remedy(
     for command in (
         ("amend", stopped.folder, "--passes", 3, "--home", stopped.home),
         ("amend", stopped.folder, "--passes", 3, "--home", stopped.home / "other"),
-        ("pause", "--key", stopped.folder / "owner.key", "--home", stopped.home),
+        ("amend", "--pause", "--key", stopped.folder / "owner.key", "--home", stopped.home),
     ):
         assert shell.run("--log-level", "warning", "run", *command) == ExitCode.NETWORK
         (line,) = capsys.readouterr().err.splitlines()

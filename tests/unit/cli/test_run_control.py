@@ -13,6 +13,7 @@ import pytest
 
 from psyche_p2p.api import discovery
 from psyche_p2p.api.discovery import find_lan_run, find_run
+from psyche_p2p.api.run import Run
 from psyche_p2p.api.status import report_run
 from psyche_p2p.cli.run.report import run_sheets
 from psyche_p2p.coordinator.membership import with_accounts
@@ -43,22 +44,17 @@ run = partial(shell.run, "run")
 
 
 @pytest.mark.slow
-def test_withdraw_signals_the_peer_and_waits_for_its_exit(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_withdraw_signals_the_peer_and_waits_for_its_exit(tmp_path: Path) -> None:
     command = [sys.executable, "-c", _BLOCKED + _PEER, str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as peer:
         assert peer.stdout is not None
         assert peer.stdout.readline() == "in\n"
-        assert run("withdraw", "--home", str(tmp_path)) == ExitCode.OK
+        Run(home=tmp_path).withdraw()
         assert peer.stdout.readline() == "SIGINT\n"
-    assert capsys.readouterr().out == f"the peer in {tmp_path} has left\n"
 
 
 @pytest.mark.slow
-def test_withdraw_times_out_if_the_peer_keeps_running(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_withdraw_times_out_if_the_peer_keeps_running(tmp_path: Path) -> None:
     deaf = _BLOCKED + _PEER.replace("SIGINT}", "SIGTERM}").replace(
         "with Home", "signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})\nwith Home"
     )
@@ -66,16 +62,9 @@ def test_withdraw_times_out_if_the_peer_keeps_running(
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as peer:
         assert peer.stdout is not None
         assert peer.stdout.readline() == "in\n"
-        assert run("withdraw", "--home", str(tmp_path), "--wait", "0.2") == ExitCode.NETWORK
+        with pytest.raises(Unavailable, match=f"process {peer.pid} was asked to leave and has not"):
+            Run(home=tmp_path, wait_s=0.2).withdraw()
         peer.terminate()
-    assert f"process {peer.pid} was asked to leave and has not exited" in capsys.readouterr().err
-
-
-def test_withdraw_without_a_running_peer_fails(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert run("withdraw", "--home", str(tmp_path)) == ExitCode.RESOURCES
-    assert f"error: no peer is running in '{tmp_path}'" in capsys.readouterr().err
 
 
 def test_status_falls_back_to_the_local_log_when_no_peer_is_left(
@@ -104,7 +93,7 @@ def test_missing_owner_key_error_names_its_location(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The hint must not suggest generating a new key, which the run would reject."""
-    assert run("pause", "--key", str(tmp_path / "owner.key")) == ExitCode.IDENTITY
+    assert run("amend", "--pause", "--key", str(tmp_path / "owner.key")) == ExitCode.IDENTITY
     assert "owner.key in the home of the run's founder" in capsys.readouterr().err
 
 

@@ -1,4 +1,4 @@
-"""`psyche-peer store check` detects corruption, keeps intact chunks, and respects the lock."""
+"""`psyche-peer inspect blob --repair` finds corruption, keeps intact chunks, and locks."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.cli import shell
 BUDGET = 1 << 26
 
 
-run = partial(shell.run, "store", "check")
+run = partial(shell.run, "inspect", "blob", "--repair")
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def test_intact_store_passes(
 ) -> None:
     store.pin(store.add(make_update(1)), RoundIndex(1))
     store.add(make_update(2))
-    assert run("--home", tmp_path) == ExitCode.OK
+    assert run("--store", tmp_path) == ExitCode.OK
     assert capsys.readouterr().out.startswith("2 blobs checked, 0 damaged; the store has ")
     assert len(store.hashes()) == 2
 
@@ -52,7 +52,7 @@ def test_corrupted_blobs_are_listed_and_only_bad_chunks_are_discarded(
     spoil(store, store.folders.blob(store.add(large)), CHUNK_BYTES)
     spoil(store, store.folders.blob(store.add(lost)), 0)
     store.folders.manifest(lost.blob_hash).write_bytes(b"junk")
-    assert run("--home", tmp_path, "--json") == ExitCode.INVALID
+    assert run("--store", tmp_path, "--json") == ExitCode.INVALID
     shown = json.loads(capsys.readouterr().out)
     assert shown["blobs"] == 2
     found = {
@@ -61,7 +61,7 @@ def test_corrupted_blobs_are_listed_and_only_bad_chunks_are_discarded(
     assert found == {large.blob_hash.hex(): (False, [1]), lost.blob_hash.hex(): (True, [])}
     assert store.hashes() == []
     assert store.incomplete() == [large.blob_hash]
-    assert run("--home", tmp_path) == ExitCode.OK
+    assert run("--store", tmp_path) == ExitCode.OK
 
 
 def test_check_is_refused_while_a_peer_is_running(
@@ -69,7 +69,7 @@ def test_check_is_refused_while_a_peer_is_running(
 ) -> None:
     store.add(make_update())
     with Home(tmp_path).locked():
-        assert run("--home", tmp_path) == ExitCode.RESOURCES
+        assert run("--store", tmp_path) == ExitCode.RESOURCES
     assert "another peer is running in" in capsys.readouterr().err
 
 
@@ -77,6 +77,6 @@ def test_home_without_a_store_is_an_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     home = tmp_path / "missing"
-    assert run("--home", home) == ExitCode.STORAGE
+    assert run("--store", home) == ExitCode.STORAGE
     assert "no peer has kept blobs in" in capsys.readouterr().err
     assert not home.exists()

@@ -81,9 +81,9 @@ def test_pruned_log_restarts_and_verifies(tmp_path: Path) -> None:
     assert not log.blocks(Height(first - 1), 5)
     assert log.blocks(Height(first), 99) == run.decided[first - 1 :]
     assert restart(path) == verify_log(path)[1] == run.states[-1]
-    shown = CliRunner().invoke(log_command, ["show", str(path)]).output
+    shown = CliRunner().invoke(log_command, [str(path)]).output
     assert f"blocks 1 to {run.start_of(1).height} are pruned" in shown
-    lines = CliRunner().invoke(log_command, ["show", "--json", str(path)]).stdout.splitlines()
+    lines = CliRunner().invoke(log_command, ["--json", str(path)]).stdout.splitlines()
     assert json.loads(lines[0])["height"] == first
 
 
