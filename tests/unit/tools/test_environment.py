@@ -73,14 +73,14 @@ def test_what_a_developer_has_serves_a_user(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["constraints.txt", "setup.cfg"])
-def test_a_changed_lock_makes_it_again(tmp_path: Path, name: str) -> None:
+def test_a_changed_lock_updates_it_in_place(tmp_path: Path, name: str) -> None:
     root = project(tmp_path)
     ensure(root, "run")
-    (root / ".venv" / "stale").touch()
+    (root / ".venv" / "torch").touch()
     (root / name).write_text("changed\n")
     ensure(root, "run")
     assert installs(root) == ["run", "run"]
-    assert not (root / ".venv" / "stale").exists()
+    assert (root / ".venv" / "torch").exists()
 
 
 def test_another_torch_index_makes_it_again(
@@ -88,8 +88,10 @@ def test_another_torch_index_makes_it_again(
 ) -> None:
     root = project(tmp_path)
     ensure(root, "run")
+    (root / ".venv" / "torch").touch()
     monkeypatch.setenv("PSYCHE_TORCH_INDEX", "https://example.org/cu130")
     ensure(root, "run")
+    assert not (root / ".venv" / "torch").exists()
     assert installs(root) == ["run", "run"]
     monkeypatch.delenv("PSYCHE_TORCH_INDEX")
     ensure(root, "run")
