@@ -27,6 +27,7 @@ nav:
       - tutorials/grpo.md
       - tutorials/pretrain.md
   - How-to:
+      - how-to/choose.md
       - how-to/create.md
       - how-to/own-trainer.md
       - how-to/join.md
@@ -68,5 +69,6 @@ nav:
   - benchmarks.md
   - Internals:
       - internals/code-tour.md
+      - internals/extending.md
       - internals/virtual-peers.md
       - internals/decisions.md

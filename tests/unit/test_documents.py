@@ -66,6 +66,12 @@ def test_relative_links_resolve(page: Path) -> None:
     assert broken == []
 
 
+def test_index_links_to_every_page() -> None:
+    linked = re.findall(r"\]\(([\w/-]+\.md)", (DOCS / "index.md").read_text())
+    pages = {page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")}
+    assert pages - {"index.md", *linked} == set()
+
+
 def test_sections_that_the_code_names_exist() -> None:
     missing = []
     for source in SOURCES:
