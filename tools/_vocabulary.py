@@ -30,7 +30,7 @@ _BANNED = {
     r"oddest|oddness": "write outlier",
 }
 _TRAINING = re.compile(r"\w+/(blobs|codec|data|distill|model|optim|train)/")
-_BANNED_IN_TRAINING = {r"vot(es?|ed|ing)": "votes belong to consensus: write sign update"}
+_BANNED_IN_TRAINING = {r"vot(es?|ed|ing)": "votes belong to consensus: write update"}
 _VAGUE_OPENING = re.compile(r"(What|Whether|Who|Whom|Whose|Those|The same)\b")
 _INNER_CAPITAL = re.compile(r"[A-Z](?<=[a-z].)")
 _SUSPECT_PYTHON = re.compile(rf'"{_VAGUE_OPENING.pattern}|one(?<!\wone)([,:=)\]]| \S*=| in )')

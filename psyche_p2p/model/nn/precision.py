@@ -50,7 +50,7 @@ def may_use_bfloat16(parameters: Iterable[Tensor]) -> bool:
 def is_large(parameters: int) -> bool:
     """Return True if a model with this many parameters may be computed in bf16.
 
-    Smaller models always use float32, so that an audit on another device reproduces their sign
+    Smaller models always use float32, so that an audit on another device reproduces their
     updates. That costs little: on a CPU with bf16 instructions, bf16 was 1.65 times as fast at 8M
     to 25M parameters, and no faster at 1M.
     """
@@ -61,7 +61,7 @@ def refuse_tf32(parameters: int) -> None:
     """Disable TF32 on GPUs for matmuls, and for convolutions unless the model is large.
 
     TF32 drops 13 of 23 mantissa bits; torch enables it for convolutions, and NVIDIA's containers
-    everywhere. It changes a sixth of a small model's signs, which would fail an audit.
+    everywhere. Small models are audited as float32, so they must not use it.
     """
     torch.set_float32_matmul_precision("highest")
     torch.backends.cudnn.allow_tf32 = is_large(parameters)

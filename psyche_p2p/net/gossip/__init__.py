@@ -1,1 +1,1 @@
-"""Dissemination of signed statements: gossipsub, and anti-entropy for what it loses."""
+"""Dissemination of signed statements: a gossip mesh, and anti-entropy for what it loses."""
