@@ -89,8 +89,8 @@ def test_two_of_three_convict_a_saboteur_whom_they_suspect(
     saboteur.attack(Attack.NEGATED)
     expect_ejection(world, saboteur)
     assert founder.has_logged("auditing a suspect")
-    assert {command.auditor for command in list_accusations(founder)} == {founder.id, second.id}
     until_rewound(world, founder, second)
+    assert {command.auditor for command in list_accusations(founder)} == {founder.id, second.id}
     world.expect_one_root()
 
 

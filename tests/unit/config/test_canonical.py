@@ -153,6 +153,8 @@ def _with_other_value(config: RunConfig, key: str) -> RunConfig:
         other = (ReasoningEffortConfig(until_round=1, low=1.0),)
     elif value and isinstance(value[0], int):
         other = value[::-1]
+    elif key in ("objective.reward_weights", "objective.stop_tokens"):
+        other = (1,)
     else:
         other = (*value, "x")
     return _replaced(config, key.split("."), other)

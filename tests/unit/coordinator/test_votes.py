@@ -154,7 +154,8 @@ def test_member_with_the_most_points_gets_voting_rights_first() -> None:
     (largest,) = join(world, [9], tier=0)
     before = begin_next_epoch(world)
     finish_probation(world)
-    world.run_until(Phase.TRAIN, rounds=world.state.closed_count + 20)  # two more turns each
+    two_turns_each = 2 * 5 * TURN_ROUNDS  # the five share one slot
+    world.run_until(Phase.TRAIN, rounds=world.state.closed_count + two_turns_each)
     assert begin_next_epoch(world) - before == {largest}
 
 

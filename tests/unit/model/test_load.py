@@ -85,7 +85,7 @@ def test_double_slicing_is_a_hard_error(tmp_path: Path, tier: int) -> None:
     [
         (1, 0, AUTO, "holds tier 1, not the larger tier 0; use the universal checkpoint"),
         (1, 0, UNIVERSAL, "holds tier 1, not the larger tier 0"),
-        (0, 1, SLICED, "holds tier 0, so it is not sliced to tier 1; .* slice --tier 1"),
+        (0, 1, SLICED, "holds tier 0, so it is not sliced to tier 1; .*--slice --tier 1"),
         (1, 2, SLICED, "holds tier 1, so it is not sliced to tier 2"),
         (0, 3, AUTO, "tier 3 is not one of this model's tiers"),
     ],
