@@ -73,6 +73,19 @@ def test_two_machines_on_a_lan_fine_tune_through_a_ctrl_c(tmp_path: Path) -> Non
         first.do(read_command("generate"), "Who jumps?\n")
 
 
+@needs_namespaces
+def test_a_machine_trains_on_prompts_with_a_reward(tmp_path: Path) -> None:
+    with Wan([PathProfile()]) as lan:
+        machine = make_machine(lan, tmp_path / "first")
+        write_model_and_data(machine.home)
+        rows = (json.dumps({"prompt": f"{n} + 1 = ", "answer": n + 1}) for n in range(60))
+        (machine.home / "prompts.jsonl").write_text("\n".join(rows))
+        machine.do(f"{read_command('run create .* --reward')} --max-completion-length 4")
+        machine.do(read_command("start my-rl"))
+        assert (machine.home / "my-rl" / "adapter" / "adapter_model.safetensors").exists()
+        assert "reward accuracy" in (machine.home / "my-rl" / "report.html").read_text().lower()
+
+
 def make_machine(lan: Wan, home: Path) -> Machine:
     """Return a machine that runs this tree, in a directory whose Python files must not run."""
     machine = Machine(lan, home, Path(sys.executable).parent)

@@ -24,7 +24,7 @@ needs_namespaces = pytest.mark.skipif(bool(why_unavailable()), reason=why_unavai
 
 
 def read_command(name: str) -> str:
-    """Return the first line of the README's code blocks that runs this command."""
+    """Return the first line of the README's code blocks that begins like this pattern."""
     text = (ROOT / "README.md").read_text()
     found = re.search(rf"^    ((psyche-peer )?{name}\b.*)$", text, re.MULTILINE)
     assert found, name

@@ -105,7 +105,8 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
         with first.doing(read_command("start"), owner.device) as founder:
             wait_for_line(first, founder, INVITED)
             with second.doing(read_command("join"), guest.device) as joiner:
-                owner.say_yes()
+                code = wait_for_line(second, joiner, r"owner types (\S+)")
+                owner.answer("Its code, or Enter: ", code)
                 guest.say_yes()
                 wait_for_line(second, joiner, _BOTH_TRAIN)
                 first.do(read_command("run amend"))
