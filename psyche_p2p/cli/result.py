@@ -88,7 +88,8 @@ def _print(lines: Iterable[tuple[str, str]]) -> None:
 
 def _describe_losses(history: RunHistory) -> Iterator[tuple[str, str]]:
     if history.heldout:
-        yield "Held-out loss", _describe_change(history.heldout[min(history.heldout)])
+        label = "Held-out loss" if history.measure == "loss" else history.measure.capitalize()
+        yield label, _describe_change(history.heldout[min(history.heldout)])
     if history.general.last is not None:
         yield "General text", _describe_change(history.general)
     yield from (("Warning", warning) for warning in find_warnings(history))

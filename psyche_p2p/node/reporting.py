@@ -100,6 +100,7 @@ def log_configuration(config: RunConfig, options: PeerOptions, *, is_returning: 
         fields["checkpoint"], fields["load_strategy"] = _describe_start(config, options)
         if is_returning:
             fields["load_strategy"] = "resume from this home's weights, or from peers"
+    if tier is not None and not model.lora.rank:
         fields["tier"] = f"{tier} ({'a MatFormer sub-model' if tier else 'the full model'})"
         if model.architecture != "custom":
             width, full = model.intermediate_size >> tier, model.intermediate_size

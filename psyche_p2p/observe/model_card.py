@@ -55,7 +55,7 @@ def _list_results(seen: RunHistory, param_round: int) -> Iterator[tuple[str, int
     for tier, curve in sorted(seen.heldout.items()):
         for point in dict.fromkeys((curve.first, curve.last)):
             if point is not None and point.round <= param_round:
-                yield "held-out loss", tier, point.round, f"{point.loss:.4f}"
+                yield f"held-out {seen.measure}", tier, point.round, f"{point.loss:.4f}"
 
 
 def as_merged(readme: str) -> str:

@@ -242,6 +242,11 @@ class RunHistory:
         self._accused: set[PeerId] = set()
         """Peers at fault since the last round closed."""
 
+    @property
+    def measure(self) -> str:
+        """What the curves of this run show."""
+        return "error rate" if self.run is not None and self.run.objective == "grpo" else "loss"
+
     def resume_from(self, param_round: int) -> RunHistory:
         """Return the initial history of a run that resumes this one at `param_round`."""
         run_history = RunHistory()

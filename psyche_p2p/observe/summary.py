@@ -324,9 +324,7 @@ def _list_metrics(seen: RunHistory, history: PeerHistory) -> Iterator[Row]:
 
 
 def _name_heldout(seen: RunHistory, tier: int) -> str:
-    if seen.run is not None and seen.run.objective == "grpo":
-        return "held-out error rate"
-    return f"held-out, tier {tier}" if tier or len(seen.heldout) > 1 else "held-out loss"
+    return f"held-out, tier {tier}" if tier or len(seen.heldout) > 1 else f"held-out {seen.measure}"
 
 
 def _name_moment(tokens: int, rounds: int) -> str:
