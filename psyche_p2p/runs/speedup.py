@@ -22,8 +22,10 @@ from psyche_p2p.runs.measure import Measurement
 CONSENSUS_S = 0.05
 """Validating an update and deciding the round's block."""
 _MAX_MACHINES, _MAX_SPEED_RATIO = 256, 1e6
-_MULOCO_MACHINES, _MULOCO_SPEEDUPS = (1, 2, 4, 8, 32), (1.0, 1.5, 2.7, 4.1, 6.0)
-"""Measured at equal loss on small models: a mean of local steps is worth less than their sum."""
+_MULOCO_MACHINES, _MULOCO_SPEEDUPS = (1, 2, 4, 8, 32), (1.0, 1.7, 2.6, 4.0, 6.0)
+"""At equal loss, by `tools/bench speedup pretrain`; the last is a guess. A mean of local steps is
+worth less than their sum.
+"""
 _BISECTIONS = 40
 
 
