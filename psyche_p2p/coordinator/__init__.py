@@ -1,7 +1,6 @@
 """The run's replicated state machine: pure, deterministic, the same on every peer."""
 
 from psyche_p2p.coordinator.blocks import (
-    AnyCommand,
     compute_block_hash,
     decode_command,
     encode_command,
@@ -16,7 +15,6 @@ from psyche_p2p.coordinator.final_roots import (
     recount_statement,
 )
 from psyche_p2p.coordinator.mempool import Mempool, Statements
-from psyche_p2p.coordinator.misconduct import make_ejection
 from psyche_p2p.coordinator.owner import apply_owner_command
 from psyche_p2p.coordinator.proposal import build_block, due_commands, due_times_ms
 from psyche_p2p.coordinator.rounds import order_blobs
@@ -34,8 +32,9 @@ from psyche_p2p.coordinator.state.replicated import (
 )
 from psyche_p2p.coordinator.state.rules import Rules, rules_of
 from psyche_p2p.coordinator.state.schedule import learning_rate_from_bits
-from psyche_p2p.coordinator.state.signed import Sign, Signed, Verify, as_signed
+from psyche_p2p.coordinator.state.signed import Sign, Signed, Verify
 from psyche_p2p.coordinator.transition import apply
+from psyche_p2p.wire.commands import AnyCommand
 
 __all__ = [
     "State",
@@ -59,12 +58,10 @@ __all__ = [
     "encode_command",
     "decode_command",
     "Signed",
-    "as_signed",
     "Sign",
     "Verify",
     "Mempool",
     "Statements",
-    "make_ejection",
     "order_blobs",
     "due_commands",
     "due_times_ms",

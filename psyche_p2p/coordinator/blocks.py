@@ -7,51 +7,16 @@ The seed of a height is BLAKE3 over the previous seed and the proposer's VRF out
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import TypeAlias
 
 from psyche_p2p import vrf
 from psyche_p2p.errors import Rejected, WireError
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import BlobHash, BlockHash, Height, RunId, SeedSignature
-from psyche_p2p.wire import commands as wire
 from psyche_p2p.wire.codec import decode, encode
-from psyche_p2p.wire.commands import CommandKind
+from psyche_p2p.wire.commands import COMMAND_TYPES, AnyCommand, Command
 from psyche_p2p.wire.messages import Block
 
-AnyCommand: TypeAlias = (
-    wire.Admit
-    | wire.Release
-    | wire.OwnerCommand
-    | wire.OpenEpoch
-    | wire.BeginTraining
-    | wire.CloseRound
-    | wire.SettleRound
-    | wire.CloseEpoch
-    | wire.EjectForVotes
-    | wire.EjectForCommitments
-    | wire.Rewind
-    | wire.Enter
-    | wire.RecordVerdict
-    | wire.Revoke
-)
-
-_TYPES: dict[CommandKind, type[AnyCommand]] = {
-    CommandKind.ADMIT: wire.Admit,
-    CommandKind.RELEASE: wire.Release,
-    CommandKind.OWNER_COMMAND: wire.OwnerCommand,
-    CommandKind.OPEN_EPOCH: wire.OpenEpoch,
-    CommandKind.BEGIN_TRAINING: wire.BeginTraining,
-    CommandKind.CLOSE_ROUND: wire.CloseRound,
-    CommandKind.SETTLE_ROUND: wire.SettleRound,
-    CommandKind.CLOSE_EPOCH: wire.CloseEpoch,
-    CommandKind.EJECT_FOR_VOTES: wire.EjectForVotes,
-    CommandKind.EJECT_FOR_COMMITMENTS: wire.EjectForCommitments,
-    CommandKind.REWIND: wire.Rewind,
-    CommandKind.ENTER: wire.Enter,
-    CommandKind.RECORD_VERDICT: wire.RecordVerdict,
-    CommandKind.REVOKE: wire.Revoke,
-}
-_KINDS = {command_type: kind for kind, command_type in _TYPES.items()}
+_KINDS = {command_type: kind for kind, command_type in COMMAND_TYPES.items()}
 
 
 @lru_cache(maxsize=64)  # needed for every vote on a block; small, as blocks may be large
@@ -72,13 +37,13 @@ def next_seed(previous_seed: BlobHash, signature: SeedSignature) -> BlobHash:
 
 def encode_command(command: AnyCommand) -> bytes:
     """Encode a command for a block. Raises ValueError if a field is invalid."""
-    return encode(wire.Command(_KINDS[type(command)], encode(command)))
+    return encode(Command(_KINDS[type(command)], encode(command)))
 
 
 def decode_command(data: bytes) -> AnyCommand:
     """Decode a block's command. Raises Rejected unless its encoding is canonical."""
     try:
-        outer = decode(wire.Command, data)
-        return decode(_TYPES[outer.kind], outer.body)
+        outer = decode(Command, data)
+        return decode(COMMAND_TYPES[outer.kind], outer.body)
     except WireError as error:
         raise Rejected(f"not a command: {error.cause}") from error

@@ -13,7 +13,6 @@ from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 
-from psyche_p2p.coordinator.blocks import AnyCommand
 from psyche_p2p.coordinator.state.invitations import MAX_DELEGATES, is_authentic, new_account
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import (
@@ -33,7 +32,7 @@ from psyche_p2p.coordinator.state.rules import (
 from psyche_p2p.coordinator.state.signed import Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId, Tier, short_id
-from psyche_p2p.wire.commands import Admit, Release, Revoke
+from psyche_p2p.wire.commands import Admit, AnyCommand, Release, Revoke
 from psyche_p2p.wire.messages import Phase
 from psyche_p2p.wire.records import Account, Applicant, Member, MemberStatus
 

@@ -11,7 +11,6 @@ from typing import Any
 
 from psyche_p2p.coordinator.audits import apply_record_verdict
 from psyche_p2p.coordinator.blocks import (
-    AnyCommand,
     compute_block_hash,
     decode_command,
     next_seed,
@@ -41,6 +40,7 @@ from psyche_p2p.identity import verify as verify_signature
 from psyche_p2p.ids import PeerId, StateRoot, short_id
 from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire import commands as wire
+from psyche_p2p.wire.commands import AnyCommand
 from psyche_p2p.wire.messages import Block
 
 MAX_COMMANDS = 256

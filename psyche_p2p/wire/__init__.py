@@ -4,7 +4,6 @@ from psyche_p2p.wire.codec import decode, encode, max_encoded_bytes
 from psyche_p2p.wire.envelope import (
     MAX_ENVELOPE_BYTES,
     Envelope,
-    Kind,
     open_envelope,
     seal,
 )
@@ -23,6 +22,7 @@ from psyche_p2p.wire.messages import (
     Commitment,
     DecidedBlock,
     Join,
+    Kind,
     OwnerAction,
     OwnerOrder,
     PeerRecord,

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from google.protobuf.descriptor import FileDescriptor
 from google.protobuf.message import DecodeError
 
 from psyche_p2p.errors import WireCode, WireError
@@ -29,27 +28,26 @@ from psyche_p2p.wire.generated import (
     membership_pb2,
     round_pb2,
 )
+from psyche_p2p.wire.messages import GOSSIP_BODY_BYTES, KIB
 
-KIB = 1 << 10
 MIB = 1 << 20
-GOSSIP_BODY_BYTES = 63 * KIB  # a message that, with its envelope, fits gossip's 64 KiB
-COMMAND_BYTES = GOSSIP_BODY_BYTES - 3 * KIB  # and with its block around it
-COMMANDS = (
-    commands.Admit,
-    commands.Release,
-    commands.OwnerCommand,
-    commands.OpenEpoch,
-    commands.BeginTraining,
-    commands.CloseRound,
-    commands.SettleRound,
-    commands.CloseEpoch,
-    commands.EjectForVotes,
-    commands.EjectForCommitments,
-    commands.Rewind,
-    commands.Enter,
-    commands.RecordVerdict,
-    commands.Revoke,
-)
+COMMAND_BYTES = GOSSIP_BODY_BYTES - 3 * KIB  # so that gossip carries it with its block
+_DESCRIPTORS = {
+    name: descriptor
+    for module in (
+        anti_entropy_pb2,
+        blob_pb2,
+        bulk_pb2,
+        consensus_pb2,
+        coordinator_pb2,
+        discovery_pb2,
+        gossip_pb2,
+        hub_pb2,
+        membership_pb2,
+        round_pb2,
+    )
+    for name, descriptor in module.DESCRIPTOR.message_types_by_name.items()
+}
 
 MessageT = TypeVar("MessageT")
 ResultT = TypeVar("ResultT")
@@ -61,68 +59,49 @@ class Spec:
     max_bytes: int
 
 
-def _spec(file: FileDescriptor, message_type: type[Any], max_bytes: int) -> Spec:
-    descriptor = file.message_types_by_name[message_type.__name__]
-    return Spec(MessageConverter(message_type, descriptor), max_bytes)
-
-
-SPECS: dict[type[Any], Spec] = {
-    message_type: _spec(file, message_type, max_bytes)
-    for file, message_type, max_bytes in (
-        (round_pb2.DESCRIPTOR, messages.Commitment, KIB),
-        (round_pb2.DESCRIPTOR, messages.SignedCommitment, KIB),
-        (round_pb2.DESCRIPTOR, messages.Attestation, GOSSIP_BODY_BYTES),
-        (round_pb2.DESCRIPTOR, messages.Receipt, KIB),
-        (round_pb2.DESCRIPTOR, messages.Reduction, KIB),
-        (round_pb2.DESCRIPTOR, messages.Dispute, KIB),
-        (round_pb2.DESCRIPTOR, messages.SumAttestation, 16 * KIB),
-        (round_pb2.DESCRIPTOR, messages.Verdict, KIB),
-        (round_pb2.DESCRIPTOR, messages.HeldoutLoss, KIB),
-        (membership_pb2.DESCRIPTOR, messages.Join, 16 * KIB),
-        (membership_pb2.DESCRIPTOR, messages.Withdraw, 2 * KIB),
-        (membership_pb2.DESCRIPTOR, messages.WarmupDone, KIB),
-        (membership_pb2.DESCRIPTOR, messages.Recount, KIB),
-        (membership_pb2.DESCRIPTOR, messages.OwnerOrder, KIB),
-        (membership_pb2.DESCRIPTOR, messages.Invitation, KIB),
-        (membership_pb2.DESCRIPTOR, messages.Revocation, KIB),
-        (coordinator_pb2.DESCRIPTOR, commands.Genesis, 8 * MIB),
-        (coordinator_pb2.DESCRIPTOR, commands.Command, COMMAND_BYTES + KIB),
-        *((coordinator_pb2.DESCRIPTOR, command, COMMAND_BYTES) for command in COMMANDS),
-        (coordinator_pb2.DESCRIPTOR, records.StateRecord, 256 * MIB),
-        (coordinator_pb2.DESCRIPTOR, records.Account, 2 * KIB),
-        (discovery_pb2.DESCRIPTOR, messages.PeerRecord, 4 * KIB),
-        (discovery_pb2.DESCRIPTOR, messages.RunListing, KIB),
-        (discovery_pb2.DESCRIPTOR, messages.InviteCode, KIB),
-        (consensus_pb2.DESCRIPTOR, messages.Block, GOSSIP_BODY_BYTES - KIB),
-        (consensus_pb2.DESCRIPTOR, messages.Proposal, GOSSIP_BODY_BYTES),
-        (consensus_pb2.DESCRIPTOR, messages.Vote, KIB),
-        (consensus_pb2.DESCRIPTOR, messages.Certificate, 32 * KIB),
-        (consensus_pb2.DESCRIPTOR, messages.DecidedBlock, 96 * KIB),
-        (consensus_pb2.DESCRIPTOR, messages.Anchor, 8 * MIB - KIB),  # fits a frame of the log
-        (consensus_pb2.DESCRIPTOR, messages.StoredStatement, MIB),
-        (blob_pb2.DESCRIPTOR, messages.BlobHeader, 8 * MIB),
-        (blob_pb2.DESCRIPTOR, messages.ChunkManifest, 3 * MIB + 192 * KIB),
-        (anti_entropy_pb2.DESCRIPTOR, messages.AntiEntropyDigest, GOSSIP_BODY_BYTES),
-        (bulk_pb2.DESCRIPTOR, requests.BlobRequest, KIB),
-        (bulk_pb2.DESCRIPTOR, requests.ExcerptRequest, KIB),
-        (bulk_pb2.DESCRIPTOR, requests.HaveRequest, 64 * KIB),
-        (bulk_pb2.DESCRIPTOR, requests.HaveReply, MIB),
-        (bulk_pb2.DESCRIPTOR, requests.ChunkRequest, 4 * KIB),
-        (bulk_pb2.DESCRIPTOR, requests.LogRequest, KIB),
-        (bulk_pb2.DESCRIPTOR, requests.DataRequest, 2 * KIB),
-        (bulk_pb2.DESCRIPTOR, requests.PullRequest, 256 * KIB),
-        (bulk_pb2.DESCRIPTOR, requests.PushReply, KIB),
-        (bulk_pb2.DESCRIPTOR, requests.DescribeRequest, KIB),
-        (bulk_pb2.DESCRIPTOR, requests.JoinerPass, KIB),
-        (bulk_pb2.DESCRIPTOR, requests.AdmissionRequest, KIB),
-        (bulk_pb2.DESCRIPTOR, requests.AdmissionReply, KIB),
-        (bulk_pb2.DESCRIPTOR, requests.RunDescription, 10 * MIB),
-        (gossip_pb2.DESCRIPTOR, requests.Subscription, 20 * KIB),
-        (gossip_pb2.DESCRIPTOR, requests.GossipFrame, 65 * KIB),
-        (hub_pb2.DESCRIPTOR, requests.HubRequest, KIB),
-        (hub_pb2.DESCRIPTOR, requests.HubReply, KIB),
-        (hub_pb2.DESCRIPTOR, requests.Introduction, KIB),
-    )
+_SIZE_LIMITS: tuple[tuple[type[Any], int], ...] = (
+    *messages.BODIES.values(),
+    (messages.SignedCommitment, KIB),
+    (messages.Invitation, KIB),
+    (commands.Genesis, 8 * MIB),
+    (commands.Command, COMMAND_BYTES + KIB),
+    *((command, COMMAND_BYTES) for command in commands.COMMAND_TYPES.values()),
+    (records.StateRecord, 256 * MIB),
+    (records.Account, 2 * KIB),
+    (messages.PeerRecord, 4 * KIB),
+    (messages.RunListing, KIB),
+    (messages.InviteCode, KIB),
+    (messages.Block, GOSSIP_BODY_BYTES - KIB),
+    (messages.Certificate, 32 * KIB),
+    (messages.DecidedBlock, 96 * KIB),
+    (messages.Anchor, 8 * MIB - KIB),  # fits a frame of the log
+    (messages.StoredStatement, MIB),
+    (messages.BlobHeader, 8 * MIB),
+    (messages.ChunkManifest, 3 * MIB + 192 * KIB),
+    (messages.AntiEntropyDigest, GOSSIP_BODY_BYTES),
+    (requests.BlobRequest, KIB),
+    (requests.ExcerptRequest, KIB),
+    (requests.HaveRequest, 64 * KIB),
+    (requests.HaveReply, MIB),
+    (requests.ChunkRequest, 4 * KIB),
+    (requests.LogRequest, KIB),
+    (requests.DataRequest, 2 * KIB),
+    (requests.PullRequest, 256 * KIB),
+    (requests.PushReply, KIB),
+    (requests.DescribeRequest, KIB),
+    (requests.JoinerPass, KIB),
+    (requests.AdmissionRequest, KIB),
+    (requests.AdmissionReply, KIB),
+    (requests.RunDescription, 10 * MIB),
+    (requests.Subscription, 20 * KIB),
+    (requests.GossipFrame, 65 * KIB),
+    (requests.HubRequest, KIB),
+    (requests.HubReply, KIB),
+    (requests.Introduction, KIB),
+)
+SPECS = {
+    message_type: Spec(MessageConverter(message_type, _DESCRIPTORS[message_type.__name__]), limit)
+    for message_type, limit in _SIZE_LIMITS
 }
 
 

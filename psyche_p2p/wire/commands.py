@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import IntEnum
+from typing import TypeAlias
 
 from psyche_p2p.ids import (
     BlobHash,
@@ -245,3 +246,38 @@ class RecordVerdict:
     auditor: PeerId
     verdict: Verdict
     signature: Signature
+
+
+AnyCommand: TypeAlias = (
+    Admit
+    | Release
+    | OwnerCommand
+    | OpenEpoch
+    | BeginTraining
+    | CloseRound
+    | SettleRound
+    | CloseEpoch
+    | EjectForVotes
+    | EjectForCommitments
+    | Rewind
+    | Enter
+    | RecordVerdict
+    | Revoke
+)
+
+COMMAND_TYPES: dict[CommandKind, type[AnyCommand]] = {
+    CommandKind.ADMIT: Admit,
+    CommandKind.RELEASE: Release,
+    CommandKind.OWNER_COMMAND: OwnerCommand,
+    CommandKind.OPEN_EPOCH: OpenEpoch,
+    CommandKind.BEGIN_TRAINING: BeginTraining,
+    CommandKind.CLOSE_ROUND: CloseRound,
+    CommandKind.SETTLE_ROUND: SettleRound,
+    CommandKind.CLOSE_EPOCH: CloseEpoch,
+    CommandKind.EJECT_FOR_VOTES: EjectForVotes,
+    CommandKind.EJECT_FOR_COMMITMENTS: EjectForCommitments,
+    CommandKind.REWIND: Rewind,
+    CommandKind.ENTER: Enter,
+    CommandKind.RECORD_VERDICT: RecordVerdict,
+    CommandKind.REVOKE: Revoke,
+}

@@ -6,7 +6,7 @@ Checks run from the cheapest to the most expensive.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from enum import Enum, IntEnum
+from enum import Enum
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -25,54 +25,12 @@ from psyche_p2p.ids import (
     public_key_from_peer_id,
 )
 from psyche_p2p.version import PROTOCOL_VERSION
-from psyche_p2p.wire import messages
-from psyche_p2p.wire.codec import cached_by_identity, decode, encode, max_encoded_bytes
+from psyche_p2p.wire.codec import cached_by_identity, decode, encode
 from psyche_p2p.wire.generated import envelope_pb2
+from psyche_p2p.wire.messages import BODIES, KINDS, Kind
 
 MAX_ENVELOPE_BYTES = 64 * 1024
 ENVELOPE_CONTEXT = "envelope"
-
-
-class Kind(IntEnum):
-    """The type tag of an envelope's body."""
-
-    COMMITMENT = 1
-    ATTESTATION = 2
-    JOIN = 4
-    WITHDRAW = 5
-    PROPOSAL = 6
-    VOTE = 7
-    WARM = 10
-    OWNER_ORDER = 11
-    RECOUNT = 13
-    VERDICT = 14
-    REVOCATION = 15
-    HELDOUT_LOSS = 16
-    RECEIPT = 30
-    REDUCTION = 31
-    DISPUTE = 32
-    SUM_ATTESTATION = 33
-
-
-_MESSAGE_TYPES: dict[Kind, type[Any]] = {
-    Kind.COMMITMENT: messages.Commitment,
-    Kind.ATTESTATION: messages.Attestation,
-    Kind.JOIN: messages.Join,
-    Kind.WITHDRAW: messages.Withdraw,
-    Kind.PROPOSAL: messages.Proposal,
-    Kind.VOTE: messages.Vote,
-    Kind.WARM: messages.WarmupDone,
-    Kind.OWNER_ORDER: messages.OwnerOrder,
-    Kind.RECOUNT: messages.Recount,
-    Kind.VERDICT: messages.Verdict,
-    Kind.REVOCATION: messages.Revocation,
-    Kind.HELDOUT_LOSS: messages.HeldoutLoss,
-    Kind.RECEIPT: messages.Receipt,
-    Kind.REDUCTION: messages.Reduction,
-    Kind.DISPUTE: messages.Dispute,
-    Kind.SUM_ATTESTATION: messages.SumAttestation,
-}
-_KINDS = {message_type: kind for kind, message_type in _MESSAGE_TYPES.items()}
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +74,7 @@ def seal(
     honest peer's statement under the first must prove nothing under the second. A join is bound
     only to the run id, since a joining peer may not know the genesis yet.
     """
-    kind, body = _KINDS[type(message)], encode(message)
+    kind, body = KINDS[type(message)], encode(message)
     bound_to = None if kind is Kind.JOIN else genesis
     proto = envelope_pb2.SignedEnvelope(
         version=PROTOCOL_VERSION,
@@ -139,7 +97,8 @@ def open_envelope(data: bytes, run_id: RunId) -> Envelope:
     _require_canonical(proto, data)
     if proto.run_id != run_id:
         raise WireError(WireCode.WRONG_RUN, "an envelope of another run")
-    if len(proto.body) > max_encoded_bytes(_MESSAGE_TYPES[kind]):
+    message_type, max_bytes = BODIES[kind]
+    if len(proto.body) > max_bytes:
         raise WireError(WireCode.TOO_LARGE, f"{kind.name} of {len(proto.body)} bytes")
     sender = PublicKey(proto.sender)
     signed = _signed_part(proto.genesis or run_id, kind, sender, proto.body)
@@ -151,7 +110,7 @@ def open_envelope(data: bytes, run_id: RunId) -> Envelope:
         genesis=BlockHash(proto.genesis) if proto.genesis else None,
         kind=kind,
         sender=peer_id_from_public_key(sender),
-        message=decode(_MESSAGE_TYPES[kind], proto.body),
+        message=decode(message_type, proto.body),
         signature=Signature(proto.signature),
         raw=data,
     )
@@ -166,7 +125,7 @@ def bytes_to_sign(message: Any, scope: RunId | BlockHash, sender: PeerId) -> byt
     The scope is the genesis hash, or the run id for joins.
     """
     public_key = public_key_from_peer_id(sender)
-    return _signed_part(scope, _KINDS[type(message)], public_key, _encode_once(message))
+    return _signed_part(scope, KINDS[type(message)], public_key, _encode_once(message))
 
 
 def _parse(data: bytes) -> envelope_pb2.SignedEnvelope:

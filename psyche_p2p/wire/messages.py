@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import IntEnum
+from typing import Any
 
 from psyche_p2p.ids import (
     BatchInterval,
@@ -28,6 +29,9 @@ from psyche_p2p.ids import (
     View,
 )
 from psyche_p2p.version import PROTOCOL_VERSION
+
+KIB = 1 << 10
+GOSSIP_BODY_BYTES = 63 * KIB  # a message that, with its envelope, fits gossip's 64 KiB
 
 
 class Role(IntEnum):
@@ -584,3 +588,46 @@ class AntiEntropyDigest:
     view: View
     votes: BlobHash
     rounds: tuple[RoundDigest, ...]
+
+
+class Kind(IntEnum):
+    """The type tag of an envelope's body."""
+
+    COMMITMENT = 1
+    ATTESTATION = 2
+    JOIN = 4
+    WITHDRAW = 5
+    PROPOSAL = 6
+    VOTE = 7
+    WARM = 10
+    OWNER_ORDER = 11
+    RECOUNT = 13
+    VERDICT = 14
+    REVOCATION = 15
+    HELDOUT_LOSS = 16
+    RECEIPT = 30
+    REDUCTION = 31
+    DISPUTE = 32
+    SUM_ATTESTATION = 33
+
+
+BODIES: dict[Kind, tuple[type[Any], int]] = {
+    Kind.COMMITMENT: (Commitment, KIB),
+    Kind.ATTESTATION: (Attestation, GOSSIP_BODY_BYTES),
+    Kind.JOIN: (Join, 16 * KIB),
+    Kind.WITHDRAW: (Withdraw, 2 * KIB),
+    Kind.PROPOSAL: (Proposal, GOSSIP_BODY_BYTES),
+    Kind.VOTE: (Vote, KIB),
+    Kind.WARM: (WarmupDone, KIB),
+    Kind.OWNER_ORDER: (OwnerOrder, KIB),
+    Kind.RECOUNT: (Recount, KIB),
+    Kind.VERDICT: (Verdict, KIB),
+    Kind.REVOCATION: (Revocation, KIB),
+    Kind.HELDOUT_LOSS: (HeldoutLoss, KIB),
+    Kind.RECEIPT: (Receipt, KIB),
+    Kind.REDUCTION: (Reduction, KIB),
+    Kind.DISPUTE: (Dispute, KIB),
+    Kind.SUM_ATTESTATION: (SumAttestation, 16 * KIB),
+}
+"""The messages that peers sign in envelopes, each with its size limit in bytes."""
+KINDS = {message_type: kind for kind, (message_type, _) in BODIES.items()}

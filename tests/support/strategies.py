@@ -14,7 +14,7 @@ from psyche_p2p import ids, wire
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BatchInterval, PeerId
 from psyche_p2p.wire.codec import SPECS
-from psyche_p2p.wire.envelope import _KINDS
+from psyche_p2p.wire.messages import KINDS
 
 hashes = st.binary(min_size=32, max_size=32)
 signatures = st.binary(min_size=64, max_size=64)
@@ -78,5 +78,5 @@ MESSAGES = {
     for message_type, spec in SPECS.items()
 }
 messages = st.one_of(list(MESSAGES.values()))
-enveloped = st.one_of([MESSAGES[message_type] for message_type in _KINDS])
+enveloped = st.one_of([MESSAGES[message_type] for message_type in KINDS])
 votes = MESSAGES[wire.Vote]

@@ -15,47 +15,12 @@ from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity, count_signature_bytes
 from psyche_p2p.identity import verify as verify_real
 from psyche_p2p.ids import BlockHash, PeerId, RunId, Signature
-from psyche_p2p.wire import (
-    Attestation,
-    Commitment,
-    Envelope,
-    Join,
-    Kind,
-    Proposal,
-    Vote,
-    open_envelope,
-)
+from psyche_p2p.wire import Envelope, Join, open_envelope
 from psyche_p2p.wire.envelope import ENVELOPE_CONTEXT, bytes_to_sign
-from psyche_p2p.wire.messages import (
-    Dispute,
-    OwnerOrder,
-    Receipt,
-    Recount,
-    Reduction,
-    SumAttestation,
-    Verdict,
-    WarmupDone,
-    Withdraw,
-)
+from psyche_p2p.wire.messages import KINDS
 
 ENVELOPE_OVERHEAD_BYTES = 144
 """Version, run id, kind, sender, signature and field tags around what is signed."""
-_KINDS: dict[type[Any], Kind] = {
-    Proposal: Kind.PROPOSAL,
-    Vote: Kind.VOTE,
-    Commitment: Kind.COMMITMENT,
-    Attestation: Kind.ATTESTATION,
-    WarmupDone: Kind.WARM,
-    Join: Kind.JOIN,
-    OwnerOrder: Kind.OWNER_ORDER,
-    Recount: Kind.RECOUNT,
-    Verdict: Kind.VERDICT,
-    Withdraw: Kind.WITHDRAW,
-    Receipt: Kind.RECEIPT,
-    Reduction: Kind.REDUCTION,
-    Dispute: Kind.DISPUTE,
-    SumAttestation: Kind.SUM_ATTESTATION,
-}
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +43,7 @@ class CountedKeys:
         signed = bytes_to_sign(message, genesis or self.run_id, self.peer)
         signature = self.sign(ENVELOPE_CONTEXT, signed)
         raw = signed + signature + bytes(ENVELOPE_OVERHEAD_BYTES - len(signature))
-        kind = _KINDS[type(message)]
+        kind = KINDS[type(message)]
         return Envelope(
             hash_bytes(raw), self.run_id, genesis, kind, self.peer, message, signature, raw
         )
