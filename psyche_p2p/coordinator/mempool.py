@@ -1,19 +1,20 @@
 """The mempool: signed statements that a block could use, kept until the log makes them obsolete.
 
-It is bounded per sender and kind, so that non-members cannot fill it. Blocks are built from
-`Statements`, a snapshot of it.
+`_KINDS`, at the end of this file, has one row for each kind of statement: its key, its admission,
+its replacement and its expiry. `Mempool` applies these rules, which bound it per sender and kind,
+so that non-members cannot fill it. Blocks are built from `Statements`, a snapshot of it.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from operator import attrgetter
 from typing import Any, TypeAlias
 
 from psyche_p2p.coordinator.audits import is_closing, is_of_use
-from psyche_p2p.coordinator.blocks import AnyCommand
 from psyche_p2p.coordinator.membership import apply_revoke, require_may_join
 from psyche_p2p.coordinator.misconduct import is_pardoned, make_ejection
 from psyche_p2p.coordinator.rounds import list_expected
@@ -23,10 +24,19 @@ from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS, MAX_CONTRIBUTIONS
 from psyche_p2p.coordinator.state.signed import Signed, as_signed, trust
 from psyche_p2p.errors import Rejected
 from psyche_p2p.events import JoinRefused
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
+from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, RoundIndex
 from psyche_p2p.wire import Attestation, Commitment, Envelope, Join
 from psyche_p2p.wire.codec import cached_by_identity
-from psyche_p2p.wire.commands import Admit, EjectForCommitments, EjectForVotes, Revoke
+from psyche_p2p.wire.commands import (
+    Admit,
+    AnyCommand,
+    EjectForCommitments,
+    EjectForVotes,
+    OwnerCommand,
+    RecordVerdict,
+    Release,
+    Revoke,
+)
 from psyche_p2p.wire.messages import (
     OwnerOrder,
     Recount,
@@ -45,8 +55,8 @@ _MAX_CONTRADICTIONS = 32  # per batch: each witness of a committee may hold a di
 _get_trainer = attrgetter("trainer")
 
 _Place: TypeAlias = tuple[PeerId, BatchInterval]
-_CommitmentKey: TypeAlias = tuple[PeerId, EpochIndex, RoundIndex, BatchInterval]
-"""The subject of a commitment: two different commitments to it are equivocation."""
+_Table: TypeAlias = dict[tuple[PeerId, Any], tuple[Signed, ...]]
+"""The kept statements of one kind, by sender and subject."""
 HeldBlob: TypeAlias = tuple[int, int, PeerId, BlobHash, BlobHash]
 """An AttestedBlob as a tuple that compares quickly: batch bounds, trainer and hashes."""
 
@@ -117,384 +127,163 @@ class RefusedJoins:
 
 
 class Mempool:
-    """Statements by kind, validated on arrival by the rules that blocks apply.
-
-    The latest statement per sender and subject is kept. Conflicting commitments to one batch are
-    all kept: they prove equivocation, and a block needs each to count the witnesses that hold it.
-    """
+    """Statements by kind, validated on arrival by the rules that blocks apply."""
 
     def __init__(self, state: State) -> None:
-        self._joins: dict[PeerId, Signed] = {}
-        self._withdrawals: dict[PeerId, Signed] = {}
-        self._orders: dict[PeerId, Signed] = {}
-        self._revocations: dict[PeerId, Signed] = {}
-        self._warm: dict[PeerId, Signed] = {}
-        self._commitments: dict[_CommitmentKey, list[Signed]] = {}
-        self._attestations: dict[tuple[PeerId, RoundIndex], Signed] = {}
-        self._recounts: dict[PeerId, Signed] = {}
-        self._verdicts: dict[tuple[PeerId, bool], Signed] = {}
-        """Each auditor's last pass and last failure; it repeats the others."""
+        self._tables: dict[type[Any], _Table] = {message_type: {} for message_type in _KINDS}
         self._evidence: dict[PeerId, AnyCommand] = {}
-        self.refused_joins = RefusedJoins()
-        """Reset in every epoch."""
-        self._state = state
-        self.time_ms = state.time_ms
-        """The wall clock, set by the caller: an idle run has no blocks to advance its time."""
-        self._places: dict[RoundIndex, frozenset[_Place]] = {}
-        """The (peer, batch) pairs, of trainers and teachers, that may commit in each open round."""
-        self._witnesses: dict[RoundIndex, frozenset[PeerId]] = {}
-        """The committee of each open round."""
         self._banned: frozenset[PeerId] = frozenset()
-        self.witness_counts: dict[RoundIndex, int] = {}
         self._holder_counts: dict[RoundIndex, Counter[HeldBlob]] = {}
         """The number of witnesses that attest each contribution, by round."""
+        self.state = state
+        self.time_ms = state.time_ms
+        """The wall clock, set by the caller: an idle run has no blocks to advance its time."""
+        self.places: dict[RoundIndex, frozenset[_Place]] = {}
+        """The (peer, batch) pairs, of trainers and teachers, that may commit in each open round."""
+        self.witnesses: dict[RoundIndex, frozenset[PeerId]] = {}
+        """The committee of each open round."""
         self.sharded: dict[RoundIndex, ShardStatements] = {}
         """The statements about pieces and sums, of each open round that has groups."""
+        self.refused_joins = RefusedJoins()
+        """Reset in every epoch."""
         self.forget_before(state)
 
-    @property
-    def warm_count(self) -> int:
-        return len(self._warm)
+    def take(self, envelope: Envelope) -> bool:
+        """Validate and store a statement. Return True if it was accepted and is new."""
+        signed, message = as_signed(envelope), envelope.message
+        if isinstance(message, ShardStatement):
+            said = self.sharded.get(message.round) if message.epoch == self.state.epoch else None
+            return said is not None and said.take(envelope)
+        kind = _KINDS.get(type(message))
+        if kind is None or not kind.admits(self, signed):
+            return False
+        table, key = self._tables[type(message)], (signed.sender, kind.subject(message))
+        kept = table.get(key, ())
+        is_new = all(known.message != message for known in kept)
+        if is_new and len(kept) < kind.capacity:
+            table[key] = (*kept, signed)
+        elif kind.replaces(self, signed, kept[0]):
+            table[key] = (signed,)
+        else:
+            return False
+        if kind.evicts:
+            table[key] = table.pop(key)  # it is the newest now
+            self._evict(table)
+        if isinstance(message, Commitment):
+            self._detect_equivocation(table[key])
+        elif isinstance(message, Attestation):
+            self._count_holder(message, replaced=kept)
+        return is_new
+
+    def forget_before(self, state: State) -> None:
+        """Advance to this state, and drop the statements that no later block can use."""
+        if state.epoch != self.state.epoch:
+            self.refused_joins.forget()
+        self.state, self._banned, rounds = state, _find_banned(state), state.open_rounds
+        self.places = {opened.round: _list_places(opened) for opened in rounds}
+        self.witnesses = {opened.round: frozenset(opened.committee) for opened in rounds}
+        self.sharded = {
+            opened.round: self.sharded.get(opened.round) or ShardStatements(opened)
+            for opened in rounds
+            if opened.groups
+        }
+        for message_type, table in self._tables.items():
+            is_live = _KINDS[message_type].is_live
+            for key in [key for key, kept in table.items() if not is_live(self, kept[0])]:
+                del table[key]
+        self._evidence = {k: v for k, v in self._evidence.items() if k not in self._banned}
+        for kept in self._tables[Commitment].values():
+            self._detect_equivocation(kept)
+        self._holder_counts = {}
+        for signed in self.list_kept(Attestation):
+            self._count_holder(signed.message)
+
+    def accuse(self, peer: PeerId, command: EjectForVotes | EjectForCommitments) -> None:
+        """Store a proof of equivocation, unless the peer is unknown, banned or pardoned."""
+        is_settled = peer in self._banned or is_pardoned(self.state, command)
+        if not self.state.is_unknown_key(peer) and not is_settled:
+            self._evidence.setdefault(peer, command)
+
+    def _evict(self, table: _Table) -> None:
+        """Drop the oldest sender of an overfull table, an unknown key if there is one."""
+        if len(table) > _MAX_SENDERS:
+            unknown = (key for key in table if self.state.is_unknown_key(key[0]))
+            del table[next(unknown, next(iter(table)))]
+
+    def _detect_equivocation(self, kept: Sequence[Signed]) -> None:
+        """Turn two commitments to one batch into a proof, once their author is a member."""
+        proof = make_ejection(*kept[:2]) if len(kept) > 1 else None
+        if proof is not None:
+            self.accuse(kept[0].sender, proof)
+
+    def _count_holder(self, attestation: Attestation, replaced: Sequence[Signed] = ()) -> None:
+        counts = self._holder_counts.setdefault(attestation.round, Counter())
+        held = _list_held_blobs(attestation) or frozenset()
+        before = (_list_held_blobs(replaced[0].message) if replaced else None) or frozenset()
+        counts.update(held - before)
+        if gone := before - held:
+            counts -= Counter(gone)  # which also deletes the counts that reach zero
+
+    # Queries
+
+    def statements(self) -> Statements:
+        """Return a snapshot of all statements."""
+        kept = {kind.name: self.list_kept(message_type) for message_type, kind in _KINDS.items()}
+        sums = (signed for said in self.sharded.values() for signed in said.attestations.values())
+        evidence = tuple(self._evidence.values())
+        return Statements(evidence=evidence, sum_attestations=tuple(sums), **kept)
+
+    def list_kept(self, message_type: type[Any]) -> tuple[Signed, ...]:
+        """Return the statements of one kind."""
+        return tuple(chain.from_iterable(self._tables[message_type].values()))
+
+    def count(self, message_type: type[Any]) -> int:
+        """Return the number of senders and subjects that have a statement of this kind."""
+        return len(self._tables[message_type])
 
     @property
     def has_urgent(self) -> bool:
         """True if a statement should get a block without waiting for a round to close."""
-        is_any = self._evidence or self._withdrawals or self._orders or self._revocations
-        is_awaited = any(is_failed or is_closing(self._state) for _, is_failed in self._verdicts)
-        return bool(is_any) or is_awaited
-
-    @property
-    def has_joins(self) -> bool:
-        """True if a join is pending, which may make a block due (see `due_commands`)."""
-        return bool(self._joins)
-
-    def statements(self) -> Statements:
-        """Return a snapshot of all statements."""
-        return Statements(
-            joins=tuple(self._joins.values()),
-            withdrawals=tuple(self._withdrawals.values()),
-            orders=tuple(self._orders.values()),
-            revocations=tuple(self._revocations.values()),
-            warm=tuple(self._warm.values()),
-            commitments=tuple(signed for stored in self._commitments.values() for signed in stored),
-            attestations=tuple(self._attestations.values()),
-            recounts=tuple(self._recounts.values()),
-            verdicts=tuple(self._verdicts.values()),
-            evidence=tuple(self._evidence.values()),
-            sum_attestations=tuple(
-                signed for said in self.sharded.values() for signed in said.attestations.values()
-            ),
-        )
-
-    def take(self, envelope: Envelope) -> bool:
-        """Validate and store a statement. Return True if it was accepted and is new."""
-        message: Any = envelope.message
-        if isinstance(message, ShardStatement):
-            said = self.sharded.get(message.round) if message.epoch == self._state.epoch else None
-            return said is not None and said.take(envelope)
-        match message:
-            case Commitment():
-                return self._take_commitment(envelope, message)
-            case Attestation():
-                return self._take_attestation(envelope, message)
-            case Verdict():
-                return self._take_verdict(envelope, message)
-            case Revocation():
-                return self._take_revocation(as_signed(envelope))
-            case _:
-                return self._take_replacing(envelope)
-
-    def _take_replacing(self, envelope: Envelope) -> bool:
-        """Store a statement of a kind of which only a sender's latest counts."""
-        match envelope.message:
-            case Join():
-                return self._may_join(envelope) and self._take_latest(self._joins, envelope)
-            case WarmupDone():
-                return self._may_enter(envelope) and self._take_latest(self._warm, envelope)
-            case Withdraw():
-                return self._may_leave(envelope) and self._take_latest(self._withdrawals, envelope)
-            case Recount():
-                return self._may_recount(envelope) and self._take_latest(self._recounts, envelope)
-            case OwnerOrder():
-                return self._may_order(envelope) and self._take_latest(self._orders, envelope)
-            case _:
-                return False
-
-    def accuse(self, peer: PeerId, command: EjectForVotes | EjectForCommitments) -> None:
-        """Store a proof of equivocation, unless the peer is unknown, banned or pardoned."""
-        is_settled = peer in self._banned or is_pardoned(self._state, command)
-        if not self._state.is_unknown_key(peer) and not is_settled:
-            self._evidence.setdefault(peer, command)
+        kept: dict[str, Any] = {
+            kind.name: self.list_kept(message_type)
+            for message_type, kind in _KINDS.items()
+            if kind.list_urgent is not None
+        }
+        return bool(self._evidence) or any(list_urgent(self.state, Statements(**kept)))
 
     def is_convicted(self, peer: PeerId) -> bool:
         """Return True if a peer is ejected, or the proof that will eject it is here."""
         return peer in self._evidence or peer in self._banned
 
-    def joins(self) -> dict[PeerId, Signed]:
-        """Return the latest join of each peer."""
-        return dict(self._joins)
+    def count_convicted(self, peers: Sequence[PeerId]) -> int:
+        """Count the peers for which `is_convicted` holds, at a fraction of its cost."""
+        return sum(map(self._banned.intersection(peers).union(self._evidence).__contains__, peers))
 
     def commitments_of(self, round_index: RoundIndex) -> Iterable[Signed]:
         """Yield the first commitment of each sender and batch in a round."""
-        for (_, _, about, _), stored in self._commitments.items():
-            if about == round_index:
-                yield stored[0]
+        for kept in self._tables[Commitment].values():
+            if kept[0].message.round == round_index:
+                yield kept[0]
+
+    def count_witnesses(self, round_index: RoundIndex) -> int:
+        """Return the number of witnesses that have attested a round."""
+        return sum(about == round_index for _, about in self._tables[Attestation])
 
     def is_held(self, opened: OpenRound, quorum: int) -> bool:
         """Return True if a quorum holds an update from every trainer that the round waits for."""
-        _, expected = list_expected(self._state, opened)
+        _, expected = list_expected(self.state, opened)
         counts = self._holder_counts.get(opened.round, Counter())
         held = {blob[:3] for blob, count in counts.items() if count >= quorum}
         slots = (opened.slots[index] for index in expected)
         return all((slot.batch.start, slot.batch.end, slot.trainer) in held for slot in slots)
 
-    def forget_before(self, state: State) -> None:
-        """Advance to this state, and drop the statements that no later block can use."""
-        if state.epoch != self._state.epoch:
-            self.refused_joins.forget()
-        first, self._state = state.closed_count, state
-        self._places = {opened.round: _list_places(opened) for opened in state.open_rounds}
-        self._witnesses = {
-            opened.round: frozenset(opened.committee) for opened in state.open_rounds
-        }
-        self._banned = _find_banned(state)
-        self.sharded = {
-            opened.round: self.sharded.get(opened.round) or ShardStatements(opened)
-            for opened in state.open_rounds
-            if opened.groups
-        }
-        oldest = max(self.time_ms, state.time_ms) - JOIN_LIFE_MS
-        self._joins = {
-            k: v
-            for k, v in self._joins.items()
-            if v.message.nonce >= oldest and self._is_newer(k, v.message.nonce)
-        }
-        self._withdrawals = {
-            k: v
-            for k, v in self._withdrawals.items()
-            if v.message.epoch == state.epoch and self._is_newer(k, v.message.nonce)
-        }
-        self._orders = {
-            k: v for k, v in self._orders.items() if v.message.nonce > state.owner_nonce
-        }
-        self._revocations = {k: v for k, v in self._revocations.items() if self._may_revoke(v)}
-        self._warm = {k: v for k, v in self._warm.items() if v.message.epoch >= state.epoch}
-        self._recounts = {k: v for k, v in self._recounts.items() if v.message.epoch == state.epoch}
-        self._commitments = {k: v for k, v in self._commitments.items() if self._is_of_use(*k)}
-        self._attestations = {k: v for k, v in self._attestations.items() if k[1] >= first}
-        self.witness_counts = {k: v for k, v in self.witness_counts.items() if k >= first}
-        self._holder_counts = {k: v for k, v in self._holder_counts.items() if k >= first}
-        self._evidence = {k: v for k, v in self._evidence.items() if k not in self._banned}
-        for stored in self._commitments.values():
-            self._detect_equivocation(stored)
-        self._verdicts = {
-            k: v for k, v in self._verdicts.items() if is_of_use(state, k[0], v.message)
-        }
-        for (sender, index), signed in list(self._attestations.items()):
-            is_old = signed.message.epoch < state.epoch  # an earlier epoch's final attestation
-            if is_old or not self._may_attest(sender, index):
-                self._forget_attestation(sender, index)
 
-    def _is_newer(self, peer: PeerId, nonce: int) -> bool:
-        """Return True if this nonce is above the peer's last join or withdrawal in the log."""
-        account = self._state.find_account(peer)
-        return account is None or nonce > account.nonce
-
-    def _take_latest(self, table: dict[PeerId, Signed], envelope: Envelope) -> bool:
-        """Store a sender's newest statement; a full table evicts the oldest unknown sender.
-
-        Older statements are refused, since any peer can replay them.
-        """
-        known = table.get(envelope.sender)
-        if known is not None and _recency(envelope.message) < _recency(known.message):
-            return False
-        table.pop(envelope.sender, None)
-        table[envelope.sender] = as_signed(envelope)
-        if len(table) > _MAX_SENDERS:
-            unknown = filter(self._state.is_unknown_key, table)
-            del table[next(unknown, next(iter(table)))]
-        return known is None or known.message != envelope.message
-
-    def _may_join(self, envelope: Envelope) -> bool:
-        """Return True if a block could admit this peer now, ignoring the limit on applicants."""
-        account = self._state.find_account(envelope.sender)
-        if account is not None and envelope.message.nonce <= account.nonce:
-            return False  # the log has it, or something newer
-        admit = Admit(envelope.sender, envelope.message, envelope.signature)
-        at_now = replace(self._state, time_ms=max(self.time_ms, self._state.time_ms))
-        try:
-            require_may_join(at_now, admit, trust)
-        except Rejected as rejected:
-            self.refused_joins.note(envelope.sender, rejected.cause)
-            return False
-        return True
-
-    def _may_enter(self, envelope: Envelope) -> bool:
-        """Return True if the sender may enter the epoch that it warmed up for, this or the next.
-
-        That includes a dropped member: the block with its new join may not have arrived here yet.
-        """
-        state, epoch = self._state, envelope.message.epoch
-        coming = {applicant.peer for applicant in (*state.entrants, *state.applicants)}
-        coming.update(member.peer for member in state.members)
-        is_near = state.epoch <= epoch <= state.epoch + 1
-        return is_near and envelope.sender in coming
-
-    def _may_leave(self, envelope: Envelope) -> bool:
-        """Return True if the sender is a participant or an entrant.
-
-        A withdrawal gets a block at once, so mere applicants must not be able to leave and rejoin
-        at will.
-        """
-        counted_on = {member.peer for member in self._state.participants}
-        counted_on.update(entrant.peer for entrant in self._state.entrants)
-        return envelope.sender in counted_on
-
-    def _may_order(self, envelope: Envelope) -> bool:
-        """Return True for an order from the owner that is newer than the last in the log."""
-        is_new = envelope.message.nonce > self._state.owner_nonce
-        return is_new and envelope.sender == self._state.rules.owner
-
-    def _take_revocation(self, signed: Signed) -> bool:
-        """Keep one revocation per sender, who repeats it until the log has it."""
-        if self._revocations.get(signed.sender) == signed or not self._may_revoke(signed):
-            return False
-        self._revocations[signed.sender] = signed
-        return True
-
-    def _may_revoke(self, signed: Signed) -> bool:
-        at_now = replace(self._state, time_ms=max(self.time_ms, self._state.time_ms))
-        try:
-            apply_revoke(at_now, Revoke(signed.sender, signed.message, signed.signature), trust)
-        except Rejected:
-            return False
-        return True
-
-    def _may_recount(self, envelope: Envelope) -> bool:
-        """Return True for a voter's recount of this epoch."""
-        return self._is_voter(envelope.sender) and envelope.message.epoch == self._state.epoch
-
-    def _is_voter(self, peer: PeerId) -> bool:
-        return peer in (self._state.rules.authorities or [v.peer for v in self._state.voters])
-
-    def _take_commitment(self, envelope: Envelope, commitment: Commitment) -> bool:
-        key = (envelope.sender, commitment.epoch, commitment.round, commitment.batch)
-        if not self._is_of_use(*key) or self._exceeds_early_quota(
-            envelope.sender, commitment.round
-        ):
-            return False
-        stored = self._commitments.setdefault(key, [])
-        if len(stored) >= _MAX_CONTRADICTIONS or any(
-            signed.message == commitment for signed in stored
-        ):
-            return False
-        stored.append(as_signed(envelope))
-        self._detect_equivocation(stored)
-        return True
-
-    def _detect_equivocation(self, stored: list[Signed]) -> None:
-        """Turn two commitments to one batch into a proof, once their author is a member."""
-        proof = make_ejection(*stored[:2]) if len(stored) > 1 else None
-        if proof is not None:
-            self.accuse(stored[0].sender, proof)
-
-    def _is_of_use(
-        self, sender: PeerId, epoch: EpochIndex, index: RoundIndex, batch: BatchInterval
-    ) -> bool:
-        """Return True if a commitment matches a slot of an open round, or an upcoming round."""
-        if index in self._places:
-            return epoch == self._state.epoch and (sender, batch) in self._places[index]
-        return self._state.next_round <= index < self._state.next_round + _ROUNDS_AHEAD
-
-    def _exceeds_early_quota(self, sender: PeerId, index: RoundIndex) -> bool:
-        """Return True if a sender has used up its quota of commitments to upcoming rounds."""
-        if index in self._places:
-            return False
-        early = (
-            len(stored)
-            for (author, _, about, _), stored in self._commitments.items()
-            if author == sender and about not in self._places
-        )
-        return sum(early) >= _MAX_EARLY
-
-    def _is_near(self, index: RoundIndex) -> bool:
-        """Return True if a round is open or opens soon."""
-        return self._state.closed_count <= index < self._state.next_round + _ROUNDS_AHEAD
-
-    def _may_attest(self, sender: PeerId, index: RoundIndex) -> bool:
-        """Return True if a peer is a witness of this round, or its committee is not known yet."""
-        return index not in self._witnesses or sender in self._witnesses[index]
-
-    def _forget_attestation(self, sender: PeerId, index: RoundIndex) -> None:
-        gone = self._attestations.pop((sender, index))
-        self.witness_counts[index] -= 1
-        _discount(self._holder_counts[index], _list_held_blobs(gone.message) or frozenset())
-
-    def _take_attestation(self, envelope: Envelope, attestation: Attestation) -> bool:
-        if not self._is_near(attestation.round) or attestation.epoch < self._state.epoch:
-            return False
-        is_possible = len(attestation.blobs) <= MAX_CONTRIBUTIONS
-        if not is_possible or not self._may_attest(envelope.sender, attestation.round):
-            return False
-        key = (envelope.sender, attestation.round)
-        known = self._attestations.get(key)
-        if known is not None and (
-            known.signature == envelope.signature
-            or self._rank_attestation(known) >= self._rank_attestation(envelope)
-        ):
-            return False
-        held = _list_held_blobs(attestation) or frozenset()
-        before = (_list_held_blobs(known.message) if known is not None else None) or frozenset()
-        holder_counts = self._holder_counts.setdefault(attestation.round, Counter())
-        holder_counts.update(held - before)
-        _discount(holder_counts, before - held)
-        if known is None:
-            counts = self.witness_counts
-            counts[attestation.round] = counts.get(attestation.round, 0) + 1
-        self._attestations[key] = as_signed(envelope)
-        return True
-
-    def _rank_attestation(self, signed: Signed | Envelope) -> tuple[bool, int, int]:
-        """Rank an attestation: right number of roots, most countable blobs, fewest other blobs.
-
-        A convicted trainer may have shown each witness a different update, and a proposer cannot
-        use an attestation that lists an unknown one. Nor can it use one with the wrong number of
-        roots, which changes when the witness becomes a member.
-        """
-        blobs, roots = signed.message.blobs, signed.message.param_roots
-        trainers = list(map(_get_trainer, blobs))
-        convicted = self._banned.intersection(trainers).union(self._evidence)
-        countable = len(blobs) - sum(map(convicted.__contains__, trainers))
-        return len(roots) == self._state.root_count_of(signed.sender), countable, -len(blobs)
-
-    def _take_verdict(self, envelope: Envelope, verdict: Verdict) -> bool:
-        key = envelope.sender, verdict.is_failed
-        is_known = key in self._verdicts and self._verdicts[key].message == verdict
-        if is_known or not is_of_use(self._state, envelope.sender, verdict):
-            return False
-        self._verdicts[key] = as_signed(envelope)
-        return True
-
-
-def _recency(message: Join | Withdraw | OwnerOrder | WarmupDone | Recount) -> tuple[int, int]:
-    """Return a key that sorts one sender's statements by recency.
-
-    A `ready_statement` is later than a `warm_statement` of the same epoch: its sender missed
-    warmup.
-    """
-    if isinstance(message, WarmupDone):
-        return message.epoch, not any(message.param_root)
-    if isinstance(message, Recount):
-        return message.epoch, message.param_round
-    return message.nonce, 0
-
-
-def _discount(counts: Counter[HeldBlob], blobs: frozenset[HeldBlob]) -> None:
-    """Decrement the holder counts of these blobs, deleting those that reach zero."""
-    for blob in blobs:
-        counts[blob] -= 1
-        if not counts[blob]:
-            del counts[blob]
+def list_urgent(state: State, statements: Statements) -> Iterator[AnyCommand]:
+    """Yield the commands that get a block at once: proofs first, then in the order of `_KINDS`."""
+    yield from statements.evidence
+    for kind in _KINDS.values():
+        if kind.list_urgent is not None:
+            yield from kind.list_urgent(state, statements)
 
 
 def _list_places(opened: OpenRound) -> frozenset[_Place]:
@@ -502,3 +291,250 @@ def _list_places(opened: OpenRound) -> frozenset[_Place]:
     trained = {(slot.trainer, slot.batch) for slot in opened.slots}
     taught = {(slot.teacher, slot.batch) for slot in opened.slots if slot.teacher is not None}
     return frozenset(trained | taught)
+
+
+# The rules of each kind
+
+
+def _find_state_now(pool: Mempool) -> State:
+    return replace(pool.state, time_ms=max(pool.time_ms, pool.state.time_ms))
+
+
+def _is_newer(pool: Mempool, signed: Signed) -> bool:
+    """Return True if a nonce is above the sender's last join or withdrawal in the log."""
+    account = pool.state.find_account(signed.sender)
+    return account is None or signed.message.nonce > account.nonce
+
+
+def _may_join(pool: Mempool, signed: Signed) -> bool:
+    """Return True if a block could admit this peer now, ignoring the limit on applicants."""
+    if not _is_newer(pool, signed):
+        return False  # the log has it, or something newer
+    admit = Admit(signed.sender, signed.message, signed.signature)
+    try:
+        require_may_join(_find_state_now(pool), admit, trust)
+    except Rejected as rejected:
+        pool.refused_joins.note(signed.sender, rejected.cause)
+        return False
+    return True
+
+
+def _is_join_live(pool: Mempool, signed: Signed) -> bool:
+    oldest_ms = max(pool.time_ms, pool.state.time_ms) - JOIN_LIFE_MS
+    return signed.message.nonce >= oldest_ms and _is_newer(pool, signed)
+
+
+def _may_enter(pool: Mempool, signed: Signed) -> bool:
+    """Return True if the sender may enter the epoch that it warmed up for, this or the next.
+
+    That includes a dropped member: the block with its new join may not have arrived here yet.
+    """
+    state = pool.state
+    coming = {applicant.peer for applicant in (*state.entrants, *state.applicants)}
+    coming.update(member.peer for member in state.members)
+    return state.epoch <= signed.message.epoch <= state.epoch + 1 and signed.sender in coming
+
+
+def _may_leave(pool: Mempool, signed: Signed) -> bool:
+    """Return True if the sender is a participant or an entrant.
+
+    A withdrawal gets a block at once, so mere applicants must not be able to leave and rejoin at
+    will.
+    """
+    counted_on = {member.peer for member in pool.state.participants}
+    counted_on.update(entrant.peer for entrant in pool.state.entrants)
+    return signed.sender in counted_on
+
+
+def _list_withdrawals(_: State, kept: Statements) -> Iterator[Release]:
+    return (Release(signed.sender, signed.message, signed.signature) for signed in kept.withdrawals)
+
+
+def _may_order(pool: Mempool, signed: Signed) -> bool:
+    """Return True for an order from the owner that is newer than the last in the log."""
+    return signed.message.nonce > pool.state.owner_nonce and signed.sender == pool.state.rules.owner
+
+
+def _list_orders(state: State, kept: Statements) -> Iterator[OwnerCommand]:
+    for signed in sorted(kept.orders, key=lambda order: order.message.nonce):
+        if signed.sender == state.rules.owner:
+            yield OwnerCommand(signed.message, signed.signature)
+
+
+def _may_revoke(pool: Mempool, signed: Signed) -> bool:
+    revoke = Revoke(signed.sender, signed.message, signed.signature)
+    try:
+        apply_revoke(_find_state_now(pool), revoke, trust)
+    except Rejected:
+        return False
+    return True
+
+
+def _list_revocations(_: State, kept: Statements) -> Iterator[Revoke]:
+    return (Revoke(signed.sender, signed.message, signed.signature) for signed in kept.revocations)
+
+
+def _is_of_epoch(pool: Mempool, signed: Signed) -> bool:
+    return bool(signed.message.epoch == pool.state.epoch)
+
+
+def _may_recount(pool: Mempool, signed: Signed) -> bool:
+    """Return True for a voter's recount of this epoch."""
+    voters = pool.state.rules.authorities or [voter.peer for voter in pool.state.voters]
+    return signed.sender in voters and _is_of_epoch(pool, signed)
+
+
+def _may_log_verdict(pool: Mempool, signed: Signed) -> bool:
+    return is_of_use(pool.state, signed.sender, signed.message)
+
+
+def _list_awaited_verdicts(state: State, kept: Statements) -> Iterator[RecordVerdict]:
+    """Yield the accusations, and at the run's end the passes too."""
+    for signed in kept.verdicts:
+        if signed.message.is_failed or is_closing(state):
+            yield RecordVerdict(signed.sender, signed.message, signed.signature)
+
+
+def _has_place(pool: Mempool, signed: Signed) -> bool:
+    """Return True if a commitment matches a slot of an open round, or an upcoming round."""
+    commitment: Commitment = signed.message
+    if (places := pool.places.get(commitment.round)) is not None:
+        return _is_of_epoch(pool, signed) and (signed.sender, commitment.batch) in places
+    return pool.state.next_round <= commitment.round < pool.state.next_round + _ROUNDS_AHEAD
+
+
+def _may_commit(pool: Mempool, signed: Signed) -> bool:
+    """Return True if a commitment has a place and, for an upcoming round, is within its quota."""
+    if not _has_place(pool, signed):
+        return False
+    if signed.message.round in pool.places:
+        return True
+    own = (known for known in pool.list_kept(Commitment) if known.sender == signed.sender)
+    return sum(known.message.round not in pool.places for known in own) < _MAX_EARLY
+
+
+def _is_attestation_live(pool: Mempool, signed: Signed) -> bool:
+    """Return True if the round is not closed, and the sender is or may become its witness.
+
+    An earlier epoch's final attestation has the round index of this epoch's first round.
+    """
+    attestation: Attestation = signed.message
+    is_past = attestation.round < pool.state.closed_count or attestation.epoch < pool.state.epoch
+    witnesses = pool.witnesses.get(attestation.round)
+    return not is_past and (witnesses is None or signed.sender in witnesses)
+
+
+def _may_attest(pool: Mempool, signed: Signed) -> bool:
+    is_near = signed.message.round < pool.state.next_round + _ROUNDS_AHEAD
+    is_possible = len(signed.message.blobs) <= MAX_CONTRIBUTIONS
+    return is_near and is_possible and _is_attestation_live(pool, signed)
+
+
+def _rank_attestation(pool: Mempool, signed: Signed) -> tuple[bool, int, int]:
+    """Rank an attestation: right number of roots, most countable blobs, fewest other blobs.
+
+    A convicted trainer may have shown each witness a different update, and a proposer cannot use
+    an attestation that lists an unknown one. Nor can it use one with the wrong number of roots,
+    which changes when the witness becomes a member.
+    """
+    blobs, roots = signed.message.blobs, signed.message.param_roots
+    countable = len(blobs) - pool.count_convicted(list(map(_get_trainer, blobs)))
+    return len(roots) == pool.state.root_count_of(signed.sender), countable, -len(blobs)
+
+
+def _is_better_attestation(pool: Mempool, new: Signed, known: Signed) -> bool:
+    is_repeat = new.signature == known.signature
+    return not is_repeat and _rank_attestation(pool, new) > _rank_attestation(pool, known)
+
+
+def _unless_older(recency: Callable[[Any], Any]) -> Callable[[Mempool, Signed, Signed], bool]:
+    """Return the rule that keeps a sender's latest statement: any peer can replay older ones."""
+    return lambda _, new, known: recency(new.message) >= recency(known.message)
+
+
+@dataclass(frozen=True, slots=True)
+class _Kind:
+    """The rules for one kind of statement, which is kept under its sender and its subject."""
+
+    name: str
+    """Its field in `Statements`."""
+    admits: Callable[[Mempool, Signed], bool]
+    """Checked on arrival."""
+    is_live: Callable[[Mempool, Signed], bool]
+    """Checked after every block."""
+    subject: Callable[[Any], Hashable] = lambda _: None
+    capacity: int = 1
+    """The number of different statements kept per sender and subject."""
+    replaces: Callable[[Mempool, Signed, Signed], bool] = lambda _, new, known: new != known
+    """Decides between a new statement and the kept one, if there is no room for both."""
+    evicts: bool = False
+    """True if the oldest sender makes room beyond `_MAX_SENDERS`."""
+    list_urgent: Callable[[State, Statements], Iterable[AnyCommand]] | None = None
+    """Turns the kept statements into the commands that get a block at once."""
+
+
+_KINDS: dict[type[Any], _Kind] = {
+    Commitment: _Kind(
+        "commitments",
+        _may_commit,
+        _has_place,
+        subject=attrgetter("epoch", "round", "batch"),
+        # conflicting ones prove equivocation, and a block needs each to count its witnesses
+        capacity=_MAX_CONTRADICTIONS,
+        replaces=lambda *_: False,
+    ),
+    Attestation: _Kind(
+        "attestations",
+        _may_attest,
+        _is_attestation_live,
+        subject=attrgetter("round"),
+        replaces=_is_better_attestation,
+    ),
+    Join: _Kind(
+        "joins", _may_join, _is_join_live, replaces=_unless_older(attrgetter("nonce")), evicts=True
+    ),
+    WarmupDone: _Kind(
+        "warm",
+        _may_enter,
+        lambda pool, signed: signed.message.epoch >= pool.state.epoch,
+        # a `ready_statement` follows the epoch's `warm_statement`: its sender missed warmup
+        replaces=_unless_older(lambda warm: (warm.epoch, not any(warm.param_root))),
+        evicts=True,
+    ),
+    Recount: _Kind(
+        "recounts",
+        _may_recount,
+        _is_of_epoch,
+        replaces=_unless_older(attrgetter("epoch", "param_round")),
+        evicts=True,
+    ),
+    Verdict: _Kind(
+        "verdicts",
+        _may_log_verdict,
+        _may_log_verdict,
+        subject=attrgetter("is_failed"),  # its last pass and last failure; it repeats the others
+        replaces=lambda _, new, known: new.message != known.message,
+        list_urgent=_list_awaited_verdicts,
+    ),
+    OwnerOrder: _Kind(
+        "orders",
+        _may_order,
+        _may_order,
+        replaces=_unless_older(attrgetter("nonce")),
+        list_urgent=_list_orders,
+    ),
+    Revocation: _Kind(  # one per sender, who repeats it until the log has it
+        "revocations",
+        _may_revoke,
+        _may_revoke,
+        list_urgent=_list_revocations,
+    ),
+    Withdraw: _Kind(
+        "withdrawals",
+        _may_leave,
+        lambda pool, signed: _is_of_epoch(pool, signed) and _is_newer(pool, signed),
+        replaces=_unless_older(attrgetter("nonce")),
+        evicts=True,
+        list_urgent=_list_withdrawals,
+    ),
+}

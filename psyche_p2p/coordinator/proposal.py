@@ -11,9 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
 
-from psyche_p2p.coordinator.audits import is_closing
 from psyche_p2p.coordinator.blocks import (
-    AnyCommand,
     encode_command,
     next_seed,
     seed_message,
@@ -26,7 +24,7 @@ from psyche_p2p.coordinator.epochs import (
 )
 from psyche_p2p.coordinator.final_roots import list_closing_times_ms, make_close_epoch
 from psyche_p2p.coordinator.membership import has_new_applicant
-from psyche_p2p.coordinator.mempool import HeldBlob, Statements, list_held_blobs
+from psyche_p2p.coordinator.mempool import HeldBlob, Statements, list_held_blobs, list_urgent
 from psyche_p2p.coordinator.rewinds import make_rewind
 from psyche_p2p.coordinator.rounds import due_times_ms as round_due_times_ms
 from psyche_p2p.coordinator.rounds import (
@@ -55,6 +53,7 @@ from psyche_p2p.ids import (
     View,
 )
 from psyche_p2p.wire import commands as wire
+from psyche_p2p.wire.commands import AnyCommand
 from psyche_p2p.wire.messages import Attestation, Block, Commitment, Phase
 from psyche_p2p.wire.records import OpenRound
 
@@ -88,7 +87,7 @@ def _find_due(
 ) -> tuple[State, list[AnyCommand], AnyCommand | None]:
     """Return the state after a due block's side commands, those, and its phase command."""
     at_now = replace(state, time_ms=max(now_ms, state.time_ms))
-    working, urgent = _take(at_now, _urgent(at_now, statements))
+    working, urgent = _take(at_now, list_urgent(at_now, statements))
     main = _phase_command(working, statements)
     room = _MAX_SIDE_COMMANDS - len(urgent)
     joined, joins = _take(working, _unhurried(working, statements), room)
@@ -211,30 +210,13 @@ def _signatures(
     return tuple(wire.PeerSignature(peer, by_sender[peer].signature) for peer in sorted(by_sender))
 
 
-def _urgent(state: State, statements: Statements) -> Iterator[AnyCommand]:
-    """Yield the commands that get a block at once: proofs, accusations, orders and withdrawals."""
-    yield from statements.evidence
-    yield from (c for c in _record_verdicts(statements) if c.verdict.is_failed or is_closing(state))
-    orders = [order for order in statements.orders if order.sender == state.rules.owner]
-    for signed in sorted(orders, key=lambda order: order.message.nonce):
-        yield wire.OwnerCommand(signed.message, signed.signature)
-    for signed in statements.revocations:
-        yield wire.Revoke(signed.sender, signed.message, signed.signature)
-    for signed in statements.withdrawals:
-        yield wire.Release(signed.sender, signed.message, signed.signature)
-
-
-def _record_verdicts(statements: Statements) -> Iterator[wire.RecordVerdict]:
-    for signed in statements.verdicts:
-        yield wire.RecordVerdict(signed.sender, signed.message, signed.signature)
-
-
 def _unhurried(state: State, statements: Statements) -> Iterator[AnyCommand]:
     """Yield the commands that can wait for a block: passes, then joins.
 
     Known peers' joins come first, so that Sybil keys cannot crowd them out.
     """
-    yield from _record_verdicts(statements)
+    for signed in statements.verdicts:
+        yield wire.RecordVerdict(signed.sender, signed.message, signed.signature)
 
     def rank(signed: Signed) -> tuple[bool, int, PeerId]:
         return state.is_unknown_key(signed.sender), signed.message.nonce, signed.sender

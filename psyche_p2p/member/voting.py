@@ -29,6 +29,7 @@ from psyche_p2p.member.effects import AppendBlock, AskForBlocks, Report, Send, S
 from psyche_p2p.member.rounds import compute_retry_ms
 from psyche_p2p.wire import Block, DecidedBlock, Envelope, Phase
 from psyche_p2p.wire.envelope import Outcome
+from psyche_p2p.wire.messages import Join, WarmupDone
 from psyche_p2p.wire.records import OpenRound
 
 POLL_INTERVAL_MS = 1000
@@ -212,13 +213,13 @@ class Voting:
         if self._mempool.has_urgent:
             return True
         is_late = self._run.next_due_ms(now_ms) is None
-        state = self._run.state
+        state, has_joins = self._run.state, self._mempool.count(Join) > 0
         if state.phase in (Phase.WAITING_FOR_MEMBERS, Phase.PAUSED):
-            return is_late or self._mempool.has_joins
+            return is_late or has_joins
         if state.phase is Phase.WARMUP:
-            return is_late or self._mempool.warm_count >= len(state.entrants)
+            return is_late or self._mempool.count(WarmupDone) >= len(state.entrants)
         if state.phase is Phase.TRAIN and state.head_round is not None:
-            if self._mempool.has_joins and is_join_block_allowed(state, self._run.wall_ms(now_ms)):
+            if has_joins and is_join_block_allowed(state, self._run.wall_ms(now_ms)):
                 return True
             return is_late or self._is_witnessed(state.head_round, now_ms)
         if state.phase is Phase.COOLDOWN:
@@ -231,7 +232,7 @@ class Voting:
         Closing at the bare quorum would always omit the slowest witnesses, which would appear
         silent. A round that lacks a contribution is not due before its grace period ends.
         """
-        state, count = self._run.state, self._mempool.witness_counts.get(opened.round, 0)
+        state, count = self._run.state, self._mempool.count_witnesses(opened.round)
         quorum = compute_quorum(len(select_deciding(state, get_present(state, opened.committee))))
         if state.sealed is not None:
             return self._mempool.sharded[opened.round].is_decided(quorum)

@@ -29,6 +29,7 @@ from psyche_p2p.wire import (
     Attestation,
     AttestedBlob,
     Envelope,
+    Join,
     Phase,
     Withdraw,
     open_envelope,
@@ -102,13 +103,13 @@ def test_open_round_accepts_attestations_only_from_its_committee() -> None:
     assert not pool.take(envelope(world, other, holding(world, other, held).message))
     witness = opened.committee[0]
     assert pool.take(envelope(world, witness, holding(world, witness, held).message))
-    assert pool.witness_counts == {opened.round: 1}
+    assert pool.count_witnesses(opened.round) == 1
     soon = replace(holding(world, other, held).message, round=world.state.next_round)
     assert pool.take(envelope(world, other, soon)), "it may be one of that round"
     later = replace(opened, round=world.state.next_round)
     pool.forget_before(replace(world.state, open_rounds=(*world.state.open_rounds, later)))
     assert [signed.sender for signed in pool.statements().attestations] == [witness]
-    assert pool.witness_counts[later.round] == 0
+    assert pool.count_witnesses(later.round) == 0
 
 
 def test_an_attestation_of_more_than_a_block_carries_is_not_kept() -> None:
@@ -133,6 +134,10 @@ def test_statements_about_closed_rounds_are_dropped() -> None:
 # Joins
 
 
+def list_joiners(pool: Mempool) -> list[PeerId]:
+    return [signed.sender for signed in pool.statements().joins]
+
+
 def test_joins_that_no_block_could_admit_take_no_room() -> None:
     """Otherwise 512 of them would block all further joins."""
     invited = [identity(number).peer_id for number in range(1, 8)]
@@ -146,9 +151,9 @@ def test_joins_that_no_block_could_admit_take_no_room() -> None:
     assert not pool.take(envelope(world, invited[0], make_join())), "no newer than its last"
     for nonce in (1 << 60, world.clock_ms - JOIN_LIFE_MS - 1):
         assert not pool.take(envelope(world, newcomer, make_join(nonce=nonce))), "of another time"
-    assert not pool.has_joins
+    assert not pool.count(Join)
     assert pool.take(envelope(world, newcomer, join))
-    assert list(pool.joins()) == [newcomer]
+    assert list_joiners(pool) == [newcomer]
 
 
 def test_the_newest_join_displaces_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -158,7 +163,7 @@ def test_the_newest_join_displaces_the_oldest(monkeypatch: pytest.MonkeyPatch) -
     first, *others = (identity(number).peer_id for number in range(10, 14))
     for number, peer in enumerate((first, *others[:2], first, others[2])):
         assert pool.take(envelope(world, peer, make_join(nonce=START_MS + number)))
-    assert list(pool.joins()) == [others[1], first, others[2]]
+    assert list_joiners(pool) == [others[1], first, others[2]]
 
 
 def test_unknown_keys_do_not_evict_a_returning_member(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -168,7 +173,7 @@ def test_unknown_keys_do_not_evict_a_returning_member(monkeypatch: pytest.Monkey
     strangers = [identity(number).peer_id for number in range(10, 15)]
     for peer in (member, *strangers):
         assert pool.take(envelope(world, peer, make_join(nonce=world.clock_ms)))
-    assert list(pool.joins()) == [member, *strangers[-2:]]
+    assert list_joiners(pool) == [member, *strangers[-2:]]
     world.decide(*due_commands(world.state, with_joins(world, pool), world.clock_ms))
     assert member in {applicant.peer for applicant in world.state.applicants}
 
@@ -196,10 +201,10 @@ def test_a_join_is_forgotten_once_it_is_too_old_for_any_block() -> None:
     assert pool.take(envelope(world, identity(30).peer_id, make_join(nonce=world.clock_ms)))
     pool.time_ms = world.clock_ms + JOIN_LIFE_MS
     pool.forget_before(world.state)
-    assert pool.has_joins
+    assert pool.count(Join)
     pool.time_ms += 1
     pool.forget_before(world.state)
-    assert not pool.has_joins
+    assert not pool.count(Join)
 
 
 def test_warmup_statement_is_kept_only_from_possible_entrants() -> None:
@@ -264,7 +269,8 @@ def test_final_attestation_does_not_count_for_the_next_epochs_first_round() -> N
         assert pool.take(envelope(world, final.sender, final.message))
     world.run_until(Phase.TRAIN)
     pool.forget_before(world.state)
-    assert not any(pool.witness_counts.values())
+    assert not pool.count_witnesses(head(world).round)
+    assert not pool.count(Attestation)
     for final in finals:
         assert not pool.take(envelope(world, final.sender, final.message))
         empty = holding(world, final.sender, ())
@@ -436,5 +442,5 @@ def test_joins_of_unknown_keys_take_three_megabytes_at_most() -> None:
         assert pool.take(open_envelope(seal(join, world.run_id, stranger), world.run_id))
     held_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert len(pool.joins()) == 512
+    assert pool.count(Join) == 512
     assert held_bytes < 3_000_000
