@@ -11,6 +11,7 @@ and last if none is better on the samples that this peer measured itself.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import shutil
@@ -120,17 +121,17 @@ class Checkpoints:
         tier: Tier,
         history: RoundHistory,
         data_manifest: BlobHash,
+        on_published: Callable[[Path, RoundIndex], None] = lambda _folder, _round: None,
     ) -> None:
         self._folder = folder
         self._config = config
         self._tier = tier
         self._history = history
         self._data_manifest = data_manifest
+        self._on_published = on_published
         self._unproven: dict[RoundIndex, tuple[BlobHash, ...]] = {}
         """The optimizer's roots at each checkpoint that is written, but not published."""
         self._unwritten: dict[RoundIndex, _Losses] = {}
-        self.on_published: Callable[[Path, RoundIndex], None] = lambda _folder, _round: None
-        """Called for each newly published checkpoint."""
 
     def open(self) -> None:
         """Create the directory and delete the unverified checkpoints of earlier processes."""
@@ -226,6 +227,13 @@ class Checkpoints:
         """True if losses are unwritten, or the log has reached an unpublished checkpoint."""
         through = self._history.agreed_through
         return bool(self._unwritten) or any(index <= through for index in self._unproven)
+
+    async def settle(self) -> None:
+        """Write the recorded losses, and publish or delete the checkpoints that are decided."""
+        self.write_losses()
+        for decision in self.take_decided():
+            if (folder := await asyncio.to_thread(self.carry_out, decision)) is not None:
+                self._on_published(folder, decision.param_round)
 
     def take_decided(self) -> list[Decision]:
         """Pop the pending checkpoints whose round the log has reached."""

@@ -43,15 +43,12 @@ from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.evaluation import Evaluator
 from psyche_p2p.node.training.parameter_source import ParameterSource
 from psyche_p2p.node.training.recount import Recounter
-from psyche_p2p.node.training.scheduler import (
-    Dispatch,
-    ParameterWork,
-    TrainerScheduler,
-)
+from psyche_p2p.node.training.scheduler import ParameterWork, TrainerScheduler
 from psyche_p2p.node.training.snapshots import Snapshots
 from psyche_p2p.node.training.speed import SpeedRecord
 from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLink
 from psyche_p2p.node.training.uploads import Uploader
+from psyche_p2p.node.training.weights import Dispatch
 from psyche_p2p.training.ipc.messages import Ready, Setup
 from psyche_p2p.training.options import get_training_options
 
@@ -238,10 +235,8 @@ class ModelWorker:
         if (tier := model.options.tier) is None:
             return None
         assert head is not None, "the log is synced"
-        manifest = head.genesis.data_manifest
-        checkpoints = Checkpoints(model.folder.checkpoints, model.config, tier, history, manifest)
-        checkpoints.on_published = self._on_checkpoint
-        return checkpoints
+        folder, manifest = model.folder.checkpoints, head.genesis.data_manifest
+        return Checkpoints(folder, model.config, tier, history, manifest, self._on_checkpoint)
 
     def _make_scheduler(self) -> TrainerScheduler | WitnessedRounds:
         model, member, served = self._model, self._member, self._served
@@ -325,7 +320,7 @@ class ModelWorker:
             return None
         history, saved = self._member.history, None
         try:
-            saved = await asyncio.wait_for(scheduler.save_now(), _LAST_SAVE_S)
+            saved = await asyncio.wait_for(scheduler.results.save_now(), _LAST_SAVE_S)
         except asyncio.TimeoutError:
             _log.warning("the newest weights were not saved", cause="the trainer is busy")
         if saved is not None:
@@ -338,8 +333,8 @@ class ModelWorker:
         assert self._checkpoints is not None, "only a trainer measures losses"
         assert isinstance(self._scheduler, TrainerScheduler), "or audits"
         self._checkpoints.write_losses()
-        is_diverged = isinstance(failure, LossDiverged)
-        found = self._checkpoints.find_safest() if is_diverged else self._scheduler.clean_weights
+        clean = self._scheduler.results.clean_weights
+        found = self._checkpoints.find_safest() if isinstance(failure, LossDiverged) else clean
         return None if found is None else replace(self._describe(*found), failure=failure)
 
     def _describe(self, rounds: RoundIndex, folder: Path, best: Path | None = None) -> TrainedModel:

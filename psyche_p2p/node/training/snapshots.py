@@ -7,9 +7,11 @@ rewind points are kept too, for audits and rewinds.
 
 from __future__ import annotations
 
+import asyncio
 import json
-from collections.abc import Container, Mapping
+from collections.abc import Awaitable, Callable, Container, Mapping
 from pathlib import Path
+from typing import Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -20,6 +22,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.files import write_atomically
 from psyche_p2p.ids import BlobHash, ParamRoot, RoundIndex, Tier
 from psyche_p2p.log import get_logger
+from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.param_root import ParamTree, bind_roots
 from psyche_p2p.model.spec.tokenizer_files import (
     bundled_files,
@@ -27,14 +30,30 @@ from psyche_p2p.model.spec.tokenizer_files import (
     split_tokenizer_files,
 )
 from psyche_p2p.net.sync.parameters import ParameterOffers
-from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS
+from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS, SNAPSHOT_ROUNDS
+from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.optim.replica import STATE_PREFIX, compute_optimizer_roots
+from psyche_p2p.training.ipc import messages
 from psyche_p2p.training.ipc.formats import expect_parameters
 from psyche_p2p.wire.requests import ParameterOffer
 
+MAX_REPLAYED_ROUNDS = 2 * SNAPSHOT_ROUNDS  # from genesis, by a peer without a snapshot
+_DEMAND_ROUNDS = 4
+_SNAPSHOT_SHARE = 50  # at most 1/N of the time goes into periodic snapshots
+_DEMAND_SHARE = 20  # at most 1/N into requested ones, however many peers ask
 _POINTS_SHARE = 2
 """Up to 1/N of the store holds the snapshots of rewind points."""
 _log = get_logger(__name__)
+
+
+class Source(Protocol):
+    """Other peers as a source of snapshots."""
+
+    async def fetch(self) -> ParameterOffer:
+        """Download a snapshot that matches the log into the store."""
+
+    def find_fault(self, offer: ParameterOffer) -> str | None:
+        """Verify a stored snapshot against the log; return the fault or None."""
 
 
 class Snapshots:
@@ -116,6 +135,97 @@ class Snapshots:
         self._offers.withdraw(offer.blob_hash)
         self._store.remove(offer.blob_hash)
         _write(self._path, self._own)
+
+
+class SnapshotPolicy:
+    """Decides when the trainer takes a snapshot, and which ones the log vouches for."""
+
+    def __init__(
+        self,
+        snapshots: Snapshots,
+        source: Source,
+        history: RoundHistory,
+        contributions: Contributions,
+        ask: Callable[[messages.Snapshot], Awaitable[messages.Snapshotted]],
+    ) -> None:
+        self._snapshots = snapshots
+        self.source = source
+        self._history = history
+        self._contributions = contributions
+        self._ask = ask
+        self._next_periodic_at = self._next_demand_at = 0.0
+
+    async def find_own(self, fits: Callable[[ParameterOffer], bool]) -> ParameterOffer | None:
+        """Return the newest local snapshot that fits and matches the log."""
+        for offer in filter(fits, self._snapshots.own):
+            fault = await asyncio.to_thread(self.source.find_fault, offer)
+            if fault is None:
+                return offer
+            _log.debug("snapshot skipped", rounds=offer.param_round, cause=fault)
+        return None
+
+    def keep(self, offer: ParameterOffer) -> None:
+        """Add a downloaded snapshot to this peer's own."""
+        self._snapshots.add(offer, self._list_points())
+
+    async def take_for(self, applied: RoundIndex, tiers: frozenset[Tier]) -> None:
+        """Snapshot this peer's tier and the requested smaller ones, while no round is open."""
+        own = self._snapshots.tier
+        for tier in {own, *(wanted for wanted in tiers if wanted > own)}:
+            await self._take(applied, tier)
+
+    async def take_if_point(self, applied: RoundIndex) -> None:
+        """Snapshot a rewind point, however long that takes."""
+        if applied in self._list_points():
+            await self._take(applied, self._snapshots.tier)
+
+    async def take_if_due(self, applied: RoundIndex) -> None:
+        """Take the requested and the periodic snapshots, each within its share of the time."""
+        now, own = asyncio.get_running_loop().time(), self._snapshots.tier
+        if now >= self._next_demand_at:
+            # at the same rounds all peers offer one blob, but a tier's first offer cannot wait
+            is_turn, seconds = applied % _DEMAND_ROUNDS == 0, 0.0
+            for tier in self._snapshots.wanted_tiers():
+                if tier >= own and (is_turn or not self._is_offered(applied, tier)):
+                    seconds += await self._take(applied, tier)
+            self._next_demand_at = now + _DEMAND_SHARE * seconds
+        if applied % SNAPSHOT_ROUNDS == 0 and now >= self._next_periodic_at:
+            await self._take(applied, own)
+
+    async def _take(self, applied: RoundIndex, tier: Tier) -> float:
+        """Take a snapshot if one is needed, and return the seconds that it took."""
+        points = self._list_points()
+        if self._snapshots.has(applied, tier):
+            return 0.0
+        if applied not in points and not self._may_replace_last(applied, tier):
+            return 0.0
+        made = await self._ask(messages.Snapshot(applied, tier))
+        self._snapshots.add(made.offer, points)
+        self._next_periodic_at = asyncio.get_running_loop().time() + _SNAPSHOT_SHARE * made.seconds
+        if (oldest := self._snapshots.oldest_round) is not None:
+            self._contributions.forget_before(self._history.forget_before(oldest))
+        return made.seconds
+
+    def _list_points(self) -> list[RoundIndex]:
+        return [point.round for point in self._history.rewind_points]
+
+    def _is_offered(self, applied: RoundIndex, tier: Tier) -> bool:
+        """Return whether a joining peer can catch up from this tier's last snapshot."""
+        last = self._snapshots.find_last(tier)
+        return last is not None and applied - last.param_round <= MAX_REPLAYED_ROUNDS
+
+    def _may_replace_last(self, applied: RoundIndex, tier: Tier) -> bool:
+        """Return whether the log has agreed on the root of the last snapshot or of a new one.
+
+        Until then the previous snapshot is needed: a recount starts from it if holders disagree.
+        """
+        last, history = self._snapshots.find_last(tier), self._history
+        if last is None or history.agreement(last.param_round) or history.agreement(applied):
+            return True
+        if last.param_round > history.agreed_through:
+            return False
+        self._snapshots.forget(last)  # the log went past it, so it can never be verified
+        return True
 
 
 def find_parameters_fault(

@@ -363,7 +363,7 @@ def test_wait_for_weights_is_logged_once_per_cause(
 ) -> None:
     """A peer may try again each second for hours."""
     caplog.set_level("INFO", "psyche_p2p")
-    monkeypatch.setattr("psyche_p2p.node.training.scheduler._RETRY_S", 0.0)
+    monkeypatch.setattr("psyche_p2p.node.training.weights._RETRY_S", 0.0)
     harness = Harness(tmp_path, closed=2, fetched=2)
     harness.errors = [None, None, *[Unavailable("no peer has any")] * 3, StorageError("no room")]
     harness.work(ReplaceParameters(), ApplyRounds())
@@ -525,7 +525,7 @@ def test_stopping_peer_saves_its_weights_while_a_round_is_in_training(tmp_path: 
         harness.has_applied.clear()
         harness.scheduler.perform(train(harness))
         await harness.trains.wait()
-        assert await harness.scheduler.save_now() == (2, tmp_path / ".stopped")
+        assert await harness.scheduler.results.save_now() == (2, tmp_path / ".stopped")
         harness.has_applied.set()
 
     harness.play(act)
@@ -535,7 +535,7 @@ def test_untrained_weights_are_no_result(tmp_path: Path) -> None:
     harness = Harness(tmp_path)
 
     async def act() -> None:
-        assert await harness.scheduler.save_now() is None
+        assert await harness.scheduler.results.save_now() is None
 
     harness.play(act)
 
