@@ -125,14 +125,6 @@ class Train:
     targets_commitment: SignedCommitment | None
     """The teacher's commitment to its targets; None without a teacher."""
 
-    @property
-    def targets(self) -> BlobHash | None:
-        return (
-            None
-            if self.targets_commitment is None
-            else self.targets_commitment.commitment.blob_hash
-        )
-
 
 @dataclass(frozen=True, slots=True)
 class MakeTargets:

@@ -68,7 +68,8 @@ class Scenario:
 
 def trained(effects: list[Effect], opened: OpenRound) -> list[BlobHash | None]:
     """Return the targets with which the round's batch is trained."""
-    return [train.targets for train in of_kind(Train, effects) if train.opened == opened]
+    named = [t.targets_commitment for t in of_kind(Train, effects) if t.opened == opened]
+    return [None if signed is None else signed.commitment.blob_hash for signed in named]
 
 
 # Teaching

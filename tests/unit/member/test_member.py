@@ -117,4 +117,4 @@ def test_a_students_targets_are_here_before_it_trains(finished: SmallRun) -> Non
         if train.slot.tier > 0
     ]
     assert len(taught) == ROUNDS
-    assert all(train.targets is not None for train in taught)
+    assert all(train.targets_commitment is not None for train in taught)

@@ -396,7 +396,8 @@ class SimPeer:
     def _train(self, train: Train) -> None:
         """Queue a batch."""
         is_student = self.world.schedule.is_distilling and train.slot.tier > 0
-        if is_student and (train.targets is None or train.targets in self.world.bad_targets):
+        signed, bad = train.targets_commitment, self.world.bad_targets
+        if is_student and (signed is None or signed.commitment.blob_hash in bad):
             self.world.monitor.report("a student trains on valid targets", f"{train.opened.round}")
         self._applied_ms = max(self.now_ms, self._applied_ms) + self.world.schedule.apply_ms
         self._busy_until_ms = max(self._applied_ms, self._busy_until_ms) + self.training_ms(train)
