@@ -61,6 +61,7 @@ def _serve() -> None:
 
     def respond(request: dict[str, Any]) -> Any:
         signal.setitimer(signal.ITIMER_PROF, _CPU_S)
+        reply: list[int] | list[str]
         if "encode" in request:
             reply = tokenizer.encode(request["encode"]).ids
         else:

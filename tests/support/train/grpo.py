@@ -33,14 +33,13 @@ def create_grpo_run(
 ) -> tuple[RunConfig, dict[str, Any]]:
     """Create FOLDER/run; return its configuration, and the options that its trainers need."""
     defaults: dict[str, Any] = {
+        "lora_rank": 4,
         "reward": count_vowels,
         "num_generations": 4,
         "max_completion_length": 8,
     }
     data = write_rows(folder / "prompts.jsonl", rows)
-    run = psyche_p2p.create_run(
-        folder / "run", model=model, data=data, **{"lora_rank": 4} | defaults | options
-    )
+    run = psyche_p2p.create_run(folder / "run", model=model, data=data, **defaults | options)
     config = run.created.config
     places: dict[str, Any] = {"data_dir": folder / "run" / "tokens"}
     places |= {"base": str(model)} if config.model.lora.rank else {}

@@ -67,8 +67,8 @@ def test_audits_and_every_received_update_cost_time() -> None:
         (1.6, {"rounds.max_batch_growth": 16}, 1, 4, 2),
         (1.6, {"rounds.max_batch_growth": 16, "run.total_tokens": 128 * 48 * 1024}, 1, 2, 1),
         (25, {"optimizer.bits": 8, "optimizer.overlap": False}, 8, 1, 48 / (24 + 44)),
-        (1000, MULOCO, 4, 1, 1.47),
-        (13, MULOCO, 2, 3, 1.5 * 72 / (72 + 22)),
+        (1000, MULOCO, 4, 1, 1.7 * 0.98),
+        (13, MULOCO, 2, 3, 1.7 * 72 / (72 + 22)),
     ],
 )
 def test_slow_link_gets_fewer_bits_and_then_larger_rounds(
