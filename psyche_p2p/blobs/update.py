@@ -24,6 +24,7 @@ from psyche_p2p.blobs.shards import (
     seal_piece,
 )
 from psyche_p2p.codec import Quantized, VectorLayout
+from psyche_p2p.threads import map_in_threads
 from psyche_p2p.wire import BlobHeader, TensorEntry
 
 _PARAMETER_DTYPE = "float32"
@@ -32,14 +33,13 @@ _MAX_PARAMETERS = 1 << 40
 
 
 def seal_update(
-    draft: BlobHeader, shards: Sequence[Shard], stripes: Sequence[Quantized]
+    draft: BlobHeader, shards: Sequence[Shard], stripes: Sequence[Quantized], threads: int = 1
 ) -> tuple[SealedBlob, list[SealedBlob]]:
     """Seal all stripes of an update, in the model's order; return its blob and its pieces."""
-    encoded = [[stripes[stripe.index].encode() for stripe in shard.stripes] for shard in shards]
-    norms = [
-        math.fsum(stripes[stripe.index].compute_squared_norm() for stripe in shard.stripes)
-        for shard in shards
-    ]
+    frames = list(map_in_threads(Quantized.encode, stripes, threads))
+    squares = list(map_in_threads(Quantized.compute_squared_norm, stripes, threads))
+    encoded = [[frames[stripe.index] for stripe in shard.stripes] for shard in shards]
+    norms = [math.fsum(squares[stripe.index] for stripe in shard.stripes) for shard in shards]
     salt = SALT, _make_salt(draft, math.fsum(norms))
     if len(shards) == 1:
         return seal_blob(draft, [*encode_stripes(encoded[0]), salt]), []

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 Tensors: TypeAlias = "Mapping[str, Tensor]"
 """Tensors by parameter name. In a gradient or an update, a missing one is zero."""
 Vector: TypeAlias = NDArray[np.float32]
-_IN_CACHE = 1 << 14  # parameters
+_IN_CACHE = 1 << 16  # parameters; with fewer, threads would mostly wait for the GIL
 _FLOOR = np.float32(2.0**-36)
 
 

@@ -21,6 +21,7 @@ from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.optim.adamw import AdamW
 from psyche_p2p.optim.muloco import MuLoCo
 from psyche_p2p.optim.optimizer import Optimizer, Step, Vector
+from psyche_p2p.threads import map_in_threads
 
 Means: TypeAlias = Iterable[tuple[Stripe, Vector]]
 """A round's mean update by stripe, at the replica's tier; those of a void shard are absent."""
@@ -56,21 +57,27 @@ class Replica:
         self.rounds = first_round
         """The rounds applied, including those without a step."""
 
-    def step(self, means: Means, step: Step) -> None:
+    def step(self, means: Means, step: Step, threads: int = 1) -> None:
         """Take the optimizer's next step."""
         self._step_count += 1
-        for stripe, mean_n in means:
-            part = stripe.parts[self._tier]
-            state = [vector[part] for vector in (self._weights_n, *self._moments.values())]
-            self._step_stripe(stripe, state, mean_n, step, self._step_count)
 
-    def look_ahead(self, means: Means, step: Step) -> dict[str, Vector]:
+        def take(pair: tuple[Stripe, Vector]) -> None:
+            part = pair[0].parts[self._tier]
+            state = [vector[part] for vector in (self._weights_n, *self._moments.values())]
+            self._step_stripe(*pair, state, step, self._step_count)
+
+        list(map_in_threads(take, means, threads))
+
+    def look_ahead(self, means: Means, step: Step, threads: int = 1) -> dict[str, Vector]:
         """Return the weights that `step` would give, and change nothing."""
         ahead_n = self._weights_n.copy()
-        for stripe, mean_n in means:
-            part = stripe.parts[self._tier]
+
+        def take(pair: tuple[Stripe, Vector]) -> None:
+            part = pair[0].parts[self._tier]
             state = [ahead_n[part], *(vector[part].copy() for vector in self._moments.values())]
-            self._step_stripe(stripe, state, mean_n, step, self._step_count + 1)
+            self._step_stripe(*pair, state, step, self._step_count + 1)
+
+        list(map_in_threads(take, means, threads))
         return self._layout.split(ahead_n)
 
     def compute_roots(self, threads: int = 1) -> tuple[tuple[ParamRoot, ...], tuple[BlobHash, ...]]:
@@ -100,7 +107,7 @@ class Replica:
         self._step_count, self.rounds = int(arrays[STEP_COUNT][0]), rounds
 
     def _step_stripe(
-        self, stripe: Stripe, state: Sequence[Vector], mean_n: Vector, step: Step, count: int
+        self, stripe: Stripe, mean_n: Vector, state: Sequence[Vector], step: Step, count: int
     ) -> None:
         if self._weight_decay:  # as in transformers, not of norms and biases
             kept = max(0.0, 1 - step.learning_rate * step.local_steps * self._weight_decay)

@@ -91,7 +91,8 @@ class Replicator:
             previous=None if command.previous is None else command.previous.blob,
             max_tier=model.max_tier,
         )
-        sealed, pieces = seal_update(draft, list_shards(model, command.shard_count), parts)
+        shards = list_shards(model, command.shard_count)
+        sealed, pieces = seal_update(draft, shards, parts, torch.get_num_threads())
         for blob in (*pieces, sealed):
             state.store.add(blob)
         return sealed

@@ -12,7 +12,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from itertools import accumulate, pairwise
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -23,6 +25,7 @@ from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import ROUNDING
 from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors
 from psyche_p2p.optim.working import compute_clip_scale
+from psyche_p2p.threads import map_in_threads
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import Train
 from psyche_p2p.training.ipc.rounds import find_step, open_means, read_update
@@ -30,6 +33,8 @@ from psyche_p2p.training.state import ReplicaState, TrainingState
 from psyche_p2p.wire.records import ClosedRound
 
 _SHRINK = 1.05
+_GPU_STRIPES = 32
+"""A GPU rounds so many at once: one is less work than launching its kernels and waiting for them."""
 
 
 def find_start(state: ReplicaState, command: Train) -> Tensors:
@@ -39,7 +44,8 @@ def find_start(state: ReplicaState, command: Train) -> Tensors:
     own = read_update(state.config, state.store, command.previous.blob)
     means = ((stripe, stripe.unpack(part.expand(), state.tier)) for stripe, part in own)
     step = Step(learning_rate_from_bits(command.previous.learning_rate_bits))
-    return {name: torch.from_numpy(w) for name, w in state.replica.look_ahead(means, step).items()}
+    ahead = state.replica.look_ahead(means, step, torch.get_num_threads())
+    return {name: torch.from_numpy(weight) for name, weight in ahead.items()}
 
 
 def load_start(state: TrainingState, command: Train) -> None:
@@ -69,13 +75,12 @@ def quantize_update(
     update: Tensors, stripes: Sequence[Stripe], tier: Tier, bits: int, norm_bound: float
 ) -> list[Quantized]:
     """Round an update on its device. In the rare case that this makes it too long, it shrinks."""
-    shrink = _SHRINK
+    shrink, at_once = _SHRINK, 1 if next(iter(update.values())).is_cpu else _GPU_STRIPES
+    groups = [stripes[first : first + at_once] for first in range(0, len(stripes), at_once)]
     while True:
-        parts = [
-            quantize(pack_stripe(update, s, tier), s.count_values(tier), bits, torch, Tensor.cpu)
-            for s in stripes
-        ]
-        norm = math.sqrt(math.fsum(part.compute_squared_norm() for part in parts))
+        parts = [part for group in groups for part in _quantize_stripes(update, group, tier, bits)]
+        squares = map_in_threads(Quantized.compute_squared_norm, parts, torch.get_num_threads())
+        norm = math.sqrt(math.fsum(squares))
         if norm < ROUNDING * norm_bound - 1e-9 * norm:  # witnesses may add in another order
             return parts
         for tensor in update.values():
@@ -86,12 +91,26 @@ def quantize_update(
 def apply_round(state: ReplicaState, closed: ClosedRound) -> None:
     """Take a closed round's step on the replicated state; an empty round changes nothing."""
     if (step := find_step(closed)) is not None:
-        state.replica.step(open_means(state.config, state.store, closed, state.tier), step)
+        threads = torch.get_num_threads()
+        means = open_means(state.config, state.store, closed, state.tier, threads)
+        state.replica.step(means, step, threads)
     state.replica.rounds = closed.round + 1
 
 
-def pack_stripe(update: Tensors, stripe: Stripe, tier: Tier) -> Tensor:
-    """Return an update's values on a stripe, as blocks on its device."""
-    blocks_bk = next(iter(update.values())).new_zeros(stripe.count_blocks(tier), BLOCK)
-    stripe.pack(stripe.take_strips(update), tier, blocks_bk)
+def pack_stripes(update: Tensors, stripes: Sequence[Stripe], tier: Tier) -> Tensor:
+    """Return an update's values on some stripes, as blocks on its device."""
+    sizes = [stripe.count_blocks(tier) for stripe in stripes]
+    blocks_bk = next(iter(update.values())).new_zeros(sum(sizes), BLOCK)
+    for stripe, own_bk in zip(stripes, torch.split(blocks_bk, sizes), strict=True):
+        stripe.pack(stripe.take_strips(update), tier, own_bk)
     return blocks_bk
+
+
+def _quantize_stripes(
+    update: Tensors, stripes: Sequence[Stripe], tier: Tier, bits: int
+) -> list[Quantized]:
+    counts = [stripe.count_values(tier) for stripe in stripes]
+    blocks_bk = pack_stripes(update, stripes, tier)
+    whole = quantize(blocks_bk, np.concatenate(counts), bits, torch, Tensor.cpu)
+    parts = (slice(*ends) for ends in pairwise((0, *accumulate(map(len, counts)))))
+    return [Quantized(bits, whole.codes_b[part], whole.integers_bk[part]) for part in parts]

@@ -27,6 +27,7 @@ from psyche_p2p.hashing import hash_bytes, hash_parts
 from psyche_p2p.ids import ParamRoot, Tier
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, matformer_prefix_dim, tier_width
+from psyche_p2p.threads import map_in_threads
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -57,14 +58,16 @@ class ParamTree:
 
     def update(self, tensors: Mapping[str, Values]) -> None:
         """Hash these tensors: all of the model's, or only the changed ones."""
-        for name, tensor in tensors.items():
-            if name not in self._names:
-                raise ModelError(f"tensor {name!r} is not part of this model", "check its config")
-            values = _as_array(name, tensor)
-            for group in self._groups:
-                if (span := leaf_span(self._config, name, Tier(group))) is not None:
-                    part = _part(name, span, values)
-                    self._groups[group][name] = _digest_part(name, span, part, self._threads)
+        list(map_in_threads(lambda name: self._hash(name, tensors[name]), tensors, self._threads))
+
+    def _hash(self, name: str, tensor: Values) -> None:
+        if name not in self._names:
+            raise ModelError(f"tensor {name!r} is not part of this model", "check its config")
+        values = _as_array(name, tensor)
+        for group in self._groups:
+            if (span := leaf_span(self._config, name, Tier(group))) is not None:
+                part = _part(name, span, values)
+                self._groups[group][name] = _digest_part(name, span, part, self._threads)
 
     def root(self, tier: Tier | None = None) -> ParamRoot:
         """Return the parameter root at `tier`, by default the held tier."""

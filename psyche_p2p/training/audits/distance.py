@@ -15,13 +15,15 @@ import math
 from collections.abc import Iterable
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from psyche_p2p.codec import Quantized, Stripe, quantize
 from psyche_p2p.codec.grid import STEPS
 from psyche_p2p.ids import Tier
 from psyche_p2p.optim.optimizer import Tensors
-from psyche_p2p.training.step import pack_stripe
+from psyche_p2p.threads import map_in_threads
+from psyche_p2p.training.step import pack_stripes
 
 FAR = 10.0
 """The largest distance reported, which is also that of a header that contradicts the log."""
@@ -34,12 +36,13 @@ def measure_distance(
     published: Iterable[tuple[Stripe, Quantized]], replayed: Tensors, tier: Tier
 ) -> float:
     """Return how far a published update is from a replay in host memory, beyond its rounding."""
-    columns = [
-        _compare_blocks(
-            part, pack_stripe(replayed, stripe, tier).numpy(), stripe.count_values(tier)
-        )
-        for stripe, part in published
-    ]
+
+    def compare(pair: tuple[Stripe, Quantized]) -> NDArray[np.float64]:
+        stripe, part = pair
+        values_bk = pack_stripes(replayed, [stripe], tier).numpy()
+        return _compare_blocks(part, values_bk, stripe.count_values(tier))
+
+    columns = list(map_in_threads(compare, published, torch.get_num_threads()))
     excess_b, squares_b = np.concatenate(columns, axis=1)
     if not squares_b.any():
         return FAR if excess_b.any() else 0.0

@@ -15,6 +15,7 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL, find_neurons
 from psyche_p2p.optim.aggregation import ROUNDING, Contribution, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import Step, Vector
 from psyche_p2p.optim.replica import Means, make_optimizer
+from psyche_p2p.threads import map_in_threads
 from psyche_p2p.wire import BlobHeader, Commitment
 from psyche_p2p.wire.records import ClosedRound, OpenRound
 
@@ -118,21 +119,24 @@ def find_step(closed: ClosedRound) -> Step | None:
     return Step(learning_rate_from_bits(closed.learning_rate_bits), closed.local_steps, batches)
 
 
-def open_means(config: RunConfig, store: BlobStore, closed: ClosedRound, tier: Tier) -> Means:
+def open_means(
+    config: RunConfig, store: BlobStore, closed: ClosedRound, tier: Tier, threads: int = 1
+) -> Means:
     """Open a round's updates or its shards' sums, and compute their mean as it is iterated.
 
     A blob that is missing or damaged raises now, before any weight can have changed.
     """
     if not closed.groups:
         mean = WeightedMean(config.model, open_contributions(config, store, closed))
-        return ((stripe, mean.compute(stripe, tier)) for stripe in list_stripes(config.model))
+        stripes = list_stripes(config.model)
+        return map_in_threads(lambda stripe: (stripe, mean.compute(stripe, tier)), stripes, threads)
     shards, sums = list_shards(config.model, closed.shard_count), dict[int, memoryview]()
     for named in closed.sums:
         sums |= map_stripes(read_layout(store.read(named.blob_hash)), shards[named.shard])
 
-    def expand(stripe: Stripe) -> Vector:
+    def expand(stripe: Stripe) -> tuple[Stripe, Vector]:
         mean = Quantized.decode(sums[stripe.index], stripe.count_blocks(UNIVERSAL))
-        return stripe.unpack(mean.expand(), tier)
+        return stripe, stripe.unpack(mean.expand(), tier)
 
     stripes = list_stripes(config.model, closed.shard_count)
-    return ((stripe, expand(stripe)) for stripe in stripes if stripe.index in sums)
+    return map_in_threads(expand, (stripe for stripe in stripes if stripe.index in sums), threads)

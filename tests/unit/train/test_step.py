@@ -10,6 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from lab.trainer.audited_run import AuditedRun
+from lab.trainer.audited_run import make_config as make_audited_config
 from lab.trainer.commands import make_train
 
 from psyche_p2p.blobs import read_layout
@@ -219,3 +221,18 @@ def test_update_that_rounding_makes_too_long_shrinks(bits: int, bound: float, le
     parts = quantize_update(update, stripes, Tier(0), bits, bound * size)
     norm = math.sqrt(sum(part.compute_squared_norm() for part in parts))
     assert least * bound * size <= norm <= ROUNDING * bound * size
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("optimizer", "shard_count"), [("adamw", 1), ("muloco", 2)])
+def test_host_threads_change_no_bit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, optimizer: str, shard_count: int
+) -> None:
+    def play(threads: int) -> object:
+        monkeypatch.setattr(torch, "get_num_threads", lambda: threads)
+        config = make_audited_config(optimizer, 2, model=WIDE)
+        run = AuditedRun(tmp_path / str(threads), config, shard_count=shard_count, samples=2)
+        run.play(3)
+        return run.closed, run.trainers[0].roots, run.audit().distance
+
+    assert play(3) == play(1)

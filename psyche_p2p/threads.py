@@ -1,0 +1,30 @@
+"""A parallel map, for numpy, zstd and BLAKE3, which all release the GIL."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import TypeVar
+
+_ItemT, _ResultT = TypeVar("_ItemT"), TypeVar("_ResultT")
+
+
+def map_in_threads(
+    function: Callable[[_ItemT], _ResultT], items: Iterable[_ItemT], threads: int
+) -> Iterator[_ResultT]:
+    """Yield `function` of each item, in order, computing only a few items ahead of the reader.
+
+    `Executor.map` would hold all items and results at once, which are as large as a model.
+    """
+    if threads <= 1:
+        yield from map(function, items)
+        return
+    with ThreadPoolExecutor(threads) as pool:
+        pending = deque[Future[_ResultT]]()
+        for item in items:
+            pending.append(pool.submit(function, item))
+            if len(pending) > 2 * threads:
+                yield pending.popleft().result()
+        while pending:
+            yield pending.popleft().result()
