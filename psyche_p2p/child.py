@@ -33,9 +33,11 @@ if __name__ == "__main__":
 
 def limit_memory(further_bytes: int) -> None:
     """Let the address space grow by `further_bytes`; only Linux enforces such a limit."""
-    if sys.platform == "linux":
+    try:
         pages = int(Path("/proc/self/statm").read_text().split()[0])
-        limit = pages * resource.getpagesize() + further_bytes
-        _, hard = resource.getrlimit(resource.RLIMIT_AS)
-        is_capped = hard != resource.RLIM_INFINITY
-        resource.setrlimit(resource.RLIMIT_AS, (min(limit, hard) if is_capped else limit, hard))
+    except FileNotFoundError:
+        return
+    limit = pages * resource.getpagesize() + further_bytes
+    _, hard = resource.getrlimit(resource.RLIMIT_AS)
+    is_capped = hard != resource.RLIM_INFINITY
+    resource.setrlimit(resource.RLIMIT_AS, (min(limit, hard) if is_capped else limit, hard))

@@ -9,7 +9,6 @@ from __future__ import annotations
 import ctypes
 import json
 import signal
-import sys
 import threading
 from dataclasses import fields
 from functools import lru_cache
@@ -94,8 +93,8 @@ class MessagePipe:
 
 def die_with_parent() -> None:
     """Have Linux kill this process when its parent dies; elsewhere the closed pipe ends it."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if (prctl := getattr(ctypes.CDLL(None), "prctl", None)) is not None:
+        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
 @lru_cache(maxsize=64)

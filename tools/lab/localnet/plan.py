@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -55,7 +54,7 @@ class Plan:
     def threads(self) -> int:
         """Threads per trainer, so that together they use each core once."""
         cores = os.cpu_count() or 1
-        if sys.platform == "linux":
+        if hasattr(os, "sched_getaffinity"):
             cores = len(os.sched_getaffinity(0))
         return max(1, cores // len(self.tiers))
 
