@@ -41,7 +41,6 @@ TOOLS = {
     "experiments": ("run", _MODULE, "lab.experiments"),
     "generate-proto": ("dev", str(ROOT / "tools" / "_generate_proto.py")),
     "generate-reference": ("run", str(ROOT / "tools" / "_reference.py")),
-    "gpu-check": ("run", _MODULE, "lab.gpu_check"),
     "inspect-blob": ("run", _MODULE, "psyche_p2p.cli", "inspect-blob"),
     "localnet": ("run", _MODULE, "lab.localnet"),
     "lock": ("dev", str(ROOT / "tools" / "_lock.py")),

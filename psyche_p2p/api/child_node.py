@@ -17,7 +17,7 @@ import sys
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -32,6 +32,7 @@ from psyche_p2p.errors import ExitCode, LocalError, PsycheError, local_error
 from psyche_p2p.log import CONFIGURATION_LOGGER, FINISHED, PROGRESS_LOGGER
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.working import compute_clip_scale
+from psyche_p2p.training.devices.awake import keep_awake
 from psyche_p2p.training.dispatcher import respond
 from psyche_p2p.training.ipc.messages import Failed, Measure, Measured, Setup, Train, Trained
 from psyche_p2p.training.ipc.pipe import MessagePipe
@@ -95,6 +96,8 @@ class ChildNode:
             text=True,
             start_new_session=True,  # Ctrl-C is the script's to handle
         )
+        self._awake = ExitStack()
+        self._awake.enter_context(keep_awake())
         self._turns = queue.SimpleQueue[Turn | BaseException | None]()
         self.state: ReplicaState | None = None
         """The replicated state; None until the node has found the run."""
@@ -126,6 +129,7 @@ class ChildNode:
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
         self._folder.cleanup()
+        self._awake.close()
 
     def _accept(self) -> None:
         while True:

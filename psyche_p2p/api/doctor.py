@@ -21,7 +21,7 @@ from psyche_p2p.net.streams.paths import Paths
 from psyche_p2p.net.streams.stream import STREAM_ERRORS
 from psyche_p2p.node.network.invite_code import addresses_of, parse_invite_code
 from psyche_p2p.training.devices.memory import available_bytes
-from psyche_p2p.training.devices.select import choose_device, describe_driver, find_unused_gpu
+from psyche_p2p.training.devices.select import choose_device, describe_driver, find_device_problem
 from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire.requests import Service
 
@@ -44,7 +44,7 @@ def examine_machine(home: Path) -> Iterator[Finding]:
     """Check the software, the device, its memory, and the disk that holds `home`."""
     yield Finding("version", f"{__version__}, protocol {PROTOCOL_VERSION}")
     device = choose_device("auto")
-    yield Finding("device", describe_driver(device), find_unused_gpu("auto") or "")
+    yield Finding("device", describe_driver(device), find_device_problem("auto", device) or "")
     memory = available_bytes(device)
     remedy = "close other programs, or train a higher --tier or LoRA" * (memory < _LOW_BYTES)
     yield Finding("memory", f"{memory / 1e9:.1f} GB free on {device}", remedy)

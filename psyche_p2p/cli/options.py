@@ -70,11 +70,12 @@ def _make_option(field: Field[Any], kind: Any, flag: Flag, text: str) -> Option:
 
     name = flag.name or f"--{field.name.replace('_', '-')}"
     default = None if flag.parse or flag.unit else field.default
+    is_switch = kind in (bool, bool | None)
     return click.option(
-        f"{name}/--no-{name.removeprefix('--')}" if default is True else name,
+        f"{name}/--no-{name.removeprefix('--')}" if is_switch and default is not False else name,
         field.name,
         type=str if flag.parse else _choose_type(float if flag.unit else kind, flag),
-        is_flag=kind is bool or None,
+        is_flag=is_switch or None,
         multiple=flag.is_repeatable,
         default=default,
         show_default=default != "" and not flag.default_text,

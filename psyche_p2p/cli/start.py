@@ -235,10 +235,10 @@ def _parse_helper(args: dict[str, Any]) -> dict[str, Any]:
         return {}
     if tier == 0:
         raise ConfigError(f"{given}: tier 0 trains the whole FFN already", "add --tier 1")
-    if "," in args["device"] or args.get("remote_ranks") or args["offload"] == "on":
-        cause = f"{given} works on one device, without offload"
+    if "," in args["device"] or args.get("remote_ranks"):
+        cause = f"{given} works on one device"
         raise ConfigError(cause, "leave it out, or start a peer for each device")
-    return {"tier": 0, "helper": Helper(tier, max(1, round(100 * fraction))), "offload": "off"}
+    return {"tier": 0, "helper": Helper(tier, max(1, round(100 * fraction)))}
 
 
 def run_peer(

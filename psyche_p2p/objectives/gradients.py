@@ -55,7 +55,7 @@ def backpropagate(
     """Run a micro-batch forward and backward; its whole batch has so many predicted tokens."""
     device = part.tokens_bt.device
     with emulate_if_slow(precision.dtype, device):
-        with precision.autocast(device):
+        with precision.autocast(device, caches=False):  # checkpointing would not free the copies
             terms = part.objective.compute(policy, part)
             if (
                 balance := balance_loads(policy.model)

@@ -73,7 +73,6 @@ def open_student(
         threads=torch.get_num_threads(),
         micro_batch=plan.micro_batch_size,
         checkpoint=student.folder,
-        offload="off",  # the working weights are the result, so they must be fp32
     )
     return open_training_state(setup, launch_ranks(setup, stack, on_loss), NoSamples())
 

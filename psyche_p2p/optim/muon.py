@@ -48,17 +48,14 @@ _IN_CACHE = 1 << 18  # the same on a CPU
 
 
 def muon_step_(
-    momentum: Mapping[str, Tensor],
-    token_counts_v: Tensor,
-    dtype: torch.dtype | None = None,
-    device: torch.device | None = None,
+    momentum: Mapping[str, Tensor], token_counts_v: Tensor, dtype: torch.dtype | None = None
 ) -> None:
     """Overwrite each tensor's momentum with its step, in units of the learning rate.
 
-    Matrices are orthogonalized in `dtype` (or `choose_dtype`), on `device` (or their own).
+    Matrices are orthogonalized in `dtype` (or `choose_dtype`).
     """
     alike: dict[torch.Size, list[Tensor]] = {}
-    dtype = dtype or choose_dtype(momentum.values(), device)
+    dtype = dtype or choose_dtype(momentum.values())
     for name, tensor in momentum.items():
         size = choose_step_size(name, tensor.shape, len(token_counts_v))
         if size == MATRIX_SIZE:
@@ -72,11 +69,10 @@ def muon_step_(
         floor = BALANCE_SIZE if name.endswith(ROUTER_BIAS) else _EPSILON
         tensor.mul_(size * tensor.numel() ** 0.5 / (_measure(tensor) + floor))
     for (rows, columns), tensors in alike.items():
-        is_on_cpu = (device or tensors[0].device).type == "cpu"
-        at_once = max(1, (_IN_CACHE if is_on_cpu else _AT_ONCE) // (rows * columns))
+        at_once = max(1, (_IN_CACHE if tensors[0].is_cpu else _AT_ONCE) // (rows * columns))
         for first in range(0, len(tensors), at_once):
             part = tensors[first : first + at_once]
-            stacked = torch.stack([matrix.to(device) for matrix in part])
+            stacked = torch.stack(part)
             wide_nrc = _balance(stacked if rows < columns else stacked.mT)
             with emulate_if_slow(dtype, stacked.device):
                 orthogonalize(wide_nrc, dtype, MATRIX_SIZE * max(rows, columns) ** 0.5)
@@ -84,9 +80,9 @@ def muon_step_(
                 tensor.copy_(step)
 
 
-def choose_dtype(tensors: Collection[Tensor], device: torch.device | None = None) -> torch.dtype:
+def choose_dtype(tensors: Collection[Tensor]) -> torch.dtype:
     """Choose the dtype for orthogonalization: bf16 where a large model gains from it."""
-    device = device or next((tensor.device for tensor in tensors), torch.device("cpu"))
+    device = next((tensor.device for tensor in tensors), torch.device("cpu"))
     is_faster = may_use_bfloat16(tensors) and is_bfloat16_fast(device)
     return torch.bfloat16 if is_faster else torch.float32
 

@@ -44,8 +44,10 @@ class WorkingCopy:
             parameter.copy_(weights[name])
 
     def release(self) -> None:
-        """Free the momentum and the descent of a finished round."""
+        """Free the gradients, the momentum and the descent of a finished round."""
         self._momentum, self.descent = {}, {}
+        for parameter in self._parameters.values():
+            parameter.grad = None
 
     @contextmanager
     def parked(self) -> Iterator[None]:
@@ -88,34 +90,14 @@ class WorkingCopy:
             if name not in self._momentum:
                 self._momentum[name], self.descent[name] = gradient.new_zeros(2, *gradient.shape)
             gradient.lerp_(self._momentum[name].lerp_(gradient.mul_(scale), 1 - MOMENTUM), MOMENTUM)
-        muon_step_(steps, counts_v, self.dtype, next(iter(self._parameters.values())).device)
+        muon_step_(steps, counts_v, self.dtype)
         for name, step in steps.items():
             self.descent[name].add_(step.mul_(gain))
-            self._move(name, step, learning_rate)
+            self._parameters[name].sub_(step, alpha=learning_rate)
 
     def complete(self, update: Tensors) -> Tensors:
         """Return a gradient or `descent` in the shapes of the replicated weights."""
         return update
-
-    def _move(self, name: str, step: Tensor, learning_rate: float) -> None:
-        self._parameters[name].sub_(step, alpha=learning_rate)
-
-
-class OffloadedCopy(WorkingCopy):
-    """A working copy in bf16, whose gradients and momentum stay in host memory."""
-
-    def __init__(self, parameters: Mapping[str, Tensor], max_grad_norm: float) -> None:
-        super().__init__(parameters, max_grad_norm)
-        self._start: Tensors = {}
-
-    def load(self, weights: Tensors, round_index: int = 0) -> None:
-        super().load(weights, round_index)
-        self._start = weights
-
-    def _move(self, name: str, step: Tensor, learning_rate: float) -> None:
-        """Round each weight once: bf16 would lose a small step."""
-        moved = torch.add(self._start[name], self.descent[name], alpha=-learning_rate, out=step)
-        self._parameters[name].copy_(moved)
 
 
 class HelperCopy(WorkingCopy):

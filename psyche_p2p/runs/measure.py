@@ -29,7 +29,7 @@ from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.precision import best_precision
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
 from psyche_p2p.model.spec.lora import is_experts, is_token_table, without_adapter
-from psyche_p2p.model.spec.memory import estimate_bytes, limit_cpu_micro_batch
+from psyche_p2p.model.spec.memory import limit_cpu_micro_batch
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.training.checkpoints import count_eval_samples
@@ -38,8 +38,8 @@ from psyche_p2p.objectives.objective import make_objective
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.training.devices.memory import (
-    available_bytes,
     choose_base_form,
+    choose_recomputation,
     largest_micro_batch,
 )
 from psyche_p2p.training.devices.select import choose_device, set_threads
@@ -219,7 +219,7 @@ def _count_measured_layers(config: RunConfig, device: torch.device) -> int:
     def is_too_large(layers: int) -> bool:
         part = _shorten(config, layers)
         is_slow = _count_multiplied(part.model) > _MAX_PARAMETERS
-        is_much = estimate_bytes(part, UNIVERSAL, 1, device) > available_bytes(device)
+        is_much = choose_recomputation(part, UNIVERSAL, device)
         return is_much or (is_slow and layers > 2)
 
     return max(1, bisect_right(range(1, config.model.num_layers + 1), False, key=is_too_large))

@@ -23,14 +23,15 @@ from typing import NoReturn
 from psyche_p2p.errors import PsycheError
 from psyche_p2p.log import configure_logging
 from psyche_p2p.training.audits.replay import AuditExecutor
+from psyche_p2p.training.devices.awake import keep_awake
 from psyche_p2p.training.devices.memory import share_one_heap, unmap_freed_tensors
-from psyche_p2p.training.devices.select import find_unused_gpu
+from psyche_p2p.training.devices.select import find_device_problem
 from psyche_p2p.training.dispatcher import CommandDispatcher, respond
 from psyche_p2p.training.ipc.messages import Failed, Setup, Warned
 from psyche_p2p.training.ipc.pipe import MessagePipe, die_with_parent
 from psyche_p2p.training.ranks.leader import launch_ranks
 from psyche_p2p.training.replicator import Replicator
-from psyche_p2p.training.state import open_replica_state, open_training_state, settle_offload
+from psyche_p2p.training.state import open_replica_state, open_training_state, settle_setup
 from psyche_p2p.training.trainer import Trainer
 
 
@@ -76,14 +77,16 @@ def _serve(pipe: MessagePipe) -> int:
 
 def _begin(pipe: MessagePipe, setup: Setup, stack: ExitStack) -> Callable[[object], None]:
     began = time.monotonic()
-    setup = settle_offload(setup)
+    setup = settle_setup(setup)
     launch = launch_ranks(setup, stack, _exit_on_rank_loss(pipe))  # they start while we load
     state = open_training_state(setup, launch)
     if state.recomputes and state.device.type == "cpu":
         unmap_freed_tensors()
     trainer = Trainer(state, pipe.send)
+    trainer.warm_up()
+    stack.enter_context(keep_awake())
     pipe.send(trainer.ready(time.monotonic() - began))
-    if hint := find_unused_gpu(setup.device):
+    if hint := find_device_problem(setup.device, state.device):
         pipe.send(Warned(hint))
     return CommandDispatcher(trainer, AuditExecutor(state), pipe.send).submit
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from psyche_p2p.errors import PsycheError
+from psyche_p2p.errors import PsycheError, ResourceError
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.ipc.messages import (
@@ -25,6 +25,7 @@ from psyche_p2p.training.ipc.messages import (
     Evaluate,
     Failed,
     Generate,
+    Load,
     Measure,
     Reexecute,
     Save,
@@ -78,6 +79,18 @@ def respond(execute: Callable[[Any], object], command: object) -> object:
 
 def execute_command(trainer: Trainer, audits: AuditExecutor, command: object) -> object:
     """Run one command on the caller's thread, and return its response."""
+    if isinstance(command, (*MASTER_WEIGHT_COMMANDS, Load)):
+        return trainer.execute(command)  # on the host, where half a step must end the process
+    try:
+        with trainer.use_device():
+            return _compute(trainer, audits, command)
+    except ResourceError:
+        if isinstance(command, Train | MakeTargets):
+            audits.abandon()  # its second model may hold the memory
+        raise
+
+
+def _compute(trainer: Trainer, audits: AuditExecutor, command: object) -> object:
     match command:
         case Train():
             return trainer.train(command)

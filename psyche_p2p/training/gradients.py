@@ -6,31 +6,38 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping
+from typing import TypeVar
 
 import torch
 from torch import Tensor
 
 from psyche_p2p.config import RunConfig
-from psyche_p2p.errors import LossDiverged, ResourceError
+from psyche_p2p.errors import LossDiverged, PsycheError, ResourceError
 from psyche_p2p.model.nn.feed_forward import compute_gate
+from psyche_p2p.model.nn.layer_modes import run_layers
 from psyche_p2p.model.nn.precision import Precision, best_precision
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.objectives.objective import LOSS, Batch
-from psyche_p2p.training.devices.memory import return_freed_memory
-from psyche_p2p.training.devices.offload import GradientSums
+from psyche_p2p.training.devices.health import describe_error
+from psyche_p2p.training.devices.memory import (
+    advise_on_memory,
+    is_out_of_memory,
+    return_freed_memory,
+)
 from psyche_p2p.training.ipc.messages import Warned
 
 Emit = Callable[[object], None]
+_ResultT = TypeVar("_ResultT")
 _FIRST_BACKOFF_ROUNDS = 32
 """Rounds after an out-of-memory error until the original micro-batch size is tried again."""
 
 
 class GradientAccumulator:
-    """A gradient accumulator that recovers from out-of-memory errors; `emit` receives warnings.
+    """A gradient accumulator that survives a lack of memory and a failure of torch.compile.
 
-    `precision` defaults to the best for the device. Gradients end up in the parameters, or in
-    `sums` with offload. `pause` is called after each micro-batch, and may block.
+    `emit` receives warnings. `precision` defaults to the best for the device. `pause` is called
+    after each micro-batch, and may block.
     """
 
     def __init__(
@@ -40,19 +47,21 @@ class GradientAccumulator:
         micro_batch: int,
         emit: Emit,
         precision: Precision | None = None,
-        sums: GradientSums | None = None,
         *,
+        compiles: bool = False,
         pause: Callable[[], None] = lambda: None,
     ) -> None:
         self.micro_batch = micro_batch
         self._full_micro_batch = 0
-        """The micro-batch size before memory ran out; 0 if it has not been reduced."""
+        """The micro-batch size before memory ran out; 0 if it has not."""
+        self._recomputes = False
+        """True while even one sample fits only with activation checkpointing."""
         self._backoff_rounds, self._grows_from = _FIRST_BACKOFF_ROUNDS, 0
         self._config = config
         self._model = model
         self.precision = precision or best_precision(model)
+        self.compiles = compiles
         self._emit = emit
-        self._sums = sums
         self._pause = pause
         self.seconds = 0.0
         """The time in `compute` so far."""
@@ -61,25 +70,20 @@ class GradientAccumulator:
 
     def read(self) -> Mapping[str, Tensor]:
         """Return the last gradients by parameter name; the caller may overwrite them."""
-        if self._sums is not None:
-            return self._sums.tensors
         named = self._model.named_parameters()
         return {name: parameter.grad for name, parameter in named if parameter.grad is not None}
 
     def compute(self, round_index: int, batch: Batch) -> float:
         """Compute a batch's gradient, and return its loss.
 
-        After an out-of-memory error the samples are recomputed. Raises LossDiverged for a loss that
-        is not finite.
+        Raises:
+            LossDiverged: The loss is not finite.
+            ResourceError: Not even one sample fits.
         """
         wait_for_device(batch.tokens_bt.device)  # or the last optimizer step would be timed too
         began = time.perf_counter()
         self._model.suffix_gate = compute_gate(self._config, round_index)
-        if self._full_micro_batch and round_index >= self._grows_from:  # memory may be free again
-            self.micro_batch, self._full_micro_batch = self._full_micro_batch, 0
-        while (terms := self._try(round_index, batch)) is None:
-            # libraries that allocate on the GPU themselves cannot use torch's cache
-            return_freed_memory(self._model.output_weight.device)
+        terms = self.fit_memory(round_index, lambda: self._accumulate(batch))
         if not math.isfinite(value := terms[LOSS]):
             cause = f"the loss in round {round_index} is {value}"
             raise LossDiverged(cause, "lower the learning rate")
@@ -89,59 +93,73 @@ class GradientAccumulator:
         self.seconds += time.perf_counter() - began
         return value
 
-    def _try(self, round_index: int, batch: Batch) -> dict[str, float] | None:
-        """Accumulate once; return None after an out-of-memory error that a retry may avoid."""
-        self._model.zero_grad(set_to_none=True)
-        if self._sums is not None:
-            self._sums.clear()
-        try:
-            return accumulate_gradients(
-                self._model,
-                batch,
-                micro_batch=self.micro_batch,
-                precision=self.precision,
-                pause=self._pause,
-            )
-        except (torch.OutOfMemoryError, RuntimeError) as error:
-            self._shrink(error)
+    def fit_memory(self, round_index: int, attempt: Callable[[], _ResultT]) -> _ResultT:
+        """Repeat an attempt that runs out of memory, each time with a smaller `micro_batch`."""
+        if round_index >= self._grows_from:  # memory may be free again
+            self._grow()
+        has_shrunk, device = False, self._model.output_weight.device
+        while True:
+            try:
+                result = attempt()
+                break
+            except RuntimeError as error:
+                if not is_out_of_memory(error):
+                    raise
+            self._model.zero_grad(set_to_none=True)
+            return_freed_memory(device)  # libraries that allocate by themselves have no cache
+            self._shrink()
+            has_shrunk = True
+        if has_shrunk:
             self._grows_from = round_index + self._backoff_rounds
             self._backoff_rounds *= 2
-            return None
+        return result
 
-    def _shrink(self, error: RuntimeError) -> None:
-        """Halve the micro-batch after running out of memory; else raise."""
-        if not is_out_of_memory(error):
-            raise error
-        if self.micro_batch == 1:
-            device, tier = self._model.output_weight.device, self._model.held_tier
-            raise ResourceError(
-                f"not even one sample fits into the memory of {device}",
-                f"use --tier {tier + 1}" if tier < self._model.config.max_tier else "",
-            ) from error
+    def stop_compiling(self, cause: str) -> None:
+        """Run eagerly from now on, and say why."""
+        self.compiles = False
+        cure = "training without it, which is slower; --no-compile skips the attempt"
+        self._emit(Warned(f"torch.compile failed ({cause}): {cure}"))
+
+    def _accumulate(self, batch: Batch) -> dict[str, float]:
+        self._model.zero_grad(set_to_none=True)
+        try:
+            with run_layers(self._model, compiles=self.compiles, recomputes=self._recomputes):
+                terms = accumulate_gradients(
+                    self._model,
+                    batch,
+                    micro_batch=self.micro_batch,
+                    precision=self.precision,
+                    pause=self._pause,
+                )
+            if not self.compiles or math.isfinite(terms[LOSS]):
+                return terms
+            self.stop_compiling(f"its loss is {terms[LOSS]}")
+        except Exception as error:  # a compiler raises any type; a bug of ours will come again
+            if not self.compiles or isinstance(error, PsycheError) or is_out_of_memory(error):
+                raise
+            self.stop_compiling(describe_error(error))
+        return self._accumulate(batch)
+
+    def _shrink(self) -> None:
+        """Halve the micro-batch, or else checkpoint activations, or else raise ResourceError."""
         self._full_micro_batch = self._full_micro_batch or self.micro_batch
-        self.micro_batch = (self.micro_batch + 1) // 2
-        self._emit(Warned(f"out of memory; micro-batch size reduced to {self.micro_batch}"))
+        if self.micro_batch > 1:
+            self.micro_batch = (self.micro_batch + 1) // 2
+            self._emit(Warned(f"out of memory; micro-batch size reduced to {self.micro_batch}"))
+        elif not self._recomputes:
+            self._recomputes = True
+            self._emit(Warned("out of memory; trying activation checkpointing"))
+        else:
+            self._grow()  # it did not help, and must not slow the rounds after the shortage
+            cause = f"not even one sample fits into {self._model.output_weight.device}"
+            raise ResourceError(cause, advise_on_memory(self._config, self._model.held_tier))
+
+    def _grow(self) -> None:
+        self.micro_batch = self._full_micro_batch or self.micro_batch
+        self._full_micro_batch, self._recomputes = 0, False
 
 
 def wait_for_device(device: torch.device) -> None:
     """Block until queued GPU kernels have run, so that a timer includes them."""
     if device.type != "cpu":
         torch.zeros((), device=device).item()
-
-
-def is_out_of_memory(error: RuntimeError) -> bool:
-    """Return whether an error means out of memory.
-
-    Only CUDA has an exception type for it. Metal, the CPU allocator and libraries such as cuBLAS,
-    which allocate per thread, are recognized by their message.
-    """
-    markers = ("can't allocate memory", "out of memory", "_STATUS_ALLOC_FAILED")
-    return isinstance(error, torch.OutOfMemoryError) or any(
-        marker in str(error) for marker in markers
-    )
-
-
-def compile_blocks(model: Transformer) -> None:
-    """Apply torch.compile to each decoder layer; compilation happens on the first call."""
-    for layer in model.model.layers:
-        layer.compile()

@@ -10,9 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeAlias
-
-Offload: TypeAlias = Literal["auto", "on", "off"]
+from typing import Annotated, Any, Literal
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,8 +82,8 @@ class TrainingOptions:
     """Upload checkpoints to this Hugging Face hub repository, which is created private if it is
     new. Needs HF_TOKEN or `hf auth login`.
     """
-    compile: Annotated[bool, Flag()] = False
-    """Compile the model with torch.compile."""
+    compile: Annotated[bool | None, Flag(default_text="on a single CUDA GPU")] = None
+    """Compile the decoder layers with torch.compile. If that fails, they run eagerly."""
     base: Annotated[str, Flag(metavar="MODEL")] = ""
     """The base model of a LoRA run: its directory, or its name in the local Hugging Face cache. By
     default it is downloaded from the hub, or else from the run's peers.
@@ -99,10 +97,6 @@ class TrainingOptions:
     )
     """The precision of the frozen LoRA base model; int8 and nf4 are quantized. auto: the highest
     that fits in memory.
-    """
-    offload: Annotated[Offload, Flag()] = "auto"
-    """Keep optimizer state in host memory and only the weights on a single GPU. auto: enable if the
-    full state does not fit.
     """
     teacher: Annotated[str, Flag(metavar="DIR|URL")] = ""
     """The teacher model of a peer listed in distillation.teachers: a model directory, or the URL of

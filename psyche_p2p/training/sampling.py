@@ -23,6 +23,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
     is_byte_level,
     read_eos_tokens,
 )
+from psyche_p2p.training.devices.health import describe_error
 from psyche_p2p.training.ipc.messages import Generated
 from psyche_p2p.training.state import TrainingState
 
@@ -44,14 +45,12 @@ def generate_sample(state: TrainingState, limit_s: float) -> Generated:
 
     Raises:
         DataError: The run's tokenizer fails.
-        ModelError: The model has no text, is compiled or offloaded, or lacks the memory.
+        ModelError: The model has no text, or cannot generate.
     """
-    if state.options.compile or state.sums is not None:
-        raise ModelError("a compiled or offloaded model gives no text sample", _CURE)
     try:
         return _generate_sample(state, limit_s)
-    except RuntimeError as error:  # too little memory
-        raise ModelError(f"no text sample: {error}", _CURE) from error
+    except RuntimeError as error:  # such as too little memory
+        raise ModelError(f"no text sample: {describe_error(error)}", _CURE) from error
 
 
 def _generate_sample(state: TrainingState, limit_s: float) -> Generated:

@@ -38,6 +38,8 @@ def measure_speed(state: TrainingState, gradients: GradientAccumulator) -> Measu
     count, gpus = len(state.devices), [state.device] if state.device.type == "cuda" else []
     with torch.random.fork_rng(gpus):
         compute(count)  # the first pass allocates and compiles
+        if gradients.compiles:  # several samples have another graph than one
+            compute(gradients.micro_batch)
         seconds = _time_fastest(partial(compute, count))
         most = gradients.micro_batch
         while seconds < _SATURATED_S and count < most:

@@ -59,6 +59,7 @@ from psyche_p2p.model.nn.transformer import (
     recompute_activations,
 )
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, is_token_table
+from psyche_p2p.model.spec.memory import estimate_adapter_bytes, estimate_bytes
 from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.model.spec.schema import count_parameters, model_schema, schema_hash
 from psyche_p2p.model.spec.tiers import (
@@ -78,17 +79,18 @@ from psyche_p2p.model.spec.tokenizer_files import (
 from psyche_p2p.model.spec.tokenizer_settings import require_sanitized
 from psyche_p2p.objectives.objective import Batch, Objective, make_objective
 from psyche_p2p.optim.replica import Replica
-from psyche_p2p.optim.working import HelperCopy, OffloadedCopy, WorkingCopy
+from psyche_p2p.optim.working import HelperCopy, WorkingCopy
+from psyche_p2p.training.devices.health import require_sound_device
 from psyche_p2p.training.devices.memory import (
-    choose_offload,
     choose_recomputation,
     largest_micro_batch,
     limit_host_memory,
+    plan_for,
     require_host_memory,
+    require_memory,
+    translate_out_of_memory,
 )
-from psyche_p2p.training.devices.offload import GradientSums, enable_offload
 from psyche_p2p.training.devices.select import choose_devices, count_on_cpu, set_threads
-from psyche_p2p.training.gradients import compile_blocks
 from psyche_p2p.training.ipc.formats import ANY_EPOCH, expect_parameters, require_possible_size
 from psyche_p2p.training.ipc.messages import Setup
 from psyche_p2p.training.lora_base import FrozenBase, load_adapted, open_frozen_base
@@ -152,8 +154,6 @@ class TrainingState(ReplicaState):
     samples: SampleSource
     teacher: RunTeacher | None = None
     """The teacher model, if this peer is one of the run's named teachers."""
-    sums: GradientSums | None = None
-    """The gradients in host memory, with offload."""
     recomputes: bool = False
     """True with activation checkpointing."""
 
@@ -166,7 +166,17 @@ class TrainingState(ReplicaState):
         """The compute precision."""
         if isinstance(self.model, ShardedModel):
             return self.model.team.rank.precision
-        return best_precision(self.model) if self.sums is None else Precision.BFLOAT16
+        return best_precision(self.model)
+
+    def estimate_memory(self, micro_batch: int) -> int:
+        """Estimate this process's bytes on its device, with a micro-batch of this size."""
+        config, tier = as_tier(self.config, self.tier, self.helper)
+        kind, ranks = plan_for(config, tier, self.device), len(self.devices)
+        if self.base is not None:
+            return estimate_adapter_bytes(config, micro_batch, self.base.form, kind)
+        return estimate_bytes(
+            config, tier, micro_batch, kind, recomputes=self.recomputes, ranks=ranks
+        )
 
     def read_tokenizer_files(self) -> TokenizerFiles:
         """Return the model's tokenizer files, which a LoRA run has in its base model."""
@@ -189,14 +199,13 @@ class TrainingState(ReplicaState):
         """The frequency of each token, which is the same on every trainer."""
         if not any(map(is_token_table, self.masters)):
             return torch.ones(1)
-        return count_frequencies(self.samples, self.config.model.vocab_size)
+        return count_frequencies(self.samples, self.config.model.vocab_size).to(self.device)
 
 
 class _MemoryPlan(NamedTuple):
     """How the model fits its device, which is decided before it is loaded."""
 
     base: FrozenBase | None = None
-    is_offloaded: bool = False
     recomputes: bool = False
 
 
@@ -208,7 +217,6 @@ class _Engine(NamedTuple):
     devices: tuple[torch.device, ...]
     micro_batch: int
     recomputes: bool
-    sums: GradientSums | None = None
 
 
 def count_frequencies(samples: SampleSource, vocab_size: int) -> Tensor:
@@ -223,7 +231,7 @@ def open_replica_state(setup: Setup) -> ReplicaState:
     """Open the state of a peer that has no model here: its checkpoint's weights, or else zeros."""
     config = decode_run_config(setup.config.encode(), "the run's configuration")
     require_possible_size(config.model)
-    require_host_memory(config, tier := Tier(setup.tier), only_applies=True)
+    require_host_memory(config, tier := Tier(setup.tier), None)
     state = ReplicaState(
         config=config,
         peer=PeerId(setup.peer),
@@ -253,20 +261,28 @@ def open_training_state(
     """
     config = decode_run_config(setup.config.encode(), "the run's configuration")
     require_possible_size(config.model)
+    with translate_out_of_memory(config, Tier(setup.tier)):
+        return _open_state(config, setup, launch, samples)
+
+
+def _open_state(
+    config: RunConfig, setup: Setup, launch: Launch | None, samples: SampleSource | None
+) -> TrainingState:
     tier, devices = Tier(setup.tier), choose_devices(setup.device)
     device = devices[0]
     set_threads(setup.threads, count_on_cpu(devices))
     trained = as_tier(config, tier, setup.helper)
     refuse_tf32(count_parameters(trained[0].model, trained[1]))
+    require_sound_device(device)
     plan = _plan_memory(config, setup, device, is_sharded=launch is not None)
-    require_host_memory(config, tier, only_applies=False)
+    require_host_memory(config, tier, device)
     snapshot = setup.checkpoint if config.resume.run else None
     checkpoint = None if snapshot else _open_checkpoint(config, setup.checkpoint)
     if config.model.lora.rank:
         model = load_adapted(config, checkpoint, plan.base, device)
     else:
         model = _load_model(config, setup, checkpoint)
-        model = model if plan.is_offloaded or launch or setup.helper else model.to(device)
+        model = model if launch or setup.helper else model.to(device)
     replica = make_replica(config, tier, model)
     if launch is None:
         engine = _open_alone(config, setup, model, devices, plan)
@@ -308,14 +324,13 @@ def _inherit_state(state: StateT, path: Path) -> StateT:
 def _plan_memory(
     config: RunConfig, setup: Setup, device: torch.device, *, is_sharded: bool
 ) -> _MemoryPlan:
-    """Choose the LoRA base's form, or offload and checkpointing; ranks plan their own devices."""
+    """Choose the LoRA base's form, or checkpointing; ranks plan their own devices."""
     if config.model.lora.rank:
         return _MemoryPlan(open_frozen_base(config, setup, device))
     if is_sharded:
         return _MemoryPlan()
     trained = as_tier(config, Tier(setup.tier), setup.helper)
-    if choose_offload(*trained, device, setup.offload):
-        return _MemoryPlan(is_offloaded=True)
+    require_memory(*trained, device, recomputes=True)
     return _MemoryPlan(recomputes=choose_recomputation(*trained, device))
 
 
@@ -328,22 +343,17 @@ def _open_alone(
 ) -> _Engine:
     """Size the micro-batch and build the working copy of a single process."""
     tier, device, batch = Tier(setup.tier), devices[0], config.rounds.global_batch_size_end
+    recomputes = plan.recomputes if plan.base is None else plan.base.form.recomputes
     micro_batch = setup.micro_batch or largest_micro_batch(
-        *as_tier(config, tier, setup.helper), device, batch, is_offloaded=plan.is_offloaded
+        *as_tier(config, tier, setup.helper), device, batch, recomputes=recomputes
     )
     if setup.helper is None:
-        kind = OffloadedCopy if plan.is_offloaded else WorkingCopy
-        working = kind(dict(model.named_parameters()), config.optimizer.max_grad_norm)
+        working = WorkingCopy(dict(model.named_parameters()), config.optimizer.max_grad_norm)
     else:
         model, working = _make_helper(config, model, setup.helper, setup.peer, device)
-    sums = enable_offload(model, device) if plan.is_offloaded else None
     if plan.recomputes:
         recompute_activations(model)
-    if setup.compile:
-        compile_blocks(model)
-    base_recomputes = plan.base is not None and plan.base.form.recomputes
-    recomputes = plan.recomputes or plan.is_offloaded or base_recomputes
-    return _Engine(model, working, devices, micro_batch, recomputes, sums)
+    return _Engine(model, working, devices, micro_batch, recomputes)
 
 
 def _make_helper(
@@ -384,25 +394,20 @@ def _open_sharded(
     return _Engine(model, working, devices, micro_batch, team.members[0].recomputes)
 
 
-def settle_offload(setup: Setup) -> Setup:
-    """Apply the memory limit, and resolve `offload` to `on` or `off`, so that all readers agree."""
+def settle_setup(setup: Setup) -> Setup:
+    """Apply the memory limit, refuse what cannot work, and decide whether to compile."""
     config = decode_run_config(setup.config.encode(), "the run's configuration")
     if config.model.architecture == "custom":
         cure = "join from that script: psyche_p2p.attach(trainer, join=CODE)"
         raise ModelError("this run trains the model of a script", cure)
     limit_host_memory(config, setup.max_memory_bytes)
     device, *others = choose_devices(setup.device)
-    is_offloaded = False
-    if others or setup.remote_ranks:
-        if config.model.lora.rank or setup.offload == "on":
-            raise ResourceError(
-                "LoRA and --offload on need a single device",
-                "name one, and start a peer for each other",
-            )
-    elif not config.model.lora.rank:
-        trained = as_tier(config, Tier(setup.tier), setup.helper)
-        is_offloaded = choose_offload(*trained, device, setup.offload)
-    return replace(setup, offload="on" if is_offloaded else "off")
+    is_alone = not (others or setup.remote_ranks)
+    if config.model.lora.rank and not is_alone:
+        cure = "name one, and start a peer for each other"
+        raise ResourceError("LoRA needs a single device", cure)
+    is_default = is_alone and device.type == "cuda"  # one rank cannot fall back without the others
+    return replace(setup, compile=is_default if setup.compile is None else setup.compile)
 
 
 def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> TrainingState:
@@ -421,7 +426,7 @@ def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> T
         working = WorkingCopy(parameters, config.optimizer.max_grad_norm)
     else:
         model, working = _make_helper(config, model, state.helper, state.peer, state.device)
-    alone = replace(state, devices=(state.device,), sums=None, base=base)
+    alone = replace(state, devices=(state.device,), base=base)
     return replace(alone, tier=tier, model=model, working=working)
 
 

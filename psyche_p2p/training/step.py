@@ -19,7 +19,9 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.codec import BLOCK, Quantized, Stripe, quantize
+from psyche_p2p.codec.grid import STEPS
 from psyche_p2p.coordinator import learning_rate_from_bits
+from psyche_p2p.errors import LossDiverged
 from psyche_p2p.ids import Tier
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import ROUNDING
@@ -34,7 +36,7 @@ from psyche_p2p.wire.records import ClosedRound
 
 _SHRINK = 1.05
 _GPU_STRIPES = 32
-"""A GPU rounds so many at once: one is less work than launching its kernels and waiting for them."""
+"""A GPU rounds so many at once: one is less work than launching its kernels and waiting."""
 
 
 def find_start(state: ReplicaState, command: Train) -> Tensors:
@@ -86,6 +88,14 @@ def quantize_update(
         for tensor in update.values():
             tensor.div_(shrink)
         shrink *= shrink  # a bound below the finest grid leaves only zero
+
+
+def require_finite(parts: Sequence[Quantized]) -> None:
+    """Raise LossDiverged if a device has rounded NaN: to the largest step, or to only zeros."""
+    for part in parts:
+        is_void_b = (part.codes_b > 0) & ~part.integers_bk.any(axis=1)
+        if (is_void_b | (part.codes_b == len(STEPS) - 1)).any():
+            raise LossDiverged("the update is not finite", "lower the learning rate")
 
 
 def apply_round(state: ReplicaState, closed: ClosedRound) -> None:

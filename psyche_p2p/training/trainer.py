@@ -10,27 +10,31 @@ import math
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 import torch
 from torch import Tensor
 
-from psyche_p2p.annotators.targets import make_targets
+from psyche_p2p.annotators.targets import TeacherTargets, make_targets
 from psyche_p2p.data.manifest import encode_manifest
-from psyche_p2p.errors import LossDiverged, ModelError, ResourceError
+from psyche_p2p.errors import LossDiverged, ModelError, PsycheError, ResourceError
 from psyche_p2p.ids import BlobHash, Tier
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.moe import measure_loads
 from psyche_p2p.model.nn.precision import Precision
-from psyche_p2p.model.spec.memory import estimate_adapter_bytes, estimate_bytes
-from psyche_p2p.model.spec.tiers import as_tier
 from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import split_samples
 from psyche_p2p.training.audits.precision import MAX_ROUNDING, TEST_ROUNDS, measure_rounding
-from psyche_p2p.training.devices.memory import available_bytes, estimate_offloaded_bytes
+from psyche_p2p.training.devices.health import require_sound_device
+from psyche_p2p.training.devices.memory import (
+    available_bytes,
+    return_freed_memory,
+    translate_out_of_memory,
+)
 from psyche_p2p.training.devices.select import describe_devices
 from psyche_p2p.training.forgetting import measure_general_loss
 from psyche_p2p.training.gradients import Emit, GradientAccumulator
@@ -57,6 +61,7 @@ from psyche_p2p.training.step import (
     compute_update,
     load_start,
     quantize_update,
+    require_finite,
 )
 from psyche_p2p.training.targets_io import (
     annotate,
@@ -80,7 +85,7 @@ class Trainer(Replicator):
             state.micro_batch,
             emit,
             state.precision,
-            state.sums,
+            compiles=bool(state.options.compile),
             pause=self._report_micro_batch,
         )
         self._milestones: Iterator[Progress] = iter(())
@@ -99,13 +104,39 @@ class Trainer(Replicator):
             device=describe_devices(state.devices),
             precision=self.gradients.precision.value,
             data_manifest=BlobHash(state.samples.manifest.digest),
-            memory_bytes=self._memory_bytes(),
+            memory_bytes=state.estimate_memory(self.gradients.micro_batch // len(state.devices)),
             micro_batch=self.gradients.micro_batch,
             recomputes=state.recomputes,
             data_files=encode_manifest(state.samples.manifest).decode(),
             heldout_count=state.samples.heldout_count,
             base="" if state.base is None else str(state.base.checkpoint.folder),
         )
+
+    def warm_up(self) -> None:
+        """Compile now, by way of a benchmark, or the first round would be late."""
+        if self.gradients.compiles:
+            with suppress(PsycheError), self.use_device():  # a round will report it
+                self.measure()
+
+    @contextmanager
+    def use_device(self) -> Iterator[None]:
+        """Give a command the device's memory, and turn the device's faults into ResourceError.
+
+        The command is not repeated: the master weights may have changed since it has read them.
+        """
+        state = self._state
+        state.working.release()
+        try:
+            with translate_out_of_memory(state.config, state.tier):
+                yield
+        except LossDiverged:
+            state.working.release()
+            require_sound_device(state.device)
+            raise
+        except ResourceError:
+            state.working.release()
+            return_freed_memory(state.device)
+            raise
 
     def measure(self) -> Measured:
         """Benchmark the device on the working copy, which every other command reloads."""
@@ -131,6 +162,7 @@ class Trainer(Replicator):
         stripes = list_stripes(state.config.model, command.shard_count)
         bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
         parts = quantize_update(update, stripes, state.tier, command.bits, bound)
+        require_finite(parts)
         count = batch.count()
         means = {name: total / max(1, count) for name, total in gradients.terms.items()}
         loss, metrics = batch.objective.report(means)
@@ -149,17 +181,21 @@ class Trainer(Replicator):
         )
 
     def _test_precision(self, round_index: int, sample: Batch) -> None:
-        """Change to fp32 for good if bf16 is too far from it. Ranks and offload have no fp32."""
+        """Give up torch.compile, then bf16, if the gradient is too far from fp32; ranks cannot."""
         state, gradients = self._state, self.gradients
-        can_change = state.sums is None and not isinstance(state.model, ShardedModel)
+        is_exact = gradients.precision is Precision.FLOAT32 and not gradients.compiles
         is_due = round_index >= self._next_self_test and sample.count() > 0
-        if gradients.precision is Precision.FLOAT32 or not can_change or not is_due:
+        if is_exact or isinstance(state.model, ShardedModel) or not is_due:
+            return
+        try:
+            distance = measure_rounding(state, round_index, sample, gradients)
+        except ResourceError:  # a sample fits only in bf16, so there is nothing to change to
+            distance = 0.0
+        if distance > MAX_ROUNDING and gradients.compiles:
+            gradients.stop_compiling(f"its gradient is at distance {distance:.2f} from the exact")
+            self._test_precision(round_index, sample)
             return
         self._next_self_test = round_index + TEST_ROUNDS
-        try:
-            distance = measure_rounding(state, round_index, sample)
-        except ResourceError:  # a sample fits only in bf16, so there is nothing to change to
-            return
         if distance > MAX_ROUNDING:
             gradients.precision, state.working.dtype = Precision.FLOAT32, torch.float32
             found = f"this model's bf16 gradient is at distance {distance:.2f} from the exact one"
@@ -174,13 +210,7 @@ class Trainer(Replicator):
             state.model.load_weights(state.masters)
             self.has_begun.set()
             state.model.suffix_gate = compute_gate(state.config, command.round)
-            targets = make_targets(
-                state.model,
-                tokens_bt,
-                state.config.distillation,
-                micro_batch=self.gradients.micro_batch,
-                precision=self.gradients.precision,
-            )
+            targets = self.gradients.fit_memory(command.round, lambda: self._score(tokens_bt))
             rollouts_bt, metrics = None, dict[str, float]()
         else:
             state.teacher.sync_weights(state.masters, state.device)
@@ -188,11 +218,13 @@ class Trainer(Replicator):
             targets, rollouts_bt, metrics = state.teacher.make_targets(
                 command.round, command.batch, command.student_batches, state.samples
             )
+        if not math.isfinite(top_mass := targets.mean_top_mass()):
+            raise LossDiverged("the teacher's targets are not finite", "lower the learning rate")
         sealed = seal_targets(state, command, param_round, targets, rollouts_bt)
         state.store.add(sealed)
         return TargetsMade(
             commitment=make_commitment(sealed),
-            top_mass=targets.mean_top_mass(),
+            top_mass=top_mass,
             seconds=time.monotonic() - began,
             metrics=metrics,
         )
@@ -243,20 +275,13 @@ class Trainer(Replicator):
         if (progress := next(self._milestones, None)) is not None:
             self._emit(progress)
 
-    def _memory_bytes(self) -> int:
-        """Estimate the memory of this process."""
-        state, ranks = self._state, len(self._state.devices)
-        micro_batch = self.gradients.micro_batch // ranks
-        if state.base is not None:
-            return estimate_adapter_bytes(state.config, micro_batch, state.base.form, state.device)
-        if state.sums is not None:
-            return estimate_offloaded_bytes(state.config, state.tier, micro_batch)
-        return estimate_bytes(
-            *as_tier(state.config, state.tier, state.helper),
-            micro_batch,
-            state.device,
-            recomputes=state.recomputes,
-            ranks=ranks,
+    def _score(self, tokens_bt: Tensor) -> TeacherTargets:
+        return make_targets(
+            self._state.model,
+            tokens_bt,
+            self._state.config.distillation,
+            micro_batch=self.gradients.micro_batch,
+            precision=self.gradients.precision,
         )
 
     def _load_masters(self) -> None:

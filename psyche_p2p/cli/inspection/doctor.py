@@ -23,13 +23,17 @@ from psyche_p2p.cli.network import home_option
     show_envvar=True,
     help="Look for a router that offers UPnP or NAT-PMP.",
 )
+@click.option("--gpu", is_flag=True, help="Check only the GPU, by training on it.")
 @click.option("--json", "as_json", is_flag=True, help="Print each finding as a line of JSON.")
-def doctor(code: str | None, home: Path, upnp: bool, as_json: bool) -> None:
+def doctor(code: str | None, home: Path, upnp: bool, gpu: bool, as_json: bool) -> None:
     """Check this machine's device, memory, disk and router, and name a remedy for each problem.
 
     With an invite code, also check the clock, the kind of NAT, and the path to the run's peers.
     Bandwidth is measured by an echo, so it is the slower direction's. Nothing is joined or changed.
     The exit code is 0 even if there are problems.
+
+    With --gpu, train for up to about two minutes, audit against the CPU, and compare speed with
+    peft and memory with the plan. Paste the output into a bug report.
     """
     from psyche_p2p.api import doctor as checks  # torch is slow to load
 
@@ -47,6 +51,12 @@ def doctor(code: str | None, home: Path, upnp: bool, as_json: bool) -> None:
         async for finding in checks.examine_network(code):
             show(finding)
 
+    if gpu:
+        from psyche_p2p.api.doctor_gpu import examine_gpu
+
+        for finding in examine_gpu():
+            show(finding)
+        return
     for finding in checks.examine_machine(home.expanduser().absolute()):
         show(finding)
     asyncio.run(examine())

@@ -16,7 +16,9 @@ from psyche_p2p.model.nn.bf16_emulation import Bf16Emulation
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.memory import FLOAT32_PARAMETERS
 
-_TRIED_SIZE, _TRIES = 256, 3
+_CPU_SIZE, _METAL_SIZE, _TRIES = 256, 1024, 3
+_METAL_GAIN = 1.1
+"""A Mac that is not so much faster in bf16 keeps the better precision."""
 
 
 class Precision(Enum):
@@ -29,10 +31,13 @@ class Precision(Enum):
     def dtype(self) -> torch.dtype:
         return torch.float32 if self is Precision.FLOAT32 else torch.bfloat16
 
-    def autocast(self, device: torch.device) -> AbstractContextManager[object]:
+    def autocast(
+        self, device: torch.device, *, caches: bool = True
+    ) -> AbstractContextManager[object]:
+        """Return the context for matmuls; with `caches` it keeps a copy of each weight."""
         if self is Precision.FLOAT32:
             return nullcontext()
-        return torch.autocast(device.type, dtype=self.dtype)
+        return torch.autocast(device.type, dtype=self.dtype, cache_enabled=caches)
 
 
 def best_precision(model: Transformer) -> Precision:
@@ -69,14 +74,19 @@ def refuse_tf32(parameters: int) -> None:
 
 @cache
 def is_bfloat16_fast(device: torch.device) -> bool:
-    """Return True if a device has bf16 instructions; torch's fallback is many times slower.
+    """Return True if a device gains from bf16; torch's fallback may be many times slower.
 
-    Torch reports this only for the current CUDA device, so a CPU is benchmarked.
+    Torch reports this only for the current CUDA device, so a CPU or a Mac is benchmarked.
     """
     if device.type == "cuda":
         with torch.cuda.device(device):
             return bool(torch.cuda.is_bf16_supported(including_emulation=False))
-    return device.type != "cpu" or _time_product(torch.bfloat16) < _time_product(torch.float32)
+    size, gain = (_CPU_SIZE, 1.0) if device.type == "cpu" else (_METAL_SIZE, _METAL_GAIN)
+    try:
+        narrow = torch.ones(size, size, dtype=torch.bfloat16, device=device)
+    except TypeError:  # before macOS 14
+        return False
+    return gain * _time_product(narrow) < _time_product(narrow.float())
 
 
 def emulate_if_slow(dtype: torch.dtype, device: torch.device) -> AbstractContextManager[object]:
@@ -85,11 +95,10 @@ def emulate_if_slow(dtype: torch.dtype, device: torch.device) -> AbstractContext
     return Bf16Emulation() if is_slow else nullcontext()
 
 
-def _time_product(dtype: torch.dtype) -> float:
+def _time_product(matrix: Tensor) -> float:
     """Return the shortest time of a few matmuls, in seconds."""
-    matrix = torch.ones(_TRIED_SIZE, _TRIED_SIZE, dtype=dtype)
     moments = [time.perf_counter()]
     for _ in range(_TRIES):
-        matrix @ matrix
+        float((matrix @ matrix)[0, 0])  # waits for a GPU
         moments.append(time.perf_counter())
     return min(after - before for before, after in pairwise(moments))

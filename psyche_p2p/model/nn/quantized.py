@@ -12,6 +12,7 @@ Shape suffixes: i input, o output, b quantization group, n weight within a group
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import cache
 from importlib.util import find_spec
@@ -47,8 +48,7 @@ class QuantizedLinear(nn.Module):
 
     def __init__(self, weight_oi: Tensor, precision: BasePrecision) -> None:
         super().__init__()
-        self._precision = precision
-        self._shape = weight_oi.shape
+        self._shape = list(weight_oi.shape)
         scales = torch.ones((), device=weight_oi.device)
         if precision is BasePrecision.INT8:
             scales = _absmax(weight_oi) / 127
@@ -65,30 +65,52 @@ class QuantizedLinear(nn.Module):
 
     def read(self, dtype: torch.dtype) -> Tensor:
         """Return the dequantized weight."""
-        if self._precision is BasePrecision.INT8:
-            return self.codes.to(dtype) * self.scales.to(dtype)
-        if self._precision is BasePrecision.NF4:
-            dequantize = choose_nf4_backend(self.codes.device, dtype)
-            values = dequantize(self.codes, self.scales, dtype).flatten()
-            return values[: self._shape.numel()].view(self._shape)
-        return self.codes.to(dtype)
+        return _dequantize(self.codes, self.scales, self._shape, dtype)
 
     def forward(self, x: Tensor) -> Tensor:
         """Return `x @ weight.T`."""
-        product: Tensor = _Product.apply(x, self)  # type: ignore[no-untyped-call]
+        x = x.to(product_type(x))
+        if x.dtype == self.codes.dtype:
+            return F.linear(x, self.codes)
+        product: Tensor = _Product.apply(x, self.codes, self.scales, self._shape)  # type: ignore[no-untyped-call]
         return product
 
 
 class _Product(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, x: Tensor, matrix: QuantizedLinear) -> Tensor:
-        ctx.matrix, ctx.type = matrix, product_type(x)
-        with torch.autocast(x.device.type, enabled=False):
-            return F.linear(x.to(ctx.type), matrix.read(ctx.type))
+    def forward(ctx: Any, x: Tensor, codes: Tensor, scales: Tensor, shape: list[int]) -> Tensor:
+        ctx.save_for_backward(codes, scales)
+        ctx.shape = shape
+        return _choose_product()(x, codes, scales, shape, True)
 
     @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None]:
-        return grad.to(ctx.type) @ ctx.matrix.read(ctx.type), None
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None, None, None]:
+        return _choose_product()(grad, *ctx.saved_tensors, ctx.shape, False), None, None, None
+
+
+def _multiply(x: Tensor, codes: Tensor, scales: Tensor, shape: list[int], forward: bool) -> Tensor:
+    weight_oi = _dequantize(codes, scales, shape, x.dtype)
+    return F.linear(x, weight_oi) if forward else x @ weight_oi
+
+
+_opaque_product = torch.library.custom_op("psyche_p2p::product", _multiply, mutates_args=())
+_opaque_product.register_fake(
+    lambda x, _codes, _scales, shape, forward: x.new_empty(*x.shape[:-1], shape[not forward])
+)
+
+
+def _choose_product() -> Callable[..., Tensor]:
+    """Hide dequantization from torch.compile, which would keep its result for the backward pass."""
+    return _opaque_product if torch.compiler.is_compiling() else _multiply
+
+
+def _dequantize(codes: Tensor, scales: Tensor, shape: list[int], dtype: torch.dtype) -> Tensor:
+    if codes.dtype == torch.int8:
+        return codes.to(dtype) * scales.to(dtype)
+    if codes.dtype == torch.uint8:
+        values = choose_nf4_backend(codes.device, dtype)(codes, scales, dtype).flatten()
+        return values[: math.prod(shape)].view(shape)
+    return codes.to(dtype)
 
 
 def dequantize_nf4(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:

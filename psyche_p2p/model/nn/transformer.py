@@ -217,7 +217,10 @@ class Transformer(nn.Module):
 
     def project(self, hidden_nd: Tensor) -> Tensor:
         """Return the logits of final hidden states, soft-capped if the model's are."""
-        logits_nv = F.linear(hidden_nd, self.output_weight)
+        weight_vd = self.output_weight
+        if not torch.is_autocast_enabled(hidden_nd.device.type):  # a frozen head may be in bf16
+            weight_vd = weight_vd.to(hidden_nd.dtype)
+        logits_nv = F.linear(hidden_nd, weight_vd)
         return (logits_nv / self.softcap).tanh() * self.softcap if self.softcap else logits_nv
 
     def hidden(

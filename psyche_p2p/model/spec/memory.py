@@ -1,18 +1,25 @@
 """Estimates of a trainer's memory, without torch, so that a peer can state them before it joins.
 
 Buffers are counted exactly. Activations are estimated from what a decoder layer saves for its
-backward pass. `tools/bench plan` holds the sum against the peak of a real peer.
+backward pass. `tools/bench plan` holds the sum against the peak of a real peer on a CPU, and
+`tools/bench gpu memory` against that of a simulated GPU.
 """
 
 from __future__ import annotations
 
 import math
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.config.families import Values, resolve_pretrained
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, estimate_base_bytes, without_adapter
+from psyche_p2p.model.spec.lora import (
+    INSIDE_BLOCKS,
+    BaseForm,
+    BasePrecision,
+    estimate_base_bytes,
+    without_adapter,
+)
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, tier_width
 
@@ -30,6 +37,7 @@ _DEVICE_COPIES = {"adamw": 2, "muloco": 4}
 _FSDP_COPIES = 2  # FSDP's weights and gradients, beside the whole tensors at their owners
 _UPDATE_BYTES = 2  # per parameter: the integers of this trainer's updates that are not applied yet
 _TORCH_BYTES, _TRANSFORMERS_BYTES = 380 << 20, 130 << 20
+_CUDA_BYTES = 128 << 20  # workspaces of libraries, and the temporaries of quantizing
 _VOCABULARY_BYTES = 1 << 10  # per token of a tokenizer
 _PLAIN_PARAMETERS = 20_000_000  # a smaller model that is not pretrained needs no transformers
 _HEAP_SLACK, _LORA_HEAP_SLACK = 1.3, 1.45
@@ -41,18 +49,15 @@ _DELTA_COPIES, _DELTA_CHUNK = 12, 64  # of a Gated DeltaNet head, which pads a s
 _FIRST_LAYER = "model.layers.0."
 
 
-class Device(Protocol):
-    """The part of a `torch.device` that the estimates read."""
+class Device(NamedTuple):
+    """The kind of a device, as in `torch.device`, and its precision for a model."""
 
-    @property
-    def type(self) -> str: ...
-
-
-class _Device(NamedTuple):
     type: str
+    is_bfloat16: bool = False
+    """False for any CPU, whose heap takes more than bf16 would save."""
 
 
-CPU, GPU = _Device("cpu"), _Device("cuda")
+CPU = Device("cpu")
 
 
 def count_state_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
@@ -93,17 +98,18 @@ def estimate_bytes(
 
     `recomputes` means activation checkpointing.
     """
-    count = count_parameters(config.model, tier)
+    model = config.model
     held = (
         count_working_bytes(config, tier) if ranks == 1 else _count_rank_bytes(config, tier, ranks)
     )
-    fixed = estimate_process_bytes(config.model) + held
-    if device.type != "cuda":  # the replica shares the device's memory
-        fixed += estimate_host_bytes(config, tier)
-    sample = estimate_sample_bytes(config, tier, device, recomputes=recomputes)
-    return (
-        fixed + _transient_bytes(config.model, count * (ranks == 1), device) + micro_batch * sample
-    )
+    fixed = held + _estimate_other_bytes(config, tier, device)
+    fixed += estimate_logits_bytes(model, device)
+    if device.type == "cpu" or not model.lora.rank:  # the head's gradient, and its scaled copy
+        fixed += 2 * model.vocab_size * model.hidden_size * FLOAT_BYTES
+    if device.is_bfloat16 and ranks == 1:  # the backward pass needs the rounded weights
+        inside = (s for name, s in parameter_shapes(model, tier).items() if INSIDE_BLOCKS in name)
+        fixed += BF16_BYTES * sum(map(math.prod, inside)) // (model.num_layers if recomputes else 1)
+    return fixed + micro_batch * estimate_sample_bytes(config, tier, device, recomputes=recomputes)
 
 
 def estimate_adapter_bytes(
@@ -111,13 +117,20 @@ def estimate_adapter_bytes(
 ) -> int:
     """Estimate a LoRA trainer's memory, including the frozen base model."""
     model = config.model
-    fixed = estimate_process_bytes(model) + count_working_bytes(config)
-    fixed += estimate_host_bytes(config) * (device.type != "cuda")
+    fixed = _estimate_other_bytes(config, UNIVERSAL, device) + count_working_bytes(config)
     base = estimate_base_bytes(parameter_shapes(without_adapter(model)), form.precision)
-    if device.type == "cpu" and form.precision is not BasePrecision.FLOAT32:
-        base += model.vocab_size * model.hidden_size * FLOAT_BYTES  # the output layer
+    if device.is_bfloat16 == (form.precision is BasePrecision.FLOAT32):  # the output layer is cast
+        width = BF16_BYTES if device.is_bfloat16 else FLOAT_BYTES
+        base += model.vocab_size * model.hidden_size * width
     sample = estimate_sample_bytes(config, UNIVERSAL, device, recomputes=form.recomputes)
     return fixed + estimate_logits_bytes(model, device) + base + micro_batch * sample
+
+
+def _estimate_other_bytes(config: RunConfig, tier: Tier, device: Device) -> int:
+    """Estimate what shares a device with the model; only CUDA has a memory of its own."""
+    if device.type == "cuda":
+        return _CUDA_BYTES
+    return estimate_process_bytes(config.model) + estimate_host_bytes(config, tier)
 
 
 def _count_rank_bytes(config: RunConfig, tier: Tier, ranks: int) -> int:
@@ -165,9 +178,13 @@ def estimate_sample_bytes(
     if model.architecture == "transformers":
         values = resolve_pretrained(model.pretrained.config)
         attention, ffn = _adjust_for_family(values, length, attention, ffn)
-    layer = _NORM_COPIES * max(2, norms) * hidden + attention + ffn
+    normed = _NORM_COPIES * max(2, norms) * hidden
+    layer = normed + attention + ffn
     if model.num_experts:
         layer += model.experts_per_token * (_EXPERT_COPIES * model.hidden_size + ffn)
+    if device.is_bfloat16:  # norms stay in fp32, and so does a Gated DeltaNet
+        is_recurrent = any(".linear_attn." in name for name in shapes)
+        layer = (layer + normed // (2 if model.lora.rank else 1) + attention * is_recurrent) // 2
     if device.type == "mps":  # torch materializes the attention matrix there
         layer += model.num_attention_heads * length
     kept = layer * model.num_layers
@@ -211,12 +228,5 @@ def limit_cpu_micro_batch(config: RunConfig, tier: Tier, batch: int) -> int:
 def estimate_logits_bytes(model: ModelConfig, device: Device) -> int:
     """Estimate the memory of a chunk of logits, with their logprobs and gradients."""
     positions = POSITIONS_AT_ONCE if device.type == "cpu" else GPU_POSITIONS_AT_ONCE
-    return 3 * positions * model.vocab_size * FLOAT_BYTES
-
-
-def _transient_bytes(model: ModelConfig, count: int, device: Device) -> int:
-    """Estimate a micro-batch's fixed transient memory, with `count` parameters under autocast."""
-    # GPUs multiply in bf16, and autocast caches a bf16 copy of every matrix
-    rounded = BF16_BYTES * count if device.type != "cpu" and count >= FLOAT32_PARAMETERS else 0
-    head_gradients = 2 * model.vocab_size * model.hidden_size * FLOAT_BYTES
-    return rounded + head_gradients + estimate_logits_bytes(model, device)
+    each = FLOAT_BYTES + 3 * BF16_BYTES if device.is_bfloat16 else 3 * FLOAT_BYTES
+    return positions * model.vocab_size * each

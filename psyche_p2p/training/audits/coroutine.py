@@ -33,12 +33,17 @@ class Coroutine(Generic[ResultT]):
 
     def start(self, function: Callable[[], ResultT]) -> None:
         """Prepare a call for `resume`, and unwind the suspended one, if any."""
-        if self._call is not None:
-            self._call.cancel()
-            self._run_until(math.inf)
+        self.cancel()
         self._call = Future()
         arguments = (function, self._call, torch.get_num_threads())
         threading.Thread(target=self._run, args=arguments, name="replay", daemon=True).start()
+
+    def cancel(self) -> None:
+        """Unwind the suspended call, if any."""
+        if self._call is not None:
+            self._call.cancel()
+            self._run_until(math.inf)
+            self._call = None
 
     def resume(self, seconds: float) -> ResultT | None:
         """Run the call for about `seconds`; return its result once it ends."""

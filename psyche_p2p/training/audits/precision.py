@@ -18,17 +18,21 @@ TEST_ROUNDS = 256
 _BITS, _NO_BOUND = 8, 1e30
 
 
-def measure_rounding(state: TrainingState, round_index: int, sample: Batch) -> float:
-    """Return the distance of a sample's bf16 gradient from the fp32 one, at the master weights."""
+def measure_rounding(
+    state: TrainingState, round_index: int, sample: Batch, own: GradientAccumulator
+) -> float:
+    """Return the distance of a sample's gradient, as `own` computes it, from the eager fp32 one."""
 
-    def compute(precision: Precision) -> Tensors:
-        gradients = GradientAccumulator(state.config, state.model, 1, lambda _: None, precision)
+    def compute(precision: Precision, *, compiles: bool = False) -> Tensors:
+        gradients = GradientAccumulator(
+            state.config, state.model, 1, lambda _: None, precision, compiles=compiles
+        )
         gradients.compute(round_index, sample)
-        return {name: part.cpu() for name, part in state.working.complete(gradients.read()).items()}
+        return state.working.complete(gradients.read())
 
     state.working.load(state.masters, round_index)
-    stripes = list_stripes(state.config.model)
-    rounded = quantize_update(compute(Precision.BFLOAT16), stripes, state.tier, _BITS, _NO_BOUND)
-    return measure_distance(
-        zip(stripes, rounded, strict=True), compute(Precision.FLOAT32), state.tier
-    )
+    stripes, found = list_stripes(state.config.model), compute(own.precision, compiles=own.compiles)
+    rounded = quantize_update(found, stripes, state.tier, _BITS, _NO_BOUND)
+    del found
+    exact = {name: part.cpu() for name, part in compute(Precision.FLOAT32).items()}
+    return measure_distance(zip(stripes, rounded, strict=True), exact, state.tier)

@@ -39,6 +39,7 @@ from psyche_p2p.training.devices.memory import (
     choose_audit_device,
     require_replay_memory,
     return_freed_memory,
+    translate_out_of_memory,
 )
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import Previous, Reexecute, Reexecuted, Suspended, Train, Work
@@ -91,6 +92,11 @@ class AuditExecutor:
             return replace(result, seconds=seconds)
         return Suspended(seconds, self._replay is not None and self._replay.is_confirming)
 
+    def abandon(self) -> None:
+        """Drop the suspended replay, if any, and free its memory."""
+        self._call.cancel()
+        gc.collect()
+
     def _run_whole(self, command: Reexecute, precision: Precision) -> Reexecuted:
         state = self._open(read_header(self._state, command.work))
         state = replace(state, micro_batch=min(state.micro_batch, command.micro_batch))
@@ -113,7 +119,9 @@ class AuditExecutor:
             return replace(own, working=WorkingCopy(parameters, own.config.optimizer.max_grad_norm))
         gc.collect()
         return_freed_memory(own.device)
-        device = choose_audit_device(*as_tier(own.config, tier, helper), own.device, base)
+        loaded = sum(tensor.nbytes for tensor in (*own.model.parameters(), *own.model.buffers()))
+        reserved = own.estimate_memory(own.micro_batch) - loaded
+        device = choose_audit_device(*as_tier(own.config, tier, helper), own.device, base, reserved)
         producer = PeerId(header.producer or "")
         theirs = replace(own, peer=producer, helper=helper, devices=(device,))
         if device != own.device:  # the host would not survive a GPU's micro-batch
@@ -128,7 +136,8 @@ class AuditExecutor:
             self._call.suspend()
             return
         gate = state.model.suffix_gate
-        with state.working.parked():
+        # the caller retries after running out of memory, but half a round may be on the host then
+        with translate_out_of_memory(state.config, state.tier), state.working.parked():
             self._call.suspend()
         state.model.suffix_gate = gate
 

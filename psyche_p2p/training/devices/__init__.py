@@ -1,1 +1,1 @@
-"""Device selection, memory estimates and CPU offload."""
+"""A trainer's device: its selection, its memory and its health."""

@@ -1,16 +1,16 @@
 """The memory of this machine: the checks before a peer joins, and the choices that depend on it.
 
 The estimates are in `model/spec/memory.py`. To fit, a trainer first shrinks its micro-batch, then
-checkpoints activations, and on a GPU finally offloads the optimizer state.
+checkpoints activations. On a GPU, quantizing a LoRA base model comes last.
 """
 
 from __future__ import annotations
 
 import ctypes
-import math
-import os
 import sys
-from collections.abc import Callable
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,32 +20,27 @@ import torch
 from psyche_p2p.config import RunConfig
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.ids import Tier
-from psyche_p2p.model.nn.precision import is_large
+from psyche_p2p.model.nn.precision import is_bfloat16_fast, is_large
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, without_adapter
 from psyche_p2p.model.spec.memory import (
-    BF16_BYTES,
     FLOAT_BYTES,
-    GPU,
-    count_state_bytes,
+    Device,
     count_working_bytes,
     estimate_adapter_bytes,
     estimate_audit_bytes,
     estimate_bytes,
     estimate_host_bytes,
-    estimate_logits_bytes,
     estimate_process_bytes,
     estimate_replay_bytes,
-    estimate_sample_bytes,
     limit_cpu_micro_batch,
 )
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
+from psyche_p2p.model.spec.tiers import UNIVERSAL
 
 _CPU = torch.device("cpu")
-_OFFLOAD_LARGEST_BYTES = 6  # per parameter of the largest tensor: its gradient in bf16 and fp32
-_STEP_BYTES = 512 << 20  # matrices that are orthogonalized together
 _TENSOR_BYTES = 24 << 10  # measured: Python objects and autograd nodes of any one tensor
 _TOKEN_BYTES, _SAMPLE_BYTES = 24, 512  # of a batch while it is read: three int64 copies, and lists
-_GPU_SHARE = 0.8  # of what is free; the estimate may be wrong
+_GPU_SHARE = 0.8  # of what is free; the rest is for fragmentation, and for errors of the estimate
 _M_MXFAST, _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = 1, -1, -3, -8  # <malloc.h>
 _LARGEST_REUSED_BYTES, _LARGEST_FRUGAL_BYTES = 32 << 20, 256 << 10
 
@@ -105,13 +100,16 @@ def _overhead_bytes(config: RunConfig) -> int:
     return tensors * _TENSOR_BYTES + config.rounds.global_batch_size_end * sample
 
 
-def require_host_memory(config: RunConfig, tier: Tier, *, only_applies: bool) -> None:
-    """Raise ResourceError if the run's overhead does not fit, or the weights that a recount needs.
+def require_host_memory(config: RunConfig, tier: Tier, device: torch.device | None) -> None:
+    """Raise ResourceError if the host lacks what the checks of a training device do not cover.
 
-    The checks of a training device do not cover host memory, and a recount has no such device.
+    That is the run's overhead, and the replica beside a CUDA GPU. A recount has no `device`.
     """
-    weights = estimate_host_bytes(config, tier) + count_working_bytes(config, tier)
-    need = estimate_process_bytes(config.model) + _overhead_bytes(config) + weights * only_applies
+    need = estimate_process_bytes(config.model) + _overhead_bytes(config)
+    if device is None or device.type == "cuda":
+        need += estimate_host_bytes(config, tier)
+    if device is None:
+        need += count_working_bytes(config, tier)
     if need > (have := available_bytes(_CPU)):
         raise ResourceError(
             f"this run needs at least {_gigabytes(need)} of host memory for its tensors and "
@@ -120,21 +118,53 @@ def require_host_memory(config: RunConfig, tier: Tier, *, only_applies: bool) ->
         )
 
 
-def estimate_offloaded_bytes(config: RunConfig, tier: Tier, micro_batch: int) -> int:
-    """Estimate the GPU's memory with the optimizer state offloaded to the host."""
-    sizes = [math.prod(shape) for shape in parameter_shapes(config.model, tier).values()]
-    fixed = sum(sizes) * BF16_BYTES + max(sizes) * _OFFLOAD_LARGEST_BYTES + _STEP_BYTES
-    fixed += estimate_process_bytes(config.model) + estimate_logits_bytes(config.model, GPU)
-    return fixed + micro_batch * estimate_sample_bytes(config, tier, GPU, recomputes=True)
-
-
 def available_bytes(device: torch.device) -> int:
     """Return the memory that this process can still allocate on a device."""
     if device.type == "cuda":
         return torch.cuda.mem_get_info(device)[0]
-    if device.type == "mps":  # macOS does not say what is free
-        return torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory()
+    if device.type == "mps":  # it shares the host's memory, and Metal counts only this process
+        allowed = torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory()
+        return max(0, min(allowed, _available_host_memory()))
     return _available_host_memory()
+
+
+def plan_for(config: RunConfig, tier: Tier, device: torch.device) -> Device:
+    """Describe a device to the estimates, with the precision in which it will compute a model."""
+    count = count_parameters(without_adapter(config.model), tier)
+    return Device(
+        device.type, device.type != "cpu" and is_large(count) and is_bfloat16_fast(device)
+    )
+
+
+def is_out_of_memory(error: Exception) -> bool:
+    """Return whether an error means out of memory.
+
+    Only CUDA has an exception type for it. Metal, the CPU allocator and libraries such as cuBLAS,
+    which allocate per thread, are recognized by their message.
+    """
+    markers = ("can't allocate memory", "out of memory", "_STATUS_ALLOC_FAILED")
+    is_named = isinstance(error, RuntimeError) and any(marker in str(error) for marker in markers)
+    return is_named or isinstance(error, torch.OutOfMemoryError | MemoryError)
+
+
+@contextmanager
+def translate_out_of_memory(config: RunConfig, tier: Tier) -> Iterator[None]:
+    """Raise ResourceError in place of any library's out-of-memory error."""
+    try:
+        yield
+    except (RuntimeError, MemoryError) as error:
+        if not is_out_of_memory(error):
+            raise
+        traceback.clear_frames(error.__traceback__)  # they hold the tensors
+        raise ResourceError("out of memory", advise_on_memory(config, tier)) from error
+
+
+def advise_on_memory(config: RunConfig, tier: Tier) -> str:
+    """Return the remedy for a trainer that has run out of memory."""
+    cure = "close other programs that use the device"
+    if config.model.lora.rank:
+        return f"{cure}, or use a lower --base-precision"
+    return f"{cure}, or use --tier {tier + 1}" if tier < config.model.max_tier else cure
 
 
 def require_memory(
@@ -151,31 +181,18 @@ def require_memory(
     Of the trainer's `ranks`, `processes` share this device.
     """
 
-    def find_needs(tier: Tier) -> tuple[int, ...]:
-        return (
-            processes * estimate_bytes(config, tier, 1, device, recomputes=recomputes, ranks=ranks),
-        )
+    def find_need(tier: Tier) -> int:
+        kind = plan_for(config, tier, device)
+        return processes * estimate_bytes(config, tier, 1, kind, recomputes=recomputes, ranks=ranks)
 
-    have, (need,) = available_bytes(device), find_needs(tier)
-    if need <= have:
+    if (need := find_need(tier)) <= (have := available_bytes(device)):
         return
     where = "this device" if processes == 1 else f"{device}, where it is shared,"
     cause = f"tier {tier} needs about {_gigabytes(need)}, {where} has {_show_free(have)}"
-    raise ResourceError(cause, _name_smaller_tier(config, tier, find_needs, (have,)))
-
-
-def _name_smaller_tier(
-    config: RunConfig,
-    tier: Tier,
-    find_needs: Callable[[Tier], tuple[int, ...]],
-    have: tuple[int, ...],
-) -> str:
-    """Return a hint that names the next tier that fits, with its need of each kind of memory."""
     for other in map(Tier, range(tier + 1, config.model.max_tier + 1)):
-        needs = find_needs(other)
-        if all(need <= free for need, free in zip(needs, have, strict=True)):
-            return f"use --tier {other}, which needs {' and '.join(map(_gigabytes, needs))}"
-    return _ask_for_more()
+        if (less := find_need(other)) <= have:
+            raise ResourceError(cause, f"use --tier {other}, which needs {_gigabytes(less)}")
+    raise ResourceError(cause, _ask_for_more())
 
 
 def _show_free(have: int) -> str:
@@ -183,7 +200,11 @@ def _show_free(have: int) -> str:
 
 
 def _ask_for_more() -> str:
-    return "raise --max-memory" if _is_limited() else "use a device with more memory"
+    return (
+        "raise --max-memory"
+        if _is_limited()
+        else "close other programs, or use a device with more memory"
+    )
 
 
 def _is_limited() -> bool:
@@ -194,68 +215,37 @@ def choose_recomputation(
     config: RunConfig, tier: Tier, device: torch.device, processes: int = 1, ranks: int = 1
 ) -> bool:
     """Return whether training all weights needs activation checkpointing, which is slower."""
-    need = processes * estimate_bytes(config, tier, 1, device, ranks=ranks)
-    return need > available_bytes(device)
+    need = processes * estimate_bytes(config, tier, 1, plan_for(config, tier, device), ranks=ranks)
+    return need > _find_ample_bytes(device)
 
 
-def choose_offload(config: RunConfig, tier: Tier, device: torch.device, wanted: str) -> bool:
-    """Decide whether to offload the optimizer state: if `wanted`, or if it does not fit the GPU.
-
-    Raises:
-        ResourceError: The model fits neither way, or cannot be offloaded.
-    """
-    is_possible = is_large(count_parameters(config.model, tier))
-    if wanted != "on":
-        try:
-            require_memory(config, tier, device, recomputes=True)
-        except ResourceError:
-            if wanted == "off" or device.type != "cuda" or not is_possible:
-                raise
-        else:
-            return False
-    if not is_possible:
-        raise ResourceError(
-            "offload needs a model of 4 million parameters or more",
-            "leave out --offload on",
-        )
-
-    def find_needs(tier: Tier) -> tuple[int, ...]:
-        host_need = count_state_bytes(config, tier) + count_working_bytes(config, tier)
-        host_need -= FLOAT_BYTES * count_parameters(config.model, tier)  # the working weights
-        return estimate_offloaded_bytes(config, tier, 1), host_need
-
-    need, host_need = find_needs(tier)
-    have, host_have = available_bytes(device), available_bytes(_CPU)
-    if need > have or host_need > host_have:
-        raise ResourceError(
-            f"tier {tier} needs about {_gigabytes(need)} of {device}, which has "
-            f"{_gigabytes(have)}, and {_gigabytes(host_need)} of host memory, where "
-            f"{_gigabytes(host_have)} are free",
-            _name_smaller_tier(config, tier, find_needs, (have, host_have)),
-        )
-    return True
+def _find_ample_bytes(device: torch.device) -> float:
+    """Return the memory that a plan may use if there is a more frugal one."""
+    return available_bytes(device) * (1 if device.type == "cpu" else _GPU_SHARE)
 
 
 def choose_base_form(config: RunConfig, wanted: str, device: torch.device) -> BaseForm:
     """Choose the LoRA base model's precision and checkpointing; ResourceError if none fits.
 
     `auto` takes the highest precision that fits. On GPUs it starts at bf16, which is fastest there
-    and is how most models are stored. Activation checkpointing takes 50% longer, and is the last
-    resort.
+    and is how most models are stored, and prefers checkpointing to quantization. On a CPU,
+    checkpointing takes 50% longer, and is the last resort.
     """
     precisions = list(BasePrecision)
     if wanted != "auto":
         precisions = [BasePrecision(wanted)]
     elif device.type != "cpu":
         precisions = precisions[1:]
-    have = available_bytes(device)
-    for form in (
-        BaseForm(precision, recomputes) for recomputes in (False, True) for precision in precisions
-    ):
-        if estimate_adapter_bytes(config, 1, form, device) <= have:
+    forms = [BaseForm(each, recomputes) for each in precisions for recomputes in (False, True)]
+    if device.type == "cpu":
+        forms.sort(key=lambda form: form.recomputes)
+    have, ample = available_bytes(device), _find_ample_bytes(device)
+    kind = plan_for(config, UNIVERSAL, device)
+    for form in forms:
+        if estimate_adapter_bytes(config, 1, form, kind) <= (have if form.recomputes else ample):
             return form
     need, smallest = (
-        estimate_adapter_bytes(config, 1, BaseForm(precision, recomputes=True), device)
+        estimate_adapter_bytes(config, 1, BaseForm(precision, recomputes=True), kind)
         for precision in (precisions[-1], BasePrecision.NF4)
     )
     raise ResourceError(
@@ -275,14 +265,16 @@ def require_replay_memory(config: RunConfig, tier: Tier) -> None:
 
 
 def choose_audit_device(
-    config: RunConfig, tier: Tier, device: torch.device, precision: BasePrecision
+    config: RunConfig, tier: Tier, device: torch.device, precision: BasePrecision, reserved: int = 0
 ) -> torch.device:
     """Return where a second model fits: on our device, or else on the host; or raise ResourceError.
 
-    `precision` is that of the base model in a LoRA run.
+    `precision` is that of the base model in a LoRA run. The peer's own rounds go on meanwhile, and
+    take `reserved` bytes of what is free on a GPU.
     """
     for place in (device, _CPU):
-        need, have = estimate_audit_bytes(config, tier, precision, place), available_bytes(place)
+        need = estimate_audit_bytes(config, tier, precision, plan_for(config, tier, place))
+        have = available_bytes(place) - reserved * (place != _CPU)
         if need <= have:
             return place
     cause = f"a second model needs about {_gigabytes(need)}, the host has {_show_free(have)}"
@@ -297,23 +289,23 @@ def largest_micro_batch(
     processes: int = 1,
     ranks: int = 1,
     *,
-    is_offloaded: bool = False,
+    recomputes: bool = False,
 ) -> int:
     """Halve `batch` until it fits beside the optimizer state; the model is already loaded.
 
     Of the trainer's `ranks`, `processes` share 80% of a GPU's free memory, or half of the host's.
-    With `is_offloaded` or several ranks the model is not on its GPU yet. A CPU gains nothing from
-    large micro-batches, so it gets small ones.
+    With several ranks the model is not on its GPU yet. A CPU gains nothing from large
+    micro-batches, so it gets small ones.
     """
     share = _GPU_SHARE if device.type == "cuda" else 0.5
     usable = available_bytes(device) * share / processes
-    allocated = estimate_process_bytes(config.model)
+    kind = plan_for(config, tier, device)
+    allocated = estimate_process_bytes(config.model) * (device.type != "cuda")
     allocated += count_parameters(config.model, tier) * FLOAT_BYTES * (ranks == 1)
+    is_frugal = recomputes and device.type != "cpu"
 
     def fits(size: int) -> bool:
-        if is_offloaded:
-            return estimate_offloaded_bytes(config, tier, size) <= usable
-        need = estimate_bytes(config, tier, size, device, ranks=ranks)
+        need = estimate_bytes(config, tier, size, kind, recomputes=is_frugal, ranks=ranks)
         is_allowed = device.type == "cuda" or need * processes <= _allowance.limit_bytes
         return is_allowed and need - allocated <= usable
 
@@ -348,12 +340,7 @@ def _left_by_limit() -> int:
 
 
 def _free_on_machine() -> int:
-    meminfo = Path("/proc/meminfo")
-    if meminfo.exists():
-        for line in meminfo.read_text().splitlines():
-            if line.startswith("MemAvailable:"):
-                return int(line.split()[1]) * 1024
-    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    return int(psutil.virtual_memory().available)
 
 
 def _free_in_container(groups: Path = Path("/sys/fs/cgroup")) -> int:

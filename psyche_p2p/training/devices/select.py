@@ -10,12 +10,14 @@ from pathlib import Path
 import torch
 
 from psyche_p2p.errors import ResourceError
+from psyche_p2p.model.nn.precision import is_bfloat16_fast
 
 DEVICE_HELP = "auto, cpu, cuda, cuda:N or mps"
 _NAMED_DEVICES = 8
 _GPU_CURE = 'see docs/how-to/troubleshoot.md, "If the GPU is not used"'
 _GPU_DEVICE_NODES = (Path("/dev/nvidia0"), Path("/dev/dxg"), Path("/dev/kfd"))
 """Device nodes of NVIDIA GPUs, of any GPU under WSL, and of AMD GPUs."""
+_PCI_DEVICES, _NVIDIA = Path("/sys/bus/pci/devices"), "0x10de"
 
 
 def choose_device(wanted: str) -> torch.device:
@@ -83,12 +85,23 @@ def available_cores() -> int:
     return os.cpu_count() or 1
 
 
-def find_unused_gpu(wanted: str) -> str | None:
-    """Return a warning if this machine seems to have a GPU that torch cannot use."""
+def find_device_problem(wanted: str, device: torch.device) -> str | None:
+    """Return a warning if this machine seems to have a GPU that torch cannot use, or an old one."""
+    if device.type == "cuda" and not is_bfloat16_fast(device):
+        cost = "training in float32, which is slower and takes more memory"
+        return f"{device} has no bf16: {cost}; use an RTX 30 or a newer GPU if you can"
     is_there = any(path.exists() for path in _GPU_DEVICE_NODES)
-    if wanted != "auto" or _best_kind() != "cpu" or not is_there:
+    if wanted != "auto" or device.type != "cpu":
         return None
-    return f"this machine seems to have a GPU that PyTorch cannot use: {_GPU_CURE}"
+    if is_there:
+        return f"this machine seems to have a GPU that PyTorch cannot use: {_GPU_CURE}"
+    if torch.version.cuda and _has_nvidia_chip():
+        return f"training on the CPU, since the NVIDIA GPU has no driver: install it; {_GPU_CURE}"
+    return None
+
+
+def _has_nvidia_chip() -> bool:
+    return any(path.read_text().strip() == _NVIDIA for path in _PCI_DEVICES.glob("*/vendor"))
 
 
 def _best_kind() -> str:
@@ -99,7 +112,9 @@ def _best_kind() -> str:
 
 def _require_cuda(number: int) -> None:
     if not torch.cuda.is_available():
-        raise ResourceError("torch sees no CUDA device", f"use --device cpu, or {_GPU_CURE}")
+        why = "its driver is missing or too old" if torch.version.cuda else "it is not built for it"
+        cause = f"torch sees no CUDA device: {why}"
+        raise ResourceError(cause, f"use --device cpu, or {_GPU_CURE}")
     if number >= torch.cuda.device_count():
         count = torch.cuda.device_count()
         raise ResourceError(f"there is no cuda:{number}, only {count}", "choose a smaller number")

@@ -17,7 +17,6 @@ from typing import Any
 import torch.distributed as dist
 
 from psyche_p2p.errors import ExitCode, PsycheError, ResourceError
-from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.training.devices.memory import share_one_heap
 from psyche_p2p.training.devices.select import choose_device, set_threads
 from psyche_p2p.training.ipc.messages import Failed, RankSetup
@@ -65,7 +64,7 @@ def serve(host: str, port: int) -> None:
     watcher.start()
     try:
         group = init_group(store, host, number, setup.ranks, device)
-        rank = Rank(config, model, Precision(setup.precision), group)
+        rank = Rank(config, model, setup, group)
         while True:
             name, arguments = group.broadcast()
             group.gather(vars(Rank)[name](rank, *arguments))

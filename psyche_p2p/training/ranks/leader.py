@@ -24,8 +24,8 @@ from psyche_p2p.child import module_command
 from psyche_p2p.errors import ExitCode, ModelError, PsycheError, ResourceError, local_error
 from psyche_p2p.log import get_logger
 from psyche_p2p.model.nn.precision import Precision
+from psyche_p2p.training.devices.memory import is_out_of_memory
 from psyche_p2p.training.devices.select import choose_devices, count_on_cpu
-from psyche_p2p.training.gradients import is_out_of_memory
 from psyche_p2p.training.ipc.messages import Failed, RankReady, RankSetup, Setup
 from psyche_p2p.training.ipc.pipe import decode_message, encode_message
 from psyche_p2p.training.options import get_training_options
@@ -64,7 +64,7 @@ class Team:
 
 def describe_failure(error: Exception) -> str:
     """Describe in one line what interrupted a rank; the others cannot go on without it."""
-    if isinstance(error, RuntimeError) and is_out_of_memory(error):
+    if is_out_of_memory(error):
         return "out of memory; lower --micro-batch"
     return str(error).partition("\n")[0]
 
@@ -103,7 +103,7 @@ class Launch:
         group = init_group(self.store, self.host, 0, ranks, device)
         if device.type == "cpu":  # NCCL would wait for ranks that are gone
             self.stack.callback(dist.destroy_process_group)
-        return Team(Rank(config, model, precision, group), members, self.on_loss)
+        return Team(Rank(config, model, shared, group), members, self.on_loss)
 
     def _watch(self, ranks: int, is_stopping: threading.Event) -> None:
         """Report a lost rank, for which the collectives would wait; at the end, dismiss all."""

@@ -22,6 +22,7 @@ from psyche_p2p.errors import ResourceError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.feed_forward import FfnView, SuffixGate
+from psyche_p2p.model.nn.layer_modes import run_layers
 from psyche_p2p.model.nn.moe import Router
 from psyche_p2p.model.nn.precision import Precision, refuse_tf32
 from psyche_p2p.model.nn.transformer import Transformer, recompute_activations, unfilled_model
@@ -34,7 +35,6 @@ from psyche_p2p.training.devices.memory import (
     largest_micro_batch,
     require_memory,
 )
-from psyche_p2p.training.gradients import compile_blocks
 from psyche_p2p.training.ipc.messages import RankReady, RankSetup
 from psyche_p2p.training.ranks.group import RankGroup
 from psyche_p2p.version import PROTOCOL_VERSION
@@ -50,8 +50,6 @@ def prepare_rank(
     model = unfilled_model(config.model, tier)
     if recomputes := choose_recomputation(config, tier, device, sharing, setup.ranks):
         recompute_activations(model)
-    if setup.compile:
-        compile_blocks(model)
     share = math.ceil(config.rounds.global_batch_size_end / setup.ranks)
     size = setup.micro_batch or largest_micro_batch(
         config, tier, device, share, sharing, setup.ranks
@@ -75,9 +73,10 @@ class Rank:
     """A shard of the model, and a working copy of the tensors that this rank owns."""
 
     def __init__(
-        self, config: RunConfig, model: Transformer, precision: Precision, group: RankGroup
+        self, config: RunConfig, model: Transformer, setup: RankSetup, group: RankGroup
     ) -> None:
         """Shard `model` in place."""
+        precision, self._compiles = Precision(setup.precision), bool(setup.compile)
         self.model, self.group, self.precision = model, group, precision
         self.layout = VectorLayout.of({name: p.shape for name, p in model.named_parameters()})
         self._owners = assign_owners(self.layout, group.ranks)
@@ -127,14 +126,15 @@ class Rank:
     ) -> dict[str, float]:
         """Fill `gradients`, and return this rank's share of the objective's terms."""
         self.gradients, self.model.suffix_gate = {}, gate
-        terms = accumulate_gradients(
-            self.model,
-            batch,
-            micro_batch=micro_batch,
-            precision=self.precision,
-            shard=(self.group.rank, self.group.ranks),
-            pause=self.pause,
-        )
+        with run_layers(self.model, compiles=self._compiles):
+            terms = accumulate_gradients(
+                self.model,
+                batch,
+                micro_batch=micro_batch,
+                precision=self.precision,
+                shard=(self.group.rank, self.group.ranks),
+                pause=self.pause,
+            )
         self.gradients = {name: torch.empty_like(whole) for name, whole in self._working.items()}
         rows = {name: shard.grad.to_local() for name, shard in self._shards.items()}
         self._exchange(rows, self.gradients, to_owners=True)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -18,6 +18,8 @@ from psyche_p2p.optim.working import WorkingCopy, compute_clip_scale
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ranks.leader import Team
 from psyche_p2p.training.ranks.rank import Rank
+
+_ResultT = TypeVar("_ResultT")
 
 
 class ShardedModel(Transformer):
@@ -57,7 +59,11 @@ class ShardedAccumulator(GradientAccumulator):
         """Return the gradients of the tensors that rank 0 owns."""
         return self._team.rank.gradients
 
-    def _try(self, _round_index: int, batch: Batch) -> dict[str, float]:
+    def fit_memory(self, round_index: int, attempt: Callable[[], _ResultT]) -> _ResultT:  # noqa: ARG002
+        """Make one attempt: the other ranks would wait in a collective for one that retries."""
+        return attempt()
+
+    def _accumulate(self, batch: Batch) -> dict[str, float]:
         gate = self._model.suffix_gate
         return add_terms(self._team.call(Rank.compute_gradients, batch, gate, self.micro_batch))
 

@@ -26,7 +26,7 @@ from psyche_p2p.model.nn.transformer import (
     recompute_activations,
 )
 from psyche_p2p.model.spec.lora import BasePrecision, estimate_base_bytes
-from psyche_p2p.model.spec.memory import GPU, estimate_sample_bytes
+from psyche_p2p.model.spec.memory import Device, estimate_sample_bytes
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
@@ -142,7 +142,7 @@ def test_estimate_covers_the_activations(
     measured = sum(size for address, size in saved.items() if address not in weights)
     data = DataConfig(sequence_length=128)
     config = make_config().model_copy(update={"model": model.config, "data": data})
-    assert measured <= estimate_sample_bytes(config, UNIVERSAL, GPU) <= 1.8 * measured
+    assert measured <= estimate_sample_bytes(config, UNIVERSAL, Device("cuda")) <= 1.8 * measured
 
 
 @pytest.mark.parametrize("family", ["mixtral", "qwen3_moe"])

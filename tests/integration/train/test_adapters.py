@@ -24,7 +24,7 @@ from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.tokenizer_files import make_byte_tokenizer_files
 from psyche_p2p.training.ipc.messages import Evaluate, Save
-from psyche_p2p.training.state import open_training_state, settle_offload
+from psyche_p2p.training.state import open_training_state, settle_setup
 from psyche_p2p.training.trainer import Trainer
 from tests.support.model.pretrained_models import LORA_FAMILIES, MULTIMODAL, make_pretrained_run
 from tests.support.train.teams import make_setup
@@ -139,4 +139,4 @@ def test_modified_base_model_is_refused(tmp_path: Path) -> None:
 def test_lora_on_several_devices_is_refused(tmp_path: Path) -> None:
     config = make_pretrained_run(tmp_path, "qwen3", lora=4)
     with pytest.raises(ResourceError, match="need a single device"):
-        settle_offload(make_setup(tmp_path, config, 0, device="cpu,cpu"))
+        settle_setup(make_setup(tmp_path, config, 0, device="cpu,cpu"))

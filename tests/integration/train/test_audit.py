@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -32,12 +33,10 @@ def check(run: AuditedRun, machines: Sequence[Participant], rounds: int = 3) -> 
 
 
 @each_optimizer
-def test_helpers_and_offloaded_trainers(
-    tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_helpers(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(precisions, "FLOAT32_PARAMETERS", 0)
     helpers = (Participant(helper=Helper(Tier(tier), 34)) for tier in (1, 2))
-    machines = FP32, Participant(Precision.BFLOAT16, offload="on"), *helpers
+    machines = FP32, BF16, *helpers
     check(AuditedRun(tmp_path, make_config(name), machines), machines)
 
 
@@ -83,10 +82,11 @@ def test_lora_is_reexecuted_with_the_trainers_base_precision(tmp_path: Path, nam
 def test_auditor_abstains_on_an_ill_conditioned_model_and_convicts_no_honest_trainer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With huge weights a bf16 gradient is noise, and offload cannot change to fp32."""
+    """With huge weights a bf16 gradient is noise, and several ranks cannot change to fp32."""
     monkeypatch.setattr(precisions, "FLOAT32_PARAMETERS", 0)
+    monkeypatch.setattr("psyche_p2p.training.trainer.MAX_ROUNDING", math.inf)
     config = make_config("adamw", model={"init_std": 1.0, "num_layers": 8})
-    run = AuditedRun(tmp_path, config, (Participant(Precision.BFLOAT16, offload="on"),))
+    run = AuditedRun(tmp_path, config, (BF16,))
     run.play()
     assert [run.audit(precision=ours).outcome for ours in Precision] == ["abstain", "abstain"]
 

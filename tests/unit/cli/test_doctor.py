@@ -7,6 +7,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+import torch
 from click.testing import CliRunner
 
 from psyche_p2p.api.doctor import describe_nat
@@ -47,3 +48,11 @@ def test_nat_is_classified(observed: str, kind: str, is_problem: bool) -> None:
     finding = describe_nat(parse_multiaddr(observed), own)
     assert kind in finding.detail
     assert bool(finding.remedy) is is_problem
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="this machine has a GPU")
+def test_gpu_check_without_a_gpu_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
+    found = examine("--gpu")
+    assert list(found) == ["version", "device"]
+    assert "GPU" in found["device"]["remedy"]

@@ -27,7 +27,6 @@ HELPER = Helper(Tier(1), 50)
         ("nan --tier 1", "not between 0 and 1"),
         ("0.5", "tier 0 trains the whole FFN"),
         ("0.5 --tier 1 --device cpu,cpu", "one device"),
-        ("0.5 --tier 1 --offload on", "without offload"),
     ],
 )
 def test_impossible_helper_is_refused_with_a_remedy(

@@ -82,7 +82,7 @@ def test_flags_and_variables_become_values_in_the_units_of_their_fields(
     monkeypatch.setenv("PSYCHE_TRAINER_COMMAND", "python 'my model.py'")
     assert parse(
         "--yes --no-lan --listen 10.0.0.1:7 --store-gb 0.5 --max-memory 2 --keep-blocks 0 "
-        "--name pc --max-sync-upload-mbit 16 --allow-host A --allow-host b:1 --offload on"
+        "--name pc --max-sync-upload-mbit 16 --allow-host A --allow-host b:1 --no-compile"
     ) == PeerOptions(
         name="pc",
         assume_yes=True,
@@ -93,7 +93,7 @@ def test_flags_and_variables_become_values_in_the_units_of_their_fields(
         kept_blocks=0,
         parameters_bytes_per_s=2e6,
         allowed_hosts=("a", "b:1"),
-        offload="on",
+        compile=False,
         uses_upnp=False,
         trainer_command=("python", "my model.py"),
     )

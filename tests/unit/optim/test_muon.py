@@ -13,7 +13,7 @@ from psyche_p2p.optim import muon
 from psyche_p2p.optim.muloco import MuLoCo
 from psyche_p2p.optim.muon import choose_dtype, muon_step_, orthogonalize
 from psyche_p2p.optim.optimizer import LocalWork, Tensors
-from psyche_p2p.optim.working import OffloadedCopy, WorkingCopy
+from psyche_p2p.optim.working import WorkingCopy
 from tests.support.optim.rounds import MODEL, draw_values
 
 EVEN_V = torch.ones(MODEL.vocab_size)
@@ -45,12 +45,6 @@ def test_norm_bound_is_that_of_steps_in_a_straight_line(steps: int) -> None:
     update = take_round(WorkingCopy(draw(0), 1.0), steps)
     norm = math.hypot(*(float(tensor.norm()) for tensor in update.values()))
     assert norm == pytest.approx(MuLoCo(MODEL).compute_norm_bound(steps), rel=0.02)
-
-
-def test_offloaded_weights_keep_steps_below_bf16s_precision() -> None:
-    parameters = {name: tensor.bfloat16() for name, tensor in draw(0).items()}
-    update = take_round(OffloadedCopy(parameters, 1.0), 40, rate=1e-5)
-    assert torch.equal(parameters[HEAD], draw(0)[HEAD].add(update[HEAD], alpha=-1e-5).bfloat16())
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])

@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import psutil
 import pytest
 import torch
 
 from psyche_p2p.errors import ResourceError
+from psyche_p2p.training.devices import awake, health, select
 from psyche_p2p.training.devices.select import (
     available_cores,
     choose_device,
     choose_devices,
     count_on_cpu,
     describe_devices,
+    find_device_problem,
     set_threads,
 )
 
@@ -77,3 +85,48 @@ def test_cpu_processes_share_the_threads() -> None:
         assert torch.get_num_threads() == 1
     finally:
         torch.set_num_threads(before)
+
+
+def test_cuda_build_without_a_driver_says_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(torch.version, "cuda", "13.0")
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(select, "_GPU_DEVICE_NODES", ())
+    monkeypatch.setattr(select, "_PCI_DEVICES", tmp_path)
+    with pytest.raises(ResourceError, match="its driver is missing or too old; use --device cpu"):
+        choose_device("cuda")
+    assert find_device_problem("auto", torch.device("cpu")) is None
+    (tmp_path / "slot").mkdir()
+    (tmp_path / "slot" / "vendor").write_text("0x10de\n")
+    assert "has no driver: install it" in str(find_device_problem("auto", torch.device("cpu")))
+
+
+def test_gpu_that_torch_has_no_kernels_for_fails_in_one_line(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    failure = RuntimeError("CUDA error: no kernel image is available\nSearch for it")
+    monkeypatch.setattr(health, "is_bfloat16_fast", Mock(side_effect=failure))
+    with pytest.raises(ResourceError, match="image is available; update its driver and PyTorch"):
+        health.require_sound_device(torch.device("cuda"))
+
+
+@pytest.mark.parametrize(
+    ("system", "program"), [("darwin", "caffeinate"), ("linux", "systemd-inhibit")]
+)
+def test_sleep_is_inhibited_while_training(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, system: str, program: str
+) -> None:
+    monkeypatch.setattr(awake, "sys", SimpleNamespace(platform=system))
+    with monkeypatch.context() as bare:
+        bare.setenv("PATH", str(tmp_path))
+        with awake.keep_awake():
+            pass  # the program is missing
+    os.mkfifo(started := tmp_path / "started")
+    (tmp_path / program).write_text(f'#!/bin/sh\necho $$ "$@" > {started}\nexec cat\n')
+    (tmp_path / program).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    with awake.keep_awake():
+        pid, *_, command = started.read_text().split()
+        assert (psutil.pid_exists(int(pid)), command) == (True, "cat")
+    assert not psutil.pid_exists(int(pid))

@@ -5,7 +5,9 @@ from __future__ import annotations
 import os
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
+import psutil
 import pytest
 import torch
 from lab.trainer.commands import make_train
@@ -20,6 +22,7 @@ from psyche_p2p.model.nn.transformer import model_from_state
 from psyche_p2p.model.spec import memory as estimates
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.memory import (
+    Device,
     estimate_adapter_bytes,
     estimate_bytes,
     estimate_sample_bytes,
@@ -28,12 +31,12 @@ from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.training.devices import memory
 from psyche_p2p.training.devices.memory import (
     choose_base_form,
-    choose_offload,
+    choose_recomputation,
     largest_micro_batch,
     require_memory,
     return_freed_memory,
 )
-from psyche_p2p.training.state import open_training_state, settle_offload
+from psyche_p2p.training.state import TrainingState, open_training_state, settle_setup
 from psyche_p2p.training.trainer import Trainer
 from tests.support.model.configs import LLAMA_8B
 from tests.support.model.pretrained_models import (
@@ -46,7 +49,12 @@ from tests.support.train.teams import make_setup
 
 CONFIGS = ROOT / "configs"
 CPU = torch.device("cpu")
-KINDS = ("cuda", "cpu")
+GPU, BF16_GPU = torch.device("cuda"), Device("cuda", is_bfloat16=True)
+
+
+@pytest.fixture(autouse=True)
+def _gpus_have_bf16(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory, "is_bfloat16_fast", lambda _: True)
 
 
 @pytest.fixture
@@ -65,12 +73,15 @@ def test_a_larger_tier_or_batch_needs_more(config: RunConfig) -> None:
     assert estimate_bytes(config, Tier(0), 2) > needs[0]
 
 
-def test_gpu_estimate_has_bf16_copies_instead_of_the_replica(config: RunConfig) -> None:
-    large = config.model_copy(update={"model": config.model.model_copy(update=LLAMA_3B)})
-    gpu, cpu = (estimate_bytes(large, Tier(0), 0, torch.device(kind)) for kind in KINDS)
-    positions = estimates.GPU_POSITIONS_AT_ONCE - estimates.POSITIONS_AT_ONCE
-    logits, replica, rounded = positions * large.model.vocab_size * 12, 8 + 2, 2
-    assert cpu - gpu == (replica - rounded) * count_parameters(large.model) - logits
+def test_only_cuda_keeps_the_replica_out_of_its_memory(config: RunConfig) -> None:
+    cuda, mps = (estimate_bytes(config, Tier(0), 0, Device(kind)) for kind in ("cuda", "mps"))
+    libraries = estimates.estimate_process_bytes(config.model) - estimates._CUDA_BYTES
+    assert mps - cuda == (8 + 2) * count_parameters(config.model) + libraries
+
+
+def test_activations_in_bf16_take_less(config: RunConfig) -> None:
+    bf16, fp32 = (estimate_sample_bytes(config, Tier(0), d) for d in (BF16_GPU, Device("cuda")))
+    assert 0.5 * fp32 < bf16 < 0.7 * fp32
 
 
 @pytest.mark.parametrize(("kind", "more"), [("cuda", 8), ("cpu", 8 - 4)])
@@ -78,7 +89,7 @@ def test_local_steps_need_two_more_tensors_and_one_moment_less(
     config: RunConfig, kind: str, more: int
 ) -> None:
     muloco, adamw = (
-        estimate_bytes(run, Tier(0), 1, torch.device(kind))
+        estimate_bytes(run, Tier(0), 1, Device(kind))
         for run in (
             config,
             with_changes(config, {"optimizer.name": "adamw", "optimizer.overlap": False}),
@@ -91,9 +102,7 @@ def test_mps_memory_estimate_includes_attention_matrix(config: RunConfig) -> Non
     def estimate_sample(kind: str, length: int) -> int:
         data = config.data.model_copy(update={"sequence_length": length})
         longer = config.model_copy(update={"data": data})
-        single, two = (
-            estimate_bytes(longer, Tier(0), count, torch.device(kind)) for count in (1, 2)
-        )
+        single, two = (estimate_bytes(longer, Tier(0), count, Device(kind)) for count in (1, 2))
         return two - single
 
     assert estimate_sample("cuda", 2048) == 2 * estimate_sample("cuda", 1024)
@@ -105,12 +114,14 @@ def test_mps_reports_its_available_memory(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(torch.mps, "recommended_max_memory", lambda: 12)
     monkeypatch.setattr(torch.mps, "driver_allocated_memory", lambda: 5)
     assert memory.available_bytes(torch.device("mps")) == 7
+    monkeypatch.setattr(psutil, "virtual_memory", lambda: SimpleNamespace(available=3))
+    assert memory.available_bytes(torch.device("mps")) == 3, "other programs hold the rest"
 
 
 def test_logits_estimate_depends_on_chunk_size_not_micro_batch(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cases = [(samples, torch.device(kind)) for kind in ("cpu", "cuda") for samples in (1, 8)]
+    cases = [(samples, Device(kind)) for kind in ("cpu", "cuda") for samples in (1, 8)]
     before = [estimate_bytes(config, Tier(0), *case) for case in cases]
     monkeypatch.setattr(estimates, "GPU_POSITIONS_AT_ONCE", estimates.GPU_POSITIONS_AT_ONCE + 100)
     after = [estimate_bytes(config, Tier(0), *case) for case in cases]
@@ -144,32 +155,20 @@ def have(monkeypatch: pytest.MonkeyPatch, gpu_gb: float, host_gb: float) -> None
     monkeypatch.setattr(memory, "available_bytes", lambda device: int(sizes[device.type] * 1e9))
 
 
-def test_24_gb_gpu_trains_3b_parameters_with_offload(
+def test_24_gb_gpu_trains_1b_parameters_in_full(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    large = config.model_copy(update={"model": config.model.model_copy(update=LLAMA_3B)})
-    gpu = torch.device("cuda")
-    have(monkeypatch, 24, 66)
-    assert choose_offload(large, Tier(0), gpu, "auto")
-    assert largest_micro_batch(large, Tier(0), gpu, 32, is_offloaded=True) >= 4
-    assert not choose_offload(config, Tier(0), gpu, "auto"), "a small model stays on the GPU"
-    for wanted, device in (("off", gpu), ("auto", CPU)):
-        with pytest.raises(ResourceError, match=r"tier 0 needs about .* GB"):
-            choose_offload(large, Tier(0), device, wanted)
+    shape = LLAMA_8B | {"hidden_size": 2048, "intermediate_size": 8192, "num_layers": 16}
+    model = config.model.model_copy(update=shape | {"tie_word_embeddings": True})
+    large = config.model_copy(update={"model": model})
     have(monkeypatch, 24, 32)
-    with pytest.raises(ResourceError, match=r"64\.3 GB of host memory, where 32\.0 GB are free"):
-        choose_offload(large, Tier(0), gpu, "auto")
-    have(monkeypatch, 80, 256)
-    assert not choose_offload(large, Tier(0), gpu, "auto"), "all of it fits"
-
-
-def test_offload_that_does_not_fit_names_the_tier_that_does(
-    config: RunConfig, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    large = config.model_copy(update={"model": config.model.model_copy(update=LLAMA_3B)})
-    have(monkeypatch, 24, 50)
-    with pytest.raises(ResourceError, match=r"use --tier 1, which needs \d+\.\d GB and 4\d\.\d GB"):
-        choose_offload(large, Tier(0), torch.device("cuda"), "auto")
+    require_memory(large, Tier(0), GPU, recomputes=True)
+    assert choose_recomputation(large, Tier(0), GPU)
+    have(monkeypatch, 20, 8)
+    with pytest.raises(ResourceError, match=r"at least 13\.\d GB of host memory"):
+        memory.require_host_memory(large, Tier(0), GPU)
+    with pytest.raises(ResourceError, match=r"has 20\.0 GB; use --tier 1, which needs 1\d\.\d GB"):
+        require_memory(large, Tier(0), GPU, recomputes=True)
 
 
 def test_lora_that_does_not_fit_names_the_precision_that_does(
@@ -209,17 +208,11 @@ def test_24_gb_gpu_trains_lora_of_8b_parameters(
     large = config.model_copy(update={"model": config.model.model_copy(update=shape)})
     have(monkeypatch, 24, 64)
     form = choose_base_form(large, "auto", torch.device("cuda"))
-    assert 8e9 / 2 < estimate_adapter_bytes(large, 1, form, torch.device("cuda")) < 24e9
+    assert form == BaseForm(BasePrecision.BFLOAT16, recomputes=True)
+    assert 16e9 < estimate_adapter_bytes(large, 1, form, BF16_GPU) < 24e9
     have(monkeypatch, 8, 64)
-    with pytest.raises(ResourceError, match=r"needs about 1[01]\.\d GB, this device has 8\.0 GB"):
+    with pytest.raises(ResourceError, match=r"needs about [89]\.\d GB, this device has 8\.0 GB"):
         choose_base_form(large, "auto", torch.device("cuda"))
-
-
-def test_offload_of_a_small_model_is_refused() -> None:
-    """Offload computes in bf16, which a small model never does."""
-    nano = load_run_config(CONFIGS / "nano.toml")
-    with pytest.raises(ResourceError, match="offload needs a model of 4 million parameters"):
-        choose_offload(nano, Tier(0), CPU, "on")
 
 
 def test_no_tier_that_fits_needs_another_device(
@@ -235,11 +228,11 @@ def test_the_micro_batch_shrinks_until_it_fits(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch, kind: str, share: float
 ) -> None:
     """Free memory is measured after the model is loaded, but before the optimizer is."""
-    device = torch.device(kind)
+    device, planned = torch.device(kind), memory.plan_for(config, Tier(0), torch.device(kind))
     monkeypatch.setattr(estimates, "CPU_ACTIVATION_BYTES", 1 << 50)
-    single, five = (estimate_bytes(config, Tier(0), count, device) for count in (1, 5))
+    single, five = (estimate_bytes(config, Tier(0), count, planned) for count in (1, 5))
     sample = (five - single) // 4
-    to_come = single - sample - estimates.estimate_process_bytes(config.model)
+    to_come = single - sample - estimates.estimate_process_bytes(config.model) * (kind == "cpu")
     to_come -= 4 * count_parameters(config.model)
     with_memory(monkeypatch, int((to_come + 5.1 * sample) / share))
     assert largest_micro_batch(config, Tier(0), device, 32) == 4
@@ -288,10 +281,14 @@ def test_memory_limit_checkpoints_activations_and_changes_no_update(
     monkeypatch.setattr(memory, "_free_on_machine", lambda: 1 << 40)
     monkeypatch.setattr(memory, "_free_in_container", lambda: 1 << 40)
     least, usual = (estimate_bytes(config, Tier(0), 1, recomputes=on) for on in (True, False))
+
+    def open_with(limit: int) -> TrainingState:
+        setup = make_setup(tmp_path, config, 0, max_memory_bytes=limit)
+        return open_training_state(settle_setup(setup))
+
     payloads = set()
     for limit, recomputes in ((usual, False), (least, True)):
-        setup = settle_offload(make_setup(tmp_path, config, 0, max_memory_bytes=limit))
-        state, calls = open_training_state(setup), list[int]()
+        state, calls = open_with(limit), list[int]()
         first_norm = state.model.get_submodule("model.layers.0.input_layernorm")
         first_norm.register_forward_hook(lambda *_, calls=calls: calls.append(1))
         made = Trainer(state, print).train(make_train(0, 0, 1, learning_rate_to_bits(0.01)))
@@ -301,9 +298,9 @@ def test_memory_limit_checkpoints_activations_and_changes_no_update(
     with pytest.raises(ResourceError, match="left by --max-memory; audit on a machine"):
         memory.choose_audit_device(config, Tier(0), CPU, BasePrecision.FLOAT32)
     with pytest.raises(ResourceError, match="left by --max-memory; use --tier 1"):
-        settle_offload(make_setup(tmp_path, config, 0, max_memory_bytes=least - 1))
+        open_with(least - 1)
     with pytest.raises(ResourceError, match="; raise --max-memory"):
-        settle_offload(make_setup(tmp_path, config, 0, max_memory_bytes=1))
+        open_with(1)
 
 
 def test_this_machine_has_memory() -> None:

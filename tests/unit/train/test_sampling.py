@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -12,7 +11,7 @@ from lab.trainer.commands import make_train
 
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.errors import DataError, ModelError
+from psyche_p2p.errors import DataError
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.training import sampling
 from psyche_p2p.training.ipc.messages import Generate, Progress
@@ -43,9 +42,6 @@ def test_generation_stops_at_its_time_limit(tmp_path: Path, nano: RunConfig) -> 
     state = open_training_state(make_setup(tmp_path, nano, 1))
     sample = generate_sample(state, 0.0)
     assert (sample.prompt, len(sample.text)) == (BUILTIN_PROMPT, 1)
-    compiled = replace(state, options=replace(state.options, compile=True))
-    with pytest.raises(ModelError, match="psyche-peer generate"):
-        generate_sample(compiled, UNLIMITED_S)
 
 
 def test_uncached_generation_on_a_cpu_uses_no_bf16_kernels(

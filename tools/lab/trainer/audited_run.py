@@ -38,7 +38,6 @@ from psyche_p2p.training.ipc.messages import (
     Work,
 )
 from psyche_p2p.training.ipc.rounds import list_shards, open_contributions
-from psyche_p2p.training.options import Offload
 from psyche_p2p.training.state import TrainingState, open_training_state
 from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
@@ -105,7 +104,6 @@ class Participant:
     helper: Helper | None = None
     base: str = "float32"
     """The precision of its base model in a LoRA run."""
-    offload: Offload = "off"
     noise: float = 0.0
     """Relative noise on its weights, so that it rounds otherwise than its auditor does."""
 
@@ -148,7 +146,6 @@ class AuditedRun:
             number,
             tier=machine.tier,
             helper=machine.helper,
-            offload=machine.offload,
             base_precision=machine.base,
         )
         return open_training_state(setup)
@@ -205,7 +202,7 @@ class AuditedRun:
             generator = torch.Generator().manual_seed(self._config.run.seed)
             wrap(state.working, "load", partial(_load_noisily, machine.noise, generator))
         accumulator = GradientAccumulator(
-            state.config, state.model, state.micro_batch, emit, precision, state.sums
+            state.config, state.model, state.micro_batch, emit, precision
         )
         return Trainer(state, emit, accumulator)
 

@@ -24,7 +24,7 @@ from psyche_p2p.training.state import (
     ReplicaState,
     open_replica_state,
     open_training_state,
-    settle_offload,
+    settle_setup,
 )
 from psyche_p2p.training.trainer import Trainer
 
@@ -60,7 +60,7 @@ class _Engine:
             self.state = open_replica_state(setup)
             self.trainer = Replicator(self.state)
             return
-        state = self.state = open_training_state(settle_offload(setup))
+        state = self.state = open_training_state(settle_setup(setup))
         samples = TamperedSamples(state.samples, home, state.config.model.vocab_size)
         self.trainer = Trainer(replace(state, samples=samples), lambda _: None)
         self._audits = AuditExecutor(state, lambda: self._audits.samples * self._sample_s)

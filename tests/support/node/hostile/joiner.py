@@ -57,7 +57,7 @@ from psyche_p2p.training.state import (
     open_replica_state,
     open_training_state,
     seal_parameters,
-    settle_offload,
+    settle_setup,
 )
 from psyche_p2p.training.trainer import Trainer
 from tests.support.coordinator.world import identity
@@ -139,7 +139,7 @@ class Machine:
         if options.is_witness:
             trainer = Replicator(state := open_replica_state(replace(setup, checkpoint=None)))
         else:
-            trainer = Trainer(state := open_training_state(settle_offload(setup)), lambda _: None)
+            trainer = Trainer(state := open_training_state(settle_setup(setup)), lambda _: None)
         trainer.ready(0.0)
         yield "built"
         files = {} if config.model.lora.rank else run.tokenizer

@@ -1,0 +1,220 @@
+"""The check of a GPU by real training: `psyche-peer doctor --gpu`.
+
+A trainer on the GPU and one on the CPU play a round of two runs, and audit each other. The base
+model has random weights, so nothing is downloaded.
+"""
+
+from __future__ import annotations
+
+import gc
+import math
+import platform
+import time
+from collections.abc import Callable, Iterator
+from importlib.metadata import version
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import torch
+
+from psyche_p2p import __version__
+from psyche_p2p.api.doctor import Finding
+from psyche_p2p.config import LoRAConfig, RunConfig, canonical_bytes, load_run_config
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.config.schema import MAX_BLOB_BYTES
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
+from psyche_p2p.errors import PsycheError
+from psyche_p2p.identity import Identity
+from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex
+from psyche_p2p.model.checkpoint.base_model import describe_base
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.nn.hub import hub_offline
+from psyche_p2p.model.nn.precision import Precision
+from psyche_p2p.training.audits.replay import AuditExecutor
+from psyche_p2p.training.devices.health import describe_error, require_sound_device
+from psyche_p2p.training.devices.memory import available_bytes, return_freed_memory
+from psyche_p2p.training.devices.select import choose_device, describe_driver, find_device_problem
+from psyche_p2p.training.dispatcher import execute_command
+from psyche_p2p.training.gradients import wait_for_device
+from psyche_p2p.training.ipc.messages import Apply, Reexecute, Setup, Snapshot, Train, Warned, Work
+from psyche_p2p.training.state import open_training_state, settle_setup
+from psyche_p2p.training.trainer import Trainer
+from psyche_p2p.wire import AttestedBlob
+from psyche_p2p.wire.records import ClosedRound
+
+_BASE: dict[str, Any] = {
+    "hidden_size": 1024,
+    "intermediate_size": 3072,
+    "num_hidden_layers": 8,
+    "num_attention_heads": 8,
+    "num_key_value_heads": 4,
+    "vocab_size": 32_000,
+    "tie_word_embeddings": True,
+}
+"""A Qwen3 of 127M parameters, which a CPU can audit in seconds."""
+_PRETRAINED = {"model.hidden_size": 256, "model.intermediate_size": 1024}
+"""The changes that make nano just large enough for bf16."""
+_LENGTH, _SAMPLES, _RANK, _LOCAL_STEPS, _TIMED_STEPS = 512, 4, 8, 4, 3
+_RATE_BITS = learning_rate_to_bits(1e-3)
+_LEAST_SPEED = 0.8  # of peft's
+_REPORT = "please report this block; meanwhile try --no-compile, or --device cpu"
+
+
+class _Peer:
+    """A trainer in this process."""
+
+    def __init__(self, config: RunConfig, folder: Path, device: torch.device, base: str) -> None:
+        text, peer = canonical_bytes(config).decode(), Identity.generate().peer_id
+        setup = Setup(
+            text, str(folder / "store"), MAX_BLOB_BYTES, peer, 0, device=str(device), base=base
+        )
+        self.events: list[object] = []
+        self.state = open_training_state(settle_setup(setup))
+        self.trainer = Trainer(self.state, self.events.append)
+        self._audits = AuditExecutor(self.state)
+
+    def ask(self, command: object) -> Any:
+        return execute_command(self.trainer, self._audits, command)
+
+    def train(self, first: int, steps: int, samples: int = 1) -> AttestedBlob:
+        batch = BatchInterval(first, first + steps * samples)
+        command = Train(EpochIndex(0), RoundIndex(0), batch, _RATE_BITS, local_steps=steps)
+        made = self.ask(command).commitment
+        return AttestedBlob(batch, self.state.peer, made.blob_hash, made.payload_hash)
+
+
+def examine_gpu() -> Iterator[Finding]:
+    """Train on this machine's GPU, and check its results, its speed and its memory."""
+    libraries = ", ".join(f"{name} {version(name)}" for name in ("transformers", "peft"))
+    yield Finding("version", f"{__version__}, {libraries}, {platform.platform()}")
+    device = choose_device("auto")
+    try:
+        problem = find_device_problem("auto", device)
+        if device.type == "cpu":
+            yield Finding("device", describe_driver(device), problem or "there is no GPU to check")
+            return
+        yield Finding("device", describe_driver(device), problem or "")
+        require_sound_device(device)
+        yield Finding("memory", f"{available_bytes(device) / 1e9:.1f} GB free on {device}")
+        with TemporaryDirectory(prefix="psyche-doctor-") as folder:
+            yield from _examine_lora(Path(folder), device)
+            yield from _examine_pretraining(Path(folder), device)
+    except PsycheError as error:
+        yield Finding("failure", error.cause, error.cure or _REPORT)
+    except Exception as error:  # noqa: BLE001 - finding these is the purpose
+        yield Finding("failure", f"{type(error).__name__}: {describe_error(error)}", _REPORT)
+
+
+def _examine_lora(folder: Path, device: torch.device) -> Iterator[Finding]:
+    from transformers import AutoConfig, AutoModelForCausalLM
+    from transformers.utils.logging import disable_progress_bar
+
+    disable_progress_bar()
+    base = AutoModelForCausalLM.from_config(
+        AutoConfig.for_model("qwen3", **_BASE), trust_remote_code=False
+    )
+    base.save_pretrained(folder / "base")
+    stored = open_checkpoint(folder / "base")
+    lora = LoRAConfig(rank=_RANK, files=describe_base(stored))
+    changes = {"optimizer.name": "adamw", "rounds.global_batch_size_start": _SAMPLES}
+    config = _change_nano(changes | {"rounds.global_batch_size_end": _SAMPLES})
+    config = config.model_copy(
+        update={
+            "model": stored.config.model_copy(update={"lora": lora, "max_tier": 0}),
+            "data": config.data.model_copy(update={"sequence_length": _LENGTH}),
+        }
+    )
+    gpu, began_s = _Peer(config, folder, device, str(stored.folder)), time.monotonic()
+    gpu.trainer.warm_up()
+    compiling_s = time.monotonic() - began_s
+    yield _compare_devices("LoRA", gpu, folder, 1)
+    gradients = gpu.trainer.gradients
+    how = f"compiled in {compiling_s:.0f} s" if gradients.compiles else "eager"
+    precision, size = gradients.precision, gradients.micro_batch
+    yield Finding("trainer", f"{precision.value}, {how}, micro-batch {size}")
+    yield from _list_warnings(gpu)
+    if device.type == "cuda":
+        torch.cuda.reset_peak_memory_stats(device)
+    step_s = _time_step(lambda: gpu.train(0, 1, size), device)
+    yield _compare_memory(device, gpu.state.estimate_memory(size))
+    tokens_bt = gpu.state.read_batch(BatchInterval(0, size)).tokens_bt[:, :-1]
+    peft_s = _time_step(_make_peft_step(base, tokens_bt, precision), device)
+    detail = f"{tokens_bt.numel() / step_s:,.0f} tokens/s, {peft_s / step_s:.2f} times eager peft's"
+    yield Finding("speed", detail, "please report this block" * (peft_s < _LEAST_SPEED * step_s))
+
+
+def _examine_pretraining(folder: Path, device: torch.device) -> Iterator[Finding]:
+    gc.collect()
+    return_freed_memory(device)
+    gpu = _Peer(_change_nano(_PRETRAINED), folder, device, "")
+    gpu.trainer.gradients.compiles = False  # a second model's graphs would take another minute
+    yield _compare_devices("pre-training", gpu, folder, _LOCAL_STEPS)
+    yield from _list_warnings(gpu)
+
+
+def _change_nano(changes: dict[str, Any]) -> RunConfig:
+    return with_changes(load_run_config(Path("nano")), changes)
+
+
+def _list_warnings(peer: _Peer) -> Iterator[Finding]:
+    for event in peer.events:
+        if isinstance(event, Warned):
+            yield Finding("warning", event.text, "please report this block")
+
+
+def _compare_devices(subject: str, gpu: _Peer, folder: Path, steps: int) -> Finding:
+    """Play a round with a peer on the CPU, and let each audit the other."""
+    cpu = _Peer(gpu.state.config, folder, torch.device("cpu"), gpu.state.options.base)
+    initial = cpu.ask(Snapshot(0, 0)).offer.blob_hash
+    updates = gpu.train(0, steps), cpu.train(steps, steps)
+    closed = ClosedRound(RoundIndex(0), _RATE_BITS, steps, 4, updates)
+    audits = [
+        auditor.ask(Reexecute(Work(EpochIndex(0), closed, update, initial), math.inf, 1))
+        for auditor, update in zip((cpu, gpu), updates, strict=True)
+    ]
+    is_equal = gpu.ask(Apply(closed)).roots == cpu.ask(Apply(closed)).roots
+    by_cpu, by_gpu = (f"{audit.outcome} at {audit.distance:.3f}" for audit in audits)
+    roots = "equal" if is_equal else "different"
+    detail = f"audit by the CPU: {by_cpu}, of the CPU: {by_gpu}; {roots} roots"
+    is_sound = is_equal and all(audit.outcome == "pass" for audit in audits)
+    return Finding(subject, detail, "" if is_sound else _REPORT)
+
+
+def _compare_memory(device: torch.device, planned: int) -> Finding:
+    """Metal keeps no peak, but its cache has not been emptied since."""
+    is_cuda = device.type == "cuda"
+    peak = (
+        torch.cuda.max_memory_allocated(device) if is_cuda else torch.mps.driver_allocated_memory()
+    )
+    remedy = "please report this block; a lower --micro-batch avoids retries" * (peak > planned)
+    return Finding("peak memory", f"{peak / 1e9:.2f} GB, planned {planned / 1e9:.2f}", remedy)
+
+
+def _make_peft_step(base: Any, tokens_bt: torch.Tensor, precision: Precision) -> Callable[[], None]:
+    with hub_offline():  # peft imports bitsandbytes: see `model/nn/quantized.py`
+        from peft import LoraConfig, get_peft_model
+
+        adapters = LoraConfig(r=_RANK, target_modules="all-linear")
+        model = get_peft_model(base.to(tokens_bt.device, precision.dtype), adapters)
+    optimizer = torch.optim.AdamW(p for p in model.parameters() if p.requires_grad)
+
+    def step() -> None:
+        with precision.autocast(tokens_bt.device):
+            loss = model(input_ids=tokens_bt, labels=tokens_bt, use_cache=False).loss
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+
+    return step
+
+
+def _time_step(step: Callable[[], object], device: torch.device) -> float:
+    """Return the least time of a few steps; the first one also allocates."""
+    timings_s = []
+    for _ in range(_TIMED_STEPS):
+        began_s = time.perf_counter()
+        step()
+        wait_for_device(device)
+        timings_s.append(time.perf_counter() - began_s)
+    return min(timings_s)

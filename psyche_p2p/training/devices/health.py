@@ -1,0 +1,58 @@
+"""The check of a GPU before a trainer's first round, and whenever a loss is not finite."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from psyche_p2p.config import ModelConfig
+from psyche_p2p.errors import ResourceError
+from psyche_p2p.model.nn.precision import Precision, is_bfloat16_fast
+from psyche_p2p.model.nn.transformer import initial_model
+from psyche_p2p.objectives.cross_entropy import as_text
+from psyche_p2p.objectives.gradients import accumulate_gradients
+from psyche_p2p.training.devices.memory import is_out_of_memory
+
+_MODEL = ModelConfig(
+    vocab_size=256,
+    hidden_size=64,
+    intermediate_size=128,
+    num_layers=1,
+    num_attention_heads=2,
+    num_key_value_heads=1,
+    max_seq_len=64,
+    max_tier=0,
+)
+_MAX_ERROR = 0.1  # bf16 gives 0.003
+_DRIVER_CURE = "update its driver and PyTorch, or use --device cpu"
+
+
+def require_sound_device(device: torch.device) -> None:
+    """Raise ResourceError unless a GPU computes a small model's gradient as the CPU does."""
+    if device.type == "cpu":
+        return
+    try:
+        precision = Precision.BFLOAT16 if is_bfloat16_fast(device) else Precision.FLOAT32
+        found_n = _compute_gradient(device, precision)
+    except RuntimeError as failure:
+        if is_out_of_memory(failure):
+            cure = "close the other programs that use it, or choose another --device"
+            raise ResourceError(f"the memory of {device} is full", cure) from failure
+        cause = f"{device} cannot compute: {describe_error(failure)}"
+        raise ResourceError(cause, _DRIVER_CURE) from failure
+    exact_n = _compute_gradient(torch.device("cpu"), Precision.FLOAT32)
+    if not (error := float((found_n - exact_n).norm() / exact_n.norm())) <= _MAX_ERROR:
+        cause = f"{device} computes wrong results: a test gradient has a relative error of"
+        raise ResourceError(f"{cause} {error:.2g}", _DRIVER_CURE)
+
+
+def describe_error(error: Exception) -> str:
+    """Return the first line of a library's error, which may have hundreds."""
+    return next(iter(str(error).strip().splitlines()), type(error).__name__)[:200]
+
+
+def _compute_gradient(device: torch.device, precision: Precision) -> Tensor:
+    model = initial_model(_MODEL, 0).to(device)
+    tokens_bt = torch.arange(130).square().view(2, -1) % _MODEL.vocab_size
+    accumulate_gradients(model, as_text(tokens_bt.to(device)), precision=precision)
+    return torch.cat([p.grad.flatten().cpu() for p in model.parameters() if p.grad is not None])

@@ -1,1 +1,0 @@
-"""Checks that training on a GPU keeps the protocol's guarantees, each in its own process."""
