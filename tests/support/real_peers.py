@@ -36,15 +36,19 @@ _TAIL_CHARACTERS = 3000
 
 @contextmanager
 def found_network(
-    folder: Path, tiers: Sequence[int], changes: Sequence[str] = (), device: str = "cpu"
+    folder: Path,
+    tiers: Sequence[int],
+    changes: Sequence[str] = (),
+    device: str = "cpu",
+    trainer: TrainerOptions = SLOW_MACHINE,
 ) -> Iterator[LocalNetwork]:
     """Start the founder of an endless run on `device`. The caller starts the other peers."""
     plan = Plan(tuple(tiers))
     config = make_run_config(load_run_config(Path("nano")), plan, 100_000, (*SMALL_MODEL, *changes))
     arguments = {
-        number: (*SLOW_MACHINE.peer_arguments(), "--device", "cpu" if number else device)
-        for number in range(plan.peers)
+        number: (*SLOW_MACHINE.peer_arguments(), "--device", "cpu") for number in range(plan.peers)
     }
+    arguments[0] = (*trainer.peer_arguments(), "--device", device)
     network = LocalNetwork(plan, config, folder, None, arguments=arguments)
     founder, *_ = network.assemble()
     try:

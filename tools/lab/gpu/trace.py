@@ -1,0 +1,178 @@
+"""Rounds of full-sized models on a simulated GPU without values, and the host's part of a round."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+import torch
+
+from lab.gpu.meter import Meter
+from lab.trainer.audited_run import make_config, make_setup
+from lab.trainer.commands import make_apply, make_train
+from psyche_p2p.blobs import SealedBlob, read_layout
+from psyche_p2p.blobs.update import check_update_values
+from psyche_p2p.codec import Quantized
+from psyche_p2p.config import LoRAConfig, RunConfig
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
+from psyche_p2p.model.nn import quantized
+from psyche_p2p.model.nn.hf_config import check_config
+from psyche_p2p.model.nn.transformer import unfilled_model
+from psyche_p2p.model.spec.lora import without_adapter
+from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
+from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.objectives.objective import Batch
+from psyche_p2p.optim.aggregation import list_stripes
+from psyche_p2p.optim.replica import Replica
+from psyche_p2p.training import lora_base, step
+from psyche_p2p.training import state as states
+from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.ipc.messages import Previous
+from psyche_p2p.training.ipc.rounds import list_shards
+from psyche_p2p.training.replicator import Replicator
+
+_SIZES = ("hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads")
+_LLAMA3: dict[str, Any] = {
+    "vocab_size": 128_256,
+    "num_key_value_heads": 8,
+    "rope_parameters": {"rope_type": "llama3", "rope_theta": 5e5, "factor": 8.0}
+    | {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192},
+}
+_MODELS: dict[str, tuple[tuple[int, ...], dict[str, Any]]] = {
+    "135M": ((576, 1536, 30, 9), {"vocab_size": 49_152, "num_key_value_heads": 3}),
+    "1B": ((2048, 8192, 16, 32), _LLAMA3),
+    "8B": ((4096, 14_336, 32, 32), _LLAMA3 | {"tie_word_embeddings": False}),
+}
+"""SmolLM2, Llama 3.2 and Llama 3.1."""
+_LENGTH, _BATCH, _BITS, _TRIES = 1024, 16, 4, 3
+_RATE_BITS = learning_rate_to_bits(1e-4)
+PEERS = 3
+
+
+def make_run(name: str, optimizer: str, rank: int = 0, **sizes: int) -> RunConfig:
+    """Return a run of a published model's shape, with samples of 1,024 tokens."""
+    values = {"model_type": "llama", "tie_word_embeddings": True, "max_position_embeddings": 131072}
+    values |= dict(zip(_SIZES, _MODELS[name][0], strict=True)) | _MODELS[name][1] | sizes
+    model = check_config(values, Path("no tokenizer")).model
+    adapters = LoRAConfig(rank=rank, files=(f"config.json 1 {'0' * 64}",) * bool(rank))
+    model = model.model_copy(update={"lora": adapters, "max_tier": 0})
+    config = make_config(optimizer).model_copy(update={"model": model})
+    batch = {f"rounds.global_batch_size_{end}": _BATCH for end in ("start", "end")}
+    return with_changes(config, batch | {"data.sequence_length": _LENGTH})
+
+
+def open_traced(config: RunConfig, folder: Path) -> states.TrainingState:
+    """Open a trainer by its own memory plan, without reading or drawing any weight."""
+    shapes = parameter_shapes(without_adapter(config.model))
+    base = SimpleNamespace(
+        read_tensor=lambda name: torch.empty(shapes[name], dtype=torch.bfloat16, device="cuda")
+    )
+    replaced = (
+        (states, "require_sound_device", lambda _: None),
+        (states, "require_host_memory", lambda *_, **__: None),
+        (states, "_load_model", lambda *_: unfilled_model(config.model, UNIVERSAL)),
+        (states, "make_replica", lambda *_: Replica(config.optimizer, config.model, UNIVERSAL)),
+        (lora_base, "_find_base", lambda *_: base),
+        (lora_base, "_require_declared_model", lambda *_: None),
+        (quantized, "_BLOCKS_AT_ONCE", 1 << 30),
+    )
+    with ExitStack() as stack:
+        for module, name, value in replaced:
+            stack.enter_context(patch.object(module, name, value))
+        given = {"device": "cuda", "micro_batch": 0}
+        return states.open_training_state(make_setup(folder, config, 0, **given))
+
+
+@dataclass(frozen=True, slots=True)
+class Traced:
+    """The GPU's part of a round, from loading its weights to the arrival of its integers."""
+
+    seconds: float
+    passes_s: float
+    """The kernels of the forward and backward passes."""
+    peak_bytes: int
+
+
+def trace_round(state: states.TrainingState, meter: Meter, samples: int, steps: int = 1) -> Traced:
+    """Trace the training step on so many samples for each local step."""
+    passes_s = 0.0
+
+    class Timed(GradientAccumulator):
+        def compute(self, round_index: int, batch: Batch) -> float:
+            nonlocal passes_s
+            began_s, loss = meter.busy_s, super().compute(round_index, batch)
+            passes_s += meter.busy_s - began_s
+            return loss
+
+    def refuse(warning: object) -> None:
+        raise AssertionError(f"the plan does not fit: {warning}")
+
+    gradients = Timed(state.config, state.model, state.micro_batch, refuse)
+    command = make_train(0, 0, samples * steps, _RATE_BITS, local_steps=steps)
+    state.working.release()
+    meter.reset_peak()
+    began_s = meter.host_s
+    step.load_start(state, command)
+    update = step.compute_update(state, command, gradients, state.read_batch(command.batch))
+    step.quantize_update(update, list_stripes(state.config.model), UNIVERSAL, _BITS, math.inf)
+    return Traced(meter.host_s - began_s, passes_s, meter.peak_bytes)
+
+
+def fit_rounds(state: states.TrainingState, meter: Meter, steps: int) -> Callable[[int], Traced]:
+    """Return a round of so many steps by the samples in each, extrapolated from three traces."""
+    size = state.micro_batch
+    least, wider = trace_round(state, meter, size), trace_round(state, meter, 2 * size)
+    step_s = trace_round(state, meter, size, 2).seconds - least.seconds if steps > 1 else 0.0
+
+    def extrapolate(samples: int) -> Traced:
+        further = steps * (samples / size - 1)  # micro-batches
+        seconds = least.seconds + (steps - 1) * step_s + further * (wider.seconds - least.seconds)
+        passes_s = steps * least.passes_s + further * (wider.passes_s - least.passes_s)
+        return Traced(seconds, passes_s, wider.peak_bytes)
+
+    return extrapolate
+
+
+def measure_host(config: RunConfig, folder: Path) -> dict[str, float]:
+    """Measure a round's CPU seconds on one thread and its update's bytes, for one parameter.
+
+    Updates are noise of 4 bits, and all `PEERS` send the same.
+    """
+    state = states.open_replica_state(make_setup(folder, config, 0, only_applies=True))
+    replicator, model = Replicator(state), config.model
+    noise = {name: torch.randn(shape) for name, shape in parameter_shapes(model).items()}
+    parts = step.quantize_update(noise, list_stripes(model), UNIVERSAL, _BITS, math.inf)
+    rounds = iter(range(1 + _TRIES))  # the store would skip a blob that it has
+
+    def publish() -> SealedBlob:
+        sum(map(Quantized.compute_squared_norm, parts))  # as after quantizing
+        step.require_finite(parts)
+        return replicator.store_update(make_train(next(rounds), 0, 1, _RATE_BITS), parts, 1, 1.0, 0)
+
+    blob = (sealed := publish()).blob_hash
+    view, whole = read_layout(state.store.read(blob)), list_shards(model, 1)[0]
+    stages: dict[str, Callable[[], object]] = {
+        "publish": publish,
+        "validate": lambda: check_update_values(view, whole, _BITS, math.inf),
+        "apply": lambda: replicator.apply(make_apply(0, [blob] * PEERS, _RATE_BITS)),
+    }
+    if config.optimizer.pipeline_depth:
+        ahead = make_train(1, 0, 1, _RATE_BITS, previous=Previous(blob, _RATE_BITS))
+        stages["look ahead"] = lambda: step.find_start(state, ahead)
+    totals = {name: min(_time(stage) for _ in range(_TRIES)) for name, stage in stages.items()}
+    totals["bytes"] = sealed.manifest.size_bytes
+    return {name: total / count_parameters(model) for name, total in totals.items()}
+
+
+def _time(action: Callable[[], object]) -> float:
+    began_s = time.process_time()
+    action()
+    return time.process_time() - began_s
