@@ -40,15 +40,16 @@ def found_network(
     tiers: Sequence[int],
     changes: Sequence[str] = (),
     device: str = "cpu",
-    trainer: TrainerOptions = SLOW_MACHINE,
+    options: Sequence[str] = (),
 ) -> Iterator[LocalNetwork]:
-    """Start the founder of an endless run on `device`. The caller starts the other peers."""
+    """Start the founder of an endless run on `device`, with `options`. The caller starts others."""
     plan = Plan(tuple(tiers))
     config = make_run_config(load_run_config(Path("nano")), plan, 100_000, (*SMALL_MODEL, *changes))
     arguments = {
-        number: (*SLOW_MACHINE.peer_arguments(), "--device", "cpu") for number in range(plan.peers)
+        number: (*SLOW_MACHINE.peer_arguments(), "--device", "cpu" if number else device)
+        for number in range(plan.peers)
     }
-    arguments[0] = (*trainer.peer_arguments(), "--device", device)
+    arguments[0] += tuple(options)
     network = LocalNetwork(plan, config, folder, None, arguments=arguments)
     founder, *_ = network.assemble()
     try:

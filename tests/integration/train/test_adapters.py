@@ -138,5 +138,5 @@ def test_modified_base_model_is_refused(tmp_path: Path) -> None:
 
 def test_lora_on_several_devices_is_refused(tmp_path: Path) -> None:
     config = make_pretrained_run(tmp_path, "qwen3", lora=4)
-    with pytest.raises(ResourceError, match="need a single device"):
+    with pytest.raises(ResourceError, match="needs a single device"):
         settle_setup(make_setup(tmp_path, config, 0, device="cpu,cpu"))

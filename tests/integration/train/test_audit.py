@@ -86,7 +86,7 @@ def test_auditor_abstains_on_an_ill_conditioned_model_and_convicts_no_honest_tra
     monkeypatch.setattr(precisions, "FLOAT32_PARAMETERS", 0)
     monkeypatch.setattr("psyche_p2p.training.trainer.MAX_ROUNDING", math.inf)
     config = make_config("adamw", model={"init_std": 1.0, "num_layers": 8})
-    run = AuditedRun(tmp_path, config, (BF16,))
+    run = AuditedRun(tmp_path, config, (Participant(Precision.BFLOAT16, noise=2e-4),))
     run.play()
     assert [run.audit(precision=ours).outcome for ours in Precision] == ["abstain", "abstain"]
 

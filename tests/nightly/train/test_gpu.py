@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,7 +16,7 @@ from psyche_p2p.events import Audited
 from psyche_p2p.model.nn.transformer import recompute_activations
 from psyche_p2p.training.ipc.messages import Apply, Work
 from tests.support.paths import ROOT
-from tests.support.real_peers import SLOW_MACHINE, expect_progress, found_network, wait_until
+from tests.support.real_peers import expect_progress, found_network, wait_until
 from tests.support.train.gpu import expect_pass, needs_simulated_gpu
 from tests.support.train.gpu.checks import FAULTS, USES
 from tests.support.train.gpu.scenes import SCENES, Peer, Stage, close, order_training, pretrained
@@ -64,9 +64,10 @@ def test_real_gpu_and_cpu_peers_keep_one_root_and_pass_each_others_audits(tmp_pa
     def list_verdicts(peer: RealPeer) -> list[str]:
         return [event.verdict for event in peer.tally.noted if isinstance(event, Audited)]
 
+    trainer = shlex.join((sys.executable, "-m", "lab.gpu", "cuda", "--sample-s=0.1"))
     changes = ["committee.audit_fraction=0.5", "members.init_min_members=2"]
     with found_network(
-        tmp_path, (0, 0), changes, "cuda", replace(SLOW_MACHINE, gpu="cuda")
+        tmp_path, (0, 0), changes, "cuda", ("--trainer-command", trainer)
     ) as network:
         network.start(network.peers[1])
         expect_progress(peers := network.peers)

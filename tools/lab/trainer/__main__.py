@@ -10,7 +10,6 @@ import gc
 from collections.abc import Sequence
 from pathlib import Path
 
-from lab.gpu.plug import plug_in
 from lab.trainer.options import TrainerOptions
 
 
@@ -24,7 +23,6 @@ def parse_options(arguments: Sequence[str] | None = None) -> TrainerOptions:
     parser.add_argument("--attacks", type=Path)
     parser.add_argument("--stand-in", type=lambda word: word == "True")
     parser.add_argument("--precision", choices=("float32", "bfloat16"))
-    parser.add_argument("--gpu", choices=("cuda", "mps"))
     parser.add_argument("pipes", nargs=2, type=int, help="the file descriptors IN and OUT")
     given = vars(parser.parse_args(arguments))
     del given["pipes"]  # the trainer reads them from sys.argv
@@ -51,8 +49,6 @@ def main() -> None:
         serve(options.sample_s, options.step_s)
         return
     gc.disable()  # while torch is imported, as in the shipped trainer
-    if options.gpu:
-        plug_in(options.gpu)
     from psyche_p2p.training.__main__ import run_trainer
 
     install(options)

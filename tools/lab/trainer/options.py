@@ -19,15 +19,13 @@ class TrainerOptions:
     """Seconds per optimizer step."""
     precision: str | None = None
     """Train in this precision (float32 or bfloat16) with a GPU's arithmetic."""
-    gpu: str | None = None
-    """Give the process a simulated GPU of this kind (cuda or mps), for `--device` to choose."""
     attacks: Path | None = None
     """The home directory of a Byzantine peer, whose current attack the trainer carries out."""
     stand_in: bool = False
     """Sleep and publish noise, without torch."""
 
     def __post_init__(self) -> None:
-        if self.stand_in and (self.precision or self.gpu or self.attacks):
+        if self.stand_in and (self.precision or self.attacks):
             raise ValueError("a stand-in computes nothing: it takes only --sample-s and --step-s")
 
     def command(self) -> tuple[str, ...]:
