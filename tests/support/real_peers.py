@@ -36,15 +36,20 @@ _TAIL_CHARACTERS = 3000
 
 @contextmanager
 def found_network(
-    folder: Path, tiers: Sequence[int], changes: Sequence[str] = (), device: str = "cpu"
+    folder: Path,
+    tiers: Sequence[int],
+    changes: Sequence[str] = (),
+    device: str = "cpu",
+    options: Sequence[str] = (),
 ) -> Iterator[LocalNetwork]:
-    """Start the founder of an endless run on `device`. The caller starts the other peers."""
+    """Start the founder of an endless run on `device`, with `options`. The caller starts others."""
     plan = Plan(tuple(tiers))
     config = make_run_config(load_run_config(Path("nano")), plan, 100_000, (*SMALL_MODEL, *changes))
-    arguments = {
+    arguments: dict[int, tuple[str, ...]] = {
         number: (*SLOW_MACHINE.peer_arguments(), "--device", "cpu" if number else device)
         for number in range(plan.peers)
     }
+    arguments[0] += tuple(options)
     network = LocalNetwork(plan, config, folder, None, arguments=arguments)
     founder, *_ = network.assemble()
     try:
