@@ -25,7 +25,7 @@ def choose_device(wanted: str) -> torch.device:
     if wanted == "auto":
         return torch.device(_best_kind())
     kind, _, number = wanted.partition(":")
-    if kind not in ("cpu", "cuda", "mps") or (number and not (kind == "cuda" and number.isdigit())):
+    if wanted not in ("cpu", "cuda", "mps", "mps:0") and not (kind == "cuda" and number.isdigit()):
         raise ResourceError(f"there is no device {wanted!r}", f"choose {DEVICE_HELP}")
     if kind == "mps" and not torch.backends.mps.is_available():
         raise ResourceError("this machine has no Metal device", "use --device cpu or auto")
