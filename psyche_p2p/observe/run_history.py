@@ -244,7 +244,7 @@ class RunHistory:
 
     @property
     def measure(self) -> str:
-        """What the curves of this run show."""
+        """The name of the quantity in this run's curves."""
         return "error rate" if self.run is not None and self.run.objective == "grpo" else "loss"
 
     def resume_from(self, param_round: int) -> RunHistory:
