@@ -45,7 +45,7 @@ def found_network(
     """Start the founder of an endless run on `device`, with `options`. The caller starts others."""
     plan = Plan(tuple(tiers))
     config = make_run_config(load_run_config(Path("nano")), plan, 100_000, (*SMALL_MODEL, *changes))
-    arguments = {
+    arguments: dict[int, tuple[str, ...]] = {
         number: (*SLOW_MACHINE.peer_arguments(), "--device", "cpu" if number else device)
         for number in range(plan.peers)
     }
