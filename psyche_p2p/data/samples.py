@@ -15,6 +15,7 @@ on Python's minor version and on distribution patches; the manifest shows whethe
 
 from __future__ import annotations
 
+import math
 import sys
 import sysconfig
 from abc import ABC, abstractmethod
@@ -184,7 +185,8 @@ class MixedSamples:
         self._mixing = Mixing([part.weight for part in parts], shuffle_seed)
         self._manifest = _join([(part.name, part.samples.manifest) for part in parts])
         self._heldout_parts = held = [part for part in parts if part.heldout]
-        self._heldout_mixing = Mixing([part.weight for part in held], shuffle_seed)
+        unit = math.gcd(*(part.weight for part in held))  # a small part cannot fill a long cycle
+        self._heldout_mixing = Mixing([part.weight // unit for part in held], shuffle_seed)
         counts = [part.samples.heldout_count for part in held]
         self._heldout_count = self._heldout_mixing.longest_prefix(counts)
 

@@ -102,6 +102,12 @@ def test_held_out_samples_come_in_the_same_shares(folder: Path) -> None:
     assert samples.heldout_samples(99, 5).shape == (0, 9)
 
 
+def test_a_heavy_part_that_is_held_out_alone_gives_all_its_samples(folder: Path) -> None:
+    parts = LOW.model_copy(update={"weight": 35}), HIGH.model_copy(update={"heldout": False})
+    heldout = load_samples(run_config(*parts), folder).heldout_samples(0, 99)
+    assert [int(row[0]) < 128 for row in heldout] == [True] * 10
+
+
 def test_manifest_names_every_file_of_every_part(folder: Path) -> None:
     manifest = load_samples(run_config(LOW, HIGH), folder).manifest
     assert [entry.name for entry in manifest.entries] == ["low/low/a.bin", "high/high/a.bin"]
