@@ -108,6 +108,6 @@ def test_trainer_on_other_text_stays_if_audits_only_report_and_fails_the_audit_c
     world.pass_rounds(8)
     assert not founder.seen(events.MemberChanged, what="ejected")
     assert not founder.seen(events.Rewound)
-    assert run("audit", "--home", founder.options.home, "--json") == ExitCode.INVALID
+    assert run("inspect", "audit", "--home", founder.options.home, "--json") == ExitCode.INVALID
     rows = map(json.loads, capsys.readouterr().out.splitlines())
     assert [row["peer"] for row in rows if row["passed"] is False] == [attacker.id]

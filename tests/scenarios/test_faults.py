@@ -234,7 +234,7 @@ def test_run_has_one_history_after_all_are_killed_in_every_phase(world: World) -
     closed = [command.round for command in histories[-1] if isinstance(command, CloseRound)]
     assert closed == list(range(len(closed)))
     for machine in machines:
-        assert run("log", "verify", find_log(machine)) == ExitCode.OK
+        assert run("inspect", "log", "--verify", find_log(machine)) == ExitCode.OK
         _require_consecutive_rounds(machine)
 
 

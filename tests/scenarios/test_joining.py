@@ -86,7 +86,7 @@ def test_peers_restart_and_join_from_a_pruned_log(world: World) -> None:
     assert joiner.seen(events.Resynced)
     for machine in (founder, joiner):
         assert _is_pruned(machine, 1)
-        assert run("log", "verify", find_log(machine)) == ExitCode.OK
+        assert run("inspect", "log", "--verify", find_log(machine)) == ExitCode.OK
 
 
 @pytest.mark.slow

@@ -40,7 +40,7 @@ async def observer(daemons: Sequence[Daemon], *arguments: str) -> AsyncIterator[
     code = "from psyche_p2p.cli.main import main; main()"
     peers = [f"--peer={daemon.listen[0]}/p2p/{daemon.peer_id}" for daemon in daemons]
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-W", "ignore", "-c", code, "observe", "--json"),
+        *(sys.executable, "-W", "ignore", "-c", code, "inspect", "gossip", "--json"),
         *(f"--run-id={RUN.hex()}", *peers, *arguments),
         stdin=DEVNULL,
         stdout=PIPE,

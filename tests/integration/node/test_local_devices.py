@@ -24,15 +24,15 @@ from tests.unit.node.test_trainer_client import BITS
 _LOOPBACK = "0100007F"  # 127.0.0.1, as /proc writes it
 
 
-def children_of(pid: int) -> list[int]:
+def ranks_of(pid: int) -> list[int]:
     pids = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             try:
-                status = (entry / "stat").read_text()
+                status, command = (entry / "stat").read_text(), (entry / "cmdline").read_bytes()
             except OSError:  # ended while we looked
                 continue
-            if int(status.rpartition(")")[2].split()[1]) == pid:
+            if int(status.rpartition(")")[2].split()[1]) == pid and b"training.ranks" in command:
                 pids.append(int(entry.name))
     return pids
 
@@ -81,7 +81,7 @@ async def test_a_dead_rank_restarts_the_trainer_and_none_is_left_behind(
         ready = await trainer.started()
         assert ready.device == "cpu,cpu"
         assert trainer.pid is not None
-        (worker,) = children_of(trainer.pid)
+        (worker,) = ranks_of(trainer.pid)
         assert listening_of(worker) | listening_of(trainer.pid) == {_LOOPBACK}
         with watched(worker, trainer.pid):
             long = asyncio.create_task(trainer.ask(make_train(0, 0, 4000, BITS)))
@@ -92,6 +92,6 @@ async def test_a_dead_rank_restarts_the_trainer_and_none_is_left_behind(
         assert any("the trainer's ranks" in warning for warning in warnings)
         trained = await trainer.ask(make_train(0, 0, 3, BITS))
         assert isinstance(trained, Trained)
-        (worker,) = children_of(trainer.pid)
+        (worker,) = ranks_of(trainer.pid)
         with watched(worker, trainer.pid):
             os.kill(trainer.pid, signal.SIGKILL)

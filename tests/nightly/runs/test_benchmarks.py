@@ -68,7 +68,10 @@ def test_scores_equal_the_harness_command_for_full_sliced_and_lora(tmp_path: Pat
     (tmp_path / "text.txt").write_text(TEXT * 2000)
     create = ["run", "create", "--from", full, "--data", tmp_path / "text.txt"]
     assert run(*create, "--set", "model.max_tier=1", "--out", tmp_path / "run") == 0
-    assert run("checkpoint", "slice", tmp_path / "run" / "checkpoint", sliced, "--tier", 1) == 0
+    assert (
+        run("checkpoint", "export", "--slice", tmp_path / "run" / "checkpoint", sliced, "--tier", 1)
+        == 0
+    )
     model.name_or_path = str(full)
     torch.manual_seed(0)
     lora = LoraConfig(r=2, target_modules=["q_proj", "up_proj"], init_lora_weights=False)
