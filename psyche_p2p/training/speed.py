@@ -17,6 +17,8 @@ from psyche_p2p.training.state import TrainingState
 _TRIES = 3
 _ENOUGH_S = 0.25
 """A longer timing is not repeated: scheduling noise is small beside it."""
+_FIRST_ENOUGH_S = 3.0
+"""On a CPU even a first pass counts if it takes so long: allocating is a small part of it."""
 _SATURATED_S = 0.02
 """A shorter pass may be mostly launch overhead, so it is timed again with more samples."""
 _GROWTH = 4
@@ -35,10 +37,11 @@ def measure_speed(state: TrainingState, gradients: GradientAccumulator) -> Measu
 
     count, gpus = len(state.devices), [state.device] if state.device.type == "cuda" else []
     with torch.random.fork_rng(gpus):
-        compute(count)  # the first pass allocates and compiles
+        seconds = _time(partial(compute, count))  # the first pass allocates and compiles
         if gradients.compiles:  # several samples have another graph than one
             compute(gradients.micro_batch)
-        seconds = _time_fastest(partial(compute, count))
+        if gradients.compiles or state.device.type != "cpu" or seconds < _FIRST_ENOUGH_S:
+            seconds = _time_fastest(partial(compute, count))
         most = gradients.micro_batch
         while seconds < _SATURATED_S and count < most:
             count = min(_GROWTH * count, most)
@@ -50,7 +53,11 @@ def measure_speed(state: TrainingState, gradients: GradientAccumulator) -> Measu
 def _time_fastest(action: Callable[[], None]) -> float:
     timings_s: list[float] = []
     while len(timings_s) < _TRIES and sum(timings_s) < _ENOUGH_S:
-        began = time.perf_counter()
-        action()
-        timings_s.append(time.perf_counter() - began)
+        timings_s.append(_time(action))
     return min(timings_s)
+
+
+def _time(action: Callable[[], None]) -> float:
+    began = time.perf_counter()
+    action()
+    return time.perf_counter() - began
