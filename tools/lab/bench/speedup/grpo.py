@@ -3,7 +3,7 @@
 SmolLM2-135M learns to count down, in answers of 16 tokens. Both sides have the same prompts and
 hyperparameters, and never see a prompt twice. A reward is reached when the mean of three rounds
 reaches it. The peers are timed from `psyche-peer run create`, with the default audits, and TRL from
-its process's start. Each is pinned to a core, so the machine must be idle. It takes five minutes.
+its process's start. Each is pinned to a core, so the machine must be idle. It takes ten minutes.
 """
 
 from __future__ import annotations
