@@ -113,16 +113,16 @@ def test_two_machines_teach_smollm2_facts_that_ollama_repeats(
                 joiner.send_signal(signal.SIGINT)
                 assert joiner.wait() == 0, second.output.read_text()
             (joined,) = second.home.glob(".psyche-p2p/runs/*")
-            assert f"{joined}/model" in second.output.read_text().partition("Stopped after")[2]
+            assert f"{joined}/adapter" in second.output.read_text().partition("Stopped after")[2]
             returned = second.count_output()
             with second.doing(read_command("join"), guest.device) as joiner:
                 wait_for_line(second, joiner, _BOTH_TRAIN, returned)
                 assert joiner.wait() == 0, second.output.read_text()
             assert founder.wait() == 0, first.output.read_text()
         result = first.home / "my-run"
-        weights = "model/model.safetensors"
+        weights = "adapter/adapter_model.safetensors"  # only the founder merges
         assert filecmp.cmp(result / weights, joined / weights, shallow=False)
-        readmes = ((folder / "model" / "README.md").read_text() for folder in (result, joined))
+        readmes = ((folder / "adapter" / "README.md").read_text() for folder in (result, joined))
         founders, joiners = (text.partition("## Evaluation")[0] for text in readmes)
         assert founders == joiners, "only the evaluation is a peer's own view"
         manifest = read_manifest(result / "adapter")
