@@ -13,6 +13,22 @@ from dataclasses import dataclass
 from pathlib import Path
 
 PATIENCE_S = 500.0
+PEER_SCRIPT = """
+import json, sys
+from dataclasses import asdict
+import psyche_p2p
+from psyche_p2p.node.options import parse_listen
+
+def show(event):
+    if event.NAME in ("metrics", "evaluated", "audit_result"):
+        print(event.NAME, json.dumps(asdict(event)), flush=True)
+
+listen = parse_listen("127.0.0.1")
+options = psyche_p2p.PeerOptions(home="home", listen=listen, assume_yes=True, threads=1)
+take_part = psyche_p2p.join if sys.argv[1].startswith("psyche:") else psyche_p2p.train
+assert take_part(sys.argv[1], options, on_event=show).is_finished
+"""
+"""Founds the run in its argument, or joins by that invite code, and prints some events."""
 
 
 @dataclass

@@ -228,15 +228,19 @@ def test_group_whose_reward_fails_is_skipped_and_counted_and_accuses_no_peer(
     assert run.audit(0, trained.commitment.blob_hash).outcome == "pass", "only at the trainer"
 
 
-def counts_calls(completions: list[Any], **_: Any) -> list[float]:
-    return [time.time_ns() % 997 + n for n in range(len(completions))]
+def reads_the_clock(completions: list[Any], **_: Any) -> list[float]:
+    noise = 0 if os.environ.get("REWARD_IS_PURE") else time.time_ns() % 997
+    return [noise + n for n in range(len(completions))]
 
 
-def test_impure_reward_is_refused_and_convicts_no_peer(tmp_path: Path, model: Path) -> None:
+def test_impure_reward_is_refused_and_convicts_no_peer(
+    tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(ConfigError, match="differs between two calls"):
-        create_grpo_run(tmp_path, model, reward=counts_calls)
-    with patch("psyche_p2p.runs.measure._try_rewards", lambda _: ()):
-        config, places = create_grpo_run(tmp_path, model, reward=counts_calls)
+        create_grpo_run(tmp_path, model, reward=reads_the_clock)
+    monkeypatch.setenv("REWARD_IS_PURE", "1")
+    config, places = create_grpo_run(tmp_path, model, reward=reads_the_clock)
+    monkeypatch.delenv("REWARD_IS_PURE")
     (run := AuditedRun(tmp_path, config, **places)).play()
     with pytest.raises(LocalError, match="differs between two calls"):
         run.audit()

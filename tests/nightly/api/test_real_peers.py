@@ -11,23 +11,8 @@ from lab.text import read_speeches
 
 import psyche_p2p
 from tests.support.model.chat_model import write_chat_model, write_rows
-from tests.support.scripts import starting
+from tests.support.scripts import PEER_SCRIPT, starting
 
-_PEER = """
-import json, sys
-from dataclasses import asdict
-import psyche_p2p
-from psyche_p2p.node.options import parse_listen
-
-def show(event):
-    if event.NAME in ("metrics", "audit_result"):
-        print(event.NAME, json.dumps(asdict(event)), flush=True)
-
-listen = parse_listen("127.0.0.1")
-options = psyche_p2p.PeerOptions(home="home", listen=listen, assume_yes=True, threads=1)
-take_part = psyche_p2p.join if sys.argv[1].startswith("psyche:") else psyche_p2p.train
-assert take_part(sys.argv[1], options, on_event=show).is_finished
-"""
 _TRAINER = """
 import sys
 import psyche_p2p
@@ -74,7 +59,7 @@ def test_three_peers_teach_smollm2_a_preference_and_pass_their_audits(tmp_path: 
         trainers=3,
         settings={"committee.audit_fraction": 0.25},
     )
-    (script := tmp_path / "peer.py").write_text(_PEER)
+    (script := tmp_path / "peer.py").write_text(PEER_SCRIPT)
     with starting(tmp_path) as start:
         host = start("host", script, run.path)
         assert host.code

@@ -15,7 +15,7 @@ from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.nn.precision import Precision
 from tests.scenarios.test_grpo import play
 from tests.support.model.chat_model import write_rows
-from tests.support.scripts import starting
+from tests.support.scripts import PEER_SCRIPT, starting
 from tests.support.train.grpo import (
     FORGERIES,
     create_grpo_run,
@@ -25,21 +25,6 @@ from tests.support.train.grpo import (
 )
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-_PEER = """
-import json, sys
-from dataclasses import asdict
-import psyche_p2p
-from psyche_p2p.node.options import parse_listen
-
-def show(event):
-    if event.NAME in ("evaluated", "audit_result"):
-        print(event.NAME, json.dumps(asdict(event)), flush=True)
-
-listen = parse_listen("127.0.0.1")
-options = psyche_p2p.PeerOptions(home="home", listen=listen, assume_yes=True, threads=1)
-take_part = psyche_p2p.join if sys.argv[1].startswith("psyche:") else psyche_p2p.train
-assert take_part(sys.argv[1], options, on_event=show).is_finished
-"""
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
@@ -61,7 +46,7 @@ def test_three_peers_teach_smollm2_the_larger_number(tmp_path: Path, seed: int) 
         trainers=3,
         settings=settings | {"checkpoint.every_rounds": 0},
     )
-    (script := tmp_path / "peer.py").write_text(_PEER)
+    (script := tmp_path / "peer.py").write_text(PEER_SCRIPT)
     with starting(tmp_path) as start:
         host = start("host", script, run.path)
         assert host.code
