@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -65,3 +66,22 @@ def test_unexpected_exit_and_a_stall_fail_the_scenario(world: World) -> None:
     with pytest.raises(TimeoutError):
         world.pass_rounds(3)
     assert world.describe().startswith(f"seed {world.seed}, ")
+
+
+def test_power_cut_tears_only_what_was_not_synced(world: World) -> None:
+    machine = world.add()
+    machine.open_home()
+    path = machine.options.home / "file"
+
+    async def write() -> None:
+        with path.open("wb", buffering=0) as file:
+            for data in (b"synced", b"torn"):
+                await asyncio.sleep(1)
+                file.write(data)
+                os.fsync(file.fileno())
+            file.write(b"too late")
+
+    machine.launch(write())
+    world.wait(1.5)
+    world.cut_power(machine)
+    assert path.read_bytes().rstrip(b"\0") in (b"synced", b"syncedt", b"syncedto", b"syncedtor")

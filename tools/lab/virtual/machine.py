@@ -6,7 +6,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, TypeVar
 
@@ -31,6 +31,28 @@ from psyche_p2p.optim.replica import Replica
 EventT = TypeVar("EventT", bound=events.Event)
 
 
+@dataclass
+class MachineClock:
+    """A machine's `Clock`, which can depart from the true time."""
+
+    timeline: Timeline
+    ahead_s: float = 0.0
+    """The error of the wall clock."""
+    paused_s: float = 0.0
+    """The time that the uptime has missed."""
+
+    @property
+    def now_s(self) -> float:
+        """The true time."""
+        return self.timeline.now_s
+
+    def time_ms(self) -> int:
+        return self.timeline.time_ms() + round(1000 * self.ahead_s)
+
+    def monotonic_s(self) -> float:
+        return self.now_s - self.paused_s
+
+
 class Machine:
     """A `Host` that runs one process at a time. Its home directory is a real one.
 
@@ -46,7 +68,7 @@ class Machine:
         report: Callable[[Machine, events.Event | BaseException], None],
     ) -> None:
         self.options = options
-        self.clock = timeline
+        self.clock = MachineClock(timeline)
         self.entropy = entropy
         self.identity = Identity.generate(entropy)
         self.link = Link()
@@ -68,6 +90,7 @@ class Machine:
         self._interrupted = asyncio.Event()
         self._trainer: VirtualTrainer | None = None
         self._is_disk_full = False
+        self._uptime_paused_at_s: float | None = None
 
     def __repr__(self) -> str:
         return self.options.home.name
@@ -127,10 +150,10 @@ class Machine:
     def launch(self, main: Coroutine[Any, Any, object]) -> None:
         """Start a process."""
         assert self.process is None, f"{self} is running already"
-        loop = VirtualLoop(self.clock)
+        loop = VirtualLoop(self.clock.timeline)
         loop.may_write = not self._is_disk_full
         loop.set_exception_handler(self._on_unhandled)
-        self._port = Port(self.link, loop, self.clock, self.entropy)
+        self._port = Port(self.link, loop, self.clock.timeline, self.entropy)
         self.process = loop.create_task(main)
 
     def interrupt(self) -> None:
@@ -148,11 +171,19 @@ class Machine:
         assert self._trainer is not None, f"{self} has no trainer"
         self._trainer.kill()
 
-    def close_lid(self) -> None:
+    def close_lid(self, *, pauses_uptime: bool = False) -> None:
+        """Sleep. Under WSL2 and in other virtual machines the uptime stands still meanwhile."""
+        self._uptime_paused_at_s = self.clock.now_s if pauses_uptime else None
         self.port.loop.suspend()
 
     def open_lid(self) -> None:
+        if self._uptime_paused_at_s is not None:
+            self.clock.paused_s += self.clock.now_s - self._uptime_paused_at_s
         self.port.loop.resume()
+
+    def step_clock(self, seconds: float) -> None:
+        """Set the wall clock forward, or back if `seconds` is negative."""
+        self.clock.ahead_s += seconds
 
     def fill_disk(self) -> None:
         self._is_disk_full, self.port.loop.may_write = True, False

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from unittest.mock import patch
 
 from lab.localnet.plan import write_run_file
+from lab.virtual.disks import Disks
 from lab.virtual.loop import Timeline
 from lab.virtual.machine import Machine
 from lab.virtual.network import Internet
@@ -36,6 +37,7 @@ ResultT = TypeVar("ResultT")
 _PATIENCE_S = 150.0
 _POLL_S = 0.25
 """A condition is checked after every event, and at least this often."""
+_POWER_CUT_WAIT_S = 3.0
 _YEAR_MS = 365 * 86_400_000
 _STORE_BYTES = 1 << 30
 _RAM_DISK = Path("/dev/shm")
@@ -55,6 +57,7 @@ class World:
         self.seed = seed
         self.rng = Random(seed)
         self.timeline = Timeline()
+        self.disks = Disks()
         self.owner = Identity.generate(self.rng)
         self.machines: list[Machine] = []
         self.rounds: dict[int, events.RoundClosed] = {}
@@ -147,6 +150,36 @@ class World:
         """Cut these machines off from all others; without any, heal the network."""
         for machine in self.machines:
             machine.link.side = int(machine in apart)
+
+    def cut_power(self, machine: Machine) -> None:
+        """Kill a machine just before its next sync, and tear every write that it has not synced.
+
+        This passes up to three seconds, after which an idle machine loses power all the same.
+        """
+        home = machine.options.home
+        image = home.with_suffix(".torn")
+
+        def cut() -> None:
+            self.disks.copy_torn(home, image, self.rng)
+            # the loop ends its turn, but nothing of that is sent, reported or in the image
+            machine.process = None
+            machine.port.is_open = False
+
+        def cut_if_syncing() -> None:
+            if machine.process is not None and machine.port.loop.is_running():
+                cut()
+
+        end_s = self.now_s + _POWER_CUT_WAIT_S
+        self.timeline.schedule(end_s, lambda: None)
+        self.disks.before_sync = cut_if_syncing
+        while machine.is_running and self.now_s < end_s:
+            self.timeline.step()
+        self.disks.before_sync = None
+        if not image.exists():
+            cut()
+        machine.kill()
+        shutil.rmtree(home)
+        image.rename(home)
 
     # Passing time
 
@@ -280,7 +313,7 @@ class World:
 
 @contextmanager
 def open_world(seed: int) -> Iterator[World]:
-    """Yield an empty world in a temporary directory, in memory if possible: peers fsync a lot."""
+    """Yield an empty world in a temporary directory, in memory if possible."""
     allow_open_files()  # a peer leaves it to the end of its process to close its block log
     has_room = _RAM_DISK.is_dir() and shutil.disk_usage(_RAM_DISK).free > 2 * _STORE_BYTES
     with tempfile.TemporaryDirectory(dir=_RAM_DISK if has_room else None) as folder:
@@ -288,7 +321,9 @@ def open_world(seed: int) -> Iterator[World]:
         save_key(world.owner, world.folder / OWNER_KEY)
         # a limit on memory holds for a whole process, and this one has all peers and the harness
         unlimited = patch("psyche_p2p.training.state.limit_host_memory", lambda *_: None)
-        with _logging_to(_MachineLogs(world)), unlimited:
+        sync = world.disks.sync
+        tracked = patch.multiple("os", create=True, fsync=sync, fdatasync=sync)
+        with _logging_to(_MachineLogs(world)), unlimited, tracked:
             try:
                 yield world
             finally:
