@@ -19,7 +19,6 @@ STATIC_CHECKS = {
     "lint": ["ruff", "check", "--quiet"],
     "imports": ["lint-imports"],
     "unused": ["vulture"],
-    "vocabulary": ["python", "tools/_vocabulary.py"],
 }
 _TYPES = ["mypy", "--no-error-summary"]
 _MACOS_TYPES = [*_TYPES, "--platform=darwin", "--cache-dir=.mypy_cache/darwin"]

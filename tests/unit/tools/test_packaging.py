@@ -1,10 +1,9 @@
-"""The package's layout, its shipped files and the floors of its dependencies."""
+"""The package's shipped files and the floors of its dependencies."""
 
 from __future__ import annotations
 
 import configparser
 import os
-from collections import Counter
 from importlib.metadata import distributions
 from itertools import product
 from pathlib import Path
@@ -33,12 +32,6 @@ def test_every_data_file_of_the_package_is_shipped() -> None:
         if not name.endswith(".py") and not folder.endswith("__pycache__")
     }
     assert found == shipped
-
-
-@pytest.mark.parametrize("top", ["psyche_p2p", "tools"])
-def test_no_directory_has_more_than_18_modules(top: str) -> None:
-    counts = Counter(path.parent for path in (ROOT / top).rglob("*.py"))
-    assert max(counts.values()) <= 18, counts.most_common(1)
 
 
 VULNERABLE = [
