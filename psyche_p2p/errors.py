@@ -152,13 +152,19 @@ def local_error(exit_code: ExitCode, cause: str, cure: str = "") -> LocalError:
     return _KINDS.get(exit_code, LocalError)(cause, cure)
 
 
+def advise_extra(extra: str) -> str:
+    """Say how to install an extra of this package."""
+    # By path: the project is not on PyPI, where its name could be a stranger's package.
+    return f"in a clone of this project, run: pip install '.[{extra}]'"
+
+
 def require_library(module: str, extra: str, purpose: str) -> Any:
     """Import an optional dependency; raises a ResourceError that says how to install it."""
     try:
         return importlib.import_module(module)
     except ImportError as error:
         library = module.partition(".")[0]
-        cure = f"install it with: pip install 'psyche-p2p[{extra}]'"
+        cure = advise_extra(extra)
         raise ResourceError(f"{purpose} needs {library}, which is not here", cure) from error
 
 

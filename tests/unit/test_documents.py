@@ -93,6 +93,12 @@ def test_commands_that_the_documents_write_exist() -> None:
     assert [line for line in lines if not _is_command(line)] == []
 
 
+def test_nothing_installs_the_project_by_its_name() -> None:
+    """It is not on PyPI, where that name could be a stranger's package."""
+    by_name = re.compile(r"install \W?psyche-p2p|psyche-p2p\[")
+    assert [path for path in PAGES + SOURCES if by_name.search(path.read_text())] == []
+
+
 def test_source_designs_page_names_commands_tools_and_tests_that_exist() -> None:
     text = (DOCS / "concepts" / "source-designs.md").read_text()
     commands = re.findall(r"`(psyche-peer [^`]+)`", text)

@@ -21,7 +21,7 @@ import click
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.config import load_run_config
 from psyche_p2p.config import run_id as id_of_run
-from psyche_p2p.errors import ExitCode, ResourceError, WireError
+from psyche_p2p.errors import ExitCode, ResourceError, WireError, advise_extra
 from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.ids import PeerId, RunId, short_id
 from psyche_p2p.net.libp2p.multiaddr import EXAMPLE, Multiaddr, require_peer_address
@@ -83,9 +83,7 @@ def observe(
     assert run_id is not None
     addresses = [require_peer_address(text) for text in peers]
     if importlib.util.find_spec("libp2p") is None:
-        raise ResourceError(
-            "py-libp2p is not installed", "install it with: pip install 'psyche-p2p[observer]'"
-        )
+        raise ResourceError("py-libp2p is not installed", advise_extra("observer"))
     observed = ObservedRun(run_id)
     try:
         _watch(observed, addresses, count, as_json)

@@ -94,7 +94,7 @@ def test_missing_extra_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     for module in ("pypdf", "s3fs", "gcsfs"):
         monkeypatch.setitem(sys.modules, module, None)
     for place, extra in ((tmp_path, "documents"), ("s3://a/b", "s3"), ("gs://a/b", "gcs")):
-        with pytest.raises(ResourceError, match=rf"pip install 'psyche-p2p\[{extra}\]'"):
+        with pytest.raises(ResourceError, match=rf"pip install '\.\[{extra}\]'"):
             find_sources([place])
 
 

@@ -103,7 +103,7 @@ def test_missing_extra_is_a_warning(events: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setenv(ENDPOINT, "http://127.0.0.1:1")
     monkeypatch.setitem(sys.modules, "opentelemetry.sdk.metrics.export", None)
     (line,) = export(events)
-    assert "psyche-p2p[otel]" in line
+    assert "pip install '.[otel]'" in line
 
 
 @pytest.mark.slow

@@ -86,7 +86,7 @@ def test_missing_tracker_raises_with_a_hint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "wandb", None)
-    with pytest.raises(ResourceError, match=r"wandb, .*pip install 'psyche-p2p\[wandb\]'"):
+    with pytest.raises(ResourceError, match=r"wandb, .*pip install '\.\[wandb\]'"):
         find_tracker("wandb", tmp_path)
 
 
