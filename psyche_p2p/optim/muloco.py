@@ -35,8 +35,8 @@ from psyche_p2p.optim.optimizer import (
 )
 
 OUTER_MOMENTUM = 0.6
-MATRIX_SIZE, TABLE_SIZE, VECTOR_SIZE = 0.2, 1.5, 0.8
-"""The RMS of a Muon step, in learning rates."""
+MATRIX_SIZE, TABLE_SIZE, VECTOR_SIZE = 0.2, 0.6, 0.8
+"""The RMS of a Muon step, in learning rates. They must differ, since they also tell the kind."""
 _LAST_GAINS = (2.0, 1.75, 1.5, 1.25)
 """Gains of a round's last steps, last step first: their momentum is about to be lost."""
 _RATE_STEPS = 128

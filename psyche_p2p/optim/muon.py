@@ -3,7 +3,8 @@
 For momentum M, in units of the learning rate (K. Jordan et al., "Muon", 2024):
 
     hidden matrix    0.2 * sqrt(max(rows, columns)) * U V^T, where U S V^T = balance(M)
-    embedding, head  1.5 * Y / rms(Y), where Y_i = M_i / sqrt(c_i / mean(c) + 0.1)
+    embedding, head  0.6 * sqrt(max(rows, columns)) * U V^T, where U S V^T = Y,
+                     and Y_i = M_i / sqrt(c_i / mean(c) + 0.1)
     norm, bias       0.8 * M / rms(M)
 
 `balance` equalizes the neurons' norms first, which trains better and leaves less for the
@@ -61,13 +62,12 @@ def muon_step_(
         if size == MATRIX_SIZE:
             matrix = tensor.flatten(1)  # a convolution's is one, too
             alike.setdefault(matrix.shape, []).append(matrix)
-            continue
-        if size == TABLE_SIZE:
-            counts_v1 = token_counts_v.to(tensor)[:, None]
-            tensor.mul_((counts_v1 / counts_v1.mean() + _COUNT_FLOOR).rsqrt())
-        # a router's bias moves more slowly the better its experts are balanced
-        floor = BALANCE_SIZE if name.endswith(ROUTER_BIAS) else _EPSILON
-        tensor.mul_(size * tensor.numel() ** 0.5 / (_measure(tensor) + floor))
+        elif size == TABLE_SIZE:
+            _table_step_(tensor, token_counts_v, dtype)
+        else:
+            # a router's bias moves more slowly the better its experts are balanced
+            floor = BALANCE_SIZE if name.endswith(ROUTER_BIAS) else _EPSILON
+            tensor.mul_(size * tensor.numel() ** 0.5 / (_measure(tensor) + floor))
     for (rows, columns), tensors in alike.items():
         at_once = max(1, (_IN_CACHE if tensors[0].is_cpu else _AT_ONCE) // (rows * columns))
         for first in range(0, len(tensors), at_once):
@@ -78,6 +78,27 @@ def muon_step_(
                 orthogonalize(wide_nrc, dtype, MATRIX_SIZE * max(rows, columns) ** 0.5)
             for tensor, step in zip(part, stacked, strict=True):
                 tensor.copy_(step)
+
+
+def _table_step_(table_vd: Tensor, token_counts_v: Tensor, dtype: torch.dtype) -> None:
+    """Overwrite the momentum of an embedding or LM head with its step.
+
+    Nine tenths of a head's gradient can lie in one direction, and most of that in one token's row.
+    Merely scaled to a fixed RMS, it would make that logit overshoot back and forth, and the loss
+    leap by many nats. Orthogonalized, no direction gets much more than its share.
+    """
+    counts_v1 = token_counts_v.to(table_vd)[:, None]
+    table_vd.mul_((counts_v1 / counts_v1.mean() + _COUNT_FLOOR).rsqrt())
+    # The iteration takes eighth powers, which would vanish for a small gradient.
+    table_vd.div_(_measure(table_vd) + _EPSILON)
+    tokens, width = table_vd.shape
+    wide_rc = table_vd if tokens < width else table_vd.T
+    with emulate_if_slow(dtype, table_vd.device):
+        orthogonalize(wide_rc[None], dtype, TABLE_SIZE * max(tokens, width) ** 0.5)
+    # Singular values end only near 1. Tables make up most of the norm bound, so an excess here
+    # would have the whole update clipped.
+    longest = TABLE_SIZE * table_vd.numel() ** 0.5
+    table_vd.mul_(longest / _measure(table_vd).clamp(min=longest))
 
 
 def choose_dtype(tensors: Collection[Tensor]) -> torch.dtype:

@@ -70,7 +70,7 @@ def test_steps_are_even_in_size() -> None:
     muon_step_(steps, EVEN_V)
     for name, step in steps.items():
         size = float(step.square().mean().sqrt())
-        in_matrix = 0.2 if ".layers." in name else 1.5
+        in_matrix = 0.2 if ".layers." in name else 0.6
         assert size == pytest.approx(in_matrix if step.ndim > 1 else 0.8, rel=0.25)
 
 
@@ -85,9 +85,35 @@ def test_matrices_that_do_not_fit_at_once_take_the_same_steps() -> None:
         torch.testing.assert_close(together[name], matrix)
 
 
+@pytest.mark.parametrize("shape", [(1024, 64), (64, 256)])
+@pytest.mark.parametrize("scale", [1.0, 1e-6])
+def test_one_token_cannot_take_the_step_of_the_whole_head(
+    shape: tuple[int, int], scale: float
+) -> None:
+    head_vd = scale * torch.randn(shape)
+    head_vd[7] *= 3 * head_vd.norm() / head_vd[7].norm()  # nine tenths of the energy
+    muon_step_({HEAD: head_vd}, torch.ones(len(head_vd)))
+    assert float(head_vd[7].square().sum() / head_vd.square().sum()) < 0.05
+    assert float(head_vd.square().mean().sqrt()) > 0.4
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("width", [4, 8, 16, 32, 64])
+def test_table_keeps_to_its_part_of_the_norm_bound(width: int, dtype: torch.dtype) -> None:
+    head_vd = torch.randn(256, width)
+    muon_step_({HEAD: head_vd}, torch.ones(256), dtype)
+    assert float(head_vd.square().mean().sqrt()) <= 0.6001
+
+
+def test_table_without_a_gradient_stays() -> None:
+    head_vd = torch.zeros(256, 8)
+    muon_step_({HEAD: head_vd}, torch.ones(256))
+    assert not head_vd.any()
+
+
 def test_token_rows_step_by_frequency_and_in_proportion_to_their_gradient() -> None:
     """Dividing a row by its own size would bias the mean over trainers."""
-    rows_vd = torch.tensor([[1.0], [1.0], [0.01], [1.0]]).repeat(1, 8)
+    rows_vd = torch.tensor([[1.0], [1.0], [0.01], [1.0]]).repeat(1, 3)
     muon_step_({HEAD: rows_vd}, torch.tensor([39.0, 0.5, 0.5, 0.0]))
     expected = torch.tensor([4.0, 0.15, 0.15e4, 0.1]).rsqrt()
     torch.testing.assert_close(rows_vd[:, 0] / rows_vd[0, 0], expected / expected[0])

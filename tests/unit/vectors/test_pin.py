@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 from psyche_p2p import __version__
+from psyche_p2p.version import PROTOCOL_VERSION
 from tests.support.paths import ROOT
 from tests.support.vectors.pin import (
     COMMAND,
@@ -44,5 +45,6 @@ def test_a_released_version_cannot_be_amended() -> None:
 
 
 def test_the_changelog_has_this_release_and_its_protocol_version() -> None:
-    heading = f"## {__version__} (protocol version {RELEASED_VERSION})"
+    assert ".dev" in __version__ or PROTOCOL_VERSION == RELEASED_VERSION
+    heading = f"## {__version__} (protocol version {PROTOCOL_VERSION})"
     assert heading in (ROOT / "CHANGELOG.md").read_text()
