@@ -192,7 +192,7 @@ class MembersConfig(Section):
     """The maximum number of members in a membership epoch. Further peers wait for the next."""
     waiting_for_members_extra_s: Seconds = 0.1
     """Seconds to keep waiting for more members after the minimum has been reached. A trainer that
-    comes later works at once, and votes from the next membership epoch.
+    comes later works at once, and votes a few rounds later if it is invited.
     """
     max_missed_rounds: Annotated[int, Field(ge=1, le=1000)] = 2
     """The number of consecutive missed rounds after which a member is dropped."""
@@ -216,7 +216,7 @@ class RoundsConfig(Section):
     """Timing of membership epochs and training rounds, and the global batch size."""
 
     epoch_s: Seconds = 3600.0
-    """The length of a membership epoch in seconds. Waiting peers are admitted when it ends."""
+    """The length of a membership epoch in seconds. It ends early to give an invitee its vote."""
     warmup_s: Seconds = 60.0
     """Seconds that members have to load the model before a membership epoch starts training."""
     cooldown_s: Seconds = 0.1

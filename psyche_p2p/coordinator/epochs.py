@@ -1,7 +1,8 @@
 """Membership epochs: selecting entrants, beginning training, and closing the epoch.
 
 An entrant trains once it has warmed up. Voting rights come after probation, and to a few members at
-a time. Trainers may also enter mid-epoch; only their voting rights wait for the next one.
+a time. Peers may also enter mid-epoch. Their voting rights wait for the next one, which begins
+early for an invitee.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from psyche_p2p.coordinator.membership import (
     list_earned,
     prune_accounts,
     vest_points,
+    with_accounts,
     with_applicants,
 )
 from psyche_p2p.coordinator.rewinds import note_points
@@ -26,6 +28,7 @@ from psyche_p2p.coordinator.state.committee import score, select_committee, sele
 from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.replicated import State, new_member
 from psyche_p2p.coordinator.state.require import (
+    require_account,
     require_elapsed,
     require_epoch,
     require_phase,
@@ -37,11 +40,13 @@ from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, short_id
 from psyche_p2p.wire.commands import BeginTraining, CloseEpoch, Enter, OpenEpoch
 from psyche_p2p.wire.messages import Join, Phase, Role, WarmupDone
-from psyche_p2p.wire.records import Applicant, Member, MemberStatus, Slot
+from psyche_p2p.wire.records import Account, Applicant, Member, MemberStatus, Slot
 
 _WIDTH = attrgetter("tier", "helper")
 _MAX_LATE_PER_BLOCK = 8
-"""Maximum number of trainers that enter mid-epoch in one block."""
+"""Maximum number of peers that enter mid-epoch in one block."""
+VOTE_WAIT_ROUNDS = 8
+"""The least rounds between the first two epochs that end for one key's vote; then it doubles."""
 
 
 def apply_open_epoch(state: State, command: OpenEpoch, _verify: Verify) -> State:
@@ -102,7 +107,7 @@ def apply_begin_training(state: State, command: BeginTraining, verify: Verify) -
 
 
 def apply_enter(state: State, command: Enter, verify: Verify) -> State:
-    """TRAIN: give trainers that joined mid-epoch work from the next round on.
+    """TRAIN: give peers that joined mid-epoch work from the next round on.
 
     Keys are free, so until they deliver an update no round waits for them, and they get one
     sample. A returning trainer is waited for, once per stay in which it delivered, and so is a
@@ -124,13 +129,51 @@ def apply_enter(state: State, command: Enter, verify: Verify) -> State:
         require_signed(verify, state.genesis, ready.peer, ready_statement(state), ready.signature)
         entering[ready.peer] = _make_late(state, able[ready.peer])
     members = {member.peer: member for member in _list_retained(state)} | entering
+    # an invitee shows in its first round that it keeps up, before an epoch ends for its vote
+    invitees = [
+        replace(account, next_vote_round=max(account.next_vote_round, state.next_round + 1))
+        for account in _list_voteless(state, entering)
+    ]
     return replace(
-        state,
+        with_accounts(state, invitees),
         members=tuple(member for _, member in sorted(members.items())),
         applicants=tuple(
             applicant for applicant in state.applicants if applicant.peer not in entering
         ),
     )
+
+
+def end_for_votes(state: State) -> State:
+    """End the epoch if the next would give an invitee its vote.
+
+    Until then the run depends on the earlier voters, as a rule on the founder alone. The wait
+    doubles for each key, since one that misses every warm-up would end epoch after epoch.
+    """
+    keeping_up = (member.peer for member in state.active_members if not member.missed_rounds)
+    due = [
+        replace(
+            account,
+            ended_epochs=account.ended_epochs + 1,
+            next_vote_round=state.closed_count + VOTE_WAIT_ROUNDS * 2**account.ended_epochs,
+        )
+        for account in _list_voteless(state, keeping_up)
+        if state.closed_count >= account.next_vote_round
+    ]
+    return replace(with_accounts(state, due), is_ending=True) if due else state
+
+
+def _list_voteless(state: State, peers: Iterable[PeerId]) -> list[Account]:
+    """Return the accounts of the invitees among these peers for which no machine votes."""
+    represented = {state.principal_of(voter.peer) for voter in state.voters}
+    return [
+        require_account(state, peer)
+        for peer in peers
+        if peer not in represented and _is_owed_vote(state, peer)
+    ]
+
+
+def _is_owed_vote(state: State, peer: PeerId) -> bool:
+    return state.roster.is_full_member(peer) and not state.rules.authorities
 
 
 def _list_retained(state: State) -> Iterator[Member]:
@@ -148,7 +191,7 @@ def _list_retained(state: State) -> Iterator[Member]:
 
 
 def list_late(state: State) -> dict[PeerId, Applicant]:
-    """Return the waiting trainers that could enter this epoch.
+    """Return the applicants that could enter this epoch: trainers, and invited witnesses.
 
     A trainer cannot return with another tier or helper mode while it has an open slot.
     """
@@ -159,7 +202,7 @@ def list_late(state: State) -> dict[PeerId, Applicant]:
     return {
         applicant.peer: applicant
         for applicant in state.applicants
-        if Role.TRAINER in applicant.join.roles
+        if (Role.TRAINER in applicant.join.roles or _is_owed_vote(state, applicant.peer))
         and applicant.peer not in active
         and _WIDTH(bound.get(applicant.peer, applicant.join)) == _WIDTH(applicant.join)
     }

@@ -21,7 +21,7 @@ from itertools import chain
 
 from psyche_p2p.coordinator.assignment import open_rounds, trainers_of
 from psyche_p2p.coordinator.audits import forget_accusations
-from psyche_p2p.coordinator.epochs import enter_cooldown
+from psyche_p2p.coordinator.epochs import end_for_votes, enter_cooldown
 from psyche_p2p.coordinator.membership import (
     POINTS_PER_ATTESTED_BATCH,
     contribution_points,
@@ -677,7 +677,9 @@ def _update_estimate(usual: int, took_ms: int, pace_ms: int) -> int:
 def _continue(state: State) -> State:
     """Open further rounds, or drain the open ones and cool down. No round is abandoned."""
     is_ending = state.is_ending or _must_end(state)
-    state = replace(state, is_ending=True) if is_ending else open_rounds(state)
+    state = replace(state, is_ending=True) if is_ending else end_for_votes(state)
+    if not state.is_ending:
+        state = open_rounds(state)
     return state if state.open_rounds else enter_cooldown(state)
 
 

@@ -15,6 +15,7 @@ from psyche_p2p.coordinator import (
     warm_statement,
 )
 from psyche_p2p.coordinator.audits import compute_closing_ms, list_unaudited
+from psyche_p2p.coordinator.epochs import list_late
 from psyche_p2p.coordinator.rewinds import is_rewinding
 from psyche_p2p.ids import EpochIndex, PeerId, RoundIndex
 from psyche_p2p.member.actions import Actions
@@ -23,7 +24,7 @@ from psyche_p2p.member.effects import RecountParameters
 from psyche_p2p.member.inputs import ParametersRecounted, Speed
 from psyche_p2p.member.parameters import OwnParameters
 from psyche_p2p.wire import Envelope, Join, Phase
-from psyche_p2p.wire.messages import Recount, Role, WarmupDone, Withdraw
+from psyche_p2p.wire.messages import Recount, WarmupDone, Withdraw
 from psyche_p2p.wire.records import MemberStatus
 
 ASK_AGAIN_MS = 10_000
@@ -153,8 +154,7 @@ class Membership:
 
     def _publish_ready(self, state: State) -> None:
         """Request work mid-epoch, once the local weights have caught up with the log."""
-        is_waiting = any(applicant.peer == self._me for applicant in state.applicants)
-        is_able = is_waiting and not state.is_ending and Role.TRAINER in self._join.roles
+        is_able = self._me in list_late(state) and not state.is_ending
         is_near = self._own.applied + _MAX_LAG_ROUNDS >= state.closed_count
         statement = ready_statement(state)
         if (

@@ -122,6 +122,10 @@ class Account:
     """The points of closed epochs that have not vested yet, oldest first."""
     name: str = ""
     """The display name in its newest join, which outlasts its membership."""
+    ended_epochs: int = 0
+    """The epochs that ended early to give it a vote."""
+    next_vote_round: int = 0
+    """No epoch ends for its vote until so many rounds have closed."""
 
     @property
     def unvested_points(self) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import (
+    ADAMW,
     SHORT_EPOCHS,
     find_log,
     start_run,
@@ -57,6 +58,33 @@ def test_joiner_trains_its_full_share_within_two_rounds_of_being_ready(
     assert first.batch_end - first.batch_start >= 5
     world.until_round(first.round)
     assert set(world.rounds[first.round].trainers) == {founder.id, joiner.id}
+
+
+@pytest.mark.parametrize("tier", [0, None], ids=["trainer", "witness"])
+def test_two_late_joiners_outlive_their_founder(world: World, tier: int | None) -> None:
+    (founder,) = start_run(world, [0], *ADAMW)
+    world.until_round(1)
+    friend = world.join(world.add())
+    world.until_training(friend)
+    other = world.join(world.add(tier))
+    world.until(lambda: founder.seen(events.MemberChanged, peer=other.id, what="admitted"))
+    world.pass_rounds(5)
+    founder.kill()
+    first_without = world.last_round + 3  # the founder may have a part in the two open rounds
+    world.until(lambda: first_without in world.rounds, within_s=15)
+    assert friend.id in world.rounds[first_without].trainers
+    world.expect_one_root()
+
+
+def test_late_joiner_goes_on_after_the_founders_ctrl_c(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    world.until_round(1)
+    friend = world.join(world.add())
+    world.until_training(friend)
+    world.pass_rounds(2)
+    founder.interrupt()
+    world.until_exit(founder)
+    world.until_training(friend)
 
 
 @pytest.mark.slow

@@ -107,8 +107,8 @@ _POSITIVE = click.FloatRange(0, 1e9, min_open=True)
 @click.option(
     "--trainers",
     type=click.IntRange(1, 256),
-    help="The number of invited trainers to wait for. Until the first epoch ends, only they have "
-    "voting rights.  [default: 1, or the value in FILE]",
+    help="The number of invited trainers to wait for. Others can join later.  "
+    "[default: 1, or the value in FILE]",
 )
 @click.option(
     "--machines",

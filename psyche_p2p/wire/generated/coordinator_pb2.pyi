@@ -331,7 +331,7 @@ class Member(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., turn_end_round: _Optional[int] = ..., max_permille: _Optional[int] = ..., strikes: _Optional[int] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count", "is_proven", "is_founder", "passed_by", "passed_rounds", "first_round", "lowest_tier", "vesting", "name")
+    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count", "is_proven", "is_founder", "passed_by", "passed_rounds", "first_round", "lowest_tier", "vesting", "name", "ended_epochs", "next_vote_round")
     PEER_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     POINTS_FIELD_NUMBER: _ClassVar[int]
@@ -352,6 +352,8 @@ class Account(_message.Message):
     LOWEST_TIER_FIELD_NUMBER: _ClassVar[int]
     VESTING_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
+    ENDED_EPOCHS_FIELD_NUMBER: _ClassVar[int]
+    NEXT_VOTE_ROUND_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     nonce: int
     points: int
@@ -372,7 +374,9 @@ class Account(_message.Message):
     lowest_tier: int
     vesting: _containers.RepeatedScalarFieldContainer[int]
     name: str
-    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., principal: _Optional[bytes] = ..., delegate_count: _Optional[int] = ..., is_proven: _Optional[bool] = ..., is_founder: _Optional[bool] = ..., passed_by: _Optional[_Iterable[bytes]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ...) -> None: ...
+    ended_epochs: int
+    next_vote_round: int
+    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., principal: _Optional[bytes] = ..., delegate_count: _Optional[int] = ..., is_proven: _Optional[bool] = ..., is_founder: _Optional[bool] = ..., passed_by: _Optional[_Iterable[bytes]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ..., ended_epochs: _Optional[int] = ..., next_vote_round: _Optional[int] = ...) -> None: ...
 
 class InvitationRecord(_message.Message):
     __slots__ = ("id", "inviter", "expires_ms", "admitted", "is_revoked")

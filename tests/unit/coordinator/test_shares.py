@@ -214,7 +214,7 @@ def test_each_pass_of_a_proven_trainer_adds_a_quarter_to_its_share() -> None:
 def test_owner_grants_a_delegate_its_full_share() -> None:
     world = with_fast_delegates(DELEGATE)
     order(world, OwnerAction.INVITE, DELEGATE.peer_id)
-    close_rounds(world, 1)
+    close_rounds(world, 2)  # the epoch ends for its vote, so the open rounds close first
     assert samples_of(world, DELEGATE) == 24
 
 

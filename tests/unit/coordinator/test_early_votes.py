@@ -1,0 +1,91 @@
+"""An epoch ends early if that gives an invitee its vote, and for no other joiner."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+
+from psyche_p2p.coordinator.epochs import VOTE_WAIT_ROUNDS
+from psyche_p2p.wire import Phase, Role
+from tests.support.coordinator.invited import (
+    MEMBER,
+    begin_next_epoch,
+    close_rounds,
+    join_with,
+    make_admit,
+    make_code,
+    start_invited,
+)
+from tests.support.coordinator.world import BOTH, World, identity
+
+GUEST = identity(5)
+
+
+def has_vote(world: World) -> bool:
+    return any(voter.peer == GUEST.peer_id for voter in world.state.voters)
+
+
+def is_active(world: World) -> bool:
+    return any(member.peer == GUEST.peer_id for member in world.state.active_members)
+
+
+@pytest.mark.parametrize("roles", [BOTH, (Role.WITNESS,)], ids=["trainer", "witness"])
+def test_invitee_votes_after_its_first_round(roles: tuple[Role, ...]) -> None:
+    world = start_invited()
+    join_with(world, GUEST, make_code(world.run_id), roles=roles)
+    close_rounds(world, 4)
+    assert has_vote(world)
+    close_rounds(world, 2 * VOTE_WAIT_ROUNDS)
+    assert world.state.epoch == 1
+
+
+@pytest.mark.parametrize("case", ["stranger", "delegate", "authorities"])
+def test_no_epoch_ends_for_other_joiners(case: str) -> None:
+    authorities = [MEMBER.peer_id] if case == "authorities" else []
+    world = start_invited(members={"open": True}, committee={"authorities": authorities})
+    tickets = {
+        "stranger": None,
+        "delegate": make_code(world.run_id, MEMBER).ticket(GUEST),
+        "authorities": make_code(world.run_id).ticket(GUEST),
+    }
+    world.decide(make_admit(world, GUEST, tickets[case]))
+    close_rounds(world, 6)
+    assert is_active(world)
+    assert world.state.epoch == 0
+
+
+@pytest.mark.parametrize("has_entered", [False, True])
+def test_no_epoch_ends_for_an_invitee_that_is_stuck(has_entered: bool) -> None:
+    world = start_invited()
+    join_with(world, GUEST, make_code(world.run_id))
+    if has_entered:
+        close_rounds(world, 1)
+    assert is_active(world) == has_entered
+    world.dead.add(GUEST.peer_id)
+    close_rounds(world, 6)
+    assert world.state.epoch == 0
+
+
+def test_no_epoch_ends_for_an_invitee_whose_delegate_votes() -> None:
+    world = start_invited()
+    join_with(world, GUEST, make_code(world.run_id), tier=1)
+    join_with(world, identity(6), make_code(world.run_id, GUEST, salt=1))
+    begin_next_epoch(world)
+    close_rounds(world, 4)
+    assert is_active(world)
+    assert not has_vote(world)
+    assert world.state.epoch == 1
+
+
+def test_wait_doubles_for_an_invitee_that_misses_every_warm_up() -> None:
+    world = start_invited()
+    ends = []
+    for _ in range(4):
+        world.dead.clear()
+        join_with(world, GUEST, make_code(world.run_id))
+        world.run_until(Phase.COOLDOWN)
+        ends.append(world.state.closed_count)
+        world.dead.add(GUEST.peer_id)
+        world.run_until(Phase.TRAIN)
+    assert [later - earlier for earlier, later in pairwise(ends)] == [8, 16, 32]
