@@ -135,7 +135,7 @@ class RunSection(Section):
     founder: PeerIdText | Literal[""] = ""
     """The id of the peer that signs the genesis. Empty in a template: the first peer sets it."""
     nonce: Annotated[str, Field(pattern=r"^([0-9a-f]{32})?$")] = ""
-    """The founding time and a random number, which make the run id unique. Empty in a template."""
+    """The run's number and random bytes, which make the run id unique. Empty in a template."""
     signature: Annotated[str, Field(pattern=r"^([0-9a-f]{128})?$")] = ""
     """The owner's signature of all other values, without which no machine that follows this owner
     joins. Empty in a template.
@@ -163,6 +163,10 @@ class ResumeConfig(Section):
 
     run: HashText | Literal[""] = ""
     """The id of the run that this one is the successor of."""
+    first_run: HashText | Literal[""] = ""
+    """The id of the run with which this line of successors began; if empty, `resume.run`."""
+    number: Annotated[int, Field(ge=0, lt=(1 << 48) - 1)] = 0
+    """The predecessor's number among the owner's runs. This run gets a higher one."""
     param_root: HashText | Literal[""] = ""
     """The param root (hash) of the full model's initial weights, and in a successor of the
     optimizer's state too. If empty, the weights are initialized from `run.seed`.

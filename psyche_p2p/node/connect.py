@@ -30,6 +30,7 @@ from psyche_p2p.node.founding import (
     found_run,
     get_number,
     is_announced,
+    read_successor,
     require_can_found,
 )
 from psyche_p2p.node.host import Host
@@ -53,7 +54,6 @@ from psyche_p2p.node.storage.records import write_record
 from psyche_p2p.node.succession.search import (
     Superseded,
     inherit_downloads,
-    read_successor,
     release_unasked_runs,
 )
 from psyche_p2p.node.sync.stopped_run import resolve_run_file

@@ -6,7 +6,8 @@ the genesis. No key and no run file can restore it, so a founder that has lost i
 fetch the log again, or found a run with another id.
 
 Anyone can name an owner in a configuration. The owner's signature in it announces the run as the
-owner's own, and the nonce, which begins with the time, numbers these announcements.
+owner's own, and the nonce begins with its number among these announcements. That is the founding
+time, raised if need be above the owner's earlier runs: a clock may have been wrong.
 """
 
 from __future__ import annotations
@@ -15,22 +16,26 @@ import json
 import os
 import random
 import re
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config, run_id
-from psyche_p2p.errors import ConfigError
+from psyche_p2p.config import RunConfig, canonical_bytes, decode_run_config, load_run_config, run_id
+from psyche_p2p.errors import ConfigError, PsycheError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.identity import Identity, load_key, verify
 from psyche_p2p.ids import PeerId
 from psyche_p2p.node.options import RUN_FILE, PeerOptions
-from psyche_p2p.node.storage.home import OWNER_KEY, Home
+from psyche_p2p.node.storage.block_log import read_log_head
+from psyche_p2p.node.storage.home import OWNER_KEY, Home, RunFolder
 from psyche_p2p.node.storage.issued import Issued
 
 BEGIN_ANEW = "delete run.founder and run.nonce from the run file to begin another run"
 _JOIN_INSTEAD = "to join a run that has begun, use: psyche-peer join"
 _FOUNDING_KEYS = ("revoked", "signature", "nonce", "founder", "owner")
-_TIME_BYTES, _RANDOM_BYTES = 6, 10
+_NUMBER_BYTES = 6
+_RANDOM_BYTES = 10
 _ANNOUNCEMENT_CONTEXT = "run-announcement"
 _RUN_HEADER = re.compile(r"^[ \t]*\[[ \t]*run[ \t]*\].*\n", re.MULTILINE)
 
@@ -57,9 +62,21 @@ def found_run(
     for folder in home.list_runs():
         if (nonce := folder.read_permit()) and home.locate_run(run_id(fill(nonce))) == folder:
             return fill(nonce)
-    config = fill((now_ms.to_bytes(_TIME_BYTES, "big") + entropy.randbytes(_RANDOM_BYTES)).hex())
+    number = max(now_ms, _find_last_number(template, home) + 1)
+    config = fill((number.to_bytes(_NUMBER_BYTES, "big") + entropy.randbytes(_RANDOM_BYTES)).hex())
     home.run_folder(run_id(config)).write_permit(config.run.nonce)
     return config
+
+
+def _find_last_number(template: RunConfig, home: Home) -> int:
+    """Return the highest number that a template's owner is known to have given to a run."""
+    numbers = [template.resume.number]
+    for folder in home.known_runs():
+        with suppress(PsycheError):  # damaged, or of another protocol version
+            known = read_successor(folder) or read_log_head(folder.log).config
+            if known.run.owner == template.run.owner and is_announced(known):
+                numbers.append(get_number(known))
+    return max(numbers)
 
 
 def sign_run(config: RunConfig, owner: Identity | None) -> RunConfig:
@@ -77,15 +94,48 @@ def is_announced(config: RunConfig) -> bool:
     return verify(PeerId(config.run.owner), _ANNOUNCEMENT_CONTEXT, signed, signature)
 
 
+@dataclass(frozen=True, slots=True)
+class Lineage:
+    """A run's place in a line of successors. Of one owner's runs in a line, the newest counts."""
+
+    owner: str
+    first_run: str
+    rank: str
+    """A successor's nonce, which begins with its number. The first run has the lowest rank, ''."""
+
+    @classmethod
+    def of(cls, config: RunConfig) -> Lineage:
+        if not config.resume.run:
+            return cls(config.run.owner, run_id(config).hex(), rank="")
+        first_run = config.resume.first_run or config.resume.run
+        return cls(config.run.owner, first_run, rank=config.run.nonce)
+
+    def is_replaced_by(self, config: RunConfig) -> bool:
+        """Return True if the owner has signed `config` as a newer run of this line."""
+        other = Lineage.of(config)
+        if (other.owner, other.first_run) != (self.owner, self.first_run):
+            return False
+        return other.rank > self.rank and is_announced(config)
+
+
 def is_successor(config: RunConfig, earlier: RunConfig) -> bool:
-    """Return True if the owner of `earlier` has announced that this run replaces it."""
-    is_claimed = (config.resume.run, config.run.owner) == (run_id(earlier).hex(), earlier.run.owner)
-    return is_claimed and is_announced(config)
+    """Return True if the owner of `earlier` has replaced it by this run, directly or not."""
+    return Lineage.of(earlier).is_replaced_by(config)
+
+
+def read_successor(folder: RunFolder) -> RunConfig | None:
+    """Return the newest run by which the owner has replaced this one, if this home knows of one."""
+    try:
+        return decode_run_config(folder.successor.read_bytes(), str(folder.successor))
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise storage_error("cannot read", folder.successor, error) from error
 
 
 def get_number(config: RunConfig) -> int:
-    """Return a run's number among its owner's announcements: its founding time in ms."""
-    return int(config.run.nonce[: 2 * _TIME_BYTES], 16)
+    """Return a run's number among its owner's announcements."""
+    return int(config.run.nonce[: 2 * _NUMBER_BYTES], 16)
 
 
 def locate_owner_key(config: RunConfig, home: Home, run_file: Path | None) -> Path | None:

@@ -45,7 +45,7 @@ from psyche_p2p.node.succession.search import (
     find_later_run,
     look_for_next_run,
     move_options,
-    retire_predecessor,
+    retire_predecessors,
 )
 from psyche_p2p.node.succession.successor import Predecessor, make_successor
 from psyche_p2p.node.sync.catch_up import LeftBehind
@@ -155,7 +155,7 @@ class Peer:
             _log.info("asking for consent again", cause=change.cause)
         elif isinstance(change, Superseded):
             _log.info("moving to the owner's later run", cause=change.cause)
-            retire_predecessor(self._home, change.later)
+            retire_predecessors(self._home, change.later)
             self._options = move_options(self._options, change.earlier, change.later)
         elif self._run is None:
             raise change
@@ -259,7 +259,7 @@ class Peer:
     ) -> None:
         with activity("catching up with the run"):
             synced = await sync_log(services, started_ms)
-        retire_predecessor(self._home, services.run.config)
+        retire_predecessors(self._home, services.run.config)
         driver = self.driver_type(services, synced, restore_member(services, synced), tree)
         driver.start()
         self._driver = driver

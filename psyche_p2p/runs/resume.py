@@ -23,6 +23,7 @@ from psyche_p2p.data.tokens import TOKENIZER, read_dataset_info
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.files import map_file
 from psyche_p2p.model.spec.tokenizer_files import split_tokenizer_files
+from psyche_p2p.node.founding import read_successor
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.options import (
     RUN_FILE,
@@ -32,7 +33,6 @@ from psyche_p2p.node.options import (
     read_options,
 )
 from psyche_p2p.node.storage.home import Home, RunFolder
-from psyche_p2p.node.succession.search import read_successor
 from psyche_p2p.node.succession.successor import Predecessor, Successor, make_successor
 from psyche_p2p.node.sync.stopped_run import find_original
 from psyche_p2p.runs.progress import SILENT, Progress

@@ -10,10 +10,10 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from psyche_p2p.config import RunConfig, canonical_bytes, decode_run_config, run_id
+from psyche_p2p.config import RunConfig, canonical_bytes, run_id
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.errors import ConfigError, PsycheError, Unavailable, VersionError
-from psyche_p2p.files import storage_error, write_atomically
+from psyche_p2p.files import write_atomically
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId, RunId, Tier
 from psyche_p2p.log import get_logger
@@ -21,7 +21,7 @@ from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.network import Network
 from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.following import Following
-from psyche_p2p.node.founding import get_number, is_successor
+from psyche_p2p.node.founding import is_successor, read_successor
 from psyche_p2p.node.host import Host
 from psyche_p2p.node.network.find_run import STRAGGLER_S, describe
 from psyche_p2p.node.network.invite_code import addresses_of, parse_invite_code
@@ -68,7 +68,7 @@ async def find_later_run(network: Network, host: Host, me: PeerId, wants: Wanted
                 elif config is not None:
                     unwanted.add(run)
         if found:
-            return max(found, key=get_number)
+            return max(found, key=lambda config: config.run.nonce)
         await asyncio.sleep(_LOOK_S * compute_slowdown(peers) ** 2)
 
 
@@ -102,22 +102,15 @@ async def look_for_next_run(
     return None
 
 
-def retire_predecessor(home: Home, config: RunConfig) -> None:
-    """If this run is the owner's successor of one in this home, never start that one again."""
-    if not config.resume.run or not home.knows(earlier := RunId(bytes.fromhex(config.resume.run))):
-        return
-    if is_successor(config, read_log_head((folder := home.locate_run(earlier)).log).config):
-        write_atomically(folder.successor, canonical_bytes(config))
-
-
-def read_successor(folder: RunFolder) -> RunConfig | None:
-    """Return the run by which the owner has replaced this one, if this home knows of one."""
-    try:
-        return decode_run_config(folder.successor.read_bytes(), str(folder.successor))
-    except FileNotFoundError:
-        return None
-    except OSError as error:
-        raise storage_error("cannot read", folder.successor, error) from error
+def retire_predecessors(home: Home, config: RunConfig) -> None:
+    """Never start this home's runs again that the owner has replaced by this one."""
+    for folder in home.known_runs():
+        try:
+            newest = read_successor(folder) or read_log_head(folder.log).config
+        except PsycheError:  # damaged, or of another protocol version
+            continue
+        if is_successor(config, newest):
+            write_atomically(folder.successor, canonical_bytes(config))
 
 
 def move_options(options: PeerOptions, earlier: RunConfig | None, later: RunConfig) -> PeerOptions:

@@ -29,7 +29,7 @@ from psyche_p2p.files import write_atomically
 from psyche_p2p.identity import load_key
 from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex, Tier
 from psyche_p2p.member.history import RoundHistory
-from psyche_p2p.node.founding import locate_owner_key
+from psyche_p2p.node.founding import Lineage, get_number, is_announced, locate_owner_key
 from psyche_p2p.node.host import Host
 from psyche_p2p.node.options import (
     BASE_FOLDER,
@@ -276,6 +276,10 @@ def _plan(earlier: Predecessor, recovered: _Recovered, me: PeerId, owner: PeerId
         "tokens": recovered.tokens,
         "credits": earlier.credits,
     }
+    # A run that this key has not signed could name any line, and have the key replace its own runs.
+    if owner == config.run.owner and is_announced(config):
+        values["resume"]["first_run"] = Lineage.of(config).first_run
+        values["resume"]["number"] = get_number(config)
     return check_run_config(values, "the successor")
 
 

@@ -17,6 +17,7 @@ from psyche_p2p.node.founding import (
     found_run,
     get_number,
     is_announced,
+    is_successor,
     record_founding,
     require_can_found,
 )
@@ -135,3 +136,25 @@ def test_founder_of_an_owned_run_needs_the_owners_key(is_open: bool) -> None:
 def test_founder_without_a_nonce_is_invalid() -> None:
     with pytest.raises(ConfigError, match=r"run\.nonce"):
         make_config(run={"nonce": ""})
+
+
+def test_number_rises_although_the_clock_went_back(home: Home) -> None:
+    first = begin(home)
+    second = found_run(TEMPLATE, None, home, random.Random(1), NOW_MS - 86_400_000)
+    assert get_number(second) > get_number(first)
+
+
+def test_successor_outranks_all_before_it_whatever_the_clocks(home: Home) -> None:
+    entropy = random.Random(0)
+    line = [found_run(TEMPLATE, None, home, entropy, NOW_MS)]
+    for now_ms in (NOW_MS - 1, 2 * NOW_MS, NOW_MS, 0):
+        changes = {
+            "resume.param_root": "1" * 64,
+            "resume.run": run_id(line[-1]).hex(),
+            "resume.first_run": run_id(line[0]).hex(),
+            "resume.number": get_number(line[-1]),
+        }
+        newest = found_run(with_changes(TEMPLATE, changes), None, home, entropy, now_ms)
+        assert all(is_successor(newest, earlier) for earlier in line)
+        line.append(newest)
+        assert not any(is_successor(earlier, newest) for earlier in line)
