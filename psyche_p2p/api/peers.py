@@ -33,7 +33,7 @@ from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.dashboard import write_report
 from psyche_p2p.observe.run_history import PeerHistory
-from psyche_p2p.runs.result import export_result
+from psyche_p2p.runs.result import export_result, find_newer_result
 from psyche_p2p.runs.rewards import REWARD_FILE, Reward, read_source
 
 _POLL_S = 0.2
@@ -119,6 +119,8 @@ def _take_part(
     confirm: Callable[[str], str] | None,
 ) -> Result:
     options = with_environment(options)
+    if options.serves_result is None:  # `confirm` is no terminal: the caller waits for the result
+        options = replace(options, serves_result=False)
     with Home(options.home).locked():
         if reward is not None:
             write_atomically(path := options.home / REWARD_FILE, read_source(reward))
@@ -221,7 +223,7 @@ def _export(trained: TrainedModel, options: PeerOptions) -> Result:
     return Result(
         written.get(MODEL_FOLDER) or written.get(ADAPTER_FOLDER),
         out / REPORT,
-        trained.rounds,
+        find_newer_result(trained, out) or trained.rounds,
         trained.is_finished,
         {point.round: point.loss for point in heldout[min(heldout)].points()} if heldout else {},
     )

@@ -124,7 +124,7 @@ class Session:
             forwarding.cancel()
 
     def _keep(self, trained: TrainedModel) -> None:
-        """Write a follower's result into its home, and log where it is."""
+        """Write the result of a peer that goes on running into its home, and log where it is."""
         from psyche_p2p.runs.result import export_result
 
         try:

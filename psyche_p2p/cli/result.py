@@ -21,7 +21,7 @@ from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.dashboard import write_report
 from psyche_p2p.observe.overfitting import find_warnings
 from psyche_p2p.observe.run_history import Curve, RunHistory
-from psyche_p2p.runs.result import BEST_FOLDER, MODELFILE, export_result
+from psyche_p2p.runs.result import BEST_FOLDER, MODELFILE, export_result, find_newer_result
 
 _LABELS = {
     ADAPTER_FOLDER: "LoRA adapter",
@@ -53,6 +53,8 @@ def conclude(
         names = ", ".join(map(trained.history.name_of, trained.unaudited))
         _print([("Not audited", f"{names}: no other member has checked this work")])
     try:
+        if (kept := find_newer_result(trained, out)) is not None:
+            _print([("Kept", f"the model of round {kept:,}, which is newer")])
         for path in _write(trained, events, out, merges=merges and is_founder):
             written[path.name] = path
             if is_json():

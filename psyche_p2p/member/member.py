@@ -210,6 +210,9 @@ class Member:
         self._follow(steps)
         if self.state.phase is Phase.WARMUP:  # entrants may need weights that only we hold
             self._store_for(self.state.entrants)
+        elif self.is_finished and not steps:  # this peer may have missed the end
+            self._store_for(())
+            self._actions.do(Evaluate(is_last=True))
         self._update_duties()
         self._voting.poll_soon()
         return self._finish()

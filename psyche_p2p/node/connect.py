@@ -280,6 +280,8 @@ def _record_admission(local: LocalPeer, run: LocalRun, admission: Admission) -> 
         following = replace(following, ticket=ticket)
     if following.run != run_id(config).hex() and following.is_next(config):
         number, now_ms = get_number(config), local.clock.time_ms()
-        following = replace(following, run=run_id(config).hex(), number=number, since_ms=now_ms)
+        following = replace(
+            following, run=run_id(config).hex(), number=number, since_ms=now_ms, is_finished=False
+        )
     known = dict.fromkeys((*map(str, options.bootstrap), *following.addresses))
     write_following(local.home, replace(following, addresses=tuple(known)[:_KEPT_ADDRESSES]))

@@ -12,7 +12,7 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.errors import DiskFull, TrainingSpoiled
 from psyche_p2p.ids import View
-from psyche_p2p.log import FINISHED, get_logger
+from psyche_p2p.log import FINISHED, activity, get_logger
 from psyche_p2p.member.effects import (
     AppendBlock,
     AskForBlocks,
@@ -50,7 +50,7 @@ from psyche_p2p.node.reporting import (
     report_step,
 )
 from psyche_p2p.node.services import RunServices
-from psyche_p2p.node.stalls import watch_stalls
+from psyche_p2p.node.stalls import list_whole_holders, name_peers, watch_stalls
 from psyche_p2p.node.sync.catch_up import BlockPuller, watch_anchors
 from psyche_p2p.node.sync.forks import compare_later
 from psyche_p2p.node.tasks import TaskTree, forward
@@ -62,6 +62,7 @@ from psyche_p2p.wire import Phase, Withdraw
 LINGER_S = 3.0
 """Time that a peer stays after the run's end, so that others can fetch the last block."""
 _FLUSH_S = 0.2  # for the gossip of this peer's share of the last evaluation
+_RESULT_PATIENCE_S = 15.0  # a holder that is online finds this peer within 10 s
 _LEAVE_ATTEMPTS, _LEAVE_INTERVAL_S = 4, 0.5
 _WAL_PRUNE_INTERVAL = 32  # heights
 _log = get_logger(__name__)
@@ -127,8 +128,15 @@ class Driver:
         )
         self._idle = IdleWatch(self._me, services.run.config, self._dispatch, self._model.measure)
         self._timer: asyncio.TimerHandle | None = None
+        self._has_finished = asyncio.Event()
+        """Set once a finished run needs no more work here."""
         self._released = asyncio.Event()
         """Set by each block after which this peer is not an active member."""
+
+    @property
+    def state(self) -> State:
+        """The state at the head of the log."""
+        return self._member.state
 
     def start(self) -> None:
         """Start the tasks that produce the member's inputs, and deliver the early envelopes."""
@@ -280,9 +288,18 @@ class Driver:
             _log.info("leaving")
             await self.leave("told to stop")
             return await self._model.save_result()
+        if self._me not in self._services.directory.participants():
+            _log.warning(
+                "the run has finished without this machine", cure="ask a member for the model"
+            )
+            self._has_finished.set()
+            return await self._model.save_result()
         clock = asyncio.get_running_loop().time
         until_s = clock() + LINGER_S
         await self._finish_work(stop)
+        if self._model.is_behind:  # stopped before the final weights came
+            return await self._model.save_result()
+        self._has_finished.set()
         rounds = self._member.history.closed_count
         self._dispatcher.emit(events.Finished(rounds))
         _log.info(FINISHED, rounds=rounds)
@@ -298,6 +315,15 @@ class Driver:
             raise failure
         return result
 
+    async def wait_for_last_work(self) -> None:
+        """Let a finished run's result be saved, unless this peer still lacks its weights."""
+        if self._member.is_finished and not self._model.is_behind:
+            await self._has_finished.wait()
+
+    async def release_trainer(self) -> None:
+        """End the trainer of a peer that stays only to serve a finished run."""
+        await self._model.release_trainer()
+
     def request_sample(self) -> None:
         """Have the model continue a prompt, which yields a `Sampled` event."""
         self._model.request_sample()
@@ -305,7 +331,7 @@ class Driver:
     async def _finish_work(self, stop: asyncio.Event) -> None:
         """Wait until the final weights are evaluated and saved, or until `stop` is set.
 
-        The work may depend on peers that have left, in which case it never ends.
+        The work may depend on peers that have left, in which case it waits for their return.
         """
         done = asyncio.Event()
 
@@ -315,7 +341,22 @@ class Driver:
 
         self._tree.start("last-work", finish())
         self._tree.start("stop-last-work", forward(stop, done))
+        self._tree.start("result-watch", self._explain_missing_result(done))
         await self._tree.wait(done)
+
+    async def _explain_missing_result(self, done: asyncio.Event) -> None:
+        """Name the machines that hold the final weights, unless those arrive soon."""
+        await asyncio.sleep(_RESULT_PATIENCE_S)
+        if not self._model.is_behind:
+            return
+        others = {member.peer for member in self.state.active_members} - {self._me}
+        holders = name_peers(
+            self.state, others.intersection(list_whole_holders(self.state)) or others
+        )
+        wait = f"waiting for the final weights from {holders or 'a member'}"
+        _log.warning(wait, cure="if the peer there has exited, start it again: it serves them")
+        with activity(wait):
+            await done.wait()
 
     async def leave(self, reason: str) -> None:
         """Announce that this peer leaves, and repeat that briefly until a block records it."""

@@ -33,11 +33,13 @@ class Following:
     addresses: tuple[str, ...]
     """Where the owner's runs were found."""
     run: str = ""
-    """The id of the last run that was joined; empty once it is finished."""
+    """The id of the last run that was joined."""
     number: int = 0
-    """The least number of a run that may still be joined, so that none can be replayed."""
+    """The number of `run`. Only a higher one is joined, so that no run can be replayed."""
     since_ms: int = 0
     """The time at which `run` was joined."""
+    is_finished: bool = False
+    """True once `run` is over. It is then served until the next begins, which takes no hours."""
 
     @property
     def until_ms(self) -> int:
@@ -47,7 +49,12 @@ class Following:
     def is_next(self, config: RunConfig) -> bool:
         """Return True for the run that was joined last, and the owner's later announcements."""
         is_owners = config.run.owner == self.owner and is_announced(config)
-        return is_owners and get_number(config) >= self.number
+        is_last = run_id(config).hex() == self.run
+        return is_owners and (is_last or get_number(config) > self.number)
+
+    def has_finished(self, config: RunConfig) -> bool:
+        """Return True if this is the run that was joined last, and it is over."""
+        return self.is_finished and run_id(config).hex() == self.run
 
     def list_excess(
         self, config: RunConfig, footprint: Footprint, terms: frozenset[str], now_ms: int
@@ -64,7 +71,7 @@ class Following:
         ):
             if need > limit:
                 excess.append(f"{show_bytes(need)} of {name} (limit {show_bytes(limit)})")
-        if run_id(config).hex() == self.run and now_ms >= self.until_ms:
+        if run_id(config).hex() == self.run and not self.is_finished and now_ms >= self.until_ms:
             excess.append(f"more than {limits.hours:g} hours")
         return excess
 

@@ -31,7 +31,15 @@ BASE_FOLDER, RUN_FILE = "base", "run.toml"
 MODEL_FOLDER, ADAPTER_FOLDER = "model", "adapter"
 """Names of the result that a peer leaves in a run's directory."""
 _GB = 10**9
-_OF_ONE_START = ("run", "trusted_block", "invite_code", "checkpoint", "assume_yes", "follows")
+_OF_ONE_START = (
+    "run",
+    "trusted_block",
+    "invite_code",
+    "checkpoint",
+    "assume_yes",
+    "follows",
+    "serves_result",
+)
 _TRAINERS, _WITHOUT_CODE = ("start", "join"), ("start", "witness")
 
 
@@ -186,6 +194,10 @@ class PeerOptions(TrainingOptions):
         Flag(metavar="KEY=N,...", parse=parse_limits, default_text=str(Limits()), only=("join",)),
     ] = None
     """With --follow: the GB and hours that a run may take without asking."""
+    serves_result: Annotated[bool | None, Flag("--serve", default_text="at a terminal")] = None
+    """If the run is finished already, serve its result to members that missed the end, until
+    Ctrl-C.
+    """
     name: Annotated[str, Flag(parse=parse_name, default_text="the host name")] = ""
     """A display name for this peer, visible to the run's other peers."""
     listen: Annotated[

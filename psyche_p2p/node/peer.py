@@ -17,9 +17,11 @@ from typing import Any
 
 from psyche_p2p import events
 from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.coordinator import State
 from psyche_p2p.errors import DiskFull, DivergenceError, PsycheError, TrainingSpoiled, Unavailable
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.net.gossip.pubsub import Gossip
+from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.node.connect import LocalPeer, LocalRun, connect
 from psyche_p2p.node.consent import Prompt, confirm, is_agreed
@@ -51,7 +53,9 @@ from psyche_p2p.node.succession.successor import Predecessor, make_successor
 from psyche_p2p.node.sync.catch_up import LeftBehind
 from psyche_p2p.node.tasks import TaskTree, finish_unless, forward
 from psyche_p2p.node.training.checkpoints import TrainedModel
+from psyche_p2p.node.training.snapshots import read_offers
 from psyche_p2p.observe.event_log import skim_events
+from psyche_p2p.wire import Phase
 
 _LASTING_EVENTS = (
     events.RunFound,
@@ -69,6 +73,7 @@ _LEAVING_REASONS: dict[type[PsycheError], str] = {
     Superseded: "moves to a later run",
     LimitReached: "its agreed hours are over",
 }
+_SERVING = "serving the result until Ctrl-C"
 _POLL_S = 1.0
 _log = get_logger(__name__)
 
@@ -85,7 +90,7 @@ class Peer:
         host: Provides clock, entropy, network and trainers.
         emit: Receives every event.
         prompt: Asks the operator; None without a terminal.
-        keep: Receives, on a thread, the result of each run after which a follower goes on.
+        keep: Receives, on a thread, the result of each run after which this peer goes on running.
     """
 
     driver_type = Driver
@@ -111,6 +116,8 @@ class Peer:
         """The runs that a follower does not try again."""
         self._driver: Driver | None = None
         """None until the block log is synced."""
+        self._is_started_to_serve = False
+        """True if the run was finished already, and this peer has not come only for its result."""
 
     async def run(self, stop: asyncio.Event) -> TrainedModel | None:
         """Take part until there is no further run or `stop` is set. Unrecoverable errors propagate.
@@ -125,15 +132,11 @@ class Peer:
             if is_waiting and await finish_unless(stop, self._await_next_run()) is None:
                 break
             try:
-                result = await self._take_part_in_run(stop)
+                return await self._take_part_in_run(stop)
             except (LeftBehind, LimitReached, DiskFull, Superseded, _Abandoned) as change:
                 await finish_unless(stop, self._adapt(change))
             except PsycheError as error:
                 self._pass_over(error)
-            else:
-                if stop.is_set() or self._read_following() is None:
-                    return result
-                await self._end_followed_run(result)
         return None
 
     def request_sample(self) -> None:
@@ -157,6 +160,8 @@ class Peer:
             _log.info("moving to the owner's later run", cause=change.cause)
             retire_predecessors(self._home, change.later)
             self._options = move_options(self._options, change.earlier, change.later)
+            if change.addresses:
+                self._options = replace(self._options, bootstrap=change.addresses)
         elif self._run is None:
             raise change
         elif isinstance(change, DiskFull):
@@ -175,41 +180,47 @@ class Peer:
 
     def _pass_over(self, error: PsycheError) -> None:
         """Let a follower wait for another run than one that it cannot or may not take part in."""
-        if self._read_following() is None or self._is_first_join:
+        following = self._read_following()
+        if following is None or self._is_first_join:
             raise error
         _log.warning("this run is passed over", run=self._options.run, cause=str(error))
         if not isinstance(error, Unavailable):
             self._refused.add(self._options.run)
+        failed = self._options.run
         self._options = replace(self._options, run=None)
+        last = self._run
+        if last is None or failed == following.run or last.folder.successor.exists():
+            return
+        if following.has_finished(last.config):  # serve it again meanwhile
+            self._options = move_options(self._options, None, last.config)
 
     @property
     def _is_first_join(self) -> bool:
         """True while the run that the operator has named is not joined: its errors are theirs."""
         return self._run is None and self._options.invite_code is not None
 
-    async def _end_followed_run(self, result: TrainedModel | None) -> None:
-        if result is not None:
-            await asyncio.to_thread(self._keep, result)
-        self._refused.add(self._options.run)
-        if (following := self._read_following()) and following.run == self._options.run:
-            write_following(self._home, replace(following, run="", number=following.number + 1))
-        self._options = replace(self._options, run=None)
-
     async def _await_next_run(self) -> RunConfig | None:
         """Move to the followed owner's next run; None if the operator unfollows meanwhile."""
+        if (found := await self._find_next_run()) is None:
+            return None
+        later, addresses = found
+        earlier = self._run.config if self._run else None
+        self._options = replace(move_options(self._options, earlier, later), bootstrap=addresses)
+        return later
+
+    async def _find_next_run(self) -> tuple[RunConfig, tuple[Multiaddr, ...]] | None:
+        """Wait for the followed owner's next run and its addresses, or until it is unfollowed."""
         _log.info("waiting for the owner's next run")
         with activity("waiting for the owner's next run"):
             while (following := self._read_following()) is not None:
                 wants = partial(self._is_next, following)
                 if found := await look_for_next_run(self._host, self._home, following, wants):
-                    earlier = self._run.config if self._run else None
-                    moved = move_options(self._options, earlier, found[0])
-                    self._options = replace(moved, bootstrap=found[1])
-                    return found[0]
+                    return found
         return None
 
     def _is_next(self, following: Following, config: RunConfig) -> bool:
-        return following.is_next(config) and run_id(config).hex() not in self._refused
+        is_done = following.has_finished(config) or run_id(config).hex() in self._refused
+        return following.is_next(config) and not is_done
 
     # Within a run
 
@@ -240,6 +251,8 @@ class Peer:
         ended = asyncio.Event()
         tree.start("run", self._drive(services, tree, started_ms, ended))
         tree.start("stop", forward(stop, ended))
+        if services.run.config.run.owner:  # a finished run can get a successor too
+            tree.start("later-runs", self._watch_later_runs(services))
         watches = [tree.start(name, watch) for name, watch in self._list_watches(services)]
         try:
             await tree.wait(ended)
@@ -252,7 +265,58 @@ class Peer:
             return await self._driver.give_up(failure)
         finally:
             await cancel_all(watches)
-        return None if self._driver is None else await self._driver.shut_down(stop)
+        if self._driver is None:
+            return None
+        result = await self._driver.shut_down(stop)
+        if stop.is_set():
+            return result
+        return await self._hold_result(services, self._driver, tree, result, stop)
+
+    async def _hold_result(
+        self,
+        services: RunServices,
+        driver: Driver,
+        tree: TaskTree,
+        result: TrainedModel | None,
+        stop: asyncio.Event,
+    ) -> TrainedModel | None:
+        """Serve a finished run to the members that missed its end, or say how to."""
+        following = self._read_following()
+        if result is not None and result.is_finished and _is_owner_away(services, driver.state):
+            _log.warning(
+                "the owner was away at the end: this machine holds the result",
+                cure="have the same command running when the owner is back (without a terminal, "
+                "add --serve)",
+            )
+        if following is None and not self._is_started_to_serve:
+            return result
+        is_kept = following is not None and following.has_finished(services.run.config)
+        if result is not None and not is_kept:
+            await asyncio.to_thread(self._keep, result)
+        await services.advertiser.leave_lan()  # a bare `join` is to find the next run
+        tree.start("release", driver.release_trainer())
+        if following is None:
+            _log.info(_SERVING)
+            with activity(_SERVING):
+                await tree.wait(stop)
+            return result
+        await finish_unless(stop, self._serve_until_next_run(services.run.config, tree))
+        return None
+
+    async def _serve_until_next_run(self, config: RunConfig, tree: TaskTree) -> None:
+        """Raise Superseded for the followed owner's next run; return if it is unfollowed."""
+        following = self._read_following()
+        if following is not None and following.run == run_id(config).hex():
+            write_following(self._home, replace(following, is_finished=True))
+        unfollowed = asyncio.Event()
+
+        async def look() -> None:
+            if (found := await self._find_next_run()) is not None:
+                raise Superseded(config, *found)
+            unfollowed.set()
+
+        tree.start("next-run", look())
+        await tree.wait(unfollowed)
 
     async def _drive(
         self, services: RunServices, tree: TaskTree, started_ms: int, ended: asyncio.Event
@@ -260,6 +324,7 @@ class Peer:
         with activity("catching up with the run"):
             synced = await sync_log(services, started_ms)
         retire_predecessors(self._home, services.run.config)
+        self._is_started_to_serve = _is_started_to_serve(services, synced.state)
         driver = self.driver_type(services, synced, restore_member(services, synced), tree)
         driver.start()
         self._driver = driver
@@ -271,11 +336,9 @@ class Peer:
         """Yield the tasks that end this peer's part in a run that is not finished."""
         run, following = services.run, self._read_following()
         yield "disk", watch_disk(run.options.home, count_spare_bytes(run.config))
-        if run.config.run.owner:
-            yield "later-runs", self._watch_later_runs(services)
         if self._prompt is not None and run.options.tier == 0:
             yield "offer", self._offer_successor(self._prompt)
-        if following is not None and not run.folder.consent.exists():
+        if following is not None and not following.is_finished and not run.folder.consent.exists():
             yield "hours", watch_hours(following, self._host.clock)
 
     async def _watch_later_runs(self, services: RunServices) -> None:
@@ -294,7 +357,10 @@ class Peer:
             )
 
         me = services.local.peer_id
-        raise Superseded(config, await find_later_run(services.network, self._host, me, wants))
+        later = await find_later_run(services.network, self._host, me, wants)
+        if self._driver is not None:
+            await self._driver.wait_for_last_work()
+        raise Superseded(config, later)
 
     async def _offer_successor(self, prompt: Prompt) -> None:
         """Ask once in each stall for lack of a quorum whether to go on; the stall may end first."""
@@ -318,6 +384,31 @@ class Peer:
                 await ending
             finally:
                 await cancel_all([asking, ending])
+
+
+def _is_owners(services: RunServices) -> bool:
+    """Return True on a machine that has founded the run, or has its owner's key."""
+    is_founder = services.run.config.run.founder == services.local.peer_id
+    return is_founder or services.admission.inviter is not None
+
+
+def _is_owner_away(services: RunServices, state: State) -> bool:
+    """Return True if the owner's machine had left or fallen silent by the run's last round."""
+    present = {member.peer for member in state.active_members if not member.silent_rounds}
+    return not _is_owners(services) and services.run.config.run.founder not in present
+
+
+def _is_started_to_serve(services: RunServices, state: State) -> bool:
+    """Return True if a peer that starts at this state stays once it has the result."""
+    is_wanted = services.run.options.serves_result
+    if is_wanted is None:
+        is_wanted = services.local.prompt is not None
+    is_member = services.local.peer_id in services.directory.participants()
+    if not (is_wanted and is_member and state.phase is Phase.FINISHED):
+        return False
+    # An owner without the result has come for it, and gets it as at the end of any run.
+    held_rounds = {offer.param_round for offer in read_offers(services.run.folder.snapshots)}
+    return state.closed_count in held_rounds or not _is_owners(services)
 
 
 async def _start_network_tasks(

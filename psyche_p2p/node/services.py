@@ -47,7 +47,6 @@ class Advertiser:
         connection: Connection,
         endpoint: BulkEndpoint,
         record: PeerRecord,
-        advertise_on_lan: Callable[[str], None] | None,
     ) -> None:
         self._local = local
         self._network = connection.network
@@ -59,7 +58,18 @@ class Advertiser:
         self._block: TrustedBlock | None = None
         self._awaited = 0
         self._shown: object = None
-        self._advertise_on_lan = advertise_on_lan
+        self._lan = AsyncExitStack()
+        self._advertise_on_lan: Callable[[str], None] | None = None
+
+    async def enter_lan(self) -> None:
+        """Advertise the invite codes on the LAN from now on."""
+        advertising = advertising_on_lan(self._local.peer_id)
+        self._advertise_on_lan = await self._lan.enter_async_context(advertising)
+
+    async def leave_lan(self) -> None:
+        """Withdraw the advertisement, if there is one."""
+        self._advertise_on_lan = None
+        await self._lan.aclose()
 
     async def run(self) -> None:
         """Revise the record and the invite code whenever this peer's addresses change."""
@@ -185,10 +195,10 @@ async def open_run(stack: AsyncExitStack, local: LocalPeer, connection: Connecti
     stack.push_async_callback(contributions.close)
     run.model.open_mirror(endpoint, directory)
     record = await announce(network, options, config, local.certificate, entropy, dispatcher.emit)
-    advertise_on_lan = None
+    advertiser = Advertiser(local, connection, endpoint, record)
     if options.advertises_on_lan:
-        advertise_on_lan = await stack.enter_async_context(advertising_on_lan(local.peer_id))
-    advertiser = Advertiser(local, connection, endpoint, record, advertise_on_lan)
+        await advertiser.enter_lan()
+        stack.push_async_callback(advertiser.leave_lan)
     advertiser.warn_if_unreachable()
     return RunServices(
         local=local,

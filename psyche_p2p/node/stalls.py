@@ -82,6 +82,10 @@ def explain_stall(
         remedy = f"on {name_peers(state, holders[:1])}, {remedy.partition(' --home')[0]}"
     elif not holders and me is not None:
         remedy = "only those hold the whole model"
+    if len(away) >= compute_quorum(len(committee)):  # they needed none of those that are here
+        absent = [peer for peer in list_whole_holders(state) if peer not in reachable]
+        names = name_peers(state, absent or away)
+        remedy = f"start {names} again, which may have trained on or hold the result; {remedy}"
     return Stalled(f"no quorum: waiting for {name_peers(state, away)}", remedy)
 
 

@@ -10,28 +10,44 @@ Only the merge of an adapter imports torch. Without it, `best/` is an adapter to
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections.abc import Iterator
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from psyche_p2p.config import run_id
 from psyche_p2p.data.prepare.encoders import ChatTemplate
 from psyche_p2p.errors import DataError, ResourceError, StorageError
 from psyche_p2p.files import link_or_copy, new_folder, write_atomically
+from psyche_p2p.log import get_logger
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
 from psyche_p2p.model.spec.memory import estimate_merge_bytes
 from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER
+from psyche_p2p.node.storage.records import read_record
 from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, as_merged
 from psyche_p2p.text import is_printable, round_off
 
 BEST_FOLDER, MODELFILE = "best", "Modelfile"
 _MARK = "\N{OBJECT REPLACEMENT CHARACTER}"
+_STAMP_FILE = "result.json"
+_log = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class _Stamp:
+    """How far an exported model was trained. Weights saved at Ctrl-C have no origin to tell it."""
+
+    run: str
+    rounds: int
 
 
 def export_result(trained: TrainedModel, out: Path, *, merges: bool = True) -> Iterator[Path]:
-    """Write a peer's result into a directory, replacing an earlier one; yield each part's path.
+    """Write a peer's result into a directory, replacing an older one; yield each part's path.
 
+    A newer result of this run stays, and its parts are yielded. One of another run is moved aside.
     An adapter is yielded before its merge begins, and the model only once its Modelfile is written.
 
     Raises:
@@ -41,9 +57,15 @@ def export_result(trained: TrainedModel, out: Path, *, merges: bool = True) -> I
     for name in (MODEL_FOLDER, ADAPTER_FOLDER, BEST_FOLDER):
         if (out / name).exists() and not (out / name / MANIFEST_FILE).exists():
             raise StorageError(f"{str(out / name)!r} is not a peer's result", "move it away")
+    if find_newer_result(trained, out) is not None:
+        parts = (out / name for name in (ADAPTER_FOLDER, MODELFILE, MODEL_FOLDER, BEST_FOLDER))
+        yield from filter(Path.exists, parts)
+        return
+    stamp = _Stamp(run_id(trained.config).hex(), trained.rounds)
+    _set_longer_aside(_locate_weights(trained, out), stamp)
     shutil.rmtree(out / BEST_FOLDER, ignore_errors=True)
     if trained.base is not None:
-        _link(trained.newest, out / ADAPTER_FOLDER)
+        _link(trained.newest, out / ADAPTER_FOLDER, stamp)
         shutil.rmtree(out / MODEL_FOLDER, ignore_errors=True)  # it is older than the adapter
         (out / MODELFILE).unlink(missing_ok=True)
         yield out / ADAPTER_FOLDER
@@ -54,11 +76,43 @@ def export_result(trained: TrainedModel, out: Path, *, merges: bool = True) -> I
         if trained.base is not None and merges:
             _merge(checkpoint, trained.base, out / name, trained.max_memory_bytes)
         else:
-            _link(checkpoint, out / name)
+            _link(checkpoint, out / name, stamp if name == MODEL_FOLDER else None)
         if name == MODEL_FOLDER and trained.config.model.pretrained.config:
             write_atomically(out / MODELFILE, make_modelfile(out / name).encode())
             yield out / MODELFILE
         yield out / name
+
+
+def find_newer_result(trained: TrainedModel, out: Path) -> int | None:
+    """Return the rounds of a directory's result, if it is of this run and must not be replaced.
+
+    A peer that stops while it catches up may have only an older checkpoint than at its last stop.
+    """
+    stored = _read_stamp(_locate_weights(trained, out))
+    if stored is None or stored.run != run_id(trained.config).hex():
+        return None
+    is_undone = any(rewind.to_round < stored.rounds <= rewind.round for rewind in trained.rewinds)
+    if is_undone or trained.is_finished or trained.failure is not None:
+        return None
+    return stored.rounds if stored.rounds > trained.rounds else None
+
+
+def _set_longer_aside(weights: Path, new: _Stamp) -> None:
+    """Keep the result of another run, such as a predecessor, that was trained for more rounds."""
+    stored = _read_stamp(weights)
+    if stored is None or stored.run == new.run or stored.rounds <= new.rounds:
+        return
+    aside = weights.with_name(f"{weights.name}-{stored.run[:8]}-round-{stored.rounds}")
+    _link(weights, aside, stored)
+    _log.info("an earlier run's result has more rounds, and is kept", path=str(aside))
+
+
+def _locate_weights(trained: TrainedModel, out: Path) -> Path:
+    return out / (MODEL_FOLDER if trained.base is None else ADAPTER_FOLDER)
+
+
+def _read_stamp(weights: Path) -> _Stamp | None:
+    return read_record(_Stamp, weights / _STAMP_FILE)
 
 
 def make_modelfile(model: Path) -> str:
@@ -85,7 +139,7 @@ def _find_system_message(model: Path) -> str:
     return plain[len(before) : len(plain) - len(after)] if is_default else ""
 
 
-def _link(checkpoint: Path, target: Path) -> None:
+def _link(checkpoint: Path, target: Path, stamp: _Stamp | None) -> None:
     """Copy a checkpoint; the weights are hard-linked where the file system allows it."""
     with new_folder(target, replace=True) as partial:
         for path in checkpoint.iterdir():
@@ -93,6 +147,8 @@ def _link(checkpoint: Path, target: Path) -> None:
                 link_or_copy(path, partial / path.name)
             else:
                 shutil.copyfile(path, partial / path.name)
+        if stamp is not None:
+            (partial / _STAMP_FILE).write_text(json.dumps(asdict(stamp)))
 
 
 def _merge(adapter: Path, base_folder: Path, target: Path, limit_bytes: int) -> None:

@@ -1,7 +1,8 @@
 """The known peers of a run, with their addresses and the certificates to trust.
 
 Addresses and certificates come from the DHT, membership from the block log. A member's certificate
-is trusted only if its join names that fingerprint.
+is trusted only if its join names that fingerprint. A finished run takes no more joins, so there
+every invited peer is trusted with a certificate that it has signed: it may have missed the end.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.dht.records import FoundPeer
 from psyche_p2p.net.network import Registry
 from psyche_p2p.net.transport.auth import MemberTrust, PinnedCertificate, pin_certificate
-from psyche_p2p.wire import Join
+from psyche_p2p.wire import Join, Phase
 from psyche_p2p.wire.records import MemberStatus
 
 _REFRESH_S = 10.0
@@ -57,6 +58,8 @@ class PeerDirectory:
         self._records: dict[PeerId, FoundPeer] = {}
         self._pinned: dict[PeerId, PinnedCertificate] = {}
         self._wanted: dict[PeerId, bytes] = {}
+        self._entitled: frozenset[PeerId] = frozenset()
+        """The peers that may fetch a finished run's result without a join."""
         self._joined: dict[PeerId, int] = {}
         """Each participant's last join time: a peer that rejoins may have a new address."""
         self._listed: frozenset[PeerId] = frozenset()
@@ -74,7 +77,9 @@ class PeerDirectory:
         self._trust.guests = frozenset(peer for peer, _ in joins if _is_guest(state, peer))
         wanted: dict[PeerId, bytes] = {peer: join.tls_fingerprint for peer, join in joins}
         joined = {peer: join.nonce for peer, join in joins}
-        if joined != self._joined:
+        entitled = _list_entitled(state)
+        if joined != self._joined or entitled != self._entitled:
+            self._entitled = entitled
             self._joined = joined
             self._is_stale.set()
         if wanted == self._wanted:
@@ -86,12 +91,12 @@ class PeerDirectory:
                 self.notify_moved(peer)
 
     def participants(self) -> frozenset[PeerId]:
-        """Return the members, and the peers whose joins the log holds."""
-        return frozenset(self._wanted)
+        """Return the members, the peers whose joins the log holds, and at the end all invitees."""
+        return self._entitled.union(self._wanted)
 
     def established(self) -> frozenset[PeerId]:
         """Return the participants that are more than guests, which any identity can become."""
-        return frozenset(self._wanted) - self._trust.guests
+        return self.participants() - self._trust.guests
 
     def members(self) -> dict[PeerId, Contact]:
         """Return the member endpoints of all other trusted peers."""
@@ -194,7 +199,7 @@ class PeerDirectory:
         trusted = tuple(
             (peer, pinned.fingerprint)
             for peer, pinned in self._pinned.items()
-            if self._wanted.get(peer) == pinned.fingerprint
+            if self._wanted.get(peer) == pinned.fingerprint or peer in self._entitled
         )
         if trusted != self._trusted:
             self._trusted = trusted
@@ -209,6 +214,15 @@ def _is_guest(state: State, peer: PeerId) -> bool:
     """Return whether a peer has done nothing but join, which is free."""
     member = state.find_member(peer)
     return not state.has_worked(peer) and (member is None or not member.has_voting_rights)
+
+
+def _list_entitled(state: State) -> frozenset[PeerId]:
+    """Return the invited peers of a finished run, and none before its end."""
+    if state.phase is not Phase.FINISHED:
+        return frozenset()
+    known = state.rules.allowlist.union(account.peer for account in state.accounts)
+    banned = {account.peer for account in state.accounts if account.is_banned}
+    return frozenset(filter(state.is_invited, known - banned))
 
 
 def _participants(state: State) -> dict[PeerId, Join]:

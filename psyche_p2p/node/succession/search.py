@@ -40,11 +40,15 @@ _log = get_logger(__name__)
 class Superseded(Unavailable):
     """The owner has announced a later run, to which this peer moves."""
 
-    def __init__(self, earlier: RunConfig, later: RunConfig) -> None:
+    def __init__(
+        self, earlier: RunConfig, later: RunConfig, addresses: tuple[Multiaddr, ...] = ()
+    ) -> None:
         verb = "continued" if is_successor(later, earlier) else "followed"
         super().__init__(f"run {earlier.run.name} is {verb} by {run_id(later).hex()[:16]}")
         self.earlier = earlier
         self.later = later
+        self.addresses = addresses
+        """Where the later run was found, if not in the earlier run's network."""
 
 
 async def find_later_run(network: Network, host: Host, me: PeerId, wants: Wanted) -> RunConfig:

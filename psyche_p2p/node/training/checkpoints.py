@@ -35,6 +35,7 @@ from psyche_p2p.model.checkpoint.manifest import (
 from psyche_p2p.model.spec.json_file import read_json_object
 from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.observe.run_history import RunHistory
+from psyche_p2p.wire.records import RewindRound
 
 _PUBLISHED = re.compile(r"round-(\d{8,})")
 _UNPROVEN, _STOPPED = ".unproven-", ".stopped"
@@ -109,6 +110,8 @@ class TrainedModel:
     """The run's directory, if the operator has one."""
     failure: TrainingSpoiled | None = None
     """The reason to stop, if training was spoiled; `newest` is then an earlier checkpoint."""
+    rewinds: tuple[RewindRound, ...] = ()
+    """The run's rewinds, which may have undone an earlier result."""
 
 
 class Checkpoints:

@@ -22,7 +22,7 @@ from psyche_p2p.data.serving import BaseModelServer, DataServer
 from psyche_p2p.errors import ConfigError, LossDiverged, ModelError, TrainingSpoiled
 from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.log import activity, get_logger
-from psyche_p2p.member.effects import ApplyRounds, RecountParameters
+from psyche_p2p.member.effects import ApplyRounds, RecountParameters, StoreParameters
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.member import Member
 from psyche_p2p.model.spec.json_file import read_json_object
@@ -220,6 +220,7 @@ class ModelWorker:
         self._uploader = Uploader(model.options.upload, dispatch) if model.options.upload else None
         self._checkpoints = self._make_checkpoints()
         self._scheduler = self._make_scheduler()
+        self._scheduling: asyncio.Task[None] | None = None
         self._recounter = Recounter(
             make_trainer,
             model.setup,
@@ -280,7 +281,7 @@ class ModelWorker:
         """Start the tasks that bring the weights to the head of the log and keep them there."""
         if self._checkpoints is not None:
             self._checkpoints.open()
-        tree.start("parameters", self._scheduler.run())
+        self._scheduling = tree.start("parameters", self._scheduler.run())
         tree.start("recount", self._recounter.run())
         if self._uploader is not None:
             tree.start("uploads", self._uploader.run())
@@ -312,6 +313,22 @@ class ModelWorker:
     async def drain(self) -> None:
         """Wait until all queued work is done."""
         await self._scheduler.drain()
+
+    @property
+    def is_behind(self) -> bool:
+        """True while this peer's weights lack a closed round. A witness is never behind."""
+        return isinstance(self._scheduler, TrainerScheduler) and self._scheduler.is_behind
+
+    async def release_trainer(self) -> None:
+        """Snapshot a finished run for every tier, and free the device: serving needs only files."""
+        if self._model.trainer is None or self._scheduling is None:
+            return
+        if not self.is_behind:
+            tiers = frozenset(map(Tier, range(self._model.config.model.max_tier + 1)))
+            self.perform(StoreParameters(tiers))
+            await self.drain()
+        await cancel_all([self._scheduling])
+        await self._model.trainer.close()
 
     async def save_result(self) -> TrainedModel | None:
         """Save the newest weights and describe them; None if this peer has trained nothing."""
@@ -351,6 +368,7 @@ class ModelWorker:
             base=Path(ready.base) if ready is not None and ready.base else None,
             is_finished=self._member.is_finished and rounds == history.closed_count,
             max_memory_bytes=model.setup.max_memory_bytes,
+            rewinds=history.rewinds,
             result_dir=model.options.result_dir,
             unaudited=tuple(list_unaudited(self._member.state)) if self._member.is_finished else (),
         )

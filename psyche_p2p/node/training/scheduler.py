@@ -184,6 +184,11 @@ class TrainerScheduler:
         """Wait until all queued jobs are done."""
         await self._jobs.drain()
 
+    @property
+    def is_behind(self) -> bool:
+        """True while the weights lack a closed round."""
+        return self._weights.applied < self._member.history.closed_count
+
     def perform(self, effect: ParameterWork) -> None:
         """Queue the jobs for an effect."""
         if self.results.checkpoints.has_work:

@@ -232,6 +232,10 @@ class TrainerClient:
         self._has_setup.set()
 
     async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """End the trainer process for good."""
         tasks = [task for task in (self._starting, self._listening) if task is not None]
         for task in tasks:
             task.cancel()

@@ -76,13 +76,15 @@ async def shut_down_with_endless_work(*, is_stopped: bool) -> None:
     """Shut down after a run whose final weights never come: by `stop`, or by a failing task."""
     stop = asyncio.Event()
     worker = Mock(spec=ModelWorker, drain=asyncio.Event().wait)
+    services = Mock()
+    services.directory.participants.return_value = {services.local.peer_id}
 
     async def fail() -> None:
         raise StorageError("the disk is full")
 
     async with TaskTree() as tree:
         with patch.multiple(driver, ModelWorker=Mock(return_value=worker), ShardWorker=Mock()):
-            finished = driver.Driver(Mock(), Mock(), Mock(is_finished=True), tree)
+            finished = driver.Driver(services, Mock(), Mock(is_finished=True), tree)
         if is_stopped:
             stop.set()
         else:

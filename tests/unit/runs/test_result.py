@@ -11,7 +11,8 @@ import torch
 
 from psyche_p2p.cli.result import conclude
 from psyche_p2p.config import LoRAConfig
-from psyche_p2p.errors import AuditFailed, ExitCode, StorageError
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.errors import AuditFailed, ExitCode, LossDiverged, StorageError
 from psyche_p2p.events import Evaluated
 from psyche_p2p.ids import RoundIndex
 from psyche_p2p.model.checkpoint.base_model import load_merged
@@ -23,6 +24,7 @@ from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.runs.infer import find_checkpoint, load_checkpoint
 from psyche_p2p.runs.result import export_result, make_modelfile
+from psyche_p2p.wire.records import RewindRound
 from tests.support.cli.shell import run
 from tests.support.coordinator.world import make_config
 from tests.support.model.pretrained_models import store_pretrained_model
@@ -71,6 +73,46 @@ def test_stopped_run_leaves_its_last_and_best_model(
         assert open_checkpoint(out / name).manifest == open_checkpoint(tmp_path / source).manifest
     list(export_result(replace(trained, best=None), out))
     assert sorted(path.name for path in out.iterdir()) == ["model", "report.html"]
+
+
+def export_then_go_back(trained: TrainedModel, out: Path) -> TrainedModel:
+    """Export round 8, and return a result of round 4."""
+    list(export_result(trained, out))
+    assert trained.best is not None
+    return replace(trained, newest=trained.best, rounds=RoundIndex(4), best=None)
+
+
+def is_same_model(first: Path, second: Path) -> bool:
+    return open_checkpoint(first).manifest == open_checkpoint(second).manifest
+
+
+def test_older_model_replaces_no_newer_one(
+    trained: TrainedModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    out = tmp_path / "out"
+    conclude(export_then_go_back(trained, out), tmp_path / "events", out)
+    assert is_same_model(out / "model", trained.newest)
+    assert (out / "best").exists()
+    assert "the model of round 8, which is newer" in capsys.readouterr().out
+
+
+def test_rewind_and_divergence_replace_a_newer_model(trained: TrainedModel, tmp_path: Path) -> None:
+    out = tmp_path / "out"
+    older = export_then_go_back(trained, out)
+    rewind = RewindRound(round=RoundIndex(9), to_round=RoundIndex(4))
+    for result in (replace(older, rewinds=(rewind,)), replace(older, failure=LossDiverged("NaN"))):
+        list(export_result(trained, out))
+        list(export_result(result, out))
+        assert is_same_model(out / "model", older.newest)
+
+
+def test_longer_result_of_another_run_is_set_aside(trained: TrainedModel, tmp_path: Path) -> None:
+    out = tmp_path / "out"
+    older = export_then_go_back(trained, out)
+    list(export_result(replace(older, config=with_changes(CONFIG, {"run.seed": 7})), out))
+    (aside,) = out.glob("model-*-round-8")
+    assert is_same_model(aside, trained.newest)
+    assert is_same_model(out / "model", older.newest)
 
 
 def test_late_joiner_is_told_that_its_first_loss_is_not_the_runs(

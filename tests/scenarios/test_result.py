@@ -1,0 +1,107 @@
+"""An owner who was away at the end of a run gets its final model from a machine that was not."""
+
+from __future__ import annotations
+
+import pytest
+from lab.virtual.machine import Machine
+from lab.virtual.scenes import SHORT_EPOCHS, lasting, read_saved_root, start_run, tiny_run
+from lab.virtual.world import World
+
+from psyche_p2p import events
+from psyche_p2p.node.training.checkpoints import TrainedModel
+
+_HOLDS = "this machine holds the result"
+_SERVING = "serving the result"
+
+
+def leave_early(world: World, owner: Machine) -> None:
+    world.until_round(2)
+    owner.interrupt()
+    assert not world.until_exit(owner).is_finished
+
+
+def expect_same_model(result: TrainedModel, final: TrainedModel) -> None:
+    assert result.is_finished
+    assert read_saved_root(result.newest) == read_saved_root(final.newest)
+
+
+@pytest.mark.quick
+def test_friend_that_is_started_again_serves_the_owner_until_ctrl_c(world: World) -> None:
+    owner, friend = start_run(world, (0, 0), lasting(8))
+    leave_early(world, owner)
+    final = world.until_exit(friend)
+    assert friend.has_logged(_HOLDS)
+    friend.start()
+    assert world.until_exit(friend).is_finished, "without a terminal it returns"
+
+    friend.operator = owner.operator = lambda _: None
+    friend.start()
+    world.wait(100)
+    assert friend.has_logged(_SERVING)
+    owner.start()
+    expect_same_model(world.until_exit(owner), final)
+    friend.interrupt()
+    expect_same_model(world.until_exit(friend), final)
+
+
+@pytest.mark.parametrize("rounds", [12, 50], ids=["from updates", "from a snapshot"])
+def test_owner_that_missed_epochs_is_told_who_has_the_result_and_gets_it(
+    world: World, optimizer: tuple[str, ...], rounds: int
+) -> None:
+    owner, friend = start_run(world, (0, 0), *optimizer, *SHORT_EPOCHS, lasting(rounds))
+    leave_early(world, owner)
+    world.until(lambda: friend.seen(events.Finished), 300)
+    final = world.until_exit(friend)
+    owner.operator = lambda _: None
+    owner.start()
+    world.until(lambda: owner.has_logged("Go on without"), 30)
+    assert f"start {friend} again, which may have trained on or hold the result" in owner.log[-2]
+    friend.start(serves_result=True)
+    world.until(lambda: owner.seen(events.Finished), 60)
+    expect_same_model(world.until_exit(owner), final)
+
+
+def test_owner_that_has_only_the_log_names_the_holder(world: World) -> None:
+    owner, friend = start_run(world, (0, 0), lasting(8))
+    leave_early(world, owner)
+    final = world.until_exit(friend)
+    friend.start(serves_result=True)
+    world.until(lambda: friend.has_logged(_SERVING))
+    owner.start()
+    world.until(lambda: owner.seen(events.PhaseEntered, phase="FINISHED"))
+    friend.kill()
+    world.until(lambda: owner.has_logged(f"waiting for the final weights from {friend}"), 30)
+    owner.interrupt()
+    world.until_exit(owner)
+    assert not owner.seen(events.Finished)
+    owner.start()
+    friend.start()
+    expect_same_model(world.until_exit(owner), final)
+
+
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_follower_serves_the_result_while_it_waits(world: World, is_restarted: bool) -> None:
+    owner = world.add()
+    world.create_run(tiny_run(lasting(8), "members.init_min_members=2"), owner)
+    owner.start()
+    follower = world.join(world.add(follows=True), world.invite(is_standing=True))
+    leave_early(world, owner)
+    (final,) = world.until(lambda: follower.results)
+    world.wait(100)
+    if is_restarted:
+        follower.kill()
+        follower.start(assume_yes=False)
+    owner.start()
+    expect_same_model(world.until_exit(owner), final)
+
+
+def test_machine_that_never_took_part_gets_no_result_and_does_not_wait(world: World) -> None:
+    owner, friend = start_run(world, (0, 0), lasting(4), "members.open=true")
+    world.until_exit(friend)
+    assert not friend.has_logged(_HOLDS)
+    world.until_exit(owner)
+    owner.start(serves_result=True)
+    world.until(lambda: owner.has_logged(_SERVING))
+    stranger = world.join(world.add(), world.code)
+    assert world.until_exit(stranger) is None
+    assert stranger.has_logged("the run has finished without this machine")
