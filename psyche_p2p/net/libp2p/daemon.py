@@ -57,6 +57,9 @@ _MAX_LINE = 4096
 _LOOPBACK = (parse_multiaddr("/ip4/127.0.0.1/tcp/0"), parse_multiaddr("/ip6/::1/tcp/0"))
 _CONTROL_SOCKET = "control.sock"
 _KEY_FILE = "peer.key"
+_CONFIG_FILE = "config.json"
+_WITHOUT_RELAY = b'{"Relay": {"Enabled": false}}'
+"""With -relay=0 alone, p2pd still relays for any stranger. Hubs have a relay of their own."""
 _MAX_FOLDER_PATH = 80  # sun_path has 104 bytes on macOS, and no socket's name has over 20
 _log = get_logger(__name__)
 
@@ -171,6 +174,7 @@ class Daemon:
         (self.folder / _CONTROL_SOCKET).unlink(missing_ok=True)  # a killed daemon leaves it behind
         key = self.folder / _KEY_FILE
         _write_private(key, encode_key(self.config.identity))
+        _write_private(self.folder / _CONFIG_FILE, _WITHOUT_RELAY)
         try:
             self._process = await asyncio.create_subprocess_exec(
                 *_command(self.config, self.listen, self.addresses(), self.folder),
@@ -337,6 +341,7 @@ def _command(
     announced = (*own, *(address.as_quic for address in own if address.is_public))
     options = {
         "listen": f"/unix{folder}/{_CONTROL_SOCKET}",
+        "f": str(folder / _CONFIG_FILE),
         "id": str(folder / _KEY_FILE),
         "hostAddrs": _joined((*listen, *(address.as_quic for address in listen))),
         "announceAddrs": _joined(announced),

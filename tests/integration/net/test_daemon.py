@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
+import re
 import shutil
 import signal
 import socket
@@ -14,6 +15,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -27,6 +29,7 @@ from psyche_p2p.net.libp2p.daemon import (
 )
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.libp2p.ports import reserve_ports
+from psyche_p2p.net.streams.host import Host
 from tests.support.net.real import LOOPBACK, daemon_of, daemons, identity_of, kill
 from tests.support.paths import ROOT
 from tests.support.timeouts import NEVER_S
@@ -38,7 +41,25 @@ async def test_daemon_runs_with_our_identity_in_private_directory() -> None:
         assert peer == daemon.peer_id == identity_of("alice").peer_id
         assert addresses == daemon.listen
         assert stat.S_IMODE(daemon.folder.stat().st_mode) == 0o700
-        assert [path.name for path in daemon.folder.iterdir()] == ["control.sock"]
+        assert {path.name for path in daemon.folder.iterdir()} == {"config.json", "control.sock"}
+
+
+async def test_daemon_offers_strangers_no_relay() -> None:
+    async with daemons("alice", "eve") as (alice, eve):
+        await eve.control.connect(alice.peer_id, alice.listen)
+        described = b""
+        with closing(await Host(eve).open(alice.peer_id, "/ipfs/id/1.0.0")) as stream:
+            while data := await stream.read(1 << 16):
+                described += data
+        assert set(re.findall(rb"/[a-z][a-z2/-]+/\d\.\d\.\d(?:/[a-z]+)?", described)) == {
+            b"/ipfs/id/1.0.0",
+            b"/ipfs/id/push/1.0.0",
+            b"/ipfs/kad/1.0.0",
+            b"/ipfs/ping/1.0.0",
+            b"/libp2p/circuit/relay/0.2.0/stop",  # the far end of a circuit; a relay speaks "hop"
+        }
+        with pytest.raises(Unavailable, match="not supported"):
+            await Host(eve).open(alice.peer_id, "/libp2p/circuit/relay/0.2.0/hop")
 
 
 async def test_shutdown_needs_no_sigkill_and_leaves_no_process_or_file(
