@@ -90,3 +90,9 @@ def test_floors_admit_the_locked_versions_of_every_python() -> None:
         if pin.name.lower() in required:
             (exact,) = pin.specifier
             assert exact.version in required[pin.name.lower()].specifier, pin
+
+
+def test_no_hivemind_is_allowed_beyond_the_tested_one() -> None:
+    (locked,) = (entry for entry in read_lock() if entry.name == "hivemind")
+    (pin,) = locked.specifier
+    assert f"<={pin.version}" in map(str, read_requirements()["hivemind"].specifier)
