@@ -34,6 +34,7 @@ nav:
       - how-to/cluster.md
       - how-to/invite.md
       - how-to/nat.md
+      - how-to/rent.md
       - how-to/data.md
       - how-to/monitor.md
       - how-to/service.md

@@ -20,7 +20,7 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.net.allocator import keep_freed_memory
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig, DaemonDied
-from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr, require_address
+from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.libp2p.ports import can_listen
 from psyche_p2p.net.mdns import discover_on_lan
 from psyche_p2p.net.network import Libp2pNetwork, Network
@@ -90,7 +90,7 @@ class SystemHost:
         config = DaemonConfig(
             identity,
             listen=listen.multiaddrs,
-            announce=find_announced(options),
+            announce=options.announced,
         )
         daemon = await stack.enter_async_context(Daemon(config, on_died))
         home.write_port(daemon.listen[0].port)
@@ -122,13 +122,3 @@ class SystemHost:
 
     def make_trainer(self, command: Sequence[str] = ()) -> TrainerLink:
         return TrainerProcess(command or TRAINER)
-
-
-def find_announced(options: PeerOptions) -> tuple[Multiaddr, ...]:
-    """Return the multiaddr for --announce, which may be an IP address or a DNS name."""
-    if not options.announce:
-        return ()
-    try:
-        return replace(options.listen, host=options.announce).multiaddrs
-    except ValueError:
-        return (require_address(f"/dns4/{options.announce}/tcp/{options.listen.port}"),)

@@ -7,10 +7,12 @@ The options that the trainer process reads are declared in `training.options`.
 from __future__ import annotations
 
 import math
+import re
 import shlex
 import socket
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -40,6 +42,8 @@ _OF_ONE_START = (
     "follows",
     "serves_result",
 )
+_DNS_NAME = re.compile(r"([\w-]+\.)*[a-z][\w-]*\.?", re.ASCII | re.IGNORECASE)
+"""Its last label begins with a letter, so that a mistyped IP address is no name."""
 _TRAINERS, _WITHOUT_CODE = ("start", "join"), ("start", "witness")
 
 
@@ -106,16 +110,8 @@ def parse_limits(text: str) -> Limits:
 
 def parse_listen(text: str) -> Listen:
     """Parse HOST, HOST:PORT or [HOST]:PORT, or raise ConfigError."""
-    if text.startswith("["):
-        host, bracket, port = text[1:].partition("]")
-        if not bracket:
-            raise _bad_listen(text)
-        port = port.removeprefix(":")
-    elif text.count(":") > 1:
-        host, port = text, ""
-    else:
-        host, _, port = text.partition(":")
     try:
+        host, port = _split_port(text)
         listen = Listen(host, int(port or 0))
         is_possible = 0 <= listen.port <= 65535 and bool(listen.multiaddrs)
     except ValueError as error:
@@ -123,6 +119,31 @@ def parse_listen(text: str) -> Listen:
     if not is_possible:
         raise _bad_listen(text)
     return listen
+
+
+def _parse_announce(text: str, default_port: int) -> Multiaddr:
+    """Parse an IP address or a DNS name, with or without a port, or raise ConfigError."""
+    cause = f"--announce {text[:200]!r} is no address that peers can dial"
+    cure = "write it like 203.0.113.7, 203.0.113.7:40123 or pod.example.org:40123"
+    try:
+        host, port = _split_port(text)
+        family = "ip6" if ":" in host else "ip4"
+        kind = "dns4" if _DNS_NAME.fullmatch(host) else family
+        address = parse_multiaddr(f"/{kind}/{host}/tcp/{port or default_port}")
+    except ValueError as error:
+        raise ConfigError(cause, cure) from error
+    is_wildcard = address.ip is not None and address.ip.is_unspecified
+    if is_wildcard or not address.port:
+        raise ConfigError(cause, cure)
+    return address
+
+
+def _split_port(text: str) -> tuple[str, str | None]:
+    """Split HOST, HOST:PORT or [HOST]:PORT, or raise ValueError."""
+    for form in (r"\[([^/\]]+)\](?::(\d+))?", r"([^/:]+)(?::(\d+))?"):
+        if parts := re.fullmatch(form, text):
+            return parts[1], parts[2]
+    return str(IPv6Address(text)), None
 
 
 def parse_name(text: str) -> str:
@@ -206,9 +227,9 @@ class PeerOptions(TrainingOptions):
     """The listen address, with one port for TCP and QUIC; 0.0.0.0 includes IPv6. Without PORT, a
     free one is chosen and kept across restarts.
     """
-    announce: Annotated[str | None, Flag(metavar="HOST")] = None
-    """The public host to advertise, for a machine behind NAT. The NAT must forward the port of
-    --listen, for TCP and UDP.
+    announce: Annotated[str | None, Flag(metavar="HOST[:PORT]")] = None
+    """The public address that is forwarded to the port of --listen, for a machine behind NAT or a
+    rented one. TCP suffices. Without PORT, it is that of --listen.
     """
     advertises_on_lan: Annotated[bool, Flag("--lan")] = True
     """Announce the run on the LAN (mDNS), so that `psyche-peer join` finds it."""
@@ -258,11 +279,13 @@ class PeerOptions(TrainingOptions):
     """The URL of the hub from which a base model may be downloaded; empty for none."""
 
     def __post_init__(self) -> None:
-        if self.announce and not self.listen.port:
+        if self.announce is not None and not self.listen.port:
             raise ConfigError(
-                f"--announce {self.announce} without a port in --listen: peers cannot dial it",
-                f"forward one port, for TCP and UDP, and set it: --listen {self.listen.host}:4001",
+                f"--announce {self.announce!r} without a port in --listen: peers cannot dial it",
+                f"forward one port, and set it: --listen {self.listen.host}:4001",
             )
+        if self.announce is not None:  # fail before anything has started
+            _parse_announce(self.announce, self.listen.port)
         object.__setattr__(self, "home", Path(self.home).expanduser())
         if self.listen.is_loopback:  # no other machine could dial what it would announce
             object.__setattr__(self, "advertises_on_lan", False)
@@ -270,6 +293,11 @@ class PeerOptions(TrainingOptions):
     @property
     def is_witness(self) -> bool:
         return self.tier is None
+
+    @property
+    def announced(self) -> tuple[Multiaddr, ...]:
+        """The addresses to advertise in place of this machine's own."""
+        return () if self.announce is None else (_parse_announce(self.announce, self.listen.port),)
 
     @property
     def event_log(self) -> Path:

@@ -29,3 +29,27 @@ def test_announced_address_requires_a_port(words: tuple[str, ...]) -> None:
     assert code is ExitCode.CONFIG
     assert line.startswith("error: --announce ")
     assert "--listen" in line
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        ":40123",
+        "203.0.113.7:",
+        "203.0.113.7:0",
+        "203.0.113.7:70000",
+        "203.0.113.7:ssh",
+        "203.0.113.7:1:2",
+        "203.0.113.777",
+        "0.0.0.0",
+        "[::1",
+        "my\npod",
+        "tcp://pod.example.org:40123",
+        "/ip4/203.0.113.7/tcp/40123",
+    ],
+)
+def test_malformed_announce_is_one_line(text: str) -> None:
+    code, line = refused("join", "--listen", "0.0.0.0:4001", "--announce", text)
+    assert code is ExitCode.CONFIG
+    assert line.startswith(f"error: --announce {text!r}")

@@ -9,7 +9,6 @@ import pytest
 
 from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.errors import ConfigError, ModelError
-from psyche_p2p.node.host import find_announced
 from psyche_p2p.node.network.join import explain_difference, require_asked_for
 from psyche_p2p.node.options import Listen
 from tests.support.node.builders import options_of
@@ -44,6 +43,10 @@ def test_any_other_value_is_named_with_the_runs_id() -> None:
     [
         (None, []),
         ("203.0.113.7", ["/ip4/203.0.113.7/tcp/4001"]),
+        ("203.0.113.7:40123", ["/ip4/203.0.113.7/tcp/40123"]),
+        ("2001:db8::7", ["/ip6/2001:db8::7/tcp/4001"]),
+        ("[2001:db8::7]:40123", ["/ip6/2001:db8::7/tcp/40123"]),
+        ("7.pod.example.org:40123", ["/dns4/7.pod.example.org/tcp/40123"]),
         ("home.example.org", ["/dns4/home.example.org/tcp/4001"]),
     ],
 )
@@ -51,7 +54,7 @@ def test_announced_host_may_be_an_address_or_a_dns_name(
     host: str | None, expected: list[str]
 ) -> None:
     options = options_of(Path("home"), listen=Listen("0.0.0.0", 4001), announce=host)
-    assert list(map(str, find_announced(options))) == expected
+    assert list(map(str, options.announced)) == expected
 
 
 @pytest.mark.parametrize("wanted", [None, "nano", run_id(NANO).hex()])

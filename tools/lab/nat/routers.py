@@ -27,6 +27,8 @@ from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 
 _PROGRAMS = ("ip", "nft", "conntrack", "miniupnpd")
 _PREFIX, _LAN_PREFIX, _IPV6_PREFIX = "44.77", "192.168", "2a0e:4477:"
+POD_PORT = 4001
+POD_PUBLIC_PORT = 40123
 HOME_LINK = PathProfile(delay_ms=20, up_mbit=20, down_mbit=100)
 
 
@@ -44,6 +46,8 @@ class Nat(Enum):
     NO_UDP = "udp-blocked"
     UPNP = "upnp"
     NAT_PMP = "nat-pmp"
+    POD = "pod"
+    """A rented container: no UDP, and TCP's `POD_PUBLIC_PORT` leads to its `POD_PORT`."""
     DUAL_STACK = "dual-stack"
     """Symmetric for IPv4, with a global IPv6 address on a link that all such sites share."""
 
@@ -85,6 +89,7 @@ _ROUTERS = {
     Nat.CGNAT: (_Router(), _Router()),
     Nat.SYMMETRIC_CGNAT: (_Router(randomizes_ports=True), _Router()),
     Nat.NO_UDP: (_Router(forwards_udp=False),),
+    Nat.POD: (_Router(forwards_udp=False),),
     Nat.UPNP: (_Router(),),
     Nat.NAT_PMP: (_Router(),),
     Nat.DUAL_STACK: (_Router(randomizes_ports=True),),
@@ -181,6 +186,9 @@ class Internet:
             )
             if kind in (Nat.UPNP, Nat.NAT_PMP):
                 self._start_miniupnpd(outer, kind)
+            if kind is Nat.POD:
+                rule = f"tcp dport {POD_PUBLIC_PORT} dnat ip to {subnet}.2:{POD_PORT}"
+                _run(outer, f"nft add rule inet home inbound iifname {DEVICE_NAME} {rule}")
             outer = inner
         return outer
 
