@@ -216,12 +216,18 @@ def _write_service(options: PeerOptions, *, is_agreed: bool) -> int:
 def witness(**args: Any) -> int:
     """Verify a run's contributions without training. Needs no model and no GPU.
 
+    Without --bootstrap, it looks for the only run on this LAN, as `psyche-peer join` does.
+
     A witness has voting rights if the owner invited it, or if it is listed in members.allowlist or
     committee.authorities.
 
     Exit codes: as for `psyche-peer start`.
     """
-    options = read_peer_options(args | {"tier": None} | _parse_run_selection(args))
+    args["tier"] = None
+    if any(args[name] for name in ("bootstrap", "run_file", "run", "trusted_block")):
+        options = read_peer_options(args | _parse_run_selection(args))
+    else:
+        options = with_invitation(read_peer_options(args), None)
     return run_peer(options, args["dashboard_port"], args["track"])
 
 

@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 
 from psyche_p2p.errors import ExitCode
+from psyche_p2p.identity import Identity
+from psyche_p2p.ids import RunId
+from tests.support.cli import shell
+from tests.support.node.codes import write_code
 from tests.unit.cli.test_main import refused
 
 
@@ -53,3 +60,20 @@ def test_malformed_announce_is_one_line(text: str) -> None:
     code, line = refused("join", "--listen", "0.0.0.0:4001", "--announce", text)
     assert code is ExitCode.CONFIG
     assert line.startswith(f"error: --announce {text!r}")
+
+
+@pytest.mark.parametrize("command", ["join", "witness"])
+def test_bare_command_finds_the_run_on_the_lan(
+    command: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run_id = RunId(bytes(range(32)))
+    address = f"/ip4/192.168.1.2/tcp/4001/p2p/{Identity.generate().peer_id}"
+    lan = AsyncMock(return_value=[write_code(run_id, [address])])
+    run_peer = Mock(return_value=ExitCode.OK)
+    monkeypatch.setattr("psyche_p2p.api.discovery.discover_on_lan", lan)
+    monkeypatch.setattr("psyche_p2p.cli.start.run_peer", run_peer)
+    assert shell.run(command, "--home", tmp_path) == ExitCode.OK
+    options = run_peer.call_args.args[0]
+    assert options.run == run_id.hex()
+    assert list(map(str, options.bootstrap)) == [address]
+    assert options.is_witness == (command == "witness")
