@@ -24,12 +24,14 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+from nacl import bindings
+from nacl.exceptions import CryptoError
 
 from psyche_p2p import vrf
 from psyche_p2p.clock import SYSTEM_ENTROPY
 from psyche_p2p.errors import IdentityError
 from psyche_p2p.files import storage_error, write_atomically
-from psyche_p2p.hashing import hash_bytes
+from psyche_p2p.hashing import hash_bytes, hash_parts
 from psyche_p2p.ids import (
     PUBLIC_KEY_BYTES,
     SIGNATURE_BYTES,
@@ -103,6 +105,20 @@ class Identity:
         """Secret bytes for another key of this peer: the same after every restart (HKDF-SHA256)."""
         info = _SIGNING_PREFIX + purpose.encode()
         return HKDF(algorithm=SHA256(), length=length, salt=None, info=info).derive(self.seed)
+
+    def derive_shared_secret(self, purpose: str, other: PeerId) -> bytes | None:
+        """Return bytes that only this key and `other` can compute; None if that is no proper key.
+
+        It is X25519 on the converted keys, which may go on signing (E. Thormarker, "On using the
+        same key pair for Ed25519 and an X25519 based KEM", 2021).
+        """
+        ours = bindings.crypto_sign_ed25519_sk_to_curve25519(self.seed + self.public_key)
+        try:
+            theirs = bindings.crypto_sign_ed25519_pk_to_curve25519(public_key_from_peer_id(other))
+            point = bindings.crypto_scalarmult(ours, theirs)
+        except CryptoError:
+            return None
+        return hash_parts(purpose, point)
 
 
 def verify(signer: PeerId | PublicKey, context: str, message: bytes, signature: bytes) -> bool:

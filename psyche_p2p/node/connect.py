@@ -220,7 +220,7 @@ async def _seek_admission(
         return admission
     knocker = None
     if rules.owner is not None and (must_knock or ticket is None):
-        knocker = Knocker(local.peer_id, rules, options.name, must_knock, local.host.entropy)
+        knocker = Knocker(local.identity, rules, options.name, must_knock, local.host.entropy)
     named = frozenset({PeerId(config.run.founder), *(peer.peer for peer in options.bootstrap)})
     joiner = Joiner(local.identity, rules, named, ticket, knocker, must_knock)
     directory = _make_lookup(local, network, trust, rules.run_id)

@@ -8,8 +8,8 @@
 
 A and B are the messages of SPAKE2 (M. Abdalla and D. Pointcheval, 2005; RFC 9382), whose password
 is the code's second half, and whose identities are the joiner's key and the run id, which covers
-the owner's key. The first half is a public hash of the knock, and only selects it. Each side uses a
-code once, so a machine in the middle has one guess among 2^20, and nothing to search offline.
+the owner's key. The first half, the tag, only selects the knock. Each side uses a code once, so a
+machine in the middle has one guess among 2^20, and nothing to search offline.
 """
 
 from __future__ import annotations
@@ -101,7 +101,9 @@ async def admit(home: Home, code: TypedCode, clock: Clock) -> str:
 class Knocker:
     """The joiner's side."""
 
-    def __init__(self, me: PeerId, rules: Rules, name: str, follows: bool, entropy: Random) -> None:
+    def __init__(
+        self, me: Identity, rules: Rules, name: str, follows: bool, entropy: Random
+    ) -> None:
         self._me = me
         self._rules = rules
         self._entropy = entropy
@@ -123,10 +125,14 @@ class Knocker:
             raise Rejected(cause, "if it was typed correctly, this run is not your owner's")
         self._codes += 1
         password = "".join(self._entropy.choices(_ALPHABET, k=_HALF))
-        self._pake = _begin(SPAKE2_A, password, self._me, self._rules.run_id, self._entropy)
+        self._pake = _begin(SPAKE2_A, password, self._me.peer_id, self._rules.run_id, self._entropy)
         self.knock = replace(self.knock, pake=self._pake.start(), proof=b"")
-        self.code = f"{_compute_tag(self._me, self.knock)}-{password}"
-        self.code += FOLLOW * self.knock.is_follower
+        assert self._rules.owner is not None, "only an owner hears a knock"
+        tag = _compute_tag(self._me, self._rules.owner, self.knock)
+        if tag is None:
+            raise Rejected("the run's owner has no valid key", "join another run")
+        ending = FOLLOW if self.knock.is_follower else ""
+        self.code = f"{tag}-{password}{ending}"
 
     def on_answer(self, answer: KnockAnswer) -> None:
         """Use the first answer that the run's owner has signed: no other peer may spend a code."""
@@ -177,7 +183,9 @@ class Doorman:
 
     def on_knock(self, peer: PeerId, knock: Knock) -> AdmissionReply:
         """Answer a knock of a peer that has proven its key."""
-        tag = _compute_tag(peer, knock)
+        tag = _compute_tag(self._owner, peer, knock)
+        if tag is None:
+            return _WAIT
         if (guess := self._guesses.get(tag)) is None:
             code = read_record(TypedCode, self._home.locate_code(tag))
             if code is None or not code.password or code.expires_ms <= self._clock.time_ms():
@@ -266,6 +274,14 @@ def _prove(key: bytes, side: str) -> bytes:
     return hash_parts("knock-proof", key, side.encode())
 
 
-def _compute_tag(peer: PeerId, knock: Knock) -> str:
-    digest = hash_parts("knock-tag", peer.encode(), knock.pake)
+def _compute_tag(own: Identity, other: PeerId, knock: Knock) -> str | None:
+    """Return a knock's tag, on either side; None if the other side's key is no proper one.
+
+    Every peer that is asked hears the knock. One that could compute the tag would find a knock of
+    its own with the same 20 bits in seconds, and spend each code as the owner types it.
+    """
+    secret = own.derive_shared_secret("knock-secret", other)
+    if secret is None:
+        return None
+    digest = hash_parts("knock-tag", secret, knock.pake)
     return "".join(_ALPHABET[byte % len(_ALPHABET)] for byte in digest[:_HALF])

@@ -15,6 +15,7 @@ from psyche_p2p.coordinator import Roster, rules_of
 from psyche_p2p.coordinator.state.invitations import make_ticket
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import Identity
+from psyche_p2p.ids import PublicKey, peer_id_from_public_key
 from psyche_p2p.node.network import knock as module
 from psyche_p2p.node.network.inviter import Inviter
 from psyche_p2p.node.network.knock import Knocker, parse_knock_code
@@ -53,7 +54,7 @@ class Door:
 
 
 def make_knocker(key: Identity, seed: int = 1) -> Knocker:
-    return Knocker(key.peer_id, RULES, "laptop", False, Random(seed))
+    return Knocker(key, RULES, "laptop", False, Random(seed))
 
 
 def test_typed_code_admits_its_machine_and_proves_the_owner(tmp_path: Path) -> None:
@@ -76,7 +77,7 @@ def test_machine_in_the_middle_is_not_admitted(
     """It hears the friend first, and knocks under its name. The owner types in good faith."""
     door, friend, thief = Door.open(tmp_path), make_knocker(FRIEND), make_knocker(THIEF, 2)
     door.type(friend.code)
-    if how != "its own knock":  # it has searched for a knock with the friend's tag
+    if how != "its own knock":  # it has hit upon the friend's tag
         monkeypatch.setattr(module, "_compute_tag", lambda *_: friend.code[:4])
     assert door.exchange(THIEF, friend if how == "the friend's knock" else thief).granted is None
     assert not friend.is_confirmed
@@ -94,10 +95,28 @@ def test_one_code_allows_one_guess(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     assert Door.open(tmp_path).exchange(THIEF, lucky).granted is None, "nor after a restart"
 
 
+def test_peer_that_hears_a_knock_cannot_tell_its_tag(tmp_path: Path) -> None:
+    """So it cannot search for a knock of its own with that tag, which would spend the code."""
+    listener = Door.open(tmp_path, THIEF)
+    friend = make_knocker(FRIEND)
+    listener.type(friend.code)
+    assert listener.exchange(FRIEND, friend).answer is None
+
+
+def test_key_that_is_no_point_of_the_group_has_no_tag(tmp_path: Path) -> None:
+    improper = peer_id_from_public_key(PublicKey(bytes([3]) + bytes(31)))
+    doorman = Door.open(tmp_path).inviter.doorman
+    assert doorman.on_knock(improper, make_knocker(FRIEND).knock).answer is None
+    with pytest.raises(Rejected, match="no valid key"):
+        Knocker(FRIEND, replace(RULES, owner=improper), "laptop", False, Random(0))
+
+
 def test_only_the_owner_can_spend_a_joiners_code(tmp_path: Path) -> None:
     member, friend = Door.open(tmp_path, THIEF), make_knocker(FRIEND)
-    member.type(friend.code)
-    assert member.exchange(FRIEND, friend).granted is None
+    member.type(f"{module._compute_tag(THIEF, FRIEND.peer_id, friend.knock)}{friend.code[4:]}")
+    reply = member.exchange(FRIEND, friend)
+    assert reply.answer is not None
+    assert reply.granted is None
     assert not friend.knock.proof
 
 
@@ -120,7 +139,7 @@ def test_expired_code_opens_nothing(tmp_path: Path) -> None:
 )
 def test_malformed_knock_spends_the_code_and_nothing_else(tmp_path: Path, pake: bytes) -> None:
     door, knock = Door.open(tmp_path), Knock("", pake, b"proof", False)
-    door.type(f"{module._compute_tag(THIEF.peer_id, knock)}-AAAA")
+    door.type(f"{module._compute_tag(THIEF, OWNER.peer_id, knock)}-AAAA")
     assert door.inviter.doorman.on_knock(THIEF.peer_id, knock).granted is None
 
 
