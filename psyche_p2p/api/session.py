@@ -71,6 +71,7 @@ def with_invitation(options: PeerOptions, code: str | None) -> PeerOptions:
         run=found.run_id.hex(),
         trusted_block=trusted_block_of(found),
         invite_code=given,
+        lan_run=found.run_id if given is None else None,
     )
 
 

@@ -50,7 +50,7 @@ from psyche_p2p.node.options import Limits, PeerOptions, write_options
 from psyche_p2p.node.reporting import run_event
 from psyche_p2p.node.storage.capacity import limit_to_disk
 from psyche_p2p.node.storage.home import Home, RunFolder
-from psyche_p2p.node.storage.records import write_record
+from psyche_p2p.node.storage.records import read_record, write_record
 from psyche_p2p.node.succession.search import (
     Superseded,
     inherit_downloads,
@@ -214,20 +214,31 @@ async def _seek_admission(
 ) -> Admission:
     """Ask the run's peers for admission, unless the owner's key or a local log decides it."""
     rules, ticket, now_ms = admission.rules, admission.ticket, local.clock.time_ms()
-    must_knock = _must_knock(local, options, admission)
+    will_follow = _must_knock_to_follow(local, options, admission)
+    must_knock = will_follow or _is_unknown_on_lan(local.home, options, config)
     is_free = ticket is None and Roster(rules).find_denial(local.peer_id, None, now_ms) is None
     if admission.inviter or (not must_knock and (is_free or local.home.knows(rules.run_id))):
         return admission
     knocker = None
     if rules.owner is not None and (must_knock or ticket is None):
-        knocker = Knocker(local.identity, rules, options.name, must_knock, local.host.entropy)
+        knocker = Knocker(local.identity, rules, options.name, will_follow, local.host.entropy)
     named = frozenset({PeerId(config.run.founder), *(peer.peer for peer in options.bootstrap)})
     joiner = Joiner(local.identity, rules, named, ticket, knocker, must_knock)
     directory = _make_lookup(local, network, trust, rules.run_id)
     return replace(admission, ticket=await seek_admission(network, joiner, directory, now_ms))
 
 
-def _must_knock(local: LocalPeer, options: PeerOptions, admission: Admission) -> bool:
+def _is_unknown_on_lan(home: Home, options: PeerOptions, config: RunConfig) -> bool:
+    """Return True for a run that only the LAN vouches for, where a stranger may advertise one."""
+    found = run_id(config)
+    if options.lan_run != found or home.knows(found):
+        return False
+    tickets = (read_record(Ticket, folder.ticket) for folder in home.list_runs())
+    inviters = {ticket.signed.invitation.inviter for ticket in tickets if ticket is not None}
+    return not (config.run.owner in inviters and is_announced(config))
+
+
+def _must_knock_to_follow(local: LocalPeer, options: PeerOptions, admission: Admission) -> bool:
     """Return True if this peer is about to follow an owner that only a knock can vouch for.
 
     The operator's own code does so, if it also admits to later runs.

@@ -19,7 +19,7 @@ from typing import Annotated, Any
 from psyche_p2p.coordinator.state.rules import MAX_NAME_CHARACTERS
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.hashing import DIGEST_BYTES
-from psyche_p2p.ids import MAX_TIER, BlockHash, Height, Helper, Tier
+from psyche_p2p.ids import MAX_TIER, BlockHash, Height, Helper, RunId, Tier
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS, RunFolder
 from psyche_p2p.node.storage.records import read_record, write_record
@@ -271,6 +271,8 @@ class PeerOptions(TrainingOptions):
     bootstrap: tuple[Multiaddr, ...] = ()
     invite_code: InviteCode | None = None
     """The code that the operator has given; it may carry an invitation."""
+    lan_run: RunId | None = None
+    """The run that the LAN has advertised, if the operator has named none."""
     helper: Helper | None = None
     """The part that a helper trains; `tier`, which it holds, is then 0."""
     result_dir: Path | None = None

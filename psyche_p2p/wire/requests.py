@@ -100,6 +100,8 @@ class Knock:
     pake: bytes
     proof: bytes
     is_follower: bool
+    needs_proof: bool = False
+    """True if the joiner wants the owner's proof of the code, even if it is welcome without."""
 
 
 @dataclass(frozen=True, slots=True)

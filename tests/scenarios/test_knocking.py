@@ -120,6 +120,26 @@ def test_false_owner_of_an_open_run_on_the_lan_is_not_followed(world: World) -> 
     assert read_following(follower.open_home()) is None
 
 
+@pytest.mark.parametrize("bait", ["members.open=true", 'members.allowlist=["{}"]'])
+def test_run_on_the_lan_is_joined_only_once_its_owner_types_the_code(
+    world: World, bait: str
+) -> None:
+    """It may be a stranger's, who needs no code to admit a machine."""
+    founder = world.add()
+    friend = world.add()
+    world.create_run(tiny_run(bait.format(friend.id)), founder)
+    founder.start()
+    found = world.code.run_id
+    friend.start(bootstrap=(founder.address,), run=found.hex(), lan_run=found)
+    world.until_round(3)
+    assert not friend.seen(events.RunFound)
+    type_code(world, founder, str(read_code(friend)))
+    world.until(lambda: friend.seen(events.Started))
+    friend.kill()  # before it has a log: the owner's invitation spares it a second code
+    friend.start()
+    world.until_training(friend)
+
+
 def test_run_whose_owner_is_away_refuses_a_stranger(world: World) -> None:
     founder, member, third = start_run(world, (0, 0, 0))
     world.until_training(founder, member, third)

@@ -11,7 +11,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 from psyche_p2p.clock import Clock
@@ -84,7 +84,7 @@ class Joiner:
     knocker: Knocker | None
     """None if this peer does not knock."""
     must_knock: bool = False
-    """True if only the owner's proof of the code will do: this peer is going to follow it."""
+    """True if only the owner's proof of the code will do, and no peer's yes."""
 
     async def seek_admission(
         self, client: BulkClient, contacts: Sequence[Contact], now_ms: int
@@ -120,7 +120,10 @@ class Joiner:
                 await asyncio.sleep(_ASK_AGAIN_S)
 
     async def _ask(self, client: BulkClient, contact: Contact) -> AdmissionReply:
-        run_id, knock = self.rules.run_id, self.knocker.knock if self.knocker else None
+        run_id = self.rules.run_id
+        knock = None
+        if self.knocker is not None:
+            knock = replace(self.knocker.knock, needs_proof=self.must_knock)
         shown = make_pass(self.identity, run_id, self.ticket, contact.peer)
         return await client.admission(contact, AdmissionRequest(run_id, shown, knock))
 
@@ -152,9 +155,11 @@ class Joiner:
         denial = common[0][0] if common else Roster(self.rules).find_denial(me, self.ticket, now_ms)
         if denial is not None:
             return explain_denial(denial, me, self.rules)
+        is_follower = self.knocker is not None and self.knocker.knock.is_follower
+        command = "psyche-peer run invite --standing" if is_follower else "psyche-peer run invite"
         return Rejected(
-            "following needs the owner's consent, and no peer with its key answers",
-            "start the owner's peer, or ask for a code made by: psyche-peer run invite --standing",
+            "the run's owner must type this machine's code, and no peer with its key answers",
+            f"start the owner's peer, or ask for a code made by: {command}",
         )
 
 
@@ -189,7 +194,7 @@ class Gatekeeper:
             raise UnknownRun(f"not in run {short_id(request.run_id)}")
         denial = self._find_denial(request.shown)
         knock = request.knock
-        is_needed = denial is Denial.NOT_INVITED or (denial is None and knock and knock.is_follower)
+        is_needed = denial is Denial.NOT_INVITED or (denial is None and knock and knock.needs_proof)
         if is_needed and knock is not None and self._doorman is not None:
             return self._doorman.on_knock(request.shown.peer, knock)
         return AdmissionReply(denial)

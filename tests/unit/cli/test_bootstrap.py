@@ -75,5 +75,6 @@ def test_bare_command_finds_the_run_on_the_lan(
     assert shell.run(command, "--home", tmp_path) == ExitCode.OK
     options = run_peer.call_args.args[0]
     assert options.run == run_id.hex()
+    assert options.lan_run == run_id
     assert list(map(str, options.bootstrap)) == [address]
     assert options.is_witness == (command == "witness")
