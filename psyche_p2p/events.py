@@ -61,7 +61,6 @@ class Amended(Event):
     NAME: ClassVar[str] = "amended"
     total_tokens: int
     learning_rate: float
-    min_protocol_version: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -133,7 +133,6 @@ class Run:
         passes: float | None = None,
         minutes: float | None = None,
         learning_rate: float | None = None,
-        min_protocol_version: int | None = None,
         epoch: int | None = None,
     ) -> DecidedOrder:
         """Change the budget or the peak learning rate.
@@ -143,7 +142,6 @@ class Run:
             passes: The same, in passes over the data.
             minutes: The new budget from now on, at the run's speed.
             learning_rate: The new peak.
-            min_protocol_version: Make peers with older software exit.
             epoch: The membership epoch from which it holds. Default: the next, begun at once.
         """
 
@@ -153,7 +151,7 @@ class Run:
             return _count_tokens_within(state, minutes) if minutes else tokens
 
         def make_order(config: RunConfig, state: State) -> OwnerOrder:
-            amendment = Amendment(epoch, count(config, state), learning_rate, min_protocol_version)  # type: ignore[arg-type]
+            amendment = Amendment(epoch, count(config, state), learning_rate)  # type: ignore[arg-type]
             return OwnerOrder(OwnerAction.AMEND, SystemClock().time_ms(), amendment=amendment)
 
         if finished := self.find_finished():

@@ -38,7 +38,6 @@ from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import SEED_CONTEXT
 from psyche_p2p.identity import verify as verify_signature
 from psyche_p2p.ids import PeerId, StateRoot, short_id
-from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire import commands as wire
 from psyche_p2p.wire.commands import AnyCommand
 from psyche_p2p.wire.messages import Block
@@ -137,8 +136,6 @@ def _header_faults(state: State, block: Block, verify: Verify) -> Iterator[str]:
         ours, theirs = short_id(state.block_hash), short_id(block.prev_hash)
         yield f"it follows block {theirs}, not {ours}"
         return
-    if state.rules.min_protocol_version > PROTOCOL_VERSION:
-        yield f"it needs protocol version {state.rules.min_protocol_version}: update psyche-p2p"
     if block.time_ms < state.time_ms:
         yield f"its time is {state.time_ms - block.time_ms} ms before the last block's"
     if not 0 < len(block.commands) <= MAX_COMMANDS:

@@ -26,9 +26,8 @@ from psyche_p2p.consensus import (
 from psyche_p2p.consensus.run_application import Apply
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.mempool import Mempool
-from psyche_p2p.coordinator.state.rules import require_supported
 from psyche_p2p.coordinator.state.signed import as_signed
-from psyche_p2p.errors import Rejected, VersionError
+from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId, RoundIndex, Signature, Tier, View
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.audits import AuditDuties
@@ -356,11 +355,10 @@ class Member:
             self._own.lose()
 
     def _stop_if_unwelcome(self) -> None:
-        """Stop if this peer is ejected, no longer invited or too old: it would wait for ever."""
+        """Stop if this peer is ejected or no longer invited: it would wait for ever."""
         try:
-            require_supported(self.state.rules)
             self.state.roster.require_welcome(self.peer, self._ticket, self.state.time_ms)
-        except (Rejected, VersionError) as error:
+        except Rejected as error:
             self._actions.do(Stop(error))
 
     def _update_duties(self) -> None:

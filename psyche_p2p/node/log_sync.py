@@ -9,7 +9,6 @@ from psyche_p2p.config import run_id
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import LogHead, begin_log, sign_genesis
-from psyche_p2p.coordinator.state.rules import require_supported
 from psyche_p2p.ids import PeerId
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.history import RoundHistory
@@ -112,7 +111,6 @@ async def sync_log(services: RunServices, started_ms: int) -> SyncedLog:
 
 def _require_welcome(services: RunServices, state: State) -> None:
     local = services.local
-    require_supported(state.rules)
     state.roster.require_welcome(local.peer_id, services.admission.ticket, local.clock.time_ms())
 
 

@@ -132,8 +132,7 @@ def phase_event(state: State) -> events.PhaseEntered:
 
 def amended_event(state: State) -> events.Amended:
     rules = state.rules
-    rate, version = rules.schedule.learning_rate, rules.min_protocol_version
-    return events.Amended(rules.total_tokens, rate, version)
+    return events.Amended(rules.total_tokens, rules.schedule.learning_rate)
 
 
 def members_event(state: State) -> events.MembersListed:

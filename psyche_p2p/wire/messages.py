@@ -340,7 +340,6 @@ class Amendment:
     """The first epoch with these values; None for the next one that begins training."""
     total_tokens: int | None = None
     learning_rate: float | None = None
-    min_protocol_version: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

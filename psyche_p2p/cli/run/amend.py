@@ -1,4 +1,4 @@
-"""`psyche-peer run amend`: change the budget, learning rate or least protocol version of a run."""
+"""`psyche-peer run amend`: change the budget or the learning rate of a run."""
 
 from __future__ import annotations
 
@@ -12,11 +12,9 @@ import click
 from psyche_p2p.cli.run.control import directory_argument, find_target, owners_options, print_order
 from psyche_p2p.cli.run.report import describe_amendment
 from psyche_p2p.config.schema import MAX_INTEGER
-from psyche_p2p.errors import ConfigError
-from psyche_p2p.version import PROTOCOL_VERSION
 
 _POSITIVE = click.FloatRange(0, MAX_INTEGER, min_open=True)
-_CHANGES = ("tokens", "passes", "minutes", "learning_rate", "min_protocol_version", "epoch")
+_CHANGES = ("tokens", "passes", "minutes", "learning_rate", "epoch")
 
 
 @click.command(epilog="Example: psyche-peer run amend my-run --passes 5 --learning-rate 1e-4")
@@ -33,11 +31,6 @@ _CHANGES = ("tokens", "passes", "minutes", "learning_rate", "min_protocol_versio
 )
 @click.option("--learning-rate", type=_POSITIVE, help="The new peak learning rate.")
 @click.option(
-    "--min-protocol-version",
-    type=click.IntRange(1),
-    help="Make peers whose software speaks an older protocol exit, and tell them to update.",
-)
-@click.option(
     "--epoch",
     type=click.IntRange(0, MAX_INTEGER),
     help="The membership epoch from which the change holds.  [default: the next, begun at once]",
@@ -51,7 +44,7 @@ _CHANGES = ("tokens", "passes", "minutes", "learning_rate", "min_protocol_versio
 @directory_argument
 @owners_options
 def amend(**args: Any) -> None:
-    """Change a run's budget, learning rate or least protocol version, or pause it, as its owner.
+    """Change a run's budget or learning rate, or pause it, as its owner.
 
     The run keeps its id, weights, members and points. Its open rounds are settled first, and the
     learning rate then follows the schedule of the new budget. RUN_DIR is the directory that `run
@@ -78,15 +71,7 @@ def amend(**args: Any) -> None:
 
 def _check_options(args: dict[str, Any]) -> None:
     budgets = [args[name] for name in ("tokens", "passes", "minutes") if args[name]]
-    version = args["min_protocol_version"]
     if len(budgets) > 1:
         raise click.UsageError("give only one of --tokens, --passes and --minutes")
-    if not (budgets or args["learning_rate"] or version) or any(map(math.isnan, budgets)):
-        raise click.UsageError(
-            "give a new budget, --learning-rate, --min-protocol-version or --pause"
-        )
-    if version and version > PROTOCOL_VERSION:
-        raise ConfigError(
-            f"this software speaks protocol version {PROTOCOL_VERSION}, not {version}",
-            "update it first, so that the run does not wait for a release that does not exist",
-        )
+    if not (budgets or args["learning_rate"]) or any(map(math.isnan, budgets)):
+        raise click.UsageError("give a new budget, --learning-rate or --pause")

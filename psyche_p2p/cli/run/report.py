@@ -70,7 +70,6 @@ def describe_amendment(amendment: Mapping[str, Any]) -> str:
     forms = {
         "total_tokens": "a budget of {:,} tokens",
         "learning_rate": "a peak learning rate of {:g}",
-        "min_protocol_version": "protocol version {} or later",
     }
     changes = (form.format(amendment[key]) for key, form in forms.items() if amendment[key])
     epoch = "the next epoch" if amendment["epoch"] is None else f"epoch {amendment['epoch']}"

@@ -61,8 +61,7 @@ def enact_amendments(state: State) -> State:
 def _require_possible(state: State, amendment: Amendment) -> None:
     rules, schedule = state.rules, state.rules.schedule
     tokens, rate = amendment.total_tokens, amendment.learning_rate
-    version = amendment.min_protocol_version
-    if (tokens, rate, version) == (None, None, None):
+    if tokens is None and rate is None:
         raise Rejected("this amendment changes nothing")
     spent = count_committed(state) * rules.sequence_length
     least = max(spent + 1, schedule.warmup_tokens + schedule.decay_tokens)
@@ -73,6 +72,3 @@ def _require_possible(state: State, amendment: Amendment) -> None:
         )
     if rate is not None and not 0 < rate <= MAX_FLOAT:
         raise Rejected(f"a learning rate of {rate:g}", f"choose one above 0, up to {MAX_FLOAT:g}")
-    if version is not None and version < rules.min_protocol_version:
-        current = rules.min_protocol_version
-        raise Rejected(f"the run requires protocol version {current}", "it can only be raised")

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from psyche_p2p.config import ModelConfig, RunConfig, ScheduleConfig, run_id
 from psyche_p2p.config.schema import CarriedCredit
 from psyche_p2p.coordinator.state.signed import Verify, require_signed
-from psyche_p2p.errors import Rejected, VersionError
+from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import (
     EpochIndex,
     ParamRoot,
@@ -91,7 +91,6 @@ class Rules:
     active_parameters: tuple[int, ...]
     max_blob_bytes: int
     schedule: ScheduleConfig
-    min_protocol_version: int
 
     @property
     def total_tokens(self) -> int:
@@ -163,7 +162,6 @@ def rules_of(config: RunConfig) -> Rules:
         active_parameters=_active_parameters(config.model),
         max_blob_bytes=config.network.max_blob_bytes,
         schedule=config.schedule,
-        min_protocol_version=config.run.protocol_version,
     )
 
 
@@ -176,19 +174,8 @@ def amend_rules(rules: Rules, amendments: Iterable[Amendment], epoch: EpochIndex
             rules,
             total_samples=-(-tokens // rules.sequence_length),
             schedule=rules.schedule.model_copy(update=rate),
-            min_protocol_version=amendment.min_protocol_version or rules.min_protocol_version,
         )
     return rules
-
-
-def require_supported(rules: Rules) -> None:
-    """Raise VersionError if the owner has raised the protocol version beyond this software's."""
-    if rules.min_protocol_version > PROTOCOL_VERSION:
-        raise VersionError(
-            f"the run's owner now requires protocol version {rules.min_protocol_version}, "
-            f"this software speaks {PROTOCOL_VERSION}",
-            "update psyche-p2p on this machine",
-        )
 
 
 def _max_growth(config: RunConfig) -> int:

@@ -185,16 +185,14 @@ class Recount(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Amendment(_message.Message):
-    __slots__ = ("epoch", "total_tokens", "learning_rate", "min_protocol_version")
+    __slots__ = ("epoch", "total_tokens", "learning_rate")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     TOTAL_TOKENS_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
-    MIN_PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     total_tokens: int
     learning_rate: float
-    min_protocol_version: int
-    def __init__(self, epoch: _Optional[int] = ..., total_tokens: _Optional[int] = ..., learning_rate: _Optional[float] = ..., min_protocol_version: _Optional[int] = ...) -> None: ...
+    def __init__(self, epoch: _Optional[int] = ..., total_tokens: _Optional[int] = ..., learning_rate: _Optional[float] = ...) -> None: ...
 
 class Payout(_message.Message):
     __slots__ = ("since_epoch", "until_epoch", "statement_hash")

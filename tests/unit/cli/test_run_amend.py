@@ -101,7 +101,6 @@ def test_passes_and_minutes_become_tokens(
     [
         (("--tokens", ROUND), ExitCode.REJECTED, "the budget is the run's total: choose"),
         (("--tokens", 9 * ROUND, "--epoch", 0), ExitCode.REJECTED, "choose epoch 1"),
-        (("--min-protocol-version", 999), ExitCode.CONFIG, "update it first"),
     ],
 )
 def test_bad_amendment_is_one_line(

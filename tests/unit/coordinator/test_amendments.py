@@ -8,14 +8,11 @@ from typing import Any
 import pytest
 
 from psyche_p2p.coordinator import State, decode_state, encode_state, learning_rate_from_bits
-from psyche_p2p.errors import Rejected, VersionError
-from psyche_p2p.member.effects import Stop
-from psyche_p2p.version import PROTOCOL_VERSION
+from psyche_p2p.errors import Rejected
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import OwnerCommand
 from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder
 from tests.support.coordinator.world import World, identity, make_config
-from tests.support.member.follower import Follower, of_kind
 
 OWNER = identity(40)
 CONFIG = make_config(
@@ -99,7 +96,6 @@ def test_reduced_budget_is_met_exactly_although_samples_were_returned() -> None:
         ({"total_tokens": 1 << 60}, "choose"),
         ({"learning_rate": 1e300}, "choose one above 0"),
         ({"learning_rate": -1.0}, "choose one above 0"),
-        ({"min_protocol_version": PROTOCOL_VERSION - 1}, "can only be raised"),
         ({}, "changes nothing"),
     ],
 )
@@ -120,14 +116,3 @@ def test_amendment_cannot_be_replayed_altered_or_follow_the_end() -> None:
     world.run_until(Phase.FINISHED)
     with pytest.raises(Rejected, match=r"finished.*psyche-peer run continue"):
         amend(world, total_tokens=10 * ROUND)
-
-
-def test_older_software_finishes_the_epoch_and_then_decides_no_block() -> None:
-    world = start(rounds=0)
-    member = Follower(world, CONFIG, identity(1).peer_id)
-    order = sign_amendment(world, min_protocol_version=PROTOCOL_VERSION + 1)
-    assert not of_kind(Stop, [*member.follow(order), *member.follow_until(Phase.COOLDOWN)])
-    (stop,) = of_kind(Stop, member.follow_until(Phase.WAITING_FOR_MEMBERS))
-    assert isinstance(stop.error, VersionError)
-    with pytest.raises(Rejected, match="update psyche-p2p"):
-        world.run_until(Phase.TRAIN)
