@@ -60,6 +60,8 @@ class ConsensusCore:
         self._checker = checker
         self._timeouts = timeouts
         self._wal_state = wal_state
+        self._later_records: list[WalRecord] = []
+        """WAL records above the current height, if the block log has lost blocks."""
         self._effects: list[Effect] = []
         self._early = EarlyMessages()
         self._hinted: set[PeerId] = set()
@@ -141,6 +143,7 @@ class ConsensusCore:
 
     def restore(self, records: Sequence[WalRecord], now_ms: int) -> None:
         """Replay the write-ahead log after a restart, so that this peer cannot equivocate."""
+        self._later_records = [record for record in records if record.height > self._state.height]
         if restore_statements(self._state, records, self._app):
             self._activate(now_ms)
             self._advance(now_ms)
@@ -388,7 +391,9 @@ class ConsensusCore:
         self._hinted.clear()
         self._state = HeightState(self._app.height, self._app.committee())
         self._wal_state.settle(self._state.height, self._state.committee)
-        for envelope in self._early.take_all():
+        early = self._early.take_all()
+        self.restore(self._later_records, now_ms)  # before any message can cause a vote
+        for envelope in early:
             self.on_message(envelope, now_ms)
 
 

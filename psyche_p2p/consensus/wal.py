@@ -1,18 +1,23 @@
 """The write-ahead log (WAL), which keeps a restarted peer from equivocating.
 
 A record is persisted before its statement is sent. Storage is up to the driver (a file in the node,
-a list in the simulator); the core emits the records and replays them after a restart. A decided
-block makes the records of its height obsolete.
+a list in the simulator); the core emits the records and replays them after a restart.
+
+The WAL relies on no other file. It is pruned from the oldest height on and never of its newest, so
+it has all that the peer has signed since its first record. A peer whose block log has lost blocks
+signs nothing below that record, and replays the records of each later height as it gets there.
 
 A peer that lost its WAL must not vote yet: it may have voted at the height being decided when it
 stopped. It asks the committee members for their heights, each over an authenticated channel to rule
 out replays. Any `recovery_quorum` of responses includes an honest voter of the last block that this
 peer can have seen decided. So this peer voted at most one height above the highest of them, and
 resumes two above. Of more responses the lowest are used: the highest may be false, and never be
-reached.
+reached. A member that is recovering itself gives no response, as it may have voted above its log.
 """
 
 from __future__ import annotations
+
+from collections.abc import Collection, Sequence
 
 from psyche_p2p.consensus.application import Committee
 from psyche_p2p.consensus.effects import WalRecord
@@ -41,16 +46,32 @@ def decode_record(data: bytes, run_id: RunId) -> WalRecord:
     return WalRecord(stored.height, own, reasons)
 
 
+def prune_records(records: Sequence[WalRecord], through: int) -> list[WalRecord]:
+    """Drop the records up to a decided height, except the newest height's.
+
+    An empty WAL would say that this peer has never signed anything.
+    """
+    newest = max((record.height for record in records), default=0)
+    return [record for record in records if record.height > through or record.height == newest]
+
+
 class WalState:
     """Tracks from which height a peer may vote, given that its WAL is complete or lost."""
 
-    def __init__(self, is_complete: bool) -> None:
-        self._votes_from = Height(0) if is_complete else None  # None while unknown
+    def __init__(self, is_complete: bool, signed: Collection[Height] = ()) -> None:
+        """`signed` has the heights of the records. Without any, `is_complete` says why."""
+        self._votes_from = min(signed, default=Height(0) if is_complete else None)
+        """None while unknown."""
+        self._signed_through = max(signed, default=Height(0))
         self._reported: dict[PeerId, Height] = {}
 
     def may_vote_at(self, height: Height) -> bool:
         """Return True if a vote at this height cannot conflict with a lost one."""
         return self._votes_from is not None and height >= self._votes_from
+
+    def is_recovering_at(self, height: Height) -> bool:
+        """Return True if a peer that is deciding this height may have voted at a later one."""
+        return not self.may_vote_at(height) or height < self._signed_through
 
     def record_height(self, peer: PeerId, height: Height) -> None:
         """Record a peer's reported height; `settle` keeps only those of committee members."""

@@ -4,7 +4,7 @@ frame 1   "psyche-p2p log 1"
 frame 2   the run's configuration, canonical
 frame 3   Genesis
 frame 4   the founder's signature over the genesis hash
-frame 5.. a DecidedBlock, or "A", two heights, a checksum and an Anchor
+frame 5.. a DecidedBlock, or "A", two heights and an Anchor; then a checksum
 
 Blocks follow each other from height 1 on. An anchor of a later height skips there.
 """
@@ -29,7 +29,8 @@ from psyche_p2p.wire.messages import Anchor, DecidedBlock
 
 LOG_MAGIC = b"psyche-p2p log 1"
 MAX_LOG_FRAME_BYTES = max_encoded_bytes(Genesis)
-ANCHOR_HEADER = struct.Struct("<cQQ8s")
+ANCHOR_HEADER = struct.Struct("<cQQ")
+_CHECKSUM_BYTES = 8
 _GENESIS_CONTEXT = "genesis"
 _ANCHOR_MARK = b"A"  # no DecidedBlock begins with this tag
 
@@ -68,24 +69,34 @@ def encode_log_entry(entry: DecidedBlock | Anchor) -> bytes:
     data = encode(entry)
     if isinstance(entry, Anchor):
         heights = entry.start_height, entry.block.height
-        data = ANCHOR_HEADER.pack(_ANCHOR_MARK, *heights, hash_bytes(data)) + data
-    return encode_frame(data)
+        data = ANCHOR_HEADER.pack(_ANCHOR_MARK, *heights) + data
+    return encode_frame(add_checksum(data))
+
+
+def add_checksum(data: bytes) -> bytes:
+    """Append the first bytes of the data's hash."""
+    return data + hash_bytes(data)[:_CHECKSUM_BYTES]
+
+
+def strip_checksum(stored: bytes) -> bytes:
+    """Undo `add_checksum`. Raises WireError if the bytes have changed since."""
+    data = stored[:-_CHECKSUM_BYTES]
+    if add_checksum(data) != stored:
+        raise WireError(WireCode.MALFORMED, "it does not match its checksum")
+    return data
 
 
 def peek_anchor(frame: bytes) -> tuple[int, int] | None:
     """Return the heights that an anchor's frame spans, from its header; None for other frames."""
     if len(frame) < ANCHOR_HEADER.size or not frame.startswith(_ANCHOR_MARK):
         return None
-    _, start, end, _ = ANCHOR_HEADER.unpack_from(frame)
+    _, start, end = ANCHOR_HEADER.unpack_from(frame)
     return start, end
 
 
 def unwrap_anchor(frame: bytes) -> bytes:
-    """Return the encoded anchor in a frame. Raises WireError if the checksum differs."""
-    data = frame[ANCHOR_HEADER.size :]
-    if not data or not hash_bytes(data).startswith(ANCHOR_HEADER.unpack_from(frame)[-1]):
-        raise WireError(WireCode.MALFORMED, "an anchor does not match its checksum")
-    return data
+    """Return the encoded anchor in a frame whose checksum is stripped."""
+    return frame[ANCHOR_HEADER.size :]
 
 
 def decode_log_head(frames: Iterator[bytes]) -> LogHead:
@@ -111,7 +122,7 @@ def decode_log_entries(frames: Iterable[bytes]) -> Iterator[DecidedBlock | Ancho
     """Yield the entries in the remaining frames. Raises BrokenLog at a bad frame or a gap."""
     height = 0
     try:
-        for frame in frames:
+        for frame in map(strip_checksum, frames):
             entry: DecidedBlock | Anchor
             if (span := peek_anchor(frame)) is None:
                 entry = decode(DecidedBlock, frame)

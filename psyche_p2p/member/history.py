@@ -64,7 +64,7 @@ class RoundHistory:
         return old | {param_round: agreed.roots for param_round, agreed in self._agreed.items()}
 
     def on_state(self, state: State) -> None:
-        """Record a state; call with the genesis or an anchor, and then after every block."""
+        """Record a state; call with any first one, and then after every block."""
         self.closed_count = state.closed_count
         self.rewind_points, self.rewinds = state.rewind_points, state.rewinds
         if self._previous is None:
@@ -74,7 +74,8 @@ class RoundHistory:
             if closed.round >= self.known_round:
                 self._rounds[closed.round] = closed
         self._note_progress(state)
-        if state.param_round not in self._agreed:
+        # a history that begins within an epoch has not seen the rounds that are agreed first
+        if state.param_round not in self._agreed and state.param_round in self._progress:
             self._agreed[state.param_round] = AgreedRoots(
                 state.height,
                 state.block_hash,

@@ -133,7 +133,7 @@ class Member:
         """The closed rounds; the driver reads them to apply their updates."""
         self.peer: PeerId = keys.peer
         self._ticket = join.ticket
-        self._persisted = persisted
+        self._records = [r for r in persisted.statements if r.own.is_of(state.genesis)]
         self.mempool = Mempool(state)
         """Received statements that are not in the log yet."""
         self._run = FollowedRun(
@@ -144,9 +144,9 @@ class Member:
             config.clock_offset_ms,
             config.apply_to,
         )
-        core = ConsensusCore(
-            self._run, keys, config.checker, Timeouts(), WalState(persisted.is_whole)
-        )
+        self.wal_state = WalState(persisted.is_whole, {record.height for record in self._records})
+        """The heights at which this peer may vote; callers must not modify it."""
+        core = ConsensusCore(self._run, keys, config.checker, Timeouts(), self.wal_state)
         self._actions = actions = Actions(keys, self.mempool)
         self._progress: tuple[object, ...] = ()
         """Phase, epoch and closed rounds; a change makes earlier statements obsolete."""
@@ -203,9 +203,7 @@ class Member:
     def start(self, now_ms: int) -> list[Effect]:
         """Restore the persisted state, and return the effects that resume this peer's duties."""
         self._set_time(now_ms)
-        genesis = self.state.genesis
-        statements = [record for record in self._persisted.statements if record.own.is_of(genesis)]
-        steps = self._voting.restore(statements)
+        steps = self._voting.restore(self._records)
         self._follow(steps)
         if self.state.phase is Phase.WARMUP:  # entrants may need weights that only we hold
             self._store_for(self.state.entrants)

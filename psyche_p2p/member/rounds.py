@@ -178,6 +178,8 @@ class Rounds:
         self._own = own
         self._distillation = distillation
         self._committed = {_batch_of(commitment): commitment for commitment in committed or ()}
+        self._first_kept = min((kept.round for kept in self._committed.values()), default=0)
+        """Earlier commitments are pruned, and their rounds look open if the log has lost blocks."""
         self._has_lost_commitments = committed is None
         self._forgotten_before = RoundIndex(0)
         """No new commitment may be made while a round before this one is open."""
@@ -247,6 +249,8 @@ class Rounds:
         if was_started or tracked.is_sealed or self._closed_count < self._forgotten_before:
             return
         opened = tracked.opened
+        if opened.round < self._first_kept:
+            return
         student_slots = self._distillation.list_student_slots(opened)
         batches = tuple(slot.batch for slot in student_slots)
         for slot in student_slots:

@@ -11,7 +11,7 @@ from psyche_p2p.consensus import IdentitySigner, Persist, SignatureChecker
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.errors import DiskFull, TrainingSpoiled
-from psyche_p2p.ids import View
+from psyche_p2p.ids import Height, View
 from psyche_p2p.log import FINISHED, activity, get_logger
 from psyche_p2p.member.effects import (
     AppendBlock,
@@ -143,7 +143,7 @@ class Driver:
         services, tree, state = self._services, self._tree, self._member.state
         services.contributions.genesis = state.genesis
         self._model.start(tree)
-        services.served.follow(state, View(0))
+        self._serve(state, View(0))
         services.advertiser.publish_invite_code(self._get_trusted_block(), _count_awaited(state))
         if state.amendments:
             self._dispatch(amended_event(state))
@@ -234,7 +234,10 @@ class Driver:
         if state.epoch != step.before.epoch and (kept := services.run.options.kept_blocks):
             self._synced.log.prune(kept)  # between epochs, where no round waits
         if height % _WAL_PRUNE_INTERVAL == 0:
-            self._synced.wal.forget_through(height)
+            # with the rest, a sole voter can decide again the blocks that its partner lacks
+            self._synced.wal.forget_through(Height(height - _WAL_PRUNE_INTERVAL))
+        if state.epoch != step.before.epoch or state.rewind_points != step.before.rewind_points:
+            self._synced.log.back_up(state)  # it has the root of a snapshot that peers keep
         for event in report_step(step.before, state, step.decided.block):
             self._dispatch(event)
         self._idle.on_block(step.before, state)
@@ -248,9 +251,13 @@ class Driver:
             or _count_awaited(state) > _count_awaited(step.before)  # an invitee has left
         ):
             services.advertiser.publish_invite_code(block, _count_awaited(state))
-        services.served.follow(state, self._member.view)
+        self._serve(state, self._member.view)
         if not self._is_active(state):
             self._released.set()
+
+    def _serve(self, state: State, view: View) -> None:
+        is_recovering = self._member.wal_state.is_recovering_at(Height(state.height + 1))
+        self._services.served.follow(state, view, is_recovering=is_recovering)
 
     def _get_trusted_block(self) -> TrustedBlock:
         """Return the block before this epoch, or the genesis: neither is ever pruned."""

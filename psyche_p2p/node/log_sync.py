@@ -9,18 +9,22 @@ from psyche_p2p.config import run_id
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import LogHead, begin_log, sign_genesis
+from psyche_p2p.events import Stalled
 from psyche_p2p.ids import PeerId
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.node.founding import BEGIN_ANEW, record_founding
 from psyche_p2p.node.services import RunServices
+from psyche_p2p.node.stalls import MOVING, advise_continuing
 from psyche_p2p.node.storage.block_log import BlockLog
+from psyche_p2p.node.storage.log_backup import read_backup
 from psyche_p2p.node.storage.wal import CommitmentFile, FileWal, open_wal
 from psyche_p2p.node.sync.catch_up import follow_one_log, replay_own
 from psyche_p2p.node.sync.genesis import OtherPeers, make_genesis, require_matching_genesis
 from psyche_p2p.training.ipc.messages import Ready
 
 _POLL_S = 1.0
+_LOST_BLOCKS_POLL_S = 5.0
 _log = get_logger(__name__)
 
 
@@ -42,53 +46,45 @@ class SyncedLog:
 class Replay:
     """Observer of each state of the block log during sync."""
 
-    def __init__(self, peer: PeerId) -> None:
-        self._peer = peer
+    def __init__(self) -> None:
         self.history = RoundHistory()
         self._height = 0
-        self._joined_ms: int | None = None
-        """Time of the join that opened this peer's account, by this peer's own clock."""
 
     def on_state(self, state: State) -> None:
         if state.height != self._height + 1:  # the log has skipped to an anchor
             self.history = RoundHistory()
         self._height = state.height
-        account = state.find_account(self._peer)
-        if account is None:
-            self._joined_ms = None
-        elif self._joined_ms is None:
-            self._joined_ms = account.nonce
         self.history.on_state(state)
 
-    def is_returning(self, state: State, started_ms: int) -> bool:
-        """Return whether this identity took part before the process started at `started_ms`.
 
-        An account is dropped only after everything it could have signed for is long decided.
-        """
-        is_authority = self._peer in state.rules.authorities and state.height > 0
-        return is_authority or (self._joined_ms is not None and self._joined_ms < started_ms)
+def has_taken_part(peer: PeerId, state: State) -> bool:
+    """Return whether the log knows a peer whose present process has not asked to join yet.
+
+    An account is dropped only after everything it could have signed for is long decided.
+    """
+    is_authority = peer in state.rules.authorities and state.height > 0
+    return is_authority or state.find_account(peer) is not None
 
 
-async def sync_log(services: RunServices, started_ms: int) -> SyncedLog:
+async def sync_log(services: RunServices) -> SyncedLog:
     """Wait for the model to load, then bring the local block log to the run's head."""
     config, folder, served = services.run.config, services.run.folder, services.served
     client, directory = services.endpoint.joiner_client, services.directory
-    others, replay = OtherPeers(served, client, directory), Replay(services.local.peer_id)
+    others, replay = OtherPeers(served, client, directory), Replay()
     ready = await services.run.model.wait_until_loaded(served)
     commitments = CommitmentFile(folder.commitments)
     wal = open_wal(folder.wal, run_id(config))
     if folder.read_permit():
         await _use_permit(services, ready, wal)
-    unpruned = []
     if folder.log.exists():
         log = BlockLog.open(folder.log)
+    elif (backup := read_backup(folder.log)) is not None:
+        log = BlockLog.create(folder.log, backup.head)
     else:
-        # The WAL was pruned up to a block of the lost log, and the others' logs may end before it.
-        unpruned = wal.load() if wal.is_whole else []
-        wal.note_gap()
         log = BlockLog.create(folder.log, await _wait_for_genesis(services, others))
     served.head, served.log = log.head, log
     state = replay_own(log, replay.on_state)
+    state = await _fetch_lost_blocks(services, state, log, wal, replay)
     if not config.run.owner:  # with an owner, a later block may admit or pardon this peer
         _require_welcome(services, state)
     await require_matching_genesis(log.head, config, ready, services.schema, others)
@@ -99,14 +95,44 @@ async def sync_log(services: RunServices, started_ms: int) -> SyncedLog:
         services.run.options.trusted_block,
     )
     state = await follow_one_log(state, log, client, contacts, trusted, replay.on_state)
-    if any(record.height <= state.height + 1 for record in unpruned):
-        wal.note_whole()
+    log.back_up(state)
     services.follow(state)
     services.endpoint.gatekeeper.is_synced = True
     _require_welcome(services, state)
     is_founder = config.run.founder == services.local.peer_id
-    is_returning = is_founder or replay.is_returning(state, started_ms)
+    has_run_here = folder.commitments.exists()  # a log that has lost blocks may not show it
+    is_returning = is_founder or has_run_here or has_taken_part(services.local.peer_id, state)
     return SyncedLog(state, replay.history, log, wal, commitments, ready, is_returning)
+
+
+async def _fetch_lost_blocks(
+    services: RunServices, state: State, log: BlockLog, wal: FileWal, replay: Replay
+) -> State:
+    """Poll the run's peers until the log reaches its backup, or the votes that the WAL has.
+
+    A member that began earlier could not vote, and would go back to old weights.
+    """
+    if log.backup is None or state.height >= log.backup.height:
+        return state
+    needed = min([log.backup.height, *(record.height - 1 for record in wal.load())])
+    client = services.endpoint.joiner_client
+    dispatch = services.local.dispatcher.dispatch
+    is_stalled = False
+    while True:
+        await services.directory.refresh_with_retries()
+        contacts = list(services.directory.join_endpoints().values())
+        state = await follow_one_log(state, log, client, contacts, None, replay.on_state)
+        if state.height >= needed:
+            break
+        if not is_stalled:
+            cause = f"a damaged log here: waiting for a peer that has block {state.height + 1}"
+            remedy = f"if there is none: {advise_continuing(services.run.options.home)}"
+            dispatch(Stalled(cause, remedy))
+            is_stalled = True
+        await asyncio.sleep(_LOST_BLOCKS_POLL_S)
+    if is_stalled:
+        dispatch(MOVING)
+    return state
 
 
 def _require_welcome(services: RunServices, state: State) -> None:

@@ -39,6 +39,7 @@ from psyche_p2p.node.inbox import Dispatcher
 from psyche_p2p.node.log_sync import sync_log
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.services import RunServices, open_run
+from psyche_p2p.node.storage.block_log import DamagedLog
 from psyche_p2p.node.storage.capacity import count_spare_bytes, wait_for_room, watch_disk
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.succession.search import (
@@ -133,7 +134,14 @@ class Peer:
                 break
             try:
                 return await self._take_part_in_run(stop)
-            except (LeftBehind, LimitReached, DiskFull, Superseded, _Abandoned) as change:
+            except (
+                LeftBehind,
+                DamagedLog,
+                LimitReached,
+                DiskFull,
+                Superseded,
+                _Abandoned,
+            ) as change:
                 await finish_unless(stop, self._adapt(change))
             except PsycheError as error:
                 self._pass_over(error)
@@ -154,6 +162,8 @@ class Peer:
         """Prepare for another start of the stages."""
         if isinstance(change, LeftBehind):  # a member cannot skip blocks, but a starting peer can
             _log.warning("starting again from a later anchor", cause=change.cause)
+        elif isinstance(change, DamagedLog):
+            _log.warning("starting again to repair the block log", cause=change.cause)
         elif isinstance(change, LimitReached):
             _log.info("asking for consent again", cause=change.cause)
         elif isinstance(change, Superseded):
@@ -226,12 +236,9 @@ class Peer:
 
     async def _take_part_in_run(self, stop: asyncio.Event) -> TrainedModel | None:
         self._driver, self._dispatcher.inputs = None, asyncio.Queue()
-        started_ms = self._host.clock.time_ms()
         async with AsyncExitStack() as stack:
             services = await finish_unless(stop, self._start(stack))
-            return (
-                None if services is None else await self._serve(stack, services, started_ms, stop)
-            )
+            return None if services is None else await self._serve(stack, services, stop)
 
     async def _start(self, stack: AsyncExitStack) -> RunServices:
         home, host = self._home, self._host
@@ -244,12 +251,12 @@ class Peer:
             return await open_run(stack, local, connection)
 
     async def _serve(
-        self, stack: AsyncExitStack, services: RunServices, started_ms: int, stop: asyncio.Event
+        self, stack: AsyncExitStack, services: RunServices, stop: asyncio.Event
     ) -> TrainedModel | None:
         tree = await stack.enter_async_context(TaskTree())
         await _start_network_tasks(stack, services, tree)
         ended = asyncio.Event()
-        tree.start("run", self._drive(services, tree, started_ms, ended))
+        tree.start("run", self._drive(services, tree, ended))
         tree.start("stop", forward(stop, ended))
         if services.run.config.run.owner:  # a finished run can get a successor too
             tree.start("later-runs", self._watch_later_runs(services))
@@ -318,11 +325,9 @@ class Peer:
         tree.start("next-run", look())
         await tree.wait(unfollowed)
 
-    async def _drive(
-        self, services: RunServices, tree: TaskTree, started_ms: int, ended: asyncio.Event
-    ) -> None:
+    async def _drive(self, services: RunServices, tree: TaskTree, ended: asyncio.Event) -> None:
         with activity("catching up with the run"):
-            synced = await sync_log(services, started_ms)
+            synced = await sync_log(services)
         retire_predecessors(self._home, services.run.config)
         self._is_started_to_serve = _is_started_to_serve(services, synced.state)
         driver = self.driver_type(services, synced, restore_member(services, synced), tree)

@@ -46,9 +46,21 @@ async def watch_stalls(
             here = await _call_voters(member.state, client, directory) - set(member.awaited)
             if member.state.height == height:
                 found = explain_stall(member.state, here | {member.peer}, member.peer, home)
+                found = _explain_lost_votes(member, here, home) or found
         if found in (suspected, MOVING) and found != reported:
             emit(reported := found)
         suspected = found
+
+
+def _explain_lost_votes(member: Member, others: set[PeerId], home: Path) -> Stalled | None:
+    """Return the stall of a run that needs the vote of this peer, which may not cast it."""
+    committee = committee_at(member.state)
+    may_vote = member.wal_state.may_vote_at(Height(member.state.height + 1))
+    is_needed = member.peer in committee and len(others) < compute_quorum(len(committee))
+    if may_vote or not is_needed or member.is_finished:
+        return None
+    cause = "no quorum: this machine has lost the record of its votes, or the blocks before them"
+    return Stalled(cause, f"unless other voters return: {advise_continuing(home)}")
 
 
 async def _call_voters(state: State, client: BulkClient, directory: PeerDirectory) -> set[PeerId]:

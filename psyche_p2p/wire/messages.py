@@ -587,6 +587,8 @@ class AntiEntropyDigest:
     view: View
     votes: BlobHash
     rounds: tuple[RoundDigest, ...]
+    is_recovering: bool = False
+    """True if the peer may have voted above the height that it is deciding."""
 
 
 class Kind(IntEnum):

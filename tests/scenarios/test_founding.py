@@ -14,6 +14,7 @@ from psyche_p2p.errors import ConfigError
 from psyche_p2p.events import RoundClosed, RunFound
 from psyche_p2p.node.network.invite_code import parse_invite_code
 from psyche_p2p.node.storage.block_log import read_log_head
+from psyche_p2p.node.storage.log_backup import locate_backup
 from psyche_p2p.wire.commands import Genesis
 from psyche_p2p.wire.messages import InviteCode
 
@@ -125,7 +126,8 @@ def test_founder_that_lost_its_log_waits_for_the_others_and_fetches_it(world: Wo
     signed = list_geneses(founder)
     for machine in world.machines:
         machine.kill()
-    founder.open_home().locate_run(world.code.run_id).log.unlink()
+    locate_backup(find_log(founder)).unlink()
+    find_log(founder).unlink()
     founder.start(bootstrap=(others[0].address,))
     world.wait(60)
     assert founder.has_logged("has lost its log")
@@ -144,8 +146,9 @@ def test_sole_voter_that_lost_its_log_does_not_fork_from_a_stale_copy(world: Wor
     witness = world.join(world.add(None))
     world.until_round(6)
     witness.kill()
-    world.until_round(34)  # the WAL has been pruned
+    world.until(lambda: world.last_round >= 66, within_s=300)  # the WAL has been pruned
     founder.kill()
+    locate_backup(find_log(founder)).unlink()
     find_log(founder).unlink()
     witness.start()
     founder.start(bootstrap=(witness.address,))

@@ -158,7 +158,8 @@ class Reconciler:
         if exchange.first_block is not None:
             blocks = await self._client.log(contact, exchange.first_block, exchange.block_count)
             self._on_blocks(contact.peer, blocks)
-        self._on_height(contact.peer, Height(theirs.height + 1))
+        if not theirs.is_recovering:
+            self._on_height(contact.peer, Height(theirs.height + 1))
         if exchange.pull is not None:
             wanted, envelopes = await self._client.pull(contact, exchange.pull)
             offered = self._core.on_pulled(wanted, envelopes)

@@ -56,6 +56,8 @@ class Frontier:
     rounds: tuple[tuple[EpochIndex, RoundIndex], ...]
     genesis: BlockHash | None = None
     """Hash of the current genesis; statements signed under another are dropped."""
+    is_recovering: bool = False
+    """True if this peer may have voted above the height that it is deciding."""
 
     def open_sets(self) -> set[SetKey]:
         """Return the keys of the sets that accept statements."""
@@ -123,7 +125,14 @@ class StatementPool:
             for epoch, index in sorted(frontier.rounds)
         )
         votes = self._digest(_votes_for(frontier.height + 1))
-        return AntiEntropyDigest(frontier.height, frontier.block_hash, frontier.view, votes, rounds)
+        return AntiEntropyDigest(
+            frontier.height,
+            frontier.block_hash,
+            frontier.view,
+            votes,
+            rounds,
+            frontier.is_recovering,
+        )
 
     def differing(self, theirs: AntiEntropyDigest) -> PullRequest:
         """Build a pull request for the sets whose digests differ from the remote ones."""

@@ -52,7 +52,7 @@ from psyche_p2p.wire.messages import Ticket
 from psyche_p2p.wire.requests import RunDescription
 
 FETCH_DEADLINE_S = 60.0
-NO_FRONTIER = Frontier(Height(0), BlockHash(bytes(32)), View(0), ())
+NO_FRONTIER = Frontier(Height(0), BlockHash(bytes(32)), View(0), (), is_recovering=True)
 """The frontier before the genesis is known."""
 JOINER_LIMITS = CallLimits(calls_per_s=50.0, concurrent_calls=8, total_calls=64)
 JOINER_STREAMS = CallLimits(calls_per_s=50.0, burst_s=5.0, concurrent_calls=128, total_calls=2048)
@@ -85,13 +85,15 @@ class ServedRun:
     def run_id(self) -> RunId:
         return run_id(self.config)
 
-    def follow(self, state: State, view: View) -> None:
+    def follow(self, state: State, view: View, *, is_recovering: bool) -> None:
         """Move the statement pool's frontier to the state's height and open rounds."""
         self.height = state.height
         rounds = [(state.epoch, opened.round) for opened in state.open_rounds]
         if state.phase is Phase.COOLDOWN:  # the final attestations name the round after the last
             rounds.append((state.epoch, state.next_round))
-        frontier = Frontier(state.height, state.block_hash, view, tuple(rounds), state.genesis)
+        frontier = Frontier(
+            state.height, state.block_hash, view, tuple(rounds), state.genesis, is_recovering
+        )
         self.statements.move_to(frontier)
 
     def data_files(self) -> bytes:

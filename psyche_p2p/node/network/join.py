@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import closing
 from dataclasses import replace
 from random import Random
 from typing import Literal
@@ -25,7 +24,7 @@ from psyche_p2p.node.network.find_run import describe, fetch_config, find_run, p
 from psyche_p2p.node.network.invite_code import choose_addresses
 from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.options import PeerOptions
-from psyche_p2p.node.storage.block_log import BlockLog
+from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.training.ipc.messages import Ready
 from psyche_p2p.wire import Capabilities, Join, PeerRecord
@@ -55,8 +54,7 @@ def find_own_config(options: PeerOptions) -> RunConfig | None:
     wanted, home = parse_run_id(options.run), Home(options.home)
     if wanted is None or not home.knows(wanted):
         return None
-    with closing(BlockLog.open(home.run_folder(wanted).log)) as log:
-        return log.head.config
+    return read_log_head(home.locate_run(wanted).log).config
 
 
 async def find_config(

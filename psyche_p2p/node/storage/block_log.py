@@ -1,7 +1,8 @@
 """The run's block log on disk, in the format of `coordinator.log_format`.
 
-A crash may truncate the last entry, and a power cut may leave zeros in its place. Such an entry is
-dropped: a block can be fetched again from other peers, and an anchor is rebuilt from the blocks.
+Opening a log cuts it at the first entry that is torn or damaged, and moves the rest aside: blocks
+are fetched again, and anchors are rebuilt from them. That cannot lead to a second vote, because the
+WAL alone decides where a peer may vote (`consensus.wal`).
 Pruning writes a new file and renames it, so a crash leaves the old log or the new one.
 """
 
@@ -13,11 +14,11 @@ import shutil
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from heapq import merge
-from itertools import chain, islice
+from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -26,7 +27,6 @@ from typing_extensions import Self
 from psyche_p2p.consensus.anchors import AnchorBuilder, find_first_needed_round
 from psyche_p2p.coordinator import State, compute_block_hash, decode_state, genesis_hash
 from psyche_p2p.coordinator.log_format import (
-    ANCHOR_HEADER,
     MAX_LOG_FRAME_BYTES,
     LogHead,
     begin_log,
@@ -35,19 +35,26 @@ from psyche_p2p.coordinator.log_format import (
     encode_log_entry,
     encode_log_head,
     peek_anchor,
+    strip_checksum,
     unwrap_anchor,
 )
 from psyche_p2p.errors import DiskFull, StorageError, WireError
 from psyche_p2p.files import storage_error, sync_data, write_atomically
 from psyche_p2p.ids import BlockHash, Height
 from psyche_p2p.log import get_logger
-from psyche_p2p.wire import DecidedBlock, FrameDecoder, decode, encode_frame
+from psyche_p2p.node.storage.log_backup import LogBackup, locate_backup, read_backup, write_backup
+from psyche_p2p.wire import DecidedBlock, decode, encode_frame
 from psyche_p2p.wire.framing import MAX_VARINT_BYTES, decode_varint
 from psyche_p2p.wire.messages import Anchor
 
 _log = get_logger(__name__)
-_HEAD_FRAMES = 4
-_CURE = "move the file away: the peer fetches the log again"
+
+
+class DamagedLog(StorageError):
+    """An entry has changed on disk since the log was opened."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(f"{str(path)!r} is damaged", "it is repaired when its peer starts")
 
 
 @dataclass(slots=True)
@@ -79,9 +86,14 @@ class _Index:
 class BlockLog:
     """One run's decided blocks and anchors, in order of height. Only an anchor spans a gap."""
 
-    def __init__(self, path: Path, head: LogHead, descriptor: int, index: _Index) -> None:
+    def __init__(
+        self, path: Path, head: LogHead, descriptor: int, index: _Index, backup: State | None
+    ) -> None:
         self.head = head
         self.path = path
+        self.backup = backup
+        """The state in the backup file. It is ahead of a log that has lost blocks."""
+        self._is_damaged = False
         self._descriptor = descriptor
         self._index = index
         self._builder: AnchorBuilder | None = None
@@ -94,8 +106,10 @@ class BlockLog:
 
     @classmethod
     def open(cls, path: Path) -> Self:
-        """Open a log and truncate it to its last whole entry; BrokenLog if its head is corrupt."""
-        return cls(path, *_open(path))
+        """Open a log and cut it after its intact entries; BrokenLog if no copy of its head is."""
+        backup = read_backup(path)
+        head = read_log_head(path) if backup is None else backup.head
+        return cls(path, head, *_open(path, head), None if backup is None else backup.state)
 
     @property
     def height(self) -> Height:
@@ -121,6 +135,17 @@ class BlockLog:
             raise storage_error("cannot write", self.path, error) from error
         self._index.add(len(frame), span)
 
+    def back_up(self, state: State) -> None:
+        """Write the backup with the state after a stored block, unless it has a later one."""
+        if self.backup is None or state.height > self.backup.height:
+            write_backup(self.path, LogBackup(self.head, state))
+            self.backup = state
+
+    def require_intact(self) -> None:
+        """Raise DamagedLog if any reader has met a damaged entry, such as a peer's request."""
+        if self._is_damaged:
+            raise DamagedLog(self.path)
+
     def begin_replay(self) -> State:
         """Return the newest state from which the blocks give a member all that it needs."""
         count = max(self._index.gap_anchors, self._count_old_anchors())
@@ -143,17 +168,15 @@ class BlockLog:
         index, wanted = self._index, range(max(first, 1), first + count)
         places = range(bisect_left(index.heights, wanted.start), len(index.heights))
         return [
-            self._read_block(height, index.offsets[place])
+            decode(DecidedBlock, self._read_entry(index.offsets[place]))
             for place, height in zip(places, wanted, strict=False)
             if index.heights[place] == height
         ]
 
     def anchors(self, first: Height) -> Iterator[bytes]:
         """Yield the encoded anchors from height `first` on."""
-        for _, height, offset in self._index.anchors[self._count_anchors(first) :]:
-            with self._reading(f"the anchor at height {height}"):
-                data = unwrap_anchor(_read_frame(self._descriptor, offset))
-            yield data
+        for _, _, offset in self._index.anchors[self._count_anchors(first) :]:
+            yield unwrap_anchor(self._read_entry(offset))
 
     @property
     def anchor_heights(self) -> list[Height]:
@@ -174,8 +197,8 @@ class BlockLog:
 
     def entries(self) -> Iterator[DecidedBlock | Anchor]:
         """Yield all entries in the order of the file. Raises BrokenLog at a damaged one."""
-        frames = islice(_list_frames(self._descriptor, self._index.end), _HEAD_FRAMES, None)
-        return decode_log_entries(_read_frame(self._descriptor, at) for at, _, _ in frames)
+        frames = _list_frames(self._descriptor, len(encode_log_head(self.head)), self._index.end)
+        return decode_log_entries(frame for _, frame in frames)
 
     def prune(self, kept_blocks: int) -> None:
         """Drop the blocks that anchors replace, except the newest and those that a replay needs.
@@ -205,8 +228,11 @@ class BlockLog:
             write_atomically(self.path, chain([encode_log_head(self.head)], frames), mode=0o600)
         except (OSError, StorageError) as error:
             _log.warning("the block log was not pruned", cause=str(error))
-        former, (_, self._descriptor, self._index) = self._descriptor, _open(self.path)
+        former = self._descriptor
+        self._descriptor, self._index = _open(self.path, self.head)
         os.close(former)
+        if self.height < index.height:
+            raise DamagedLog(self.path)
 
     def close(self) -> None:
         os.close(self._descriptor)
@@ -215,48 +241,46 @@ class BlockLog:
         """Return the number of anchors below a height."""
         return bisect_left(self._index.anchors, height, key=lambda anchor: anchor[1])
 
-    def _read_block(self, height: int, offset: int) -> DecidedBlock:
-        with self._reading(f"block {height}"):
-            return decode(DecidedBlock, _read_frame(self._descriptor, offset))
-
     def _count_old_anchors(self) -> int:
         """Return the number of anchors that precede every round that a member still needs."""
         heights = self.anchor_heights
         needed = find_first_needed_round(self.read_state(heights[-1])) if heights else 0
         return bisect_right(heights, needed, key=lambda at: self.read_state(at).closed_count)
 
-    @contextmanager
-    def _reading(self, what: str) -> Iterator[None]:
+    def _read_entry(self, offset: int) -> bytes:
         try:
-            yield
+            return strip_checksum(_read_frame(self._descriptor, offset))
         except OSError as error:
             raise storage_error("cannot read", self.path, error) from error
         except WireError as error:
-            raise StorageError(f"{what} in {str(self.path)!r} is damaged", _CURE) from error
+            self._is_damaged = True
+            raise DamagedLog(self.path) from error
 
 
 @contextmanager
 def copied_log(path: Path) -> Iterator[BlockLog]:
     """Open a temporary copy of a log that a running peer may be writing."""
-    with (
-        TemporaryDirectory() as temporary,
-        closing(BlockLog.open(Path(shutil.copy(path, temporary)))) as log,
-    ):
-        yield log
+    with TemporaryDirectory() as temporary:
+        with suppress(FileNotFoundError):  # first, so that it is not ahead of an intact log
+            shutil.copy(locate_backup(path), temporary)
+        with closing(BlockLog.open(Path(shutil.copy(path, temporary)))) as log:
+            yield log
 
 
 def read_log_head(path: Path) -> LogHead:
     """Read the head of a log that a running peer may be writing."""
-    decoder = FrameDecoder(MAX_LOG_FRAME_BYTES)
+    if (backup := read_backup(path)) is not None:
+        return backup.head
     try:
         with path.open("rb") as file:
-            chunks = iter(partial(file.read, io.DEFAULT_BUFFER_SIZE), b"")
-            return decode_log_head(frame for chunk in chunks for frame in decoder.feed(chunk))
+            frames = _list_frames(file.fileno(), 0, os.fstat(file.fileno()).st_size)
+            return decode_log_head(frame for _, frame in frames)
     except OSError as error:
         raise storage_error("cannot read", path, error) from error
 
 
-def _open(path: Path) -> tuple[LogHead, int, _Index]:
+def _open(path: Path, head: LogHead) -> tuple[int, _Index]:
+    encoded_head = encode_log_head(head)
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     except OSError as error:
@@ -264,48 +288,43 @@ def _open(path: Path) -> tuple[LogHead, int, _Index]:
     with ExitStack() as undo:
         undo.callback(os.close, descriptor)
         try:
-            head, index = _scan(descriptor, path)
+            if os.pread(descriptor, len(encoded_head), 0) != encoded_head:
+                _log.warning("the block log's head was damaged, and is restored")
+                os.pwrite(descriptor, encoded_head, 0)
+            index = _scan(descriptor, len(encoded_head))
+            if index.end < os.fstat(descriptor).st_size:
+                _copy_rest_aside(path, index)
             os.ftruncate(descriptor, index.end)
         except OSError as error:
             raise storage_error("cannot read", path, error) from error
         undo.pop_all()
-    return head, descriptor, index
+    return descriptor, index
 
 
-def _scan(descriptor: int, path: Path) -> tuple[LogHead, _Index]:
-    """Decode the head, and index every whole entry."""
-    end = os.fstat(descriptor).st_size
-    frames = _list_frames(descriptor, end)
-    first = list(islice(frames, _HEAD_FRAMES))
-    if len(first) < _HEAD_FRAMES:
-        raise StorageError(f"{str(path)!r} is not the log of a run", _CURE)
-    head = decode_log_head(_read_frame(descriptor, offset) for offset, _, _ in first)
-    index = _Index(end=sum(size for _, size, _ in first))
-    for offset, size, beginning in frames:
-        span = peek_anchor(beginning)
-        if not any(beginning):
-            break
-        if span is not None and offset + size == end:
-            try:
-                unwrap_anchor(_read_frame(descriptor, offset))
-            except WireError:
-                break
-        index.add(size, span)
-    if index.end < end:
-        _log.warning(
-            "incomplete tail of the block log dropped", bytes=end - index.end, height=index.height
-        )
-    return head, index
+def _scan(descriptor: int, start: int) -> _Index:
+    """Index the entries from an offset on, up to the first that is not intact."""
+    index = _Index(end=start)
+    with suppress(WireError):
+        for size, frame in _list_frames(descriptor, start, os.fstat(descriptor).st_size):
+            index.add(size, peek_anchor(strip_checksum(frame)))
+    return index
 
 
-def _list_frames(descriptor: int, end: int) -> Iterator[tuple[int, int, bytes]]:
-    """Yield the offset, the size and the first bytes of content of each whole frame."""
-    at = 0
+def _copy_rest_aside(path: Path, index: _Index) -> None:
+    _log.warning("the block log is cut at a torn or damaged entry", intact_blocks=index.height)
+    with path.open("rb") as file, suppress(DiskFull):  # a full disk is one cause of torn writes
+        file.seek(index.end)
+        chunks = iter(partial(file.read, io.DEFAULT_BUFFER_SIZE), b"")
+        write_atomically(path.with_name(path.name + ".damaged"), chunks, mode=0o600)
+
+
+def _list_frames(descriptor: int, at: int, end: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the size on disk and the content of each whole frame between two offsets."""
     while (prefix := _read_prefix(descriptor, at)) is not None:
         size, used = prefix
         if size > MAX_LOG_FRAME_BYTES or at + used + size > end:
             return
-        yield at, used + size, os.pread(descriptor, min(size, ANCHOR_HEADER.size), at + used)
+        yield used + size, os.pread(descriptor, size, at + used)
         at += used + size
 
 

@@ -8,6 +8,7 @@ certificate       first valid day of the TLS certificate, which is derived from 
 lock              locked while a peer runs here; holds its pid
 runs/<run id>/    log, wal (and wal.incomplete while votes may be missing), commitments, store/,
                   checkpoints/, consent, speed.json, *.receipt, and the downloads: data/ and base/
+                  log.backup: the log's head and a recent state; *.damaged: what was moved aside
                   options.json: the peer's options; successor: the run that has replaced this one
                   founding: the permit to sign the genesis, until the founder has used it
 events.jsonl      the event log

@@ -4,13 +4,13 @@ The write-ahead log holds checksummed records after a header that names the run:
 
     file    = header record*
     header  = "psyche-p2p wal 1\n" run_id
-    record  = prefix body
+    record  = prefix body 0xffffffff
     prefix  = u32le length of the body, BLAKE3(length) cut to 4 bytes, BLAKE3(body) cut to 16 bytes
 
-The body is a StoredStatement. The file may end before its last record does, or have zeros in its
-place: that is a torn write, whose statement was never sent, and it is dropped.
-Any other checksum failure is corruption, and the peer must not vote as if its WAL were complete
-(`consensus.wal`).
+The body is a StoredStatement. The file may end within its last record, or have zeros from some byte
+of it on: that is a torn write, whose statement was never sent, and it is dropped. The four bytes at
+a record's end tell this from damage to a body that ends in zeros. Any other checksum failure is
+corruption, and the peer must not vote as if its WAL were complete (`consensus.wal`).
 """
 
 from __future__ import annotations
@@ -20,9 +20,10 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from psyche_p2p.consensus.effects import WalRecord
-from psyche_p2p.consensus.wal import decode_record, encode_record
+from psyche_p2p.consensus.wal import decode_record, encode_record, prune_records
+from psyche_p2p.coordinator.log_format import add_checksum, strip_checksum
 from psyche_p2p.errors import StorageError, WireError
-from psyche_p2p.files import storage_error, sync_folder, write_atomically
+from psyche_p2p.files import storage_error, sync_data, sync_folder, write_atomically
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import Height, RunId
 from psyche_p2p.log import get_logger
@@ -33,10 +34,10 @@ _LENGTH_BYTES = 4
 _LENGTH_CHECK_BYTES = 4
 _BODY_CHECK_BYTES = 16
 _PREFIX_BYTES = _LENGTH_BYTES + _LENGTH_CHECK_BYTES + _BODY_CHECK_BYTES
+_END_MARK = b"\xff" * 4
 _log = get_logger(__name__)
 _CURE = "move the file away and start again: the peer votes once it has caught up"
 _MAX_FRAME_BYTES = 1 << 12
-_COMMITMENTS_CURE = "move it away and start again: the peer skips the rounds that are open now"
 
 
 class FileWal:
@@ -47,7 +48,8 @@ class FileWal:
         self._incomplete_marker = path.with_name(path.name + ".incomplete")
         self._header = _MAGIC + run_id
         self._run_id = run_id
-        self._latest: Height | None = None
+        self._records: list[WalRecord] | None = None
+        """The content of the file, once it is loaded."""
 
     def create(self) -> None:
         """Create an empty WAL; an existing file is an error."""
@@ -83,7 +85,8 @@ class FileWal:
                 os.fsync(file.fileno())
         except OSError as error:
             raise storage_error("cannot write", self._path, error) from error
-        self._latest = record.height
+        if self._records is not None:
+            self._records.append(record)
 
     def load(self) -> list[WalRecord]:
         """Read all records, oldest first, or raise StorageError if the WAL is missing or corrupt.
@@ -92,12 +95,17 @@ class FileWal:
         """
         data = self._read()
         records, end = self._parse(data)
-        if end < len(data):
-            try:
-                os.truncate(self._path, end)  # also works on a full disk, a cause of torn writes
-            except OSError as error:
-                raise storage_error("cannot write", self._path, error) from error
-        return records
+        try:
+            with self._path.open("r+b", buffering=0) as file:
+                file.truncate(end)  # also works on a full disk, a cause of torn writes
+                if records and not data.endswith(_END_MARK, 0, end):
+                    os.pwrite(file.fileno(), _END_MARK, end - len(_END_MARK))
+                # a killed process may have left its last record unsynced, and that is sent now
+                sync_data(file.fileno())
+        except OSError as error:
+            raise storage_error("cannot write", self._path, error) from error
+        self._records = records
+        return list(records)
 
     def find_damage(self) -> StorageError | None:
         """Return the error for a corrupt file, or None. A read error is raised instead."""
@@ -115,15 +123,15 @@ class FileWal:
         records, offset = [], len(self._header)
         while (body := self._body_at(data, offset)) is not None:
             records.append(decode_record(body, self._run_id))
-            offset += _PREFIX_BYTES + len(body)
+            offset += _PREFIX_BYTES + len(body) + len(_END_MARK)
         return records, offset
 
     def forget_through(self, height: Height) -> None:
-        """Drop the records of decided heights, without reading the file if that is all of them."""
-        is_all = self._latest is not None and self._latest <= height
-        kept = [] if is_all else [record for record in self.load() if record.height > height]
+        """Drop the records up to a decided height, as `prune_records` allows."""
+        kept = prune_records(self.load() if self._records is None else self._records, height)
         frames = (_frame(encode_record(record)) for record in kept)
         write_atomically(self._path, self._header + b"".join(frames), mode=0o600)
+        self._records = kept
 
     def _read(self) -> bytes:
         try:
@@ -134,20 +142,24 @@ class FileWal:
     def _body_at(self, data: bytes, offset: int) -> bytes | None:
         """Return the record body at `offset`; None at the end of the file or at a torn write."""
         prefix = data[offset : offset + _PREFIX_BYTES]
-        if len(prefix) < _PREFIX_BYTES or not (any(prefix) or any(data[offset:])):
-            return None
         length = int.from_bytes(prefix[:_LENGTH_BYTES], "little")
-        body = data[offset + _PREFIX_BYTES : offset + _PREFIX_BYTES + length]
-        has_valid_length = prefix.startswith(_length_prefix(length))
-        if has_valid_length and len(body) < length:
-            return None
-        if not has_valid_length or prefix != _prefix(body):
+        body_end = offset + _PREFIX_BYTES + length
+        body = data[offset + _PREFIX_BYTES : body_end]
+        if prefix == _prefix(body):
+            return body
+        written_end = len(data.rstrip(b"\0"))
+        if prefix.startswith(_length_prefix(length)):
+            # a longer file had a later record, so this one was synced
+            is_torn = written_end < body_end and len(data) <= body_end + len(_END_MARK)
+        else:
+            is_torn = written_end < offset + _LENGTH_BYTES + _LENGTH_CHECK_BYTES
+        if not is_torn:
             raise StorageError(f"{str(self._path)!r} is damaged at byte {offset}", _CURE)
-        return body
+        return None
 
 
 def _frame(body: bytes) -> bytes:
-    return _prefix(body) + body
+    return _prefix(body) + body + _END_MARK
 
 
 def _prefix(body: bytes) -> bytes:
@@ -183,26 +195,23 @@ class CommitmentFile:
         self._path = path
 
     def load(self, *, may_be_lost: bool) -> tuple[Commitment, ...] | None:
-        """Read the stored commitments; None if the file is missing and `may_be_lost`.
-
-        Raises StorageError if the file is corrupt.
-        """
+        """Read the stored commitments; None if they are damaged, or missing and `may_be_lost`."""
         if not may_be_lost and not self._path.exists():
             self.write(())  # so that the next start knows that nothing was lost
         decoder = FrameDecoder(_MAX_FRAME_BYTES)
         try:
-            frames = list(decoder.feed(self._path.read_bytes()))
+            frames = list(decoder.feed(strip_checksum(self._path.read_bytes())))
             decoder.finish()
             return tuple(decode(Commitment, frame) for frame in frames)
         except FileNotFoundError:
             return None
         except WireError as error:
-            cause = f"{str(self._path)!r} is damaged: {error.cause}"
-            raise StorageError(cause, _COMMITMENTS_CURE) from error
+            _log.warning("damaged commitments: this peer skips the open rounds", cause=error.cause)
+            return None
         except OSError as error:
             raise storage_error("cannot read", self._path, error) from error
 
     def write(self, commitments: Iterable[Commitment]) -> None:
         """Replace the stored commitments."""
         data = b"".join(encode_frame(encode(commitment)) for commitment in commitments)
-        write_atomically(self._path, data, mode=0o600)
+        write_atomically(self._path, add_checksum(data), mode=0o600)

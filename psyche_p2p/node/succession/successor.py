@@ -28,6 +28,7 @@ from psyche_p2p.errors import ModelError
 from psyche_p2p.files import write_atomically
 from psyche_p2p.identity import load_key
 from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex, Tier
+from psyche_p2p.log import get_logger
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.node.founding import Lineage, get_number, is_announced, locate_owner_key
 from psyche_p2p.node.host import Host
@@ -57,6 +58,8 @@ from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLink
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire.requests import ParameterOffer
 
+_log = get_logger(__name__)
+
 
 @dataclass(frozen=True, slots=True)
 class Predecessor:
@@ -73,10 +76,20 @@ class Predecessor:
     def read(cls, folder: RunFolder) -> Predecessor:
         history, vesting = RoundHistory(), VestingHistory()
         with copied_log(folder.log) as log:
-            state = apply_receipts(folder, replay_own(log, history.on_state))
+            state = intact = replay_own(log, history.on_state)
             for earlier in verify_entries(begin_log(log.head), log.entries()):
                 vesting.on_state(earlier)
-        paid = vesting.count_vested(state, get_paid_epoch(state))
+        if log.backup is not None and log.backup.height > intact.height:
+            state = log.backup
+            history = RoundHistory()
+            history.on_state(state)
+            vesting.on_state(state)
+        state = apply_receipts(folder, state)
+        paid_epoch = get_paid_epoch(state)
+        if paid_epoch > intact.epoch:
+            _log.warning("the log has lost the last payout: all vested points count as paid")
+            paid_epoch = state.epoch
+        paid = vesting.count_vested(state, paid_epoch)
         carried = tuple(
             {"peer": peer, "points": points, "paid": paid[peer]}
             for peer, points in count_points(state).most_common(MAX_CREDITS)

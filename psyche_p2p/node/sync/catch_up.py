@@ -116,8 +116,12 @@ async def _skip_old_epochs(
 
 
 async def watch_anchors(log: BlockLog, client: BulkClient, directory: PeerDirectory) -> None:
-    """Raise LeftBehind once the local log is stalled, and anchors prove that the run is not."""
+    """Raise LeftBehind once the local log is stalled, and anchors prove that the run is not.
+
+    Raise DamagedLog once a damaged entry was read. The remedy for both is to start again.
+    """
     while True:
+        log.require_intact()
         height = log.height
         await asyncio.sleep(_ANCHOR_WATCH_S * compute_slowdown(len(directory.members())))
         contacts = list(directory.join_endpoints().values()) if log.height == height else []

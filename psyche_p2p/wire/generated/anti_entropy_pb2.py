@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cpsyche/v1/anti_entropy.proto\x12\tpsyche.v1\"V\n\x0bRoundDigest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\x13\n\x0b\x63ommitments\x18\x03 \x01(\x0c\x12\x14\n\x0c\x61ttestations\x18\x04 \x01(\x0c\"|\n\x11\x41ntiEntropyDigest\x12\x0e\n\x06height\x18\x01 \x01(\x04\x12\x12\n\nblock_hash\x18\x02 \x01(\x0c\x12\x0c\n\x04view\x18\x03 \x01(\x04\x12\r\n\x05votes\x18\x04 \x01(\x0c\x12&\n\x06rounds\x18\x05 \x03(\x0b\x32\x16.psyche.v1.RoundDigestb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1cpsyche/v1/anti_entropy.proto\x12\tpsyche.v1\"V\n\x0bRoundDigest\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\r\n\x05round\x18\x02 \x01(\x04\x12\x13\n\x0b\x63ommitments\x18\x03 \x01(\x0c\x12\x14\n\x0c\x61ttestations\x18\x04 \x01(\x0c\"\x93\x01\n\x11\x41ntiEntropyDigest\x12\x0e\n\x06height\x18\x01 \x01(\x04\x12\x12\n\nblock_hash\x18\x02 \x01(\x0c\x12\x0c\n\x04view\x18\x03 \x01(\x04\x12\r\n\x05votes\x18\x04 \x01(\x0c\x12&\n\x06rounds\x18\x05 \x03(\x0b\x32\x16.psyche.v1.RoundDigest\x12\x15\n\ris_recovering\x18\x06 \x01(\x08\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,6 +33,6 @@ if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_ROUNDDIGEST']._serialized_start=43
   _globals['_ROUNDDIGEST']._serialized_end=129
-  _globals['_ANTIENTROPYDIGEST']._serialized_start=131
-  _globals['_ANTIENTROPYDIGEST']._serialized_end=255
+  _globals['_ANTIENTROPYDIGEST']._serialized_start=132
+  _globals['_ANTIENTROPYDIGEST']._serialized_end=279
 # @@protoc_insertion_point(module_scope)

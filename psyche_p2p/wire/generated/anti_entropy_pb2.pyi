@@ -19,15 +19,17 @@ class RoundDigest(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., round: _Optional[int] = ..., commitments: _Optional[bytes] = ..., attestations: _Optional[bytes] = ...) -> None: ...
 
 class AntiEntropyDigest(_message.Message):
-    __slots__ = ("height", "block_hash", "view", "votes", "rounds")
+    __slots__ = ("height", "block_hash", "view", "votes", "rounds", "is_recovering")
     HEIGHT_FIELD_NUMBER: _ClassVar[int]
     BLOCK_HASH_FIELD_NUMBER: _ClassVar[int]
     VIEW_FIELD_NUMBER: _ClassVar[int]
     VOTES_FIELD_NUMBER: _ClassVar[int]
     ROUNDS_FIELD_NUMBER: _ClassVar[int]
+    IS_RECOVERING_FIELD_NUMBER: _ClassVar[int]
     height: int
     block_hash: bytes
     view: int
     votes: bytes
     rounds: _containers.RepeatedCompositeFieldContainer[RoundDigest]
-    def __init__(self, height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., view: _Optional[int] = ..., votes: _Optional[bytes] = ..., rounds: _Optional[_Iterable[_Union[RoundDigest, _Mapping]]] = ...) -> None: ...
+    is_recovering: bool
+    def __init__(self, height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., view: _Optional[int] = ..., votes: _Optional[bytes] = ..., rounds: _Optional[_Iterable[_Union[RoundDigest, _Mapping]]] = ..., is_recovering: _Optional[bool] = ...) -> None: ...

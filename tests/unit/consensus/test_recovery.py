@@ -9,7 +9,7 @@ import pytest
 from psyche_p2p.consensus.application import Committee
 from psyche_p2p.consensus.effects import Broadcast, Decided, Effect, Persist, WalRecord
 from psyche_p2p.consensus.height import MAX_PROPOSAL_VIEWS_AHEAD
-from psyche_p2p.consensus.wal import WalState
+from psyche_p2p.consensus.wal import WalState, prune_records
 from psyche_p2p.ids import Height, PeerId
 from psyche_p2p.wire import DecidedBlock, Envelope, Proposal, Vote, VoteStep
 from tests.support.consensus.toy import (
@@ -118,6 +118,24 @@ def test_records_of_decided_heights_are_not_replayed() -> None:
     again = ToyPeer(SIGNERS[3], MEMBERS, decided=old.decided)
     again.core.restore(old.wal, 0)
     assert again.core.take_effects() == []
+
+
+def test_sole_voter_that_lost_blocks_waits_for_its_first_record_and_repeats_the_rest() -> None:
+    network = ToyNetwork(1)
+    for _ in range(4):
+        network.run_due()
+    (old,) = network.peers
+    records = prune_records(old.wal, through=1)
+    wal_state = WalState(is_complete=True, signed={record.height for record in records})
+    again = ToyPeer(old.signer, network.members, wal_state)
+    again.core.restore(records, 0)
+    again.core.on_due(0)
+    assert again.take_sent() == []
+    again.core.on_decided(old.decided[0], 0)
+    again.collect()
+    assert again.decided == old.decided
+    assert again.wal == []
+    assert [h for h in range(1, 6) if wal_state.is_recovering_at(Height(h))] == [1, 2, 3]
 
 
 class TestWithoutWal:

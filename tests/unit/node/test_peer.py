@@ -13,7 +13,7 @@ from psyche_p2p.clock import SystemClock
 from psyche_p2p.errors import StorageError
 from psyche_p2p.node import driver
 from psyche_p2p.node.inbox import Dispatcher, Inbox
-from psyche_p2p.node.log_sync import Replay
+from psyche_p2p.node.log_sync import has_taken_part
 from psyche_p2p.node.tasks import TaskTree
 from psyche_p2p.node.training.local_model import ModelWorker
 from tests.support.coordinator.world import World, identity, make_config
@@ -23,14 +23,10 @@ def make_dispatcher() -> Dispatcher:
     return Dispatcher(SystemClock(), lambda _: None)
 
 
-def test_peer_is_returning_only_if_its_account_predates_the_process() -> None:
-    """A witness that joins during genesis has an account before it has seen a block."""
+def test_peer_has_taken_part_if_it_has_an_account() -> None:
     state = World.start(make_config(), 3).state
-    account = next(iter(state.accounts))
-    replay = Replay(account.peer)
-    replay.on_state(state)
-    assert not replay.is_returning(state, account.nonce - 1)
-    assert replay.is_returning(state, account.nonce + 1)
+    assert has_taken_part(next(iter(state.accounts)).peer, state)
+    assert not has_taken_part(identity(9).peer_id, state)
 
 
 class Flood:

@@ -51,7 +51,7 @@ def play_fork(from_epoch: int, until_epoch: int) -> Epochs:
 
 def sync(log: BlockLog, *sources: Source, trusted: TrustedBlock | None = None) -> Replay:
     """Start a peer with this log among these sources, and return what it has observed."""
-    replay, client, contacts = Replay(identity(1).peer_id), Source, sources
+    replay, client, contacts = Replay(), Source, sources
     arguments: Any = (client, contacts, trusted, replay.on_state)
     asyncio.run(follow_one_log(replay_own(log, replay.on_state), log, *arguments))
     return replay

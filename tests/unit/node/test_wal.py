@@ -16,6 +16,7 @@ from psyche_p2p.wire import Commitment, VoteStep
 from tests.support.consensus.toy import RUN, make_vote, signers
 
 SIGNERS = signers(4)
+END_MARK_BYTES = 4
 
 
 def _record(height: int, view: int = 0) -> WalRecord:
@@ -45,23 +46,44 @@ def test_appended_records_are_loaded(path: Path) -> None:
     assert FileWal(path, RUN).load() == records
 
 
-def test_decided_heights_are_pruned(wal: FileWal) -> None:
-    for height in (1, 1, 2, 3):
+@pytest.mark.parametrize(("through", "kept"), [(1, (2, 3, 3)), (2, (3, 3)), (9, (3, 3))])
+def test_decided_heights_are_pruned_but_never_the_newest(
+    wal: FileWal, through: int, kept: tuple[int, ...]
+) -> None:
+    wal.append(_record(1))
+    wal.load()
+    for height in (1, 2, 3, 3):
         wal.append(_record(height))
-    wal.forget_through(Height(2))
-    assert wal.load() == [_record(3)]
+    wal.forget_through(Height(through))
+    assert wal.load() == [_record(height) for height in kept]
 
 
-def test_torn_write_at_any_offset_is_dropped(path: Path, wal: FileWal) -> None:
+@pytest.mark.parametrize("filler", [b"", b"\0"], ids=["cut", "zeroed"])
+def test_write_torn_at_any_byte_is_dropped_or_completed(
+    path: Path, wal: FileWal, filler: bytes
+) -> None:
     wal.append(_record(1))
     kept = path.read_bytes()
     wal.append(_record(2))
     whole = path.read_bytes()
     for end in range(len(kept), len(whole)):
-        path.write_bytes(whole[:end])
-        assert wal.load() == [_record(1)]
-        wal.append(_record(3))
-        assert wal.load() == [_record(1), _record(3)]
+        torn = whole[:end] + filler * (len(whole) - end)
+        path.write_bytes(torn)
+        wal.load()
+        has_body = torn.startswith(whole[:-END_MARK_BYTES])
+        assert path.read_bytes() == (whole if has_body else kept)
+
+
+def test_zeros_in_a_record_that_was_synced_are_no_torn_write(path: Path, wal: FileWal) -> None:
+    wal.append(_record(1))
+    first = path.read_bytes()
+    wal.append(_record(2))
+    before_its_end_mark = first[: -END_MARK_BYTES - 8] + bytes(8) + first[-END_MARK_BYTES:]
+    over_the_next_record = first[:-40].ljust(path.stat().st_size, b"\0")
+    for damaged in (before_its_end_mark, over_the_next_record):
+        path.write_bytes(damaged)
+        with pytest.raises(StorageError, match="damaged"):
+            wal.load()
 
 
 def test_trailing_zeros_are_a_torn_write(path: Path, wal: FileWal) -> None:
@@ -104,7 +126,7 @@ def test_unreadable_wal_is_not_moved_aside(
     assert wal.load() == [_record(1)]
 
 
-def test_any_flipped_byte_is_detected(path: Path, wal: FileWal) -> None:
+def test_no_flipped_bit_loses_a_record_unnoticed(path: Path, wal: FileWal) -> None:
     wal.append(_record(1))
     wal.append(_record(2))
     whole = path.read_bytes()
@@ -112,8 +134,7 @@ def test_any_flipped_byte_is_detected(path: Path, wal: FileWal) -> None:
         damaged = bytearray(whole)
         damaged[index] ^= 0x40
         path.write_bytes(damaged)
-        with pytest.raises(StorageError):
-            wal.load()
+        assert wal.find_damage() is not None or wal.load() == [_record(1), _record(2)]
 
 
 def test_another_runs_wal_is_refused(path: Path, wal: FileWal) -> None:
@@ -135,7 +156,7 @@ def test_corrupt_wal_is_moved_aside_and_its_replacement_is_incomplete(
 ) -> None:
     wal.append(_record(1))
     assert open_wal(path, RUN).is_whole
-    damaged = path.read_bytes()[:-1] + b"x"
+    damaged = path.read_bytes()[:-8] + b"damaged!"
     path.write_bytes(damaged)
     opened = open_wal(path, RUN)
     assert not opened.is_whole
@@ -181,10 +202,13 @@ def test_empty_commitment_file_is_distinct_from_a_lost_one(tmp_path: Path) -> No
     assert CommitmentFile(path).load(may_be_lost=True) == ()
 
 
-@pytest.mark.parametrize("cut", [1, 5])
-def test_corrupt_commitment_file_is_an_error(cut: int, tmp_path: Path) -> None:
+def test_commitments_with_any_flipped_bit_are_lost(tmp_path: Path) -> None:
+    """Signed anew, a changed commitment would convict its peer."""
     path = tmp_path / "commitments"
     CommitmentFile(path).write(COMMITMENTS[:1])
-    path.write_bytes(path.read_bytes()[:-cut])
-    with pytest.raises(StorageError, match="damaged"):
-        CommitmentFile(path).load(may_be_lost=True)
+    whole = path.read_bytes()
+    for index in range(len(whole)):
+        damaged = bytearray(whole)
+        damaged[index] ^= 1
+        path.write_bytes(damaged)
+        assert CommitmentFile(path).load(may_be_lost=False) is None

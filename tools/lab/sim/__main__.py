@@ -18,6 +18,7 @@ import click
 from lab.attacks.catalogue import SIMULATED
 from lab.sim.network import LinkModel
 from lab.sim.schedule import (
+    DISK_FAULTS,
     DISTILLATION_ATTACKS,
     SHARD_ATTACKS,
     Schedule,
@@ -190,6 +191,7 @@ def _find_features(world: World, result: Result) -> dict[str, int]:
         "with a restart": any(peer.incarnation > 1 for peer in world.peers),
         "with a payout": any(peer.state.payouts for peer in world.peers),
     }
+    features |= {f"with {kind.value}": kind in world.disk_faults for kind in DISK_FAULTS}
     features |= {f"with {name}": count for name, count in sorted(world.shards.counts.items())}
     return {feature: int(bool(value)) for feature, value in features.items()}
 

@@ -63,6 +63,7 @@ class Blocks:
 
     height: Height
     blocks: tuple[DecidedBlock, ...]
+    is_recovering: bool = False
 
 
 def size_bytes(message: Any) -> int:

@@ -18,6 +18,7 @@ from lab.sim.trace import Mark, Trace
 from lab.sim.transfers import Transfers
 from psyche_p2p.config import RunConfig
 from psyche_p2p.consensus import DUPLICATE_MS, Persist, SignatureChecker, WalRecord
+from psyche_p2p.consensus.wal import prune_records
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import can_audit
 from psyche_p2p.coordinator.rewinds import is_rewinding
@@ -86,6 +87,8 @@ RETRY_MS = 1000
 MAX_PULLED_BLOCKS = 16
 _KNOWN_ROOTS = 4
 _DRAWN_ROUNDS = 64
+_WAL_HEIGHTS = 2
+"""The decided heights that a WAL keeps: fewer than in a node, so that short runs prune too."""
 
 
 @dataclass
@@ -100,7 +103,7 @@ class Disk:
     snapshots: set[int] = field(default_factory=set)
     """The rewind points after the initial one whose weights are here."""
     is_whole: bool = True
-    """False once the disk has been lost."""
+    """False once the WAL has been lost."""
 
     @property
     def state(self) -> State:
@@ -108,11 +111,15 @@ class Disk:
         return self.states[-1]
 
     def store(self, step: AppendBlock) -> None:
-        """Append a decided block and prune the WAL up to its height."""
+        """Append a decided block and prune the WAL."""
         self.decided.append(step.decided)
         self.states.append(step.after)
-        height = step.after.height
-        self.statements = [record for record in self.statements if record.height > height]
+        self.statements = prune_records(self.statements, step.after.height - _WAL_HEIGHTS)
+
+    def cut_log(self, height: int) -> None:
+        """Lose the blocks above a height."""
+        del self.decided[height:]
+        del self.states[height + 1 :]
 
 
 class Environment(Protocol):
@@ -258,7 +265,8 @@ class SimPeer:
             self._on_pull(source, message)
         elif isinstance(message, Blocks):
             self.handle(BlocksReceived(message.blocks))
-            self.handle(HeightReported(self.world.peer_id(source), message.height))
+            if not message.is_recovering:
+                self.handle(HeightReported(self.world.peer_id(source), message.height))
             if len(message.blocks) == MAX_PULLED_BLOCKS:
                 self.pull_from(source)
 
@@ -275,7 +283,8 @@ class SimPeer:
         first = pull.height
         blocks = tuple(self.disk.decided[first - 1 : first - 1 + MAX_PULLED_BLOCKS])
         if blocks or pull.wants_height:
-            self.world.send(self.index, source, Blocks(self._next_height, blocks))
+            is_recovering = self.member.wal_state.is_recovering_at(self._next_height)
+            self.world.send(self.index, source, Blocks(self._next_height, blocks, is_recovering))
 
     def _pull_again(self) -> None:
         """Periodically ask the next peer in turn for missing blocks."""

@@ -45,6 +45,12 @@ class FaultKind(Enum):
     """A peer neither hears nor acts, and then goes on with what it had in memory."""
     LOSE_DISK = "lose-disk"
     """A peer crashes and restarts with an empty disk."""
+    TEAR_LOG = "tear-log"
+    """A peer crashes and loses its last block. A torn vote is a `CRASH` before it is persisted."""
+    DAMAGE_LOG = "damage-log"
+    """A peer crashes and loses its blocks from a random one on."""
+    DAMAGE_WAL = "damage-wal"
+    """A peer crashes and loses its WAL."""
     CORRUPT = "corrupt"
     """A peer's weights are corrupted in memory until it resyncs."""
     LOSE_SNAPSHOTS = "lose-snapshots"
@@ -53,6 +59,9 @@ class FaultKind(Enum):
     """The network splits in two for a while."""
     STORM = "storm"
     """Most messages are lost for a while."""
+
+
+DISK_FAULTS = (FaultKind.LOSE_DISK, FaultKind.TEAR_LOG, FaultKind.DAMAGE_LOG, FaultKind.DAMAGE_WAL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,6 +203,7 @@ _UNEQUAL_SHARE = 0.25
 _OWNED_SHARE = 0.25
 _MULOCO_SHARE = 0.3
 _ABSENT_SHARE = 0.5
+_DAMAGED_SHARE = 0.5
 _SPEEDS = (200, 600, 1000, 4000)
 _RARE = 0.2
 _ROUND_MS = 600
@@ -231,8 +241,9 @@ def random_schedule(
     owned = _with_orders(audited, random.Random(f"orders {seed}"))
     unequal = _with_speeds(owned, random.Random(f"speeds {seed}"))
     absent = _with_absences(unequal, random.Random(f"absences {seed}"))
+    damaged = _with_disk_faults(absent, random.Random(f"disks {seed}"))
     is_local = random.Random(f"optimizer {seed}").random() < _MULOCO_SHARE
-    return replace(absent, optimizer="muloco" if is_local else "adamw")
+    return replace(damaged, optimizer="muloco" if is_local else "adamw")
 
 
 def conviction_schedule(seed: int, rounds: int = 4) -> Schedule:
@@ -336,6 +347,26 @@ def _with_absences(schedule: Schedule, rng: random.Random) -> Schedule:
         for kind in kinds
     )
     return replace(schedule, faults=(*schedule.faults, *absences))
+
+
+def _with_disk_faults(schedule: Schedule, rng: random.Random) -> Schedule:
+    """In half of the runs, damage a peer's files: beyond its last block only if it can be spared.
+
+    It restarts cut off from the others, whose blocks would else leave it no time for a wrong vote.
+    """
+    honest = [index for index in range(schedule.peers) if index not in schedule.byzantine_indices]
+    if not honest or rng.random() >= _DAMAGED_SHARE:
+        return schedule
+    kind = FaultKind.TEAR_LOG
+    if len(honest) > compute_quorum(schedule.peers):
+        kind = rng.choice((kind, FaultKind.DAMAGE_LOG, FaultKind.DAMAGE_WAL))
+    # only one peer ever loses its votes, here and in `_random_faults`
+    victim = rng.choice(honest) if kind is FaultKind.TEAR_LOG else honest[0]
+    at_ms = rng.randint(100, _ROUND_MS * schedule.rounds + 1000)
+    down_ms = rng.randint(1, 500)
+    damage = Fault(kind, at_ms, down_ms, (victim,), rng.randint(0, 12))
+    isolation = Fault(FaultKind.PARTITION, at_ms + down_ms, rng.randint(1, 6000), (victim,))
+    return replace(schedule, faults=(*schedule.faults, damage, isolation))
 
 
 def _with_speeds(schedule: Schedule, rng: random.Random) -> Schedule:

@@ -14,7 +14,7 @@ from typing import Any, Protocol, TypeAlias
 
 from lab.attacks.catalogue import Attack
 from lab.sim.monitor import Monitor
-from lab.sim.schedule import FaultKind, Schedule
+from lab.sim.schedule import DISK_FAULTS, FaultKind, Schedule
 from psyche_p2p.coordinator import State
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import BlobHash, PeerId
@@ -25,7 +25,7 @@ from psyche_p2p.wire.records import ClosedRound
 
 ShardEffect: TypeAlias = FetchPiece | ReduceShard | FetchSum | CheckSums
 _INDEX_BYTES_PER_SHARD = 40
-_CRASHES = (FaultKind.CRASH, FaultKind.WITHDRAW, FaultKind.SLEEP, FaultKind.LOSE_DISK)
+_CRASHES = (FaultKind.CRASH, FaultKind.WITHDRAW, FaultKind.SLEEP, *DISK_FAULTS)
 
 
 @dataclass

@@ -13,7 +13,7 @@ from lab.sim.monitor import Monitor, Violation
 from lab.sim.network import EventLoop, Network, size_bytes
 from lab.sim.owner import OWNER_INDEX, SimOwner
 from lab.sim.peer import Disk, SimPeer
-from lab.sim.schedule import Fault, FaultKind, Schedule
+from lab.sim.schedule import DISK_FAULTS, Fault, FaultKind, Schedule
 from lab.sim.shards import ShardTruth
 from lab.sim.signing import CountedKeys, Notary, make_identity
 from lab.sim.trace import Mark, Trace
@@ -92,6 +92,8 @@ class World:
         """Peers that an honest peer has reported as faulty."""
         self.untaught: set[PeerId] = set()
         """Students that would have stopped for lack of targets; they go on as if restarted."""
+        self.disk_faults: set[FaultKind] = set()
+        """The kinds that have struck before the run ended."""
         self.view_changes = 0
         self.peer_count = schedule.peers
         self.last_progress_ms = 0
@@ -269,7 +271,7 @@ class World:
 
     def _strike_peer(self, peer: SimPeer, fault: Fault) -> None:
         match fault.kind:
-            case FaultKind.CRASH | FaultKind.LOSE_DISK:
+            case kind if kind in (FaultKind.CRASH, *DISK_FAULTS):
                 peer.effects_until_crash = fault.after_effects
             case FaultKind.WITHDRAW:
                 peer.leave()
@@ -283,14 +285,28 @@ class World:
     def _end(self, fault: Fault) -> None:
         if fault.kind in (FaultKind.PARTITION, FaultKind.STORM):
             self.network.heal()
-        if fault.kind not in (FaultKind.CRASH, FaultKind.WITHDRAW, FaultKind.LOSE_DISK):
+        if fault.kind not in (FaultKind.CRASH, FaultKind.WITHDRAW, *DISK_FAULTS):
             return
         for index in fault.peers:
             peer = self.peers[index]
             peer.stop()
-            if fault.kind is FaultKind.LOSE_DISK:
-                peer.disk = Disk([self.genesis], is_whole=False)
+            if fault.kind in DISK_FAULTS:
+                self._damage_disk(peer, fault)
             peer.start()
+
+    def _damage_disk(self, peer: SimPeer, fault: Fault) -> None:
+        self.disk_faults.add(fault.kind)
+        height = peer.disk.state.height
+        match fault.kind:
+            case FaultKind.LOSE_DISK:
+                peer.disk = Disk([self.genesis], is_whole=False)
+            case FaultKind.TEAR_LOG:
+                peer.disk.cut_log(max(0, height - 1))
+            case FaultKind.DAMAGE_LOG:
+                peer.disk.cut_log(random.Random(fault.at_ms).randrange(max(1, height)))
+            case FaultKind.DAMAGE_WAL:
+                peer.disk.statements = []
+                peer.disk.is_whole = False
 
     # Setup and results
 

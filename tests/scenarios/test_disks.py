@@ -1,0 +1,123 @@
+"""Torn writes and damaged files heal without an operator, and never cause a second vote."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from lab.virtual.machine import Machine
+from lab.virtual.scenes import ADAMW, continue_on, find_log, tiny_run
+from lab.virtual.world import World
+
+from psyche_p2p import events
+from psyche_p2p.node.storage.home import RunFolder
+
+
+def start_one_by_one(world: World, count: int) -> list[Machine]:
+    """Start a run as the README does: the founder first, and its friends later."""
+    founder = world.add()
+    world.create_run(tiny_run(*ADAMW), founder)
+    founder.start()
+    world.until_round(0)
+    machines = [founder, *(world.join(world.add()) for _ in range(count - 1))]
+    world.until_training(*machines)
+    return machines
+
+
+def find_folder(machine: Machine) -> RunFolder:
+    return RunFolder(find_log(machine).parent)
+
+
+def flip_bits(world: World, path: Path, count: int) -> None:
+    data = bytearray(path.read_bytes())
+    for bit in world.rng.sample(range(8 * len(data)), count):
+        data[bit // 8] ^= 1 << bit % 8
+    path.chmod(0o600)
+    path.write_bytes(data)
+
+
+def until_offer_to_continue(world: World, machine: Machine) -> events.Stalled:
+    def find() -> list[events.Stalled]:
+        return [stall for stall in machine.seen(events.Stalled) if "run continue" in stall.remedy]
+
+    return world.until(find, 30)[-1]
+
+
+@pytest.mark.parametrize("count", [pytest.param(1, marks=pytest.mark.quick), 2])
+def test_power_cuts_need_no_operator(world: World, count: int) -> None:
+    machines = start_one_by_one(world, count)
+    for _ in range(3):
+        for machine in machines:
+            world.cut_power(machine)
+            machine.start()
+        world.until_training(*machines)
+    world.expect_one_root()
+
+
+@pytest.mark.parametrize("files", ["log", "wal", "log wal commitments"])
+def test_damaged_voter_returns_and_votes_if_the_others_have_a_quorum(
+    world: World, files: str
+) -> None:
+    founder, victim, third = start_one_by_one(world, 3)
+    world.pass_rounds(6)
+    victim.kill()
+    for name in files.split():
+        flip_bits(world, find_folder(victim).root / name, 100)
+    victim.start()
+    world.until_training(victim)
+    world.pass_rounds(6)
+    assert list(find_folder(victim).root.glob("*.damaged"))
+    founder.kill()
+    world.until_training(victim, third)
+    world.expect_one_root()
+
+
+def test_decider_fetches_what_its_partner_has_and_proves_the_rest(world: World) -> None:
+    founder, friend = start_one_by_one(world, 2)
+    world.until_round(55)
+    friend.kill()
+    world.until_round(68)
+    founder.kill()
+    flip_bits(world, find_log(founder), 100)
+    founder.start()
+    until_offer_to_continue(world, founder)
+    friend.start()
+    world.until_training(founder, friend)
+    world.expect_one_root()
+
+
+def test_sole_voter_that_cannot_prove_its_votes_continues_from_its_last_point(world: World) -> None:
+    (founder,) = start_one_by_one(world, 1)
+    world.until(lambda: world.last_round >= 68, within_s=300)
+    founder.kill()
+    signed = find_folder(founder).wal.read_bytes()
+    flip_bits(world, find_log(founder), 100)
+    founder.start()
+    assert "damaged log" in until_offer_to_continue(world, founder).cause
+    world.wait(30)
+    founder.kill()
+    assert find_folder(founder).wal.read_bytes() == signed
+    assert continue_on(world, founder).resume.round == 64
+    world.until_training(founder)
+
+
+def test_decider_with_a_damaged_wal_signs_nothing_and_continues(world: World) -> None:
+    founder, friend = start_one_by_one(world, 2)
+    founder.kill()
+    decided = find_log(founder).read_bytes()
+    flip_bits(world, find_folder(founder).wal, 100)
+    founder.start()
+    assert "lost the record of its votes" in until_offer_to_continue(world, founder).cause
+    world.wait(30)
+    founder.kill()
+    assert find_log(founder).read_bytes() == decided
+    continue_on(world, founder)
+    world.until_training(founder, friend)
+
+
+def test_log_that_is_damaged_under_a_running_peer_heals_when_it_is_read(world: World) -> None:
+    (founder,) = start_one_by_one(world, 1)
+    flip_bits(world, find_log(founder), 100)
+    friend = world.join(world.add())
+    world.until_training(founder, friend)
+    assert founder.has_logged("starting again to repair the block log")
