@@ -54,7 +54,11 @@ class RunApplication:
         self._me = me
         self._sign = sign
         self._get_statements = get_statements
-        self._clock_offset_ms = clock_offset_ms
+        self.clock_offset_ms = clock_offset_ms
+        """This machine's wall clock minus the driver's monotonic time. It changes both ways."""
+        self._log_offset_ms: int | None = None
+        """The log's time minus the monotonic time, once `follow_log` was called."""
+        self._last_due_ms = state.time_ms
         self._apply_to = apply_to or partial(apply, verify=verify)
         self._committee: Committee | None = None
         self._proposers: tuple[PeerId, ...] = ()
@@ -95,17 +99,26 @@ class RunApplication:
         return peer in self._members
 
     def wall_ms(self, now_ms: int) -> int:
-        """Convert the driver's monotonic time to wall-clock time."""
-        return now_ms + self._clock_offset_ms
+        """Return the date for blocks and joins: the wall clock, unless the log is ahead of it.
 
-    def follow_clock(self, now_ms: int) -> None:
-        """Advance the local clock offset if the clock is behind the log's time.
-
-        A quorum has checked that no block is dated far ahead. And a slow clock would back-date the
-        end of a round, which shortens the next.
+        The log's time never goes back, so it then runs on by the monotonic clock. It stops at the
+        state's last timeout, where peers meet that have slept or restarted since the last block.
         """
-        behind_ms = self._state.time_ms - MAX_CLOCK_AHEAD_MS - self.wall_ms(now_ms)
-        self._clock_offset_ms += max(0, behind_ms)
+        own_ms = now_ms + self.clock_offset_ms
+        if self._log_offset_ms is None:
+            return own_ms
+        return max(own_ms, min(now_ms + self._log_offset_ms, self._last_due_ms))
+
+    def follow_log(self, now_ms: int) -> None:
+        """Take the time of the newest block, which a quorum has checked, as the log's present.
+
+        It may be ahead by the allowed skew. Adopting that too would let proposers add it up.
+        """
+        most_ms = self._state.time_ms - now_ms
+        least_ms = most_ms - MAX_CLOCK_AHEAD_MS
+        known_ms = least_ms if self._log_offset_ms is None else self._log_offset_ms
+        self._log_offset_ms = min(max(known_ms, least_ms), most_ms)
+        self._last_due_ms = max((self._state.time_ms, *due_times_ms(self._state)))
 
     def is_due(self, now_ms: int) -> bool:
         """Return True if a block is due, given the local mempool."""
@@ -113,8 +126,9 @@ class RunApplication:
 
     def next_due_ms(self, now_ms: int) -> int | None:
         """Return the next monotonic time at which a block may become due by timeout."""
-        times = (time_ms - self._clock_offset_ms for time_ms in due_times_ms(self._state))
-        return next((time_ms for time_ms in times if time_ms > now_ms), None)
+        wall_ms = self.wall_ms(now_ms)
+        waits_ms = (time_ms - wall_ms for time_ms in due_times_ms(self._state))
+        return next((now_ms + wait_ms for wait_ms in waits_ms if wait_ms > 0), None)
 
     def build_block(self, view: View, now_ms: int) -> Block | None:
         """Build the due block; None if none is due or it is invalid, which costs only this turn."""
@@ -138,8 +152,10 @@ class RunApplication:
         ahead_ms = block.time_ms - self.wall_ms(now_ms)
         if ahead_ms > MAX_CLOCK_AHEAD_MS:
             return f"its time is {ahead_ms} ms ahead of our clock"
-        if -ahead_ms > (1 + block.view) * MAX_CLOCK_BEHIND_MS:
-            return f"its time is {-ahead_ms} ms behind our clock"
+        # by the wall clock alone: peers differ on how far the log's time has run on
+        behind_ms = now_ms + self.clock_offset_ms - block.time_ms
+        if behind_ms > (1 + block.view) * MAX_CLOCK_BEHIND_MS:
+            return f"its time is {behind_ms} ms behind our clock"
         return None
 
     def apply_block(self, block: Block) -> None:

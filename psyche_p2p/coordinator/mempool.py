@@ -20,7 +20,7 @@ from psyche_p2p.coordinator.misconduct import is_pardoned, make_ejection
 from psyche_p2p.coordinator.rounds import list_expected
 from psyche_p2p.coordinator.shards.statements import ShardStatement, ShardStatements
 from psyche_p2p.coordinator.state.replicated import State
-from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS, MAX_CONTRIBUTIONS
+from psyche_p2p.coordinator.state.rules import JOIN_AHEAD_MS, JOIN_LIFE_MS, MAX_CONTRIBUTIONS
 from psyche_p2p.coordinator.state.signed import Signed, as_signed, trust
 from psyche_p2p.errors import Rejected
 from psyche_p2p.events import JoinRefused
@@ -306,6 +306,16 @@ def _is_newer(pool: Mempool, signed: Signed) -> bool:
     return account is None or signed.message.nonce > account.nonce
 
 
+def _is_postdated(pool: Mempool, signed: Signed) -> bool:
+    """Return True if a join or withdrawal is dated too far ahead for a block to hold it now."""
+    return bool(signed.message.nonce > max(pool.time_ms, pool.state.time_ms) + JOIN_AHEAD_MS)
+
+
+def _has_better_date(pool: Mempool, new: Signed, known: Signed) -> bool:
+    """Keep a sender's latest join, unless that was taken while our clock was ahead."""
+    return new.message.nonce >= known.message.nonce or _is_postdated(pool, known)
+
+
 def _may_join(pool: Mempool, signed: Signed) -> bool:
     """Return True if a block could admit this peer now, ignoring the limit on applicants."""
     if not _is_newer(pool, signed):
@@ -343,7 +353,7 @@ def _may_leave(pool: Mempool, signed: Signed) -> bool:
     """
     counted_on = {member.peer for member in pool.state.participants}
     counted_on.update(entrant.peer for entrant in pool.state.entrants)
-    return signed.sender in counted_on
+    return signed.sender in counted_on and not _is_postdated(pool, signed)
 
 
 def _list_withdrawals(_: State, kept: Statements) -> Iterator[Release]:
@@ -490,9 +500,7 @@ _KINDS: dict[type[Any], _Kind] = {
         subject=attrgetter("round"),
         replaces=_is_better_attestation,
     ),
-    Join: _Kind(
-        "joins", _may_join, _is_join_live, replaces=_unless_older(attrgetter("nonce")), evicts=True
-    ),
+    Join: _Kind("joins", _may_join, _is_join_live, replaces=_has_better_date, evicts=True),
     WarmupDone: _Kind(
         "warm",
         _may_enter,

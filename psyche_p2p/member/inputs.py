@@ -180,6 +180,14 @@ class Speed:
 
 
 @dataclass(frozen=True, slots=True)
+class ClockStepped:
+    """The wall clock was set, or the monotonic clock has stood still in a sleep."""
+
+    offset_ms: int
+    """The new value of `MemberConfig.clock_offset_ms`."""
+
+
+@dataclass(frozen=True, slots=True)
 class TimerFired:
     """The time of the last `SetTimer` has come."""
 
@@ -210,6 +218,7 @@ Input: TypeAlias = (
     | ParametersRecounted
     | HeldoutMeasured
     | Speed
+    | ClockStepped
     | TimerFired
     | LeaveRequested
 )

@@ -51,6 +51,7 @@ from psyche_p2p.member.inputs import (
     BlobMissing,
     BlobRefused,
     BlocksReceived,
+    ClockStepped,
     HeightReported,
     HeldoutMeasured,
     Input,
@@ -117,7 +118,7 @@ class MemberConfig:
     distillation: DistillationConfig
     checker: SignatureChecker
     clock_offset_ms: int
-    """Wall-clock time minus the driver's monotonic time."""
+    """Wall-clock time minus the driver's monotonic time, until a `ClockStepped`."""
     apply_to: Apply | None = None
     """A replacement for `coordinator.apply`, so that simulated peers can share its results."""
 
@@ -163,9 +164,7 @@ class Member:
         )
         self._shards = Shards(self.peer, keys.sign, self.mempool, actions)
         self._audits = AuditDuties(self.peer, actions)
-        self._membership = Membership(
-            self.peer, join, config.clock_offset_ms, self._own, self._audits, actions
-        )
+        self._membership = Membership(self.peer, join, self._own, self._audits, actions)
         self._voting = Voting(self.peer, self._run, core, self.mempool, actions)
 
     # Queries
@@ -179,6 +178,11 @@ class Member:
     def view(self) -> View:
         """The view of the height being decided."""
         return self._voting.view
+
+    @property
+    def clock_offset_ms(self) -> int:
+        """The wall clock minus the monotonic time, as last reported."""
+        return self._run.clock_offset_ms
 
     @property
     def awaited(self) -> tuple[PeerId, ...]:
@@ -202,6 +206,7 @@ class Member:
 
     def start(self, now_ms: int) -> list[Effect]:
         """Restore the persisted state, and return the effects that resume this peer's duties."""
+        self._run.follow_log(now_ms)
         self._set_time(now_ms)
         steps = self._voting.restore(self._records)
         self._follow(steps)
@@ -232,6 +237,9 @@ class Member:
             case TimerFired():
                 self._actions.fire()
                 self._follow(self._voting.on_time())
+            case ClockStepped(offset_ms):
+                self._run.clock_offset_ms = offset_ms
+                self._voting.poll_soon()
             case BlobHeld() | BlobRefused() | BlobMissing():
                 self._on_blob(event)
             case PieceFetched() | ShardReduced() | SumFetched() | SumsChecked():
@@ -251,7 +259,8 @@ class Member:
 
     def _set_time(self, now_ms: int) -> None:
         self._actions.now_ms = now_ms
-        self.mempool.time_ms = self._run.wall_ms(now_ms)
+        self._actions.wall_ms = self._run.wall_ms(now_ms)
+        self.mempool.time_ms = self._actions.wall_ms
 
     def _on_message(self, envelope: Envelope) -> bool:
         """Handle an envelope. Return False if it has no effects, as with most gossip."""
@@ -318,7 +327,8 @@ class Member:
         """React to newly decided blocks; duties are updated once, after the last."""
         if not steps:
             return
-        self._run.follow_clock(self._actions.now_ms)
+        self._run.follow_log(self._actions.now_ms)
+        self._set_time(self._actions.now_ms)
         for step in steps:
             self.history.on_state(step.after)
             if step.after.closed_count > step.before.closed_count:

@@ -44,14 +44,12 @@ class Membership:
         self,
         me: PeerId,
         join: Join,
-        clock_offset_ms: int,
         own: OwnParameters,
         audits: AuditDuties,
         actions: Actions,
     ) -> None:
         self._me = me
         self._join = join
-        self._clock_offset_ms = clock_offset_ms
         self._own = own
         self._audits = audits
         self._actions = actions
@@ -68,7 +66,7 @@ class Membership:
     def on_state(self, state: State) -> None:
         """Publish the statements that this state calls for, once each."""
         if state.phase is Phase.COOLDOWN:
-            if not self._audits.holds_up_end(state, self._actions.now_ms + self._clock_offset_ms):
+            if not self._audits.holds_up_end(state, self._actions.wall_ms):
                 self._publish_final(state)
                 self._request_recount(state)
         elif state.phase is not Phase.FINISHED:
@@ -244,5 +242,5 @@ class Membership:
     def _next_nonce(self, state: State) -> int:
         """Return a nonce above those of all our earlier joins and withdrawals."""
         account = state.find_account(self._me)
-        wall_ms = self._actions.now_ms + self._clock_offset_ms  # behind, on a machine that slept
-        return max(wall_ms, state.time_ms, account.nonce + 1 if account is not None else 0)
+        least = account.nonce + 1 if account is not None else 0
+        return max(self._actions.wall_ms, state.time_ms, least)

@@ -66,7 +66,7 @@ class FollowedRun(RunApplication):
         if opened is not None:
             index, since_ms = self.witnessed
             is_witnessed = index == opened.round and self.state.sealed is None
-            due_ms = self.wall_ms(since_ms if is_witnessed else now_ms)
+            due_ms = self.clock_offset_ms + (since_ms if is_witnessed else now_ms)
             least_ms = MAX_BACK_DATED_MS * self.committee().slowdown
             if due_ms - block.time_ms > max(least_ms, self.state.usual_round_ms // _SLACK_DIVISOR):
                 return f"its time is {due_ms - block.time_ms} ms before it was due"

@@ -6,6 +6,7 @@ import asyncio
 from contextlib import suppress
 
 from psyche_p2p import events
+from psyche_p2p.clock import Clock
 from psyche_p2p.config import run_id
 from psyche_p2p.consensus import IdentitySigner, Persist, SignatureChecker
 from psyche_p2p.coordinator import State
@@ -32,6 +33,7 @@ from psyche_p2p.member.effects import (
 )
 from psyche_p2p.member.inputs import (
     BlocksReceived,
+    ClockStepped,
     HeightReported,
     Input,
     LeaveRequested,
@@ -39,6 +41,7 @@ from psyche_p2p.member.inputs import (
 )
 from psyche_p2p.member.member import Member, MemberConfig, PersistedState
 from psyche_p2p.net.gossip.anti_entropy import AntiEntropy, Reconciler
+from psyche_p2p.node.clocks import watch_clocks
 from psyche_p2p.node.idleness import IdleWatch
 from psyche_p2p.node.log_sync import SyncedLog
 from psyche_p2p.node.options import TrustedBlock
@@ -65,6 +68,7 @@ _FLUSH_S = 0.2  # for the gossip of this peer's share of the last evaluation
 _RESULT_PATIENCE_S = 15.0  # a holder that is online finds this peer within 10 s
 _LEAVE_ATTEMPTS, _LEAVE_INTERVAL_S = 4, 0.5
 _WAL_PRUNE_INTERVAL = 32  # heights
+_CLOCK_STEP_MS = 50  # less may be the time between reading the two clocks
 _log = get_logger(__name__)
 
 
@@ -85,7 +89,7 @@ def restore_member(services: RunServices, synced: SyncedLog) -> Member:
         services.make_join(synced.ready),
         config.distillation,
         SignatureChecker(state.genesis),
-        clock.time_ms() - int(clock.monotonic_s() * 1000),
+        _read_offset_ms(clock),
     )
     persisted = PersistedState(wal.load(), commitments, wal.is_whole)
     return Member(member_config, state, synced.history, persisted)
@@ -155,6 +159,9 @@ class Driver:
         client, home = services.endpoint.joiner_client, services.run.options.home
         stalls = watch_stalls(self._member, client, services.directory, home, self._dispatch)
         tree.start("stall-watch", stalls)
+        tree.start(
+            "clock-watch", watch_clocks(self._member, client, services.directory, self._clock)
+        )
         tree.start("anchor-watch", watch_anchors(self._synced.log, client, services.directory))
         if not services.directory.join_endpoints():
             tree.start("fork-check", compare_later(self._synced.log, client, services.directory))
@@ -169,11 +176,17 @@ class Driver:
                 if member.is_finished:
                     finished.set()
                 event = await inputs.get()
+                await self._follow_clock()
                 await self._perform_all(member.handle(event, self._now_ms()))
                 inputs.task_done()
         except DiskFull as error:
             self._tree.fail(error)
         await self._send_only_withdrawals()
+
+    async def _follow_clock(self) -> None:
+        offset_ms = _read_offset_ms(self._clock)
+        if abs(offset_ms - self._member.clock_offset_ms) > _CLOCK_STEP_MS:
+            await self._perform_all(self._member.handle(ClockStepped(offset_ms), self._now_ms()))
 
     async def _send_only_withdrawals(self) -> None:
         """Let a peer leave that can store nothing; a vote that it might forget must not be sent."""
@@ -386,6 +399,10 @@ class Driver:
 
     def _now_ms(self) -> int:
         return int(self._clock.monotonic_s() * 1000)
+
+
+def _read_offset_ms(clock: Clock) -> int:
+    return clock.time_ms() - int(clock.monotonic_s() * 1000)
 
 
 def _count_awaited(state: State) -> int:

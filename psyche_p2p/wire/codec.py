@@ -88,6 +88,7 @@ _SIZE_LIMITS: tuple[tuple[type[Any], int], ...] = (
     (requests.DataRequest, 2 * KIB),
     (requests.PullRequest, 256 * KIB),
     (requests.PushReply, KIB),
+    (requests.TimeReply, KIB),
     (requests.DescribeRequest, KIB),
     (requests.JoinerPass, KIB),
     (requests.AdmissionRequest, KIB),

@@ -159,6 +159,13 @@ class PullRequest:
 
 
 @dataclass(frozen=True, slots=True)
+class TimeReply:
+    """A peer's wall clock."""
+
+    time_ms: int
+
+
+@dataclass(frozen=True, slots=True)
 class PushReply:
     """The numbers of pushed statements that were accepted and ignored."""
 

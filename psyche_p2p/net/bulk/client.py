@@ -58,6 +58,7 @@ from psyche_p2p.wire.requests import (
     PushReply,
     RunDescription,
     Service,
+    TimeReply,
 )
 
 ItemT = TypeVar("ItemT")
@@ -185,6 +186,10 @@ class BulkClient:
         """Ask a peer whether a join would be accepted."""
         raw = await self._call(contact, "Admission", encode(request))
         return _decode(contact, AdmissionReply, raw)
+
+    async def time_ms(self, contact: Contact) -> int:
+        """Ask a peer for its wall clock."""
+        return _decode(contact, TimeReply, await self._call(contact, "Time", b"")).time_ms
 
     async def data_files(self, contact: Contact, run_id: RunId) -> bytes:
         """Fetch the peer's encoded data manifest, which the caller must verify.

@@ -9,6 +9,7 @@ from typing import Protocol
 
 import grpc
 
+from psyche_p2p.clock import Clock
 from psyche_p2p.errors import StorageError, WireCode, WireError
 from psyche_p2p.ids import MAX_TIER, BlobHash, Height, RunId, Tier, short_id
 from psyche_p2p.net.bulk.chunks import CACHED_BYTES, NOTHING, ChunkCache, ChunkReader, OpenBlob
@@ -44,6 +45,7 @@ from psyche_p2p.wire.requests import (
     PullRequest,
     PushReply,
     RunDescription,
+    TimeReply,
 )
 
 
@@ -331,6 +333,15 @@ def admission_service(
 
     methods = {"Admission": wrapper.unary(admission)}
     return grpc.method_handlers_generic_handler(JOINER_SERVICE, methods)
+
+
+def time_service(wrapper: CallWrapper, clock: Clock) -> grpc.GenericRpcHandler:
+    """Tell the wall clock, also to a peer whose own wrong clock keeps it from being a member."""
+
+    async def time(_call: Call, _request: bytes) -> bytes:
+        return encode(TimeReply(clock.time_ms()))
+
+    return grpc.method_handlers_generic_handler(JOINER_SERVICE, {"Time": wrapper.unary(time)})
 
 
 def download_service(

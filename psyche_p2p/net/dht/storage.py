@@ -15,6 +15,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from psyche_p2p.hashing import hash_bytes
+from psyche_p2p.net.dht.records import CLOCK_TOLERANCE_S, MAX_RECORD_LIFE_S
 
 MAX_ENTRIES = 512
 """Entries per key, of up to 4 KiB each."""
@@ -48,6 +49,7 @@ class BoundedStorage:
         stored = self._get(key)
         if stored is None or isinstance(stored.value, bytes):
             return stored
+        _drop_postdated(stored.value)
         entries = copy.copy(stored.value)
         for part in ("data", "expiration_heap", "key_to_heap"):
             setattr(entries, part, copy.copy(getattr(entries, part)))
@@ -62,6 +64,7 @@ class BoundedStorage:
             has_slot = self._has_slot_for_key(key, subkey)
             return has_slot and bool(self._store_subkey(key, subkey, value, expires_at_s))
         entries = stored.value
+        _drop_postdated(entries)
         if not self._has_slot(entries, subkey):
             return False
         if expires_at_s > entries.latest_expiration_time:
@@ -104,6 +107,18 @@ class BoundedStorage:
         if name == self._own:
             return b""
         return hash_bytes(self._secret + (name if isinstance(name, bytes) else b"%d" % name))
+
+
+def _drop_postdated(entries: Any) -> None:
+    """Drop the entries that were stored while our clock was ahead.
+
+    No later entry could replace one, and other nodes discard a whole response that has one.
+    """
+    latest_s = time.time() + MAX_RECORD_LIFE_S + CLOCK_TOLERANCE_S
+    if entries.latest_expiration_time > latest_s:
+        for subkey, entry in list(entries.data.items()):
+            if entry.expiration_time > latest_s:
+                del entries[subkey]
 
 
 def _compact_expiries(storage: Any) -> None:

@@ -35,7 +35,7 @@ OnMessage = Callable[[PeerId, bytes], Awaitable[bool]]
 COPIES = 6
 """The expected number of neighbours that forward a message to a peer that lacks it."""
 FRESH_MS = 30_000
-"""The age up to which a frame is taken. For so long it is remembered, so none can be replayed."""
+"""The age up to which a forwarded frame is taken, and remembered so that none can be replayed."""
 STRANGER_LIMITS = CallLimits(
     calls_per_s=50.0,
     burst_s=5.0,
@@ -208,7 +208,7 @@ class StreamMesh:
                     async for raw in self._read_frames(stream, GossipFrame):
                         if not source.is_accepted:
                             self._on_accepted(peer, source)
-                        elif (frame := self._open_frame(raw)) is not None:
+                        elif (frame := self._open_frame(raw, peer)) is not None:
                             await self._arrivals.put(frame)
                 finally:
                     await cancel_all([telling])
@@ -244,14 +244,16 @@ class StreamMesh:
                 await source.has_news.wait()
                 await asyncio.sleep(_TICK_S * max(1, len(heard) / COPIES))
 
-    def _open_frame(self, raw: bytes) -> GossipFrame | None:
+    def _open_frame(self, raw: bytes, source: PeerId) -> GossipFrame | None:
         """Return a frame that is fresh and new; raise WireError if its author did not sign it."""
         frame, now_ms = decode(GossipFrame, raw), self._meshes.clock.time_ms()
         while self._seen and (
             next(iter(self._seen.values())) < now_ms - 2 * FRESH_MS or len(self._seen) > _MAX_SEEN
         ):
             self._seen.popitem(last=False)
-        if abs(now_ms - frame.time_ms) > FRESH_MS or frame.signature in self._seen:
+        # from its author it is no replay, whatever the two clocks say
+        is_stale = frame.author != source and abs(now_ms - frame.time_ms) > FRESH_MS
+        if is_stale or frame.signature in self._seen:
             return None
         signed = self._make_signed(frame.time_ms, frame.data)
         if not verify(frame.author, _CONTEXT, signed, frame.signature):

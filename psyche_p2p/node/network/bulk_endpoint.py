@@ -31,6 +31,7 @@ from psyche_p2p.net.bulk.services import (
     download_service,
     joiner_service,
     member_service,
+    time_service,
 )
 from psyche_p2p.net.gossip.statement_pool import Frontier, StatementPool
 from psyche_p2p.net.limits import BlobRateLimiter, CallLimiter, CallLimits
@@ -169,6 +170,7 @@ class BulkEndpoint:
         joiners = JoinedServices(
             joiner_service(joiner_calls, served, served),
             admission_service(joiner_calls, self.gatekeeper.answer),
+            time_service(joiner_calls, clock),
             download_service(
                 invited_calls, BlobMethods(reader, offers.is_public, cache, pace), served
             ),

@@ -25,15 +25,15 @@ _sym_db = _symbol_database.Default()
 from psyche_p2p.wire.generated import membership_pb2 as psyche_dot_v1_dot_membership__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14psyche/v1/bulk.proto\x12\tpsyche.v1\x1a\x1apsyche/v1/membership.proto\" \n\x0b\x42lobRequest\x12\x11\n\tblob_hash\x18\x01 \x01(\x0c\"2\n\x0e\x45xcerptRequest\x12\x11\n\tblob_hash\x18\x01 \x01(\x0c\x12\r\n\x05place\x18\x02 \x01(\r\"\"\n\x0bHaveRequest\x12\x13\n\x0b\x62lob_hashes\x18\x01 \x03(\x0c\".\n\x07Holding\x12\x13\n\x0b\x63hunk_count\x18\x01 \x01(\r\x12\x0e\n\x06\x63hunks\x18\x02 \x01(\x0c\"1\n\tHaveReply\x12$\n\x08holdings\x18\x01 \x03(\x0b\x32\x12.psyche.v1.Holding\"*\n\nChunkRange\x12\r\n\x05\x66irst\x18\x01 \x01(\r\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"H\n\x0c\x43hunkRequest\x12\x11\n\tblob_hash\x18\x01 \x01(\x0c\x12%\n\x06ranges\x18\x02 \x03(\x0b\x32\x15.psyche.v1.ChunkRange\"1\n\nLogRequest\x12\x14\n\x0c\x66irst_height\x18\x01 \x01(\x04\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"Z\n\x0cStatementSet\x12\x1f\n\x05topic\x18\x01 \x01(\x0e\x32\x10.psyche.v1.Topic\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0b\n\x03ids\x18\x04 \x03(\x0c\"4\n\x0bPullRequest\x12%\n\x04sets\x18\x01 \x03(\x0b\x32\x17.psyche.v1.StatementSet\".\n\tPushReply\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\r\x12\x0f\n\x07ignored\x18\x02 \x01(\r\"=\n\x0f\x44\x65scribeRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\x0c\x12\x11\n\x04tier\x18\x02 \x01(\rH\x00\x88\x01\x01\x42\x07\n\x05_tier\"`\n\nJoinerPass\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12&\n\x06ticket\x18\x02 \x01(\x0b\x32\x11.psyche.v1.TicketH\x00\x88\x01\x01\x12\x11\n\tsignature\x18\x03 \x01(\x0c\x42\t\n\x07_ticket\"x\n\x10\x41\x64missionRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\x0c\x12$\n\x05shown\x18\x02 \x01(\x0b\x32\x15.psyche.v1.JoinerPass\x12$\n\x05knock\x18\x03 \x01(\x0b\x32\x10.psyche.v1.KnockH\x00\x88\x01\x01\x42\x08\n\x06_knock\"\\\n\x05Knock\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04pake\x18\x02 \x01(\x0c\x12\r\n\x05proof\x18\x03 \x01(\x0c\x12\x13\n\x0bis_follower\x18\x04 \x01(\x08\x12\x13\n\x0bneeds_proof\x18\x05 \x01(\x08\"=\n\x0bKnockAnswer\x12\x0c\n\x04pake\x18\x01 \x01(\x0c\x12\r\n\x05proof\x18\x02 \x01(\x0c\x12\x11\n\tsignature\x18\x03 \x01(\x0c\"\xce\x01\n\x0e\x41\x64missionReply\x12&\n\x06\x64\x65nial\x18\x01 \x01(\x0e\x32\x11.psyche.v1.DenialH\x00\x88\x01\x01\x12\x12\n\nis_pending\x18\x02 \x01(\x08\x12\x31\n\x07granted\x18\x03 \x01(\x0b\x32\x1b.psyche.v1.SignedInvitationH\x01\x88\x01\x01\x12+\n\x06\x61nswer\x18\x04 \x01(\x0b\x32\x16.psyche.v1.KnockAnswerH\x02\x88\x01\x01\x42\t\n\x07_denialB\n\n\x08_grantedB\t\n\x07_answer\":\n\x0b\x44\x61taRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\x0c\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\x04\"Z\n\x0eParameterOffer\x12\x0c\n\x04tier\x18\x01 \x01(\r\x12\x13\n\x0bparam_round\x18\x02 \x01(\x04\x12\x11\n\tblob_hash\x18\x03 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\"F\n\nLossReport\x12\x11\n\x04tier\x18\x01 \x01(\rH\x00\x88\x01\x01\x12\x0e\n\x06rounds\x18\x02 \x01(\x04\x12\x0c\n\x04loss\x18\x03 \x01(\x01\x42\x07\n\x05_tier\"\xca\x01\n\x0eRunDescription\x12\x0e\n\x06\x63onfig\x18\x01 \x01(\x0c\x12\x14\n\x07genesis\x18\x02 \x01(\x0cH\x00\x88\x01\x01\x12\x16\n\tsignature\x18\x03 \x01(\x0cH\x01\x88\x01\x01\x12\x0e\n\x06height\x18\x04 \x01(\x04\x12)\n\x06offers\x18\x05 \x03(\x0b\x32\x19.psyche.v1.ParameterOffer\x12%\n\x06losses\x18\x06 \x03(\x0b\x32\x15.psyche.v1.LossReportB\n\n\x08_genesisB\x0c\n\n_signature\"!\n\x0f\x44\x65scribedConfig\x12\x0e\n\x06\x63onfig\x18\x01 \x01(\x0c*^\n\x05Topic\x12\x15\n\x11TOPIC_UNSPECIFIED\x10\x00\x12\x15\n\x11TOPIC_COMMITMENTS\x10\x01\x12\x16\n\x12TOPIC_ATTESTATIONS\x10\x02\x12\x0f\n\x0bTOPIC_VOTES\x10\x04\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14psyche/v1/bulk.proto\x12\tpsyche.v1\x1a\x1apsyche/v1/membership.proto\" \n\x0b\x42lobRequest\x12\x11\n\tblob_hash\x18\x01 \x01(\x0c\"2\n\x0e\x45xcerptRequest\x12\x11\n\tblob_hash\x18\x01 \x01(\x0c\x12\r\n\x05place\x18\x02 \x01(\r\"\"\n\x0bHaveRequest\x12\x13\n\x0b\x62lob_hashes\x18\x01 \x03(\x0c\".\n\x07Holding\x12\x13\n\x0b\x63hunk_count\x18\x01 \x01(\r\x12\x0e\n\x06\x63hunks\x18\x02 \x01(\x0c\"1\n\tHaveReply\x12$\n\x08holdings\x18\x01 \x03(\x0b\x32\x12.psyche.v1.Holding\"*\n\nChunkRange\x12\r\n\x05\x66irst\x18\x01 \x01(\r\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"H\n\x0c\x43hunkRequest\x12\x11\n\tblob_hash\x18\x01 \x01(\x0c\x12%\n\x06ranges\x18\x02 \x03(\x0b\x32\x15.psyche.v1.ChunkRange\"1\n\nLogRequest\x12\x14\n\x0c\x66irst_height\x18\x01 \x01(\x04\x12\r\n\x05\x63ount\x18\x02 \x01(\r\"Z\n\x0cStatementSet\x12\x1f\n\x05topic\x18\x01 \x01(\x0e\x32\x10.psyche.v1.Topic\x12\r\n\x05\x65poch\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0b\n\x03ids\x18\x04 \x03(\x0c\"4\n\x0bPullRequest\x12%\n\x04sets\x18\x01 \x03(\x0b\x32\x17.psyche.v1.StatementSet\"\x1c\n\tTimeReply\x12\x0f\n\x07time_ms\x18\x01 \x01(\x04\".\n\tPushReply\x12\x10\n\x08\x61\x63\x63\x65pted\x18\x01 \x01(\r\x12\x0f\n\x07ignored\x18\x02 \x01(\r\"=\n\x0f\x44\x65scribeRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\x0c\x12\x11\n\x04tier\x18\x02 \x01(\rH\x00\x88\x01\x01\x42\x07\n\x05_tier\"`\n\nJoinerPass\x12\x0c\n\x04peer\x18\x01 \x01(\x0c\x12&\n\x06ticket\x18\x02 \x01(\x0b\x32\x11.psyche.v1.TicketH\x00\x88\x01\x01\x12\x11\n\tsignature\x18\x03 \x01(\x0c\x42\t\n\x07_ticket\"x\n\x10\x41\x64missionRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\x0c\x12$\n\x05shown\x18\x02 \x01(\x0b\x32\x15.psyche.v1.JoinerPass\x12$\n\x05knock\x18\x03 \x01(\x0b\x32\x10.psyche.v1.KnockH\x00\x88\x01\x01\x42\x08\n\x06_knock\"\\\n\x05Knock\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04pake\x18\x02 \x01(\x0c\x12\r\n\x05proof\x18\x03 \x01(\x0c\x12\x13\n\x0bis_follower\x18\x04 \x01(\x08\x12\x13\n\x0bneeds_proof\x18\x05 \x01(\x08\"=\n\x0bKnockAnswer\x12\x0c\n\x04pake\x18\x01 \x01(\x0c\x12\r\n\x05proof\x18\x02 \x01(\x0c\x12\x11\n\tsignature\x18\x03 \x01(\x0c\"\xce\x01\n\x0e\x41\x64missionReply\x12&\n\x06\x64\x65nial\x18\x01 \x01(\x0e\x32\x11.psyche.v1.DenialH\x00\x88\x01\x01\x12\x12\n\nis_pending\x18\x02 \x01(\x08\x12\x31\n\x07granted\x18\x03 \x01(\x0b\x32\x1b.psyche.v1.SignedInvitationH\x01\x88\x01\x01\x12+\n\x06\x61nswer\x18\x04 \x01(\x0b\x32\x16.psyche.v1.KnockAnswerH\x02\x88\x01\x01\x42\t\n\x07_denialB\n\n\x08_grantedB\t\n\x07_answer\":\n\x0b\x44\x61taRequest\x12\x0e\n\x06run_id\x18\x01 \x01(\x0c\x12\x0c\n\x04name\x18\x02 \x01(\t\x12\r\n\x05start\x18\x03 \x01(\x04\"Z\n\x0eParameterOffer\x12\x0c\n\x04tier\x18\x01 \x01(\r\x12\x13\n\x0bparam_round\x18\x02 \x01(\x04\x12\x11\n\tblob_hash\x18\x03 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x04 \x01(\x04\"F\n\nLossReport\x12\x11\n\x04tier\x18\x01 \x01(\rH\x00\x88\x01\x01\x12\x0e\n\x06rounds\x18\x02 \x01(\x04\x12\x0c\n\x04loss\x18\x03 \x01(\x01\x42\x07\n\x05_tier\"\xca\x01\n\x0eRunDescription\x12\x0e\n\x06\x63onfig\x18\x01 \x01(\x0c\x12\x14\n\x07genesis\x18\x02 \x01(\x0cH\x00\x88\x01\x01\x12\x16\n\tsignature\x18\x03 \x01(\x0cH\x01\x88\x01\x01\x12\x0e\n\x06height\x18\x04 \x01(\x04\x12)\n\x06offers\x18\x05 \x03(\x0b\x32\x19.psyche.v1.ParameterOffer\x12%\n\x06losses\x18\x06 \x03(\x0b\x32\x15.psyche.v1.LossReportB\n\n\x08_genesisB\x0c\n\n_signature\"!\n\x0f\x44\x65scribedConfig\x12\x0e\n\x06\x63onfig\x18\x01 \x01(\x0c*^\n\x05Topic\x12\x15\n\x11TOPIC_UNSPECIFIED\x10\x00\x12\x15\n\x11TOPIC_COMMITMENTS\x10\x01\x12\x16\n\x12TOPIC_ATTESTATIONS\x10\x02\x12\x0f\n\x0bTOPIC_VOTES\x10\x04\x62\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'psyche.v1.bulk_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
-  _globals['_TOPIC']._serialized_start=1760
-  _globals['_TOPIC']._serialized_end=1854
+  _globals['_TOPIC']._serialized_start=1790
+  _globals['_TOPIC']._serialized_end=1884
   _globals['_BLOBREQUEST']._serialized_start=63
   _globals['_BLOBREQUEST']._serialized_end=95
   _globals['_EXCERPTREQUEST']._serialized_start=97
@@ -54,28 +54,30 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_STATEMENTSET']._serialized_end=543
   _globals['_PULLREQUEST']._serialized_start=545
   _globals['_PULLREQUEST']._serialized_end=597
-  _globals['_PUSHREPLY']._serialized_start=599
-  _globals['_PUSHREPLY']._serialized_end=645
-  _globals['_DESCRIBEREQUEST']._serialized_start=647
-  _globals['_DESCRIBEREQUEST']._serialized_end=708
-  _globals['_JOINERPASS']._serialized_start=710
-  _globals['_JOINERPASS']._serialized_end=806
-  _globals['_ADMISSIONREQUEST']._serialized_start=808
-  _globals['_ADMISSIONREQUEST']._serialized_end=928
-  _globals['_KNOCK']._serialized_start=930
-  _globals['_KNOCK']._serialized_end=1022
-  _globals['_KNOCKANSWER']._serialized_start=1024
-  _globals['_KNOCKANSWER']._serialized_end=1085
-  _globals['_ADMISSIONREPLY']._serialized_start=1088
-  _globals['_ADMISSIONREPLY']._serialized_end=1294
-  _globals['_DATAREQUEST']._serialized_start=1296
-  _globals['_DATAREQUEST']._serialized_end=1354
-  _globals['_PARAMETEROFFER']._serialized_start=1356
-  _globals['_PARAMETEROFFER']._serialized_end=1446
-  _globals['_LOSSREPORT']._serialized_start=1448
-  _globals['_LOSSREPORT']._serialized_end=1518
-  _globals['_RUNDESCRIPTION']._serialized_start=1521
-  _globals['_RUNDESCRIPTION']._serialized_end=1723
-  _globals['_DESCRIBEDCONFIG']._serialized_start=1725
-  _globals['_DESCRIBEDCONFIG']._serialized_end=1758
+  _globals['_TIMEREPLY']._serialized_start=599
+  _globals['_TIMEREPLY']._serialized_end=627
+  _globals['_PUSHREPLY']._serialized_start=629
+  _globals['_PUSHREPLY']._serialized_end=675
+  _globals['_DESCRIBEREQUEST']._serialized_start=677
+  _globals['_DESCRIBEREQUEST']._serialized_end=738
+  _globals['_JOINERPASS']._serialized_start=740
+  _globals['_JOINERPASS']._serialized_end=836
+  _globals['_ADMISSIONREQUEST']._serialized_start=838
+  _globals['_ADMISSIONREQUEST']._serialized_end=958
+  _globals['_KNOCK']._serialized_start=960
+  _globals['_KNOCK']._serialized_end=1052
+  _globals['_KNOCKANSWER']._serialized_start=1054
+  _globals['_KNOCKANSWER']._serialized_end=1115
+  _globals['_ADMISSIONREPLY']._serialized_start=1118
+  _globals['_ADMISSIONREPLY']._serialized_end=1324
+  _globals['_DATAREQUEST']._serialized_start=1326
+  _globals['_DATAREQUEST']._serialized_end=1384
+  _globals['_PARAMETEROFFER']._serialized_start=1386
+  _globals['_PARAMETEROFFER']._serialized_end=1476
+  _globals['_LOSSREPORT']._serialized_start=1478
+  _globals['_LOSSREPORT']._serialized_end=1548
+  _globals['_RUNDESCRIPTION']._serialized_start=1551
+  _globals['_RUNDESCRIPTION']._serialized_end=1753
+  _globals['_DESCRIBEDCONFIG']._serialized_start=1755
+  _globals['_DESCRIBEDCONFIG']._serialized_end=1788
 # @@protoc_insertion_point(module_scope)

@@ -95,6 +95,12 @@ class PullRequest(_message.Message):
     sets: _containers.RepeatedCompositeFieldContainer[StatementSet]
     def __init__(self, sets: _Optional[_Iterable[_Union[StatementSet, _Mapping]]] = ...) -> None: ...
 
+class TimeReply(_message.Message):
+    __slots__ = ("time_ms",)
+    TIME_MS_FIELD_NUMBER: _ClassVar[int]
+    time_ms: int
+    def __init__(self, time_ms: _Optional[int] = ...) -> None: ...
+
 class PushReply(_message.Message):
     __slots__ = ("accepted", "ignored")
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]

@@ -11,7 +11,14 @@ from psyche_p2p.net.dht import node as dht
 from psyche_p2p.net.dht.storage import MAX_ENTRIES, MAX_KEYS, BoundedStorage
 
 KEY, OWN = 7, b"own"
-SOON_S = time.time() + 86_400  # the tests before these may take long
+NOW_S = time.time() + 86_400  # for hivemind, which keeps the real clock, nothing expires
+SOON_S = NOW_S + 60
+
+
+@pytest.fixture(autouse=True)
+def stop_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    dht._load("hivemind.dht.storage")
+    monkeypatch.setattr(time, "time", lambda: NOW_S)
 
 
 class Node:
@@ -83,7 +90,7 @@ def test_keys_are_bounded_and_own_keys_stay() -> None:
 
 def test_rewriting_entry_does_not_grow_expiry_heap(node: Node) -> None:
     for number in range(10 * MAX_ENTRIES):
-        assert node.store(b"first 1", SOON_S + 1 + number)
+        assert node.store(b"first 1", SOON_S + 1 + number / 10)
     kept = node.storage.get(KEY).value
     assert len(kept.expiration_heap) <= 3 * MAX_ENTRIES
     assert len(node.storage.expiration_heap) <= 3 * MAX_ENTRIES
@@ -93,3 +100,10 @@ def test_lookup_results_do_not_modify_storage(node: Node) -> None:
     before = node.names()
     node.storage.get(KEY).value.store(b"from a remote node", b"value", SOON_S)
     assert node.names() == before
+
+
+def test_entry_from_a_clock_that_was_ahead_is_neither_served_nor_final(node: Node) -> None:
+    assert node.store(OWN, SOON_S + 86_400)
+    assert OWN not in node.names()
+    assert node.store(OWN, SOON_S + 86_400)
+    assert node.store(OWN)

@@ -9,12 +9,13 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import replace
 from itertools import count
+from unittest.mock import Mock
 
 import pytest
 
 from psyche_p2p import wire
 from psyche_p2p.errors import Unavailable, WireError
-from psyche_p2p.ids import BatchInterval, BlobHash, RunId
+from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, RunId
 from psyche_p2p.net.gossip.pubsub import (
     ACCEPTED,
     GossipLimits,
@@ -223,11 +224,20 @@ async def test_neighbour_can_neither_replay_nor_forge_an_authors_frames() -> Non
         assert await heights(bob, 1) == {1}
         (raw,) = wire.FrameDecoder(1 << 10).feed(frames[0])
         frame = wire.decode(GossipFrame, raw)
-        assert bob.mesh._open_frame(raw) is None
+        neighbour = PeerId("a neighbour")
+        assert bob.mesh._open_frame(raw, neighbour) is None
         bob.mesh._seen.clear()
-        assert bob.mesh._open_frame(wire.encode(replace(frame, time_ms=1))) is None
+        assert bob.mesh._open_frame(wire.encode(replace(frame, time_ms=1)), neighbour) is None
         with pytest.raises(WireError, match="did not sign"):
-            bob.mesh._open_frame(wire.encode(replace(frame, time_ms=frame.time_ms + 1)))
+            bob.mesh._open_frame(wire.encode(replace(frame, time_ms=frame.time_ms + 1)), neighbour)
+
+
+async def test_author_whose_clock_is_off_is_heard_directly() -> None:
+    async with gossips("alice", "bob") as (_, (alice, bob)):
+        alice.meshes.clock = Mock(time_ms=lambda: 1)
+        for sender, receiver in ((alice, bob), (bob, alice)):
+            await sender.publish(vote(1))
+            assert await heights(receiver, 1) == {1}
 
 
 async def test_stranger_finds_no_gossipsub_and_its_flood_is_slowed() -> None:

@@ -22,7 +22,9 @@ class SigningGossip(Gossip):
         validate: Validator = lambda _: ACCEPTED,
         limits: GossipLimits | None = None,
     ) -> None:
-        self.paths, self.mesh = paths, StreamMesh(Meshes(paths), run_id)
+        self.paths = paths
+        self.meshes = Meshes(paths)
+        self.mesh = StreamMesh(self.meshes, run_id)
         super().__init__(self.mesh, paths.host.daemon.peer_id, run_id, validate, limits=limits)
         self._identity = paths.host.daemon.config.identity
         self._run_id = run_id

@@ -1,0 +1,59 @@
+"""The comparison of this machine's clock with those of the run's other peers."""
+
+from __future__ import annotations
+
+import asyncio
+
+from psyche_p2p.clock import Clock
+from psyche_p2p.consensus import compute_slowdown
+from psyche_p2p.ids import PeerId, short_id
+from psyche_p2p.log import get_logger
+from psyche_p2p.member.member import Member
+from psyche_p2p.net.ask import ask_peers
+from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.dht.records import CLOCK_TOLERANCE_S
+from psyche_p2p.node.network.peer_directory import PeerDirectory
+
+_WATCH_S = 10.0
+_ASKED_PEERS = 4
+_REMEDY = "set the wrong one right, for instance with: timedatectl set-ntp true"
+_log = get_logger(__name__)
+
+
+async def watch_clocks(
+    member: Member, client: BulkClient, directory: PeerDirectory, clock: Clock
+) -> None:
+    """Log when a peer's clock departs from this one, and when it agrees again, until cancelled.
+
+    Neither of two machines can know which is right, so each names the other. The answers decide
+    nothing, and strangers are not asked.
+    """
+    differing: set[PeerId] = set()
+    while True:
+        await asyncio.sleep(_WATCH_S * compute_slowdown(len(directory.members())) ** 2)
+        names = {
+            contact: account.name or short_id(peer)
+            for peer, contact in directory.join_endpoints().items()
+            if (account := member.state.find_account(peer)) is not None
+        }
+        asked = client.entropy.sample(list(names), min(len(names), _ASKED_PEERS))
+        answers = await ask_peers(asked, lambda contact: _measure_lead_s(client, contact, clock))
+        for contact, lead_s in answers.results.items():
+            is_off = abs(lead_s) > CLOCK_TOLERANCE_S
+            if is_off and contact.peer not in differing:
+                differing.add(contact.peer)
+                side = "ahead of" if lead_s > 0 else "behind"
+                cause = f"{names[contact]}'s is {abs(lead_s):,.0f} s {side} this machine's"
+                _log.warning("a clock is off", cause=cause, remedy=_REMEDY)
+            elif not is_off and contact.peer in differing:
+                differing.remove(contact.peer)
+                _log.info("the clocks agree again", peer=names[contact])
+
+
+async def _measure_lead_s(client: BulkClient, contact: Contact, clock: Clock) -> float:
+    """Return a peer's clock minus ours, less all that a slow link or a sleep could explain."""
+    asked_ms = clock.time_ms()
+    theirs_ms = await client.time_ms(contact)
+    answered_ms = clock.time_ms()
+    nearest_ms = min(max(theirs_ms, asked_ms), answered_ms)
+    return (theirs_ms - nearest_ms) / 1000
