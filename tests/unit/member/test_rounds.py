@@ -159,13 +159,20 @@ def test_peer_that_lost_its_commitments_skips_the_open_rounds() -> None:
 
 @pytest.mark.parametrize(
     "elsewhere",
-    [{"epoch": EpochIndex(3)}, {"round": RoundIndex(20)}, {"batch": BatchInterval(104, 108)}],
+    [{"epoch": EpochIndex(3)}, {"batch": BatchInterval(104, 108)}],
     ids=str,
 )
 def test_commitment_to_another_batch_does_not_bind_this_one(elsewhere: dict[str, Any]) -> None:
     bench = Bench()
     again = bench.restart(replace(bench.ours, blob_hash=OTHER_BLOB, **elsewhere))
     assert trained(again.start()) == [0, 1]
+
+
+def test_rounds_before_the_kept_commitments_are_not_trained_again() -> None:
+    """They look open to a peer whose log has lost blocks."""
+    bench = Bench()
+    again = bench.restart(replace(bench.ours, blob_hash=OTHER_BLOB, round=RoundIndex(20)))
+    assert trained(again.start()) == []
     assert published(Commitment, again.handle(UpdateTrained(bench.ours))) == [bench.ours]
 
 
