@@ -222,7 +222,10 @@ class RoundsConfig(Section):
     epoch_s: Seconds = 3600.0
     """The length of a membership epoch in seconds. It ends early to give an invitee its vote."""
     warmup_s: Seconds = 60.0
-    """Seconds that members have to load the model before a membership epoch starts training."""
+    """Seconds that members have to load the model before a membership epoch starts training.
+    After the first epoch, a member that the run can do without gets at most four rounds' time or
+    10 s, whichever is longer.
+    """
     cooldown_s: Seconds = 0.1
     """The least seconds between a membership epoch's last round and its end, which also waits for
     the members to agree on the weights.

@@ -20,14 +20,21 @@ from psyche_p2p.coordinator.membership import (
     vest_points,
     with_accounts,
     with_applicants,
+    with_members,
 )
 from psyche_p2p.coordinator.rewinds import note_points
 from psyche_p2p.coordinator.state.amendments import enact_amendments
 from psyche_p2p.coordinator.state.budget import is_spent
-from psyche_p2p.coordinator.state.committee import score, select_committee, select_deciding
+from psyche_p2p.coordinator.state.committee import (
+    find_decider,
+    score,
+    select_committee,
+    select_deciding,
+)
 from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.replicated import State, new_member
 from psyche_p2p.coordinator.state.require import (
+    is_last_voter,
     require_account,
     require_elapsed,
     require_epoch,
@@ -87,11 +94,13 @@ def apply_begin_training(state: State, command: BeginTraining, verify: Verify) -
     require_phase(state, Phase.WARMUP)
     require_epoch(state, command.epoch)
     warm = _require_warm(state, command, verify)
+    members = _members_of(state, warm)
+    is_enough = _is_enough(state, members)
     if len(warm) < len(state.entrants):
         waiting = f"{len(state.entrants) - len(warm)} of {len(state.entrants)} are not warm"
-        require_elapsed(state, state.phase_since_ms, state.rules.warmup_ms, waiting)
-    members = _members_of(state, warm)
-    if not _is_enough(state, members):
+        wait_ms = compute_warmup_ms(state) if is_enough else state.rules.warmup_ms
+        require_elapsed(state, state.phase_since_ms, wait_ms, waiting)
+    if not is_enough:
         return _abandon_epoch(state, warm)
     begun = replace(
         state,
@@ -104,6 +113,14 @@ def apply_begin_training(state: State, command: BeginTraining, verify: Verify) -
         entrants=(),
     )
     return open_rounds(begun)
+
+
+def compute_warmup_ms(state: State) -> int:
+    """Return how long a warm-up waits for entrants that it can begin without.
+
+    After the first epoch the members hold the model already, and a latecomer enters mid-epoch.
+    """
+    return min(state.rules.warmup_ms, state.patience_ms) if state.epoch else state.rules.warmup_ms
 
 
 def apply_enter(state: State, command: Enter, verify: Verify) -> State:
@@ -270,6 +287,7 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
         raise Rejected("a rewind is due first")
     require_elapsed(state, state.phase_since_ms, state.rules.cooldown_ms, "members may still save")
     require_final_roots(state, command, verify)
+    state = _drop_absent_partner(state, command)
     stay = tuple(Applicant(member.peer, member.join) for member in state.active_members)
     amended = enact_amendments(replace(state, epoch=EpochIndex(state.epoch + 1)))
     closed = replace(
@@ -284,6 +302,19 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
         closing_committee=(),
     )
     return prune_accounts(vest_points(note_points(closed), _list_auditable(state)))
+
+
+def _drop_absent_partner(state: State, command: CloseEpoch) -> State:
+    """Drop the voter for which a decider has waited in vain, or the warm-up would wait again."""
+    if find_decider(state) is None or command.is_recounted or is_spent(state):
+        return state
+    signers = {signer.peer for signer in command.signatures}
+    absent = {
+        voter.peer: replace(voter, status=MemberStatus.DROPPED)
+        for voter in state.active_voters
+        if voter.peer not in signers and not is_last_voter(state, voter.peer)
+    }
+    return with_members(state, absent)
 
 
 def _list_auditable(state: State) -> set[PeerId]:

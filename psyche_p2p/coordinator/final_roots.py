@@ -30,9 +30,6 @@ from psyche_p2p.ids import ParamRoot, PeerId, short_id
 from psyche_p2p.wire.commands import CloseEpoch, PeerSignature
 from psyche_p2p.wire.messages import Attestation, Recount
 
-_PARTNER_ROUNDS, _MIN_PARTNER_MS = 4, 10_000
-"""The decider waits for the other voter for so many usual rounds, and at least so long."""
-
 
 def final_attestation(state: State, param_roots: tuple[ParamRoot, ...]) -> Attestation:
     """Return the attestation that members sign in COOLDOWN, after applying every closed round.
@@ -176,8 +173,7 @@ def list_closers(state: State) -> frozenset[PeerId]:
 def list_closing_times_ms(state: State) -> tuple[int, ...]:
     """Return the time from which a cooldown may end, and that from which a decider suffices."""
     earliest_ms = state.phase_since_ms + state.rules.cooldown_ms
-    patience_ms = max(_MIN_PARTNER_MS, _PARTNER_ROUNDS * state.usual_round_ms)
-    return (earliest_ms, earliest_ms + patience_ms) if find_decider(state) else (earliest_ms,)
+    return (earliest_ms, earliest_ms + state.patience_ms) if find_decider(state) else (earliest_ms,)
 
 
 def list_holders(state: State) -> list[frozenset[PeerId]]:

@@ -17,6 +17,7 @@ from psyche_p2p.coordinator.blocks import (
     seed_message,
 )
 from psyche_p2p.coordinator.epochs import (
+    compute_warmup_ms,
     count_late_places,
     list_late,
     ready_statement,
@@ -108,7 +109,8 @@ def due_times_ms(state: State) -> tuple[int, ...]:
         case Phase.WAITING_FOR_MEMBERS if state.enough_since_ms is not None:
             return (state.enough_since_ms + state.rules.waiting_extra_ms,)
         case Phase.WARMUP:
-            return (state.phase_since_ms + state.rules.warmup_ms,)
+            waits_ms = sorted({compute_warmup_ms(state), state.rules.warmup_ms})
+            return tuple(state.phase_since_ms + wait_ms for wait_ms in waits_ms)
         case Phase.TRAIN:
             return round_due_times_ms(state)
         case Phase.COOLDOWN:

@@ -36,21 +36,38 @@ _KEPT_REWINDS = 32
 
 
 def note_points(state: State) -> State:
-    """Give a rewind point its agreed roots, or drop it if the log went past; add one if due."""
+    """Add a rewind point if one is due, and give it its roots once they are agreed.
+
+    A point that the agreed roots have passed by can never be verified, so a new one replaces it.
+    """
     points = [
-        replace(point, param_roots=state.param_roots)
-        if point.round == state.param_round and not point.param_roots
-        else point
+        point
         for point in state.rewind_points
         if point.param_roots or point.round >= state.param_round
     ]
-    if state.closed_count % POINT_ROUNDS == 0 and state.closed_count > points[-1].round:
+    if state.closed_count // POINT_ROUNDS > points[-1].round // POINT_ROUNDS:
         idle = state
         for opened in state.open_rounds:
             idle = settle_samples(idle, opened, accepted=())
         position = idle.trained_samples, idle.data_index, idle.returned_batches
         points.append(RewindPoint(state.closed_count, *position))
+    points = [
+        replace(point, param_roots=state.param_roots)
+        if point.round == state.param_round and not point.param_roots
+        else point
+        for point in points
+    ]
     return replace(state, rewind_points=_thin(points))
+
+
+def list_overdue_points(state: State) -> list[RoundIndex]:
+    """Return the rewind points that got no roots in their own round, as when a holder slept."""
+    attested_before = state.closed_count - state.rules.pipeline_depth
+    return [
+        point.round
+        for point in state.rewind_points
+        if not point.param_roots and point.round < attested_before
+    ]
 
 
 def _thin(points: list[RewindPoint]) -> tuple[RewindPoint, ...]:

@@ -12,6 +12,7 @@ from psyche_p2p import events
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import Signed, State, order_blobs
 from psyche_p2p.coordinator.mempool import Mempool
+from psyche_p2p.coordinator.rewinds import list_overdue_points
 from psyche_p2p.coordinator.rounds import count_awaited, list_expected
 from psyche_p2p.coordinator.state.rules import find_size_fault
 from psyche_p2p.coordinator.state.signed import as_signed
@@ -447,12 +448,13 @@ class Rounds:
     def _find_reached(self, opened: OpenRound) -> tuple[RoundIndex, Roots] | None:
         """Return the roots from which this round was trained, which all peers can have by now.
 
-        A peer that lags returns its latest roots, and one without known roots returns None.
+        A peer that lags returns its latest roots, and one without known roots returns None. A
+        rewind point that still lacks its roots comes first: agreeing on later ones erases it.
         """
         begun = RoundIndex(
             max(self._state.rules.first_round, opened.round - self._state.rules.pipeline_depth)
         )
-        for param_round in (begun, self._own.applied):
+        for param_round in (*list_overdue_points(self._state), begun, self._own.applied):
             roots = self._own.vouched_at(param_round, self._root_count)
             if roots is not None and param_round <= self._closed_count:
                 return param_round, roots

@@ -217,7 +217,8 @@ class Voting:
         if state.phase in (Phase.WAITING_FOR_MEMBERS, Phase.PAUSED):
             return is_late or has_joins
         if state.phase is Phase.WARMUP:
-            return is_late or self._mempool.count(WarmupDone) >= len(state.entrants)
+            has_waited = self._run.wall_ms(now_ms) >= due_times_ms(state)[0]
+            return has_waited or self._mempool.count(WarmupDone) >= len(state.entrants)
         if state.phase is Phase.TRAIN and state.head_round is not None:
             if has_joins and is_join_block_allowed(state, self._run.wall_ms(now_ms)):
                 return True

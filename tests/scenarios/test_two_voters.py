@@ -9,6 +9,8 @@ from lab.virtual.machine import Machine
 from lab.virtual.scenes import ADAMW, SHORT_EPOCHS, lasting, list_dropped, order, start_run
 from lab.virtual.world import World
 
+from psyche_p2p import events
+from psyche_p2p.coordinator.rewinds import POINT_ROUNDS
 from psyche_p2p.wire.messages import OwnerAction
 
 Step = Callable[[Machine], None]
@@ -44,6 +46,35 @@ def test_founder_ends_the_run_although_the_laptop_died_in_its_last_round(world: 
     world.until_round(3)
     laptop.kill()
     assert world.until_exit(founder).rounds == 4
+
+
+def test_rewind_point_outlives_a_laptop_that_sleeps_through_it(world: World) -> None:
+    founder, laptop = start_run(world, (0, 0), *ADAMW)
+    world.until_round(POINT_ROUNDS - 1)
+    laptop.close_lid()
+    world.pass_rounds(6)
+    order(world, OwnerAction.REWIND, round=POINT_ROUNDS + 1)
+    (rewound,) = world.until(lambda: founder.seen(events.Rewound))
+    assert rewound.to_round == POINT_ROUNDS
+
+
+@pytest.mark.parametrize(("voters", "is_rewound"), [(2, False), (2, True), (3, False)])
+def test_epochs_end_waits_only_once_for_a_sleeper(
+    world: World, voters: int, is_rewound: bool
+) -> None:
+    founder, *_, laptop = start_run(world, [0] * voters, *ADAMW)
+    world.until_round(8)  # the usual round no longer includes the first evaluation
+    if is_rewound:
+        order(world, OwnerAction.REWIND, round=1)
+    else:
+        world.join(world.add(None))
+    world.until(lambda: founder.seen(events.PhaseEntered, phase="COOLDOWN"))
+    laptop.close_lid()
+    # nano rests for 4 s between epochs and 2 s before a rewind, and the sleeper gets 10 s
+    world.until(lambda: founder.seen(events.PhaseEntered, phase="TRAIN", epoch=1), within_s=17)
+    laptop.open_lid()
+    world.until_training(founder, laptop)
+    world.expect_one_root()
 
 
 def test_owner_bans_a_machine_that_sleeps(world: World) -> None:

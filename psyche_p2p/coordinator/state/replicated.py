@@ -59,6 +59,8 @@ _VOTER_SILENCE_FACTOR = 2
 With a larger value, members that shut down one after another would halt the run. With a smaller
 one, a few consecutive Byzantine proposers could strip a member of its voting rights.
 """
+_PATIENCE_ROUNDS = 4
+_MIN_PATIENCE_MS = 10_000
 _NO_BLOCK = BlockHash(bytes(DIGEST_BYTES))
 MemberT = TypeVar("MemberT", Member, Applicant)
 
@@ -141,6 +143,11 @@ class State(StateRecord):
         """The newest round's local steps."""
         rounds = self.open_rounds or self.closed_rounds
         return rounds[-1].local_steps if rounds else self.rules.local_steps
+
+    @property
+    def patience_ms(self) -> int:
+        """How long the run waits for a peer that it can do without."""
+        return max(_MIN_PATIENCE_MS, _PATIENCE_ROUNDS * self.usual_round_ms)
 
     @property
     def param_root(self) -> ParamRoot:

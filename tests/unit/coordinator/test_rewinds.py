@@ -134,10 +134,10 @@ def test_a_point_gets_the_roots_of_its_round_once_they_are_agreed() -> None:
     assert points == [(index, param_roots(index)) for index in (0, 32, 64, 96)]
 
 
-def test_a_point_whose_roots_the_log_skipped_is_dropped() -> None:
+def test_a_point_whose_roots_the_log_skipped_is_replaced() -> None:
     state = _train()[1][32]
     later = replace(state, next_round=RoundIndex(state.next_round + 1), param_round=RoundIndex(33))
-    assert [point.round for point in note_points(later).rewind_points] == [0]
+    assert [point.round for point in note_points(later).rewind_points] == [0, POINT_ROUNDS + 1]
 
 
 def test_points_thin_out_with_age_and_keep_the_first_and_the_last_four() -> None:
