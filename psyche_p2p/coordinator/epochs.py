@@ -47,13 +47,15 @@ from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, short_id
 from psyche_p2p.wire.commands import BeginTraining, CloseEpoch, Enter, OpenEpoch
 from psyche_p2p.wire.messages import Join, Phase, Role, WarmupDone
-from psyche_p2p.wire.records import Account, Applicant, Member, MemberStatus, Slot
+from psyche_p2p.wire.records import Account, Allowance, Applicant, Member, MemberStatus, Slot
 
 _WIDTH = attrgetter("tier", "helper")
 _MAX_LATE_PER_BLOCK = 8
 """Maximum number of peers that enter mid-epoch in one block."""
 VOTE_WAIT_ROUNDS = 8
 """The least rounds between the first two epochs that end for one key's vote; then it doubles."""
+_ALLOWANCE_SHARE = 8
+"""A trainer that keeps entering in vain costs the run at most 1/N of its time."""
 
 
 def apply_open_epoch(state: State, command: OpenEpoch, _verify: Verify) -> State:
@@ -128,7 +130,7 @@ def apply_enter(state: State, command: Enter, verify: Verify) -> State:
 
     Keys are free, so until they deliver an update no round waits for them, and they get one
     sample. A returning trainer is waited for, once per stay in which it delivered, and so is a
-    granted one on its first entry.
+    granted one that gets an allowance.
     """
     require_phase(state, Phase.TRAIN)
     require_epoch(state, command.epoch)
@@ -143,7 +145,8 @@ def apply_enter(state: State, command: Enter, verify: Verify) -> State:
     for ready in command.ready:
         if ready.peer not in able:
             raise Rejected(f"{short_id(ready.peer)} is not a waiting trainer")
-        require_signed(verify, state.genesis, ready.peer, ready_statement(state), ready.signature)
+        statement = ready_statement(state, able[ready.peer].join)
+        require_signed(verify, state.genesis, ready.peer, statement, ready.signature)
         entering[ready.peer] = _make_late(state, able[ready.peer])
     members = {member.peer: member for member in _list_retained(state)} | entering
     # an invitee shows in its first round that it keeps up, before an epoch ends for its vote
@@ -247,18 +250,20 @@ def count_late_places(state: State, entering: Iterable[PeerId]) -> int:
     return max(0, min(max(1, len(active) // 3) - unproven, free, _MAX_LATE_PER_BLOCK))
 
 
-def ready_statement(state: State) -> WarmupDone:
+def ready_statement(state: State, join: Join) -> WarmupDone:
     """Return the statement that a mid-epoch entrant signs once it follows the weights.
 
-    It contains no root, because the weights change with every round.
+    It contains no root, because the weights change with every round. It names the join, or it would
+    let its signer in again after a drop, however far behind that is by then.
     """
-    return WarmupDone(state.epoch, RoundIndex(0), ParamRoot(bytes(DIGEST_BYTES)))
+    return WarmupDone(state.epoch, RoundIndex(0), ParamRoot(bytes(DIGEST_BYTES)), join.nonce)
 
 
 def _make_late(state: State, applicant: Applicant) -> Member:
     """Make a mid-epoch entrant a member; it has voting rights only if it had them before."""
     before = state.find_member(applicant.peer)
-    is_awaited = state.is_granted(applicant.peer) if before is None else before.tokens_per_s > 0
+    allowance = _grant_allowance(state, applicant.peer)
+    is_awaited = allowance is not None or (before is not None and before.tokens_per_s > 0)
     return replace(
         new_member(applicant.peer, applicant.join),
         silent_rounds=0 if is_awaited else 1,
@@ -266,7 +271,29 @@ def _make_late(state: State, applicant: Applicant) -> Member:
         max_permille=None if before is None else before.max_permille,
         strikes=0 if before is None else before.strikes,
         has_voting_rights=before is not None and before.has_voting_rights,
+        allowance=allowance or (None if before is None else before.allowance),
     )
+
+
+def _grant_allowance(state: State, peer: PeerId) -> Allowance | None:
+    """Return the time that an entering trainer gets for its first update; None for no extra time.
+
+    The usual duration of a round was measured without its link, and for a lone trainer without any
+    exchange. By that measure it could be late, and dropped, after every return. Like TCP's
+    retransmission timeout, the allowance doubles each time that it was too short.
+    """
+    if not state.is_granted(peer):
+        return None
+    before = state.find_member(peer)
+    if before is None or before.allowance is None:
+        return Allowance(state.next_round, state.patience_ms, state.time_ms)
+    last = before.allowance
+    if before.tokens_per_s:  # it has delivered since
+        return Allowance(state.next_round, max(state.patience_ms, last.grace_ms), state.time_ms)
+    if state.time_ms < last.renewal_ms:
+        return None
+    grace_ms = min(2 * last.grace_ms, state.rules.max_round_ms)
+    return Allowance(state.next_round, grace_ms, state.time_ms + _ALLOWANCE_SHARE * grace_ms)
 
 
 def enter_cooldown(state: State) -> State:
@@ -392,11 +419,14 @@ def _members_of(state: State, warm: tuple[Applicant, ...]) -> tuple[Member, ...]
     """
     known = {member.peer: member for member in state.members}
     voters = _select_voters(state, warm)
+    earlier = state.active_members if state.epoch else ()
+    measured = {member.peer for member in earlier if member.tokens_per_s}
     working = {
         member.peer: replace(
             member,
             tokens_per_s=known.get(member.peer, member).tokens_per_s or member.tokens_per_s,
             has_voting_rights=member.peer in voters,
+            allowance=None if member.peer in measured else _grant_allowance(state, member.peer),
         )
         for member in (new_member(entrant.peer, entrant.join) for entrant in warm)
     }

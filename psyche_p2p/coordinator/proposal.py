@@ -56,7 +56,7 @@ from psyche_p2p.ids import (
 from psyche_p2p.wire import commands as wire
 from psyche_p2p.wire.commands import AnyCommand
 from psyche_p2p.wire.messages import Attestation, Block, Commitment, Phase
-from psyche_p2p.wire.records import OpenRound
+from psyche_p2p.wire.records import Applicant, OpenRound
 
 JOIN_BLOCK_AFTER_MS = 2000
 """Age of a round at which joins may get their own block; shorter rounds end too soon to gain."""
@@ -235,10 +235,8 @@ def _with_late_entrants(
     Enter goes first, so that the round that then opens has work for them. It goes second if it
     would invalidate the CloseRound, as when a returning voter raises the quorum.
     """
-    is_ready = ready_statement(state)  # which a round's end does not change
-    if not isinstance(main, (wire.CloseRound, wire.SettleRound)) or all(
-        signed.message != is_ready for signed in statements.warm
-    ):
+    is_round_end = isinstance(main, (wire.CloseRound, wire.SettleRound))
+    if not is_round_end or not _list_ready(state, statements, state.applicants):
         return (main,)
     after = apply_command(state, main, trust)
     if after.phase is not Phase.TRAIN or after.is_ending:
@@ -252,7 +250,7 @@ def _with_late_entrants(
 
 def _enter(state: State, statements: Statements) -> wire.Enter | None:
     """Build an Enter for the ready trainers that fit: by trust, past work, then rendezvous hash."""
-    ready = _signatures(statements.warm, set(list_late(state)), ready_statement(state))
+    ready = _list_ready(state, statements, list_late(state).values())
     order = rank((signer.peer for signer in ready), state.seed, "late")
     order.sort(
         key=lambda peer: (state.trust_of(peer), state.is_unknown_key(peer), state.is_delegate(peer))
@@ -264,6 +262,17 @@ def _enter(state: State, statements: Statements) -> wire.Enter | None:
     if not chosen:
         return None
     return wire.Enter(state.epoch, tuple(signer for signer in ready if signer.peer in chosen))
+
+
+def _list_ready(
+    state: State, statements: Statements, applicants: Iterable[Applicant]
+) -> list[wire.PeerSignature]:
+    """Return the signatures of those of these applicants that are ready, sorted by public key."""
+    expected = {applicant.peer: ready_statement(state, applicant.join) for applicant in applicants}
+    ready = latest_by_sender(
+        signed for signed in statements.warm if signed.message == expected.get(signed.sender)
+    )
+    return [wire.PeerSignature(peer, ready[peer].signature) for peer in sorted(ready)]
 
 
 def _take(

@@ -160,8 +160,26 @@ def grace_ms(state: State, pace_ms: int | None = None) -> int:
     """
     measured = state.usual_round_ms or pace_ms
     planned = state.open_rounds[0].planned_ms if state.open_rounds else 0
-    usual = _GRACE * max(measured, planned) if measured else 0
-    return min(usual, state.rules.max_round_ms) if usual else state.rules.max_round_ms
+    if not measured:
+        return state.rules.max_round_ms
+    allowed_ms = max(_find_allowances_ms(state).values(), default=0)
+    return min(max(_GRACE * max(measured, planned), allowed_ms), state.rules.max_round_ms)
+
+
+def _find_allowances_ms(state: State) -> dict[PeerId, int]:
+    """Return the least grace period of each trainer for which the head round is the first.
+
+    A round that tolerates faulty trainers has none: its pace is not meant to be the slowest one's.
+    """
+    opened = state.head_round
+    if opened is None or opened.fault_bound:
+        return {}
+    trainers = {slot.trainer for slot in opened.slots}
+    return {
+        member.peer: member.allowance.grace_ms
+        for member in state.active_members
+        if member.peer in trainers and member.allowance and member.allowance.round == opened.round
+    }
 
 
 def due_times_ms(state: State) -> tuple[int, ...]:
@@ -447,9 +465,13 @@ def _agreed_roots(
 
 
 def _find_median(measured: Iterable[int]) -> int | None:
-    """Return the lower median of the witnesses' measurements, which is in the honest range."""
+    """Return the lower median of the witnesses' measurements, which is in the honest range.
+
+    Of two it is the longer: an update needs both, and its author does not see its own slow uplink.
+    """
     known = sorted(value or math.inf for value in measured)
-    median = known[(len(known) - 1) // 2] if known else math.inf
+    middle = 1 if len(known) == 2 else (len(known) - 1) // 2
+    median = known[middle] if known else math.inf
     return None if median == math.inf else int(median)
 
 
@@ -660,10 +682,14 @@ def _estimate_round_ms(state: State, pace_ms: int) -> int:
     ever having had enough time.
 
     An epoch's first round also waits for trainers to evaluate and save the model, so it raises the
-    estimate by at most a quarter.
+    estimate by at most a quarter. But a trainer's first update raises it at once, because the
+    earlier rounds say nothing about its link.
     """
     usual, is_first = state.usual_round_ms, state.head_since_ms == state.epoch_since_ms
-    estimate = _update_estimate(usual, max(1, state.time_ms - state.head_since_ms), pace_ms)
+    took_ms = max(1, state.time_ms - state.head_since_ms)
+    if _find_allowances_ms(state):
+        return max(usual, min(took_ms, pace_ms))
+    estimate = _update_estimate(usual, took_ms, pace_ms)
     return min(estimate, 5 * usual // 4) if usual and is_first else estimate
 
 

@@ -152,16 +152,22 @@ class Membership:
 
     def _publish_ready(self, state: State) -> None:
         """Request work mid-epoch, once the local weights have caught up with the log."""
-        is_able = self._me in list_late(state) and not state.is_ending
         is_near = self._own.applied + _MAX_LAG_ROUNDS >= state.closed_count
-        statement = ready_statement(state)
+        statement = self._find_ready_statement(state)
         if (
-            is_able
+            statement is not None
             and is_near
             and not self._has_published(statement)
             and self._own.match_state(state)
         ):
             self._publish(statement)
+
+    def _find_ready_statement(self, state: State) -> WarmupDone | None:
+        """Return the statement with which this peer could enter now; None if it could not."""
+        me = list_late(state).get(self._me)
+        if me is None or state.phase is not Phase.TRAIN or state.is_ending:
+            return None
+        return ready_statement(state, me.join)
 
     def _publish_final(self, state: State) -> None:
         roots = self._own.vouched_at(state.closed_count, state.root_count_of(self._me))
@@ -225,8 +231,9 @@ class Membership:
             is_needed = not self._takes_part(state) or self._is_speed_stale(state)
             return is_needed and self._is_newer(message, state)
         if isinstance(message, WarmupDone):
-            wanted = {Phase.WARMUP: warm_statement, Phase.TRAIN: ready_statement}.get(state.phase)
-            return wanted is not None and message == wanted(state)
+            if state.phase is Phase.WARMUP:
+                return message == warm_statement(state)
+            return message == self._find_ready_statement(state)
         is_same_end = (message.epoch, message.param_round) == (state.epoch, state.closed_count)
         return state.phase is Phase.COOLDOWN and is_same_end
 

@@ -316,11 +316,13 @@ class Withdraw:
 
 @dataclass(frozen=True, slots=True)
 class WarmupDone:
-    """A peer's statement that it holds the epoch's initial weights; all zeros if mid-epoch."""
+    """A peer's statement that it holds the epoch's initial weights, or mid-epoch the newest."""
 
     epoch: EpochIndex
     param_round: RoundIndex
     param_root: ParamRoot
+    join_nonce: int = 0
+    """Mid-epoch, the nonce of the join with which it waits; round and root are then zero."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -64,6 +64,17 @@ class Applicant:
 
 
 @dataclass(frozen=True, slots=True)
+class Allowance:
+    """The extra time that a granted trainer gets for its first update after it enters."""
+
+    round: RoundIndex
+    grace_ms: int
+    """The least grace period of that round."""
+    renewal_ms: int
+    """If it delivers nothing, it gets no other allowance before this time."""
+
+
+@dataclass(frozen=True, slots=True)
 class Member:
     """A member of the epoch, or of the last one until the next begins."""
 
@@ -82,6 +93,8 @@ class Member:
     """Its largest share of a round in this epoch, set once it was slower than it claimed."""
     strikes: int = 0
     """The rounds of this epoch in which it failed as a reducer."""
+    allowance: Allowance | None = None
+    """Its latest in this epoch."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -305,7 +305,7 @@ class Applicant(_message.Message):
     def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "is_late", "tokens_per_s", "has_voting_rights", "turn_end_round", "max_permille", "strikes")
+    __slots__ = ("peer", "join", "status", "missed_rounds", "silent_rounds", "is_late", "tokens_per_s", "has_voting_rights", "turn_end_round", "max_permille", "strikes", "allowance")
     PEER_FIELD_NUMBER: _ClassVar[int]
     JOIN_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
@@ -317,6 +317,7 @@ class Member(_message.Message):
     TURN_END_ROUND_FIELD_NUMBER: _ClassVar[int]
     MAX_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     STRIKES_FIELD_NUMBER: _ClassVar[int]
+    ALLOWANCE_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     join: _membership_pb2.Join
     status: MemberStatus
@@ -328,7 +329,18 @@ class Member(_message.Message):
     turn_end_round: int
     max_permille: int
     strikes: int
-    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., turn_end_round: _Optional[int] = ..., max_permille: _Optional[int] = ..., strikes: _Optional[int] = ...) -> None: ...
+    allowance: Allowance
+    def __init__(self, peer: _Optional[bytes] = ..., join: _Optional[_Union[_membership_pb2.Join, _Mapping]] = ..., status: _Optional[_Union[MemberStatus, str]] = ..., missed_rounds: _Optional[int] = ..., silent_rounds: _Optional[int] = ..., is_late: _Optional[bool] = ..., tokens_per_s: _Optional[int] = ..., has_voting_rights: _Optional[bool] = ..., turn_end_round: _Optional[int] = ..., max_permille: _Optional[int] = ..., strikes: _Optional[int] = ..., allowance: _Optional[_Union[Allowance, _Mapping]] = ...) -> None: ...
+
+class Allowance(_message.Message):
+    __slots__ = ("round", "grace_ms", "renewal_ms")
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    GRACE_MS_FIELD_NUMBER: _ClassVar[int]
+    RENEWAL_MS_FIELD_NUMBER: _ClassVar[int]
+    round: int
+    grace_ms: int
+    renewal_ms: int
+    def __init__(self, round: _Optional[int] = ..., grace_ms: _Optional[int] = ..., renewal_ms: _Optional[int] = ...) -> None: ...
 
 class Account(_message.Message):
     __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count", "is_proven", "is_founder", "passed_by", "passed_rounds", "first_round", "lowest_tier", "vesting", "name", "ended_epochs", "next_vote_round")

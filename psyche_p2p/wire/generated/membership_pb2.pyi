@@ -165,14 +165,16 @@ class Withdraw(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., reason: _Optional[str] = ..., nonce: _Optional[int] = ...) -> None: ...
 
 class WarmupDone(_message.Message):
-    __slots__ = ("epoch", "param_round", "param_root")
+    __slots__ = ("epoch", "param_round", "param_root", "join_nonce")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROOT_FIELD_NUMBER: _ClassVar[int]
+    JOIN_NONCE_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     param_round: int
     param_root: bytes
-    def __init__(self, epoch: _Optional[int] = ..., param_round: _Optional[int] = ..., param_root: _Optional[bytes] = ...) -> None: ...
+    join_nonce: int
+    def __init__(self, epoch: _Optional[int] = ..., param_round: _Optional[int] = ..., param_root: _Optional[bytes] = ..., join_nonce: _Optional[int] = ...) -> None: ...
 
 class Recount(_message.Message):
     __slots__ = ("epoch", "param_round", "param_roots")

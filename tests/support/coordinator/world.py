@@ -322,13 +322,12 @@ class World:
         )
 
     def _warm(self) -> tuple[Signed, ...]:
-        is_late = self.state.phase is Phase.TRAIN
-        statement = (ready_statement if is_late else warm_statement)(self.state)
-        coming = self.state.applicants if is_late else self.state.entrants
-        return tuple(
-            self.sign(peer, statement)
-            for peer in self._alive(applicant.peer for applicant in coming)
-        )
+        state = self.state
+        if state.phase is Phase.TRAIN:
+            said = {entry.peer: ready_statement(state, entry.join) for entry in state.applicants}
+        else:
+            said = {entry.peer: warm_statement(state) for entry in state.entrants}
+        return tuple(self.sign(peer, said[peer]) for peer in self._alive(said))
 
     def _commitments(self) -> tuple[Signed, ...]:
         opened = self.state.head_round

@@ -205,7 +205,7 @@ def test_mid_epoch_sybils_delay_no_round() -> None:
     assert world.clock_ms == before_ms
 
 
-def test_returning_trainer_is_awaited_once_per_stay_with_work() -> None:
+def test_returning_trainer_is_awaited_until_it_has_failed_twice() -> None:
     """Otherwise its updates would always be late in short rounds. Rejoining alone is no work."""
     world = World.start(make_config(rounds={"epoch_s": 1000.0}), 4)
     world.run_until(Phase.TRAIN, rounds=3)
@@ -218,8 +218,9 @@ def test_returning_trainer_is_awaited_once_per_stay_with_work() -> None:
                 world.wait(0.5)
         world.dead.clear()
         world.wait(0.5)
-        world.decide(admit(world.people[gone], make_join(nonce=world.clock_ms), world.run_id))
-        signed = world.sign(gone, ready_statement(world.state))
+        join = make_join(nonce=world.clock_ms)
+        world.decide(admit(world.people[gone], join, world.run_id))
+        signed = world.sign(gone, ready_statement(world.state, join))
         enter = Enter(world.state.epoch, (PeerSignature(gone, signed.signature),))
         member = apply_command(world.state, enter, verify).find_member(gone)
         assert member is not None
@@ -228,6 +229,7 @@ def test_returning_trainer_is_awaited_once_per_stay_with_work() -> None:
         return member.silent_rounds == 0
 
     assert is_waited_for_when_back()
+    assert is_waited_for_when_back(), "a granted trainer gets a second chance"
     assert not is_waited_for_when_back(), "it did nothing since"
 
 
@@ -298,7 +300,7 @@ def test_invalid_enter_command_is_rejected(change: dict[str, Any], reason: str) 
     world.run_until(Phase.TRAIN, rounds=1)
     world.decide(admit(identity(5), make_join(), world.run_id))
     world.decide(admit(identity(6), make_join((Role.WITNESS,)), world.run_id))
-    signed = world.sign(identity(5).peer_id, ready_statement(world.state))
+    signed = world.sign(identity(5).peer_id, ready_statement(world.state, make_join()))
     good = Enter(world.state.epoch, (PeerSignature(signed.sender, signed.signature),))
     with pytest.raises(Rejected, match=reason):
         apply_command(world.state, replace(good, **change), verify)

@@ -41,7 +41,7 @@ def test_helper_returns_to_an_open_slot_only_in_the_same_mode(helper: Helper | N
     world.wait(1)
     join = replace(make_join(nonce=world.clock_ms), helper=helper)
     world.decide(admit(peer, join, world.run_id))
-    ready = world.sign(peer.peer_id, ready_statement(world.state))
+    ready = world.sign(peer.peer_id, ready_statement(world.state, join))
     enter = Enter(world.state.epoch, (PeerSignature(ready.sender, ready.signature),))
     if helper == HELPER:
         world.decide(enter)

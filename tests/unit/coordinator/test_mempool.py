@@ -227,9 +227,9 @@ def test_replayed_statement_does_not_replace_a_newer_one() -> None:
     world = in_training(run={"owner": owner})
     join = make_join(nonce=world.clock_ms)
     world.decide(admit(identity(30), join, world.run_id))
-    ready = ready_statement(world.state)
+    ready = ready_statement(world.state, join)
     by_sender: dict[PeerId, tuple[Any, Any]] = {
-        latecomer: (replace(ready, param_root=param_roots(0)[0]), ready),
+        latecomer: (replace(ready, param_root=param_roots(0)[0], join_nonce=0), ready),
         identity(31).peer_id: (join, replace(join, nonce=join.nonce + 1)),
         owner: (OwnerOrder(OwnerAction.PAUSE, 1), OwnerOrder(OwnerAction.RESUME, 2)),
         world.state.members[0].peer: tuple(
