@@ -10,7 +10,7 @@ as in a data centre: this is the baseline.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import fmean
@@ -129,16 +129,24 @@ class Simulation:
         self._stripes = list_stripes(config.model, setting.groups)
         self._bits = config.optimizer.bits or DEFAULT_BITS[config.optimizer.name]
         self._counts_v = count_frequencies(setting.samples, config.model.vocab_size)
+        self._round_losses: list[float] = []
         self.sent_bytes: list[int] = []
         """The size of each round's largest update."""
 
     def run(self) -> Transformer:
         """Train all rounds, and return the full model."""
+        for _ in self.train_rounds():
+            pass
+        return self.load_full_model()
+
+    def train_rounds(self) -> Iterator[float]:
+        """Train round by round, and yield each one's mean training loss."""
         setting, optimizer = self._setting, self._setting.config.optimizer
         pending: list[tuple[list[Contribution], Step]] = []
         for index in range(setting.rounds):
             step = Step(setting.compute_rate(index), optimizer.steps_per_round, setting.batches)
             updates = []
+            self._round_losses.clear()
             for peer, tokens_bt in enumerate(setting.load_batches(index)):
                 weights = self._replica.weights
                 for previous, earlier in pending:
@@ -149,7 +157,7 @@ class Simulation:
             while len(pending) > optimizer.pipeline_depth * (index + 1 < setting.rounds):
                 updates, step = pending.pop(0)
                 self._replica.step(self._average(updates, setting.groups), step)
-        return self._load_full_model()
+            yield fmean(self._round_losses)
 
     def _train(
         self, peer: int, index: int, weights: Tensors, tokens_bt: Tensor, step: Step
@@ -172,7 +180,8 @@ class Simulation:
 
         def backpropagate(part: slice) -> Tensors:
             batch = as_text(tokens_bt[part])
-            gradients.compute(index, self._teach(index, batch) if tier else batch)
+            loss = gradients.compute(index, self._teach(index, batch) if tier else batch)
+            self._round_losses.append(loss)
             return gradients.read()
 
         work = LocalWork(
@@ -207,14 +216,15 @@ class Simulation:
         config = self._setting.config
         if not (beta := compute_distillation_beta(config.distillation, index)):
             return batch
-        teacher = self._load_full_model()
+        teacher = self.load_full_model()
         teacher.suffix_gate = compute_gate(config, index)
         targets = make_targets(teacher, batch.tokens_bt, config.distillation)
         return with_targets(
             batch, plan_distillation(config.distillation, beta, targets.mean_top_mass()), targets
         )
 
-    def _load_full_model(self) -> Transformer:
+    def load_full_model(self) -> Transformer:
+        """Return the full model at the replicated weights."""
         model = self._models[UNIVERSAL]
         WorkingCopy(dict(model.named_parameters()), 0.0).load(_as_tensors(self._replica.weights))
         return model

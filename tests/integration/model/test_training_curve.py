@@ -12,9 +12,16 @@ from itertools import islice
 
 import pytest
 import torch
-from lab.bench.training.curve import CONFIG, distance, load_curve, tolerance, train
-
-from psyche_p2p.config import load_run_config
+from lab.bench.training.curve import (
+    CASES,
+    distance,
+    load_curve,
+    make_setting,
+    measure_case,
+    tolerance,
+)
+from lab.localnet.outcome import measure_leap
+from lab.simulate_training import Simulation
 
 SHORT = 20
 TOLERANCE = 0.005
@@ -28,18 +35,30 @@ def one_thread() -> Iterator[None]:
     torch.set_num_threads(threads)
 
 
-def test_first_steps_follow_the_stored_curve() -> None:
+def train_nano(rounds: int, seed: int = 0) -> list[float]:
+    simulation = Simulation(make_setting(CASES["nano"], seed))
+    return list(islice(simulation.train_rounds(), rounds))
+
+
+def test_first_rounds_follow_the_stored_curve() -> None:
     curve = load_curve()
-    losses = list(islice(train(load_run_config(CONFIG)), SHORT))
-    assert distance(losses, curve) < tolerance(curve, TOLERANCE)
+    most = tolerance(curve, make_setting(CASES["nano"]), TOLERANCE)
+    assert distance(train_nano(SHORT), curve) < most
 
 
 def test_same_seed_gives_the_same_numbers_and_another_does_not() -> None:
-    config = load_run_config(CONFIG)
-    other = config.model_copy(update={"run": config.run.model_copy(update={"seed": 1})})
-    first, second = (list(islice(train(config), 2)) for _ in range(2))
-    assert first == second
-    assert list(islice(train(other), 2)) != first
+    assert train_nano(2) == train_nano(2) != train_nano(2, seed=1)
+
+
+def test_short_run_of_a_preset_does_not_blow_up() -> None:
+    leap, loss = measure_case("short", CASES["short"], seed=0)
+    assert leap.is_met
+    assert loss.is_met
+
+
+def test_leap_counts_from_the_lowest_earlier_loss() -> None:
+    assert measure_leap([6.0, 3.0, 3.5, 4.5, 2.0]) == 1.5
+    assert measure_leap([6.0, 3.0]) == 0.0
 
 
 def test_comparison_can_fail() -> None:

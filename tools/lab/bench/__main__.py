@@ -11,7 +11,7 @@ BENCHMARKS = {
     "audits": "The distances of audits, the rounds until an ejection, and the harm of attacks.",
     "bulk": "Blob transfer throughput between two processes, against raw gRPC.",
     "codec": "Size of an update, and the time to quantize, validate and apply it.",
-    "curve": "The loss of nano with AdamW, against a stored curve.",
+    "curve": "The presets' losses and their leaps, and nano against a stored curve.",
     "demo": "Held-out loss and text of the README's tools/localnet.",
     "distill": "The three stages of distillation with tiny models, against the data alone.",
     "fairness": "Simulated round time under each attack, in long runs.",

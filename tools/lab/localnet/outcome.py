@@ -6,7 +6,7 @@ import textwrap
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass
-from itertools import islice
+from itertools import accumulate, islice
 from math import isfinite
 from pathlib import Path
 from statistics import fmean
@@ -28,6 +28,8 @@ from psyche_p2p.ids import Tier, short_id
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.text import make_printable
 
+MAX_LEAP = 1.0
+"""The most nats by which a training loss may leap. Batches alone differ by about half of it."""
 _MOST_SHOWN = 3
 _ROOT_DIGITS = 12
 _LOSS_WINDOW = 8
@@ -47,6 +49,7 @@ class Outcome:
     param_root: str
     loss_first: float | None
     loss_last: float | None
+    loss_leap: float | None
     heldout: dict[str, float]
     bytes_per_peer_round: float | None
     training_share: float | None
@@ -84,6 +87,7 @@ def evaluate_run(
         param_root=root,
         loss_first=first,
         loss_last=last,
+        loss_leap=_leap(tallies),
         heldout=_heldout(tallies),
         bytes_per_peer_round=_rounded(sent_bytes / rounds if rounds else None, 1),
         training_share=_rounded(fmean(shares) if shares else None, 4),
@@ -163,6 +167,22 @@ def _losses(tallies: Sequence[Tally]) -> tuple[float | None, float | None]:
     ]
     first, last = (_rounded(fmean(losses) if losses else None, 4) for losses in ends)
     return first, last
+
+
+def measure_leap(losses: Sequence[float]) -> float:
+    """Return the largest rise of a loss above the lowest one before it."""
+    lowest = accumulate(losses, min)
+    return max(loss - low for loss, low in zip(losses, lowest, strict=True))
+
+
+def _leap(tallies: Sequence[Tally]) -> float | None:
+    """Return the largest leap of the rounds' training losses, each a mean over the trainers."""
+    rounds = sorted(set[int]().union(*(tally.losses for tally in tallies)))
+    means = [
+        fmean(tally.losses[number] for tally in tallies if number in tally.losses)
+        for number in rounds
+    ]
+    return _rounded(measure_leap(means) if means else None, 4)
 
 
 def _heldout(tallies: Sequence[Tally]) -> dict[str, float]:

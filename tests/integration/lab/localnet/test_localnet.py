@@ -75,8 +75,8 @@ def test_healthy_network_succeeds(tmp_path: Path) -> None:
     assert result.returncode == 0, result.stdout + result.stderr
     assert list(outcome) == [
         "ok", "interrupted", "problems", "rounds", "tokens", "roots_equal", "param_root",
-        "loss_first", "loss_last", "heldout", "bytes_per_peer_round", "training_share", "seconds",
-        "peers", "events",
+        "loss_first", "loss_last", "loss_leap", "heldout", "bytes_per_peer_round", "training_share",
+        "seconds", "peers", "events",
     ]  # fmt: skip
     assert (outcome["ok"], outcome["problems"], outcome["rounds"]) == (True, [], 20)
     assert outcome["roots_equal"] is True

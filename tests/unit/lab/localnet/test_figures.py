@@ -119,6 +119,13 @@ def test_losses_are_means_of_the_ends(tmp_path: Path) -> None:
     assert (outcome.loss_first, outcome.loss_last) == (7.0, 1.5)
 
 
+def test_leap_is_that_of_the_mean_over_trainers(tmp_path: Path) -> None:
+    first = tally_of(0, trained(0, 3.0), trained(1, 9.0), trained(2, 1.0))
+    second = tally_of(1, trained(0, 5.0), trained(1, 3.0))
+    peers = [peer_of(tmp_path, first), peer_of(tmp_path, second)]
+    assert evaluate_run(peers, [], 0, 1.0, is_interrupted=False).loss_leap == 2.0
+
+
 def test_the_newest_held_out_loss_of_each_tier_counts(tmp_path: Path) -> None:
     tally = tally_of(0, Evaluated(9, 1, 3.0), Evaluated(9, 0, 2.0), Evaluated(4, 0, 1.0))
     outcome = evaluate_run([peer_of(tmp_path, tally)], [], 0, 1.0, is_interrupted=False)

@@ -31,7 +31,7 @@ from lab.bench.network import Scenario, bench_folder, follow, training
 from lab.bench.report import report
 from lab.localnet.network import LocalNetwork, train_to_end
 from lab.localnet.options import stop_on_signals
-from lab.localnet.outcome import Outcome, evaluate_run
+from lab.localnet.outcome import MAX_LEAP, Outcome, evaluate_run
 from lab.localnet.peer import Peer
 from lab.localnet.plan import Plan, make_run_config
 from lab.text import read_speeches
@@ -166,6 +166,7 @@ def judge(name: str, peers: Sequence[Peer], outcome: Outcome) -> Iterator[str]:
         "sent_most": (most_mb, "MB/round"),
         "loss_first": (outcome.loss_first or 0, "nats"),
         "loss_last": (outcome.loss_last or 0, "nats"),
+        "loss_leap": (outcome.loss_leap or 0, "nats"),
         "dropped": (len(outcome.events["drops"]), ""),
         "cpu": (usage.ru_utime + usage.ru_stime, "s"),
     }
@@ -187,6 +188,8 @@ def judge(name: str, peers: Sequence[Peer], outcome: Outcome) -> Iterator[str]:
         yield f"a peer sent {most_mb:.1f} MB in a round"
     if name != "paced" and figures["loss_last"] >= figures["loss_first"]:
         yield "the loss did not fall"
+    if outcome.loss_leap is not None and outcome.loss_leap > MAX_LEAP:
+        yield f"the loss leapt by {outcome.loss_leap:.1f} nats"
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench fleet paced --peers 8 --step-s 10")
@@ -199,8 +202,8 @@ def judge(name: str, peers: Sequence[Peer], outcome: Outcome) -> Iterator[str]:
 @click.option(
     "--check",
     is_flag=True,
-    help="Fail on unequal roots, many lost updates, a loss that does not fall or, if paced, "
-    f"over {MAX_SENT_MB:g} MB from a peer in a round.",
+    help="Fail on unequal roots, many lost updates, a loss that leaps or does not fall or, "
+    f"if paced, over {MAX_SENT_MB:g} MB from a peer in a round.",
 )
 @click.option("--keep", type=PATH, help="Keep the homes and logs in this directory.")
 def bench(

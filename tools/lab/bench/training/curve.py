@@ -1,44 +1,98 @@
-"""Train nano alone, with AdamW and the run's schedule, and compare its losses with a stored curve.
+"""Pre-train with the shipped optimizer, codec and mean, in one process, and watch the loss.
 
-With `--check`, the exit code is 11 if a mean of ten steps differs by 0.02, or the last is not below
-2. `--record` stores the curve again, after a change that is meant to move it; the change's message
-should say why it did.
+\b
+short       the nano preset with --tokens 6200, alone
+crowd       16 peers with one sample each, on one layer of the small preset
+vocabulary  two peers, on 16,384 untied tokens of English
+nano        the nano preset as it is, alone; also compared with a stored curve
+small       the first 20 rounds of the small preset, alone
+
+Without a CASE all are run, which takes ten minutes. A leap is the rise of a round's training loss
+above the lowest before it. --record stores nano's curve again, after a change that is meant to move
+it; the change's message should say why it did.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field, replace
+from itertools import islice
 from pathlib import Path
-from statistics import fmean
+from typing import Any
 
 import click
 import torch
 
-from lab.bench.report import check_bounds, check_option, report
-from psyche_p2p.config import RunConfig, load_run_config
+from lab.bench.figures import Figure, print_figures, seed_option
+from lab.bench.network import bench_folder
+from lab.bench.report import check_option
+from lab.localnet.outcome import MAX_LEAP, measure_leap
+from lab.simulate_training import Setting, Simulation
+from lab.text import make_samples, tokenize_speeches
+from psyche_p2p.cli.options import changes_option
+from psyche_p2p.config import load_run_config
+from psyche_p2p.config.load import parse_changes, with_changes
 from psyche_p2p.data.samples import load_builtin_samples
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.ids import BatchInterval
-from psyche_p2p.model.nn.transformer import initial_model
-from psyche_p2p.objectives.cross_entropy import as_text
-from psyche_p2p.objectives.gradients import accumulate_gradients
-from psyche_p2p.objectives.objective import LOSS
 
-CONFIG = Path(__file__).parents[4] / "configs" / "nano.toml"
-STORED = Path(__file__).parent / "nano-adamw.json"
-_CLIP = 1.0
-_PEAK = 2e-3
-_TOLERANCE, _MAX_LOSS = 0.02, 2.0
+STORED = Path(__file__).parent / "nano-curve.json"
+_TOLERANCE = 0.02
 OTHER_TEXT_TOLERANCE = 0.25
 """The built-in corpus differs between Python versions, and with it the curve."""
+_FAST_LINK_BITS = 4
+"""What the planner gives a run whose links keep up."""
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """A preset, and how it is trained."""
+
+    preset: str
+    peers: int = 1
+    changes: Mapping[str, Any] = field(default_factory=dict)
+    stop_after: int | None = None
+    """The rounds to train, if not all. The schedule stays that of the whole run."""
+    max_loss: float = math.inf
+
+
+_SHORT = {"run.total_tokens": 6144, "schedule.warmup_tokens": 1536}
+"""What `run create` makes of --tokens 6200: four rounds, one of them warm-up."""
+_CROWD = {
+    "model.num_layers": 1,
+    "data.sequence_length": 64,
+    "rounds.global_batch_size": 16,
+    "optimizer.local_steps": 1,
+    "optimizer.bits": 2,
+    "run.total_tokens": 22 * 16 * 64,
+    "schedule.warmup_tokens": 5 * 16 * 64,
+}
+_VOCABULARY = {
+    "model.vocab_size": 16384,
+    "model.hidden_size": 64,
+    "model.intermediate_size": 256,
+    "model.num_layers": 2,
+    "model.num_attention_heads": 2,
+    "model.num_key_value_heads": 2,
+    "data.sequence_length": 64,
+    "rounds.global_batch_size": 32,
+    "run.total_tokens": 16 * 32 * 64,
+    "schedule.warmup_tokens": 2 * 32 * 64,
+    "schedule.learning_rate": 0.016,  # the preset's rate times width
+}
+CASES = {
+    "short": Case("nano", changes=_SHORT, max_loss=4.0),
+    "crowd": Case("small", peers=16, changes=_CROWD),
+    "vocabulary": Case("nanogpt-20m", peers=2, changes=_VOCABULARY),
+    "nano": Case("nano", max_loss=1.55),
+    "small": Case("small", stop_after=20),
+}
 
 
 @dataclass(frozen=True, slots=True)
 class Curve:
-    """The losses of a run, and the manifest hash of its data."""
+    """The training losses of a run's rounds, and the manifest hash of its data."""
 
     manifest: str
     losses: list[float]
@@ -48,61 +102,72 @@ def load_curve() -> Curve:
     return Curve(**json.loads(STORED.read_text()))
 
 
-def train(config: RunConfig) -> Iterator[float]:
-    """Yield the loss of every step, measured before the update."""
-    model = initial_model(config.model, config.run.seed)
-    samples = load_builtin_samples(config.data)
-    optimizer = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.95), weight_decay=0.0)
-    size = config.rounds.global_batch_size
-    for step in range(config.run.total_tokens // config.round_tokens):
-        batch = BatchInterval(step * size, (step + 1) * size)
-        optimizer.zero_grad()
-        tokens_bt = torch.from_numpy(samples.train_samples(batch))
-        loss = accumulate_gradients(model, as_text(tokens_bt))[LOSS]
-        torch.nn.utils.clip_grad_norm_(model.parameters(), _CLIP)
-        for group in optimizer.param_groups:
-            group["lr"] = learning_rate(config, step)
-        optimizer.step()
-        yield loss
+def make_setting(case: Case, seed: int = 0) -> Setting:
+    """Return a case's run. Seed 0 is the preset's own."""
+    changes = {"optimizer.bits": _FAST_LINK_BITS, "run.seed": seed, "data.shuffle_seed": seed}
+    config = with_changes(load_run_config(Path(case.preset)), {**changes, **case.changes})
+    if config.data.provider == "builtin":
+        samples = load_builtin_samples(config.data)
+    else:
+        with bench_folder(None) as folder:
+            samples = make_samples(tokenize_speeches(config.model.vocab_size, folder), config.data)
+    share = config.rounds.global_batch_size // case.peers
+    return Setting(config, samples, (share,) * case.peers)
 
 
-def learning_rate(config: RunConfig, step: int) -> float:
-    """Return the learning rate: linear warmup, then cosine decay to the final ratio."""
-    schedule, total = config.schedule, config.run.total_tokens // config.round_tokens
-    peak, warmup = _PEAK, schedule.warmup_tokens // config.round_tokens
-    if step < warmup:
-        return peak * (step + 1) / warmup
-    turn = math.pi * (step - warmup) / max(1, total - warmup)
-    low = peak * schedule.final_ratio
-    return low + (peak - low) * (1 + math.cos(turn)) / 2
-
-
-def distance(losses: list[float], curve: Curve) -> float:
-    """Return the largest difference between the curves' means over ten steps."""
+def distance(losses: Sequence[float], curve: Curve) -> float:
+    """Return the largest difference between the curves' means over ten rounds."""
     return max(
         abs(sum(losses[i : i + 10]) - sum(curve.losses[i : i + 10])) / 10
         for i in range(0, len(losses), 10)
     )
 
 
-def tolerance(curve: Curve, usual: float) -> float:
-    config = load_run_config(CONFIG)
-    is_same_text = load_builtin_samples(config.data).manifest.digest.hex() == curve.manifest
+def tolerance(curve: Curve, setting: Setting, usual: float) -> float:
+    is_same_text = setting.samples.manifest.digest.hex() == curve.manifest
     return usual if is_same_text else OTHER_TEXT_TOLERANCE
 
 
-@click.command(help=__doc__, epilog="Example: tools/bench curve --check")
-@click.option("--record", is_flag=True, help="Replace the stored curve.")
+def measure_case(name: str, case: Case, seed: int, *, record: bool = False) -> Iterator[Figure]:
+    """Train a case, and yield its figures with their bounds."""
+    setting = make_setting(case, seed)
+    simulation = Simulation(setting)
+    losses = [round(loss, 5) for loss in islice(simulation.train_rounds(), case.stop_after)]
+    heldout = setting.measure(simulation.load_full_model())[0]
+    yield Figure(f"{name}.leap", measure_leap(losses), "nats", most=MAX_LEAP)
+    yield Figure(f"{name}.loss", heldout, "nats", most=min(case.max_loss, losses[0]))
+    if case == CASES["nano"] and seed == 0:
+        if record:
+            curve = Curve(setting.samples.manifest.digest.hex(), losses)
+            STORED.write_text(json.dumps(asdict(curve)) + "\n")
+        stored = load_curve()
+        most = tolerance(stored, setting, _TOLERANCE)
+        yield Figure(f"{name}.distance", distance(losses, stored), "nats", most=most)
+
+
+@click.command(help=__doc__, epilog="Example: tools/bench curve short nano --check")
+@click.argument("names", metavar="[CASE]...", nargs=-1, type=click.Choice(list(CASES)))
+@seed_option
+@changes_option
+@click.option("--record", is_flag=True, help="Replace nano's stored curve.")
+@click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON.")
 @check_option
-def bench(record: bool, check: bool) -> ExitCode:
+def bench(
+    names: Sequence[str],
+    seed: int,
+    changes: tuple[str, ...],
+    record: bool,
+    as_json: bool,
+    check: bool,
+) -> ExitCode:
+    names = names or list(CASES)
+    if record and (seed or changes or "nano" not in names):
+        raise click.UsageError("--record needs the case nano, without --seed and --set")
     torch.set_num_threads(1)
-    config, stored = load_run_config(CONFIG), load_curve()
-    losses = [round(loss, 5) for loss in train(config)]
-    if record:
-        manifest = load_builtin_samples(config.data).manifest.digest.hex()
-        STORED.write_text(json.dumps({"manifest": manifest, "losses": losses}) + "\n")
-    apart, last = distance(losses, stored), fmean(losses[-10:])
-    report("curve.distance", round(apart, 5), "nats")
-    report("curve.loss", round(last, 5), "nats")
-    is_close = len(losses) == len(stored.losses) and apart < tolerance(stored, _TOLERANCE)
-    return check_bounds({"curve.distance": is_close, "curve.loss": last < _MAX_LOSS}, check)
+
+    def measure() -> Iterator[Figure]:
+        for name in names:
+            case = replace(CASES[name], changes={**CASES[name].changes, **parse_changes(changes)})
+            yield from measure_case(name, case, seed, record=record)
+
+    return print_figures("curve", measure(), as_json, check)

@@ -1,7 +1,7 @@
 """Run the README's `tools/localnet`, and report what its model has learned.
 
-With `--check`, the exit code is 11 if the held-out loss is above 1.62, or if fewer than 70% of the
-words in the model's sample occur in its training text.
+With `--check`, the exit code is 11 if the held-out loss is above 1.48, if the training loss leaps
+by over 1 nat, or if fewer than 70% of the words in the model's sample occur in its training text.
 """
 
 from __future__ import annotations
@@ -15,10 +15,12 @@ import click
 from lab.bench.network import bench_folder
 from lab.bench.report import check_bounds, check_option, report
 from lab.localnet.demo import read_demo_text
+from lab.localnet.outcome import MAX_LEAP
 from psyche_p2p.child import module_command
 from psyche_p2p.errors import ExitCode, LocalError
 
-_MAX_LOSS, _MIN_KNOWN_WORDS = 1.62, 0.7
+_MAX_LOSS = 1.48
+_MIN_KNOWN_WORDS = 0.7
 _SAMPLE = "  | "
 
 
@@ -35,13 +37,20 @@ def bench(check: bool) -> ExitCode:
                 lines.append(line)
         if process.returncode:
             raise LocalError("tools/localnet failed", "see its output above")
-        loss = json.loads(result.read_text())["heldout"]["0"]
+        outcome = json.loads(result.read_text())
+    loss = outcome["heldout"]["0"]
+    leap = outcome["loss_leap"]
     words = _list_words("".join(line for line in lines if line.startswith(_SAMPLE)))
     known = set(_list_words(read_demo_text().decode()))
     share = round(sum(word in known for word in words) / max(1, len(words)), 2)
     report("demo.loss", loss, "nats")
+    report("demo.leap", leap, "nats")
     report("demo.known_words", share)
-    bounds = {"demo.loss": loss <= _MAX_LOSS, "demo.known_words": share >= _MIN_KNOWN_WORDS}
+    bounds = {
+        "demo.loss": loss <= _MAX_LOSS,
+        "demo.leap": leap <= MAX_LEAP,
+        "demo.known_words": share >= _MIN_KNOWN_WORDS,
+    }
     return check_bounds(bounds, check)
 
 
