@@ -46,7 +46,7 @@ def examine_machine(home: Path) -> Iterator[Finding]:
     device = choose_device("auto")
     yield Finding("device", describe_driver(device), find_device_problem("auto", device) or "")
     memory = available_bytes(device)
-    remedy = "close other programs, or train a higher --tier or LoRA" * (memory < _LOW_BYTES)
+    remedy = "close other programs, or train with LoRA" if memory < _LOW_BYTES else ""
     yield Finding("memory", f"{memory / 1e9:.1f} GB free on {device}", remedy)
     disk = shutil.disk_usage(next(path for path in (home, *home.parents) if path.exists())).free
     remedy = "free some space, or choose another --home" * (disk < _LOW_BYTES)

@@ -61,24 +61,26 @@ def load_run_config(path: Path, pretrained: ModelConfig | None = None) -> RunCon
 
     Args:
         path: A TOML file, or the name of a built-in configuration such as `nano`.
-        pretrained: A pretrained model that replaces the file's `[model]`, except for `max_tier`.
+        pretrained: A pretrained model that replaces `[model]`. A file keeps its `max_tier`; a
+            built-in configuration does not, since its tiers are meant for pre-training.
 
     Raises:
         ConfigError: The file is unreadable or invalid.
         VersionError: The file states another protocol version.
     """
-    return parse_run_config(_read(path), str(path), pretrained)
+    if pretrained is None:
+        return parse_run_config(_read(path), str(path))
+    values = _parse(_read(path), str(path))
+    section = values.get("model")
+    values["model"] = pretrained.model_dump()
+    if isinstance(section, dict) and "max_tier" in section and not _is_built_in(path):
+        values["model"]["max_tier"] = section["max_tier"]
+    return check_run_config(values, str(path))
 
 
-def parse_run_config(data: bytes, source: str, pretrained: ModelConfig | None = None) -> RunConfig:
+def parse_run_config(data: bytes, source: str) -> RunConfig:
     """Parse and validate a run configuration in TOML. `source` names it in error messages."""
-    values = _parse(data, source)
-    if pretrained is not None:
-        section = values.get("model")
-        is_tiered = isinstance(section, dict) and "max_tier" in section
-        tiers = {"max_tier": section["max_tier"]} if is_tiered else {}
-        values["model"] = pretrained.model_dump() | tiers
-    return check_run_config(values, source)
+    return check_run_config(_parse(data, source), source)
 
 
 def check_run_config(values: Mapping[str, Any], source: str) -> RunConfig:
@@ -175,8 +177,12 @@ def _parse_class(owner: type) -> ast.stmt:
     return ast.parse(inspect.getsource(owner)).body[0]
 
 
+def _is_built_in(path: Path) -> bool:
+    return str(path) in shipped_names() and not path.is_file()
+
+
 def _read(path: Path) -> bytes:
-    if str(path) in shipped_names() and not path.is_file():
+    if _is_built_in(path):
         path = SHIPPED / f"{path}.toml"
     try:
         with path.open("rb") as file:

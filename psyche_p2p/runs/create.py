@@ -297,7 +297,10 @@ def _open_pretrained(source: str, out: Path, rank: int | None, progress: Progres
     _require_memory(base, rank)
     name = "" if Path(source).expanduser().is_dir() else source
     pretrained = base.config.pretrained.model_copy(update={"name": name})
-    return replace(base, config=base.config.model_copy(update={"pretrained": pretrained}))
+    # A narrower peer adds nothing to a pretrained model, so it has tiers only if the owner asks for
+    # them, or if its learned gate is defined by one.
+    changes = {"pretrained": pretrained, "max_tier": base.config.learned_gate_tier}
+    return replace(base, config=base.config.model_copy(update=changes))
 
 
 def _describe_run(base: Checkpoint, data: str) -> str:
@@ -360,7 +363,6 @@ def _plan_prompts(plan: Plan, base: Checkpoint, changes: dict[str, Any]) -> dict
     planned = {
         LENGTH_KEY: check_prompts(plan, given, base.config.max_seq_len),
         OPTIMIZER_KEY: LORA_OPTIMIZER,
-        "model.max_tier": 0,
         "objective.stop_tokens": find_stop_tokens(base.folder),
     }
     return planned | changes
@@ -503,15 +505,17 @@ def _find_tokenizer(config: RunConfig, data_dir: Path | None) -> TokenizerFiles:
 def _make_initial_weights(
     config: RunConfig, base: Checkpoint | None, samples: SampleSource, progress: Progress
 ) -> dict[str, Tensor]:
-    """Return the initial weights: random, or pretrained with FFN neurons sorted for the tiers."""
+    """Return the initial weights: random, or pretrained with FFN neurons sorted for any tiers."""
     if base is None:
         progress.on_step("initializing weights")
         return initial_state(config.model, config.run.seed)
-    progress.on_step("checking the model and sorting its FFN neurons by importance")
+    progress.on_step("checking the model")
     model = model_from_state(config.model, base.read_state())
     tokens_bt = _read_unmasked(samples, -(-_IMPORTANCE_TOKENS // config.data.sequence_length))
     require_same_loss(model, tokens_bt[:1, :_COMPARED_TOKENS])
-    if not config.model.learned_gate_tier:  # it scales neurons by their position
+    # A learned gate scales neurons by their position, so they must keep it.
+    if config.model.max_tier and not config.model.learned_gate_tier:
+        progress.on_step("sorting FFN neurons by importance")
         sort_ffn_by_importance(model, tokens_bt[:, : config.model.max_seq_len + 1])
     return dict(model.named_parameters())
 

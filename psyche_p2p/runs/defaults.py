@@ -9,7 +9,6 @@ from typing import Any
 
 from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.config.load import apply_changes, check_run_config, with_changes
-from psyche_p2p.config.rules import has_tiers
 from psyche_p2p.config.schema import MAX_INTEGER
 from psyche_p2p.data.load import describe_tokens
 from psyche_p2p.data.tokens import DatasetInfo
@@ -75,7 +74,6 @@ def make_default_config(
     bos_token_id: int = 0,
 ) -> RunConfig:
     """Build a fine-tuning run's configuration, but for what `plan.Planner` adds."""
-    has_half = has_tiers(model) and model.intermediate_size % 2 == 0
     values = {
         "run": {
             "name": _to_run_name(spec.name),
@@ -83,7 +81,7 @@ def make_default_config(
             "total_tokens": MAX_INTEGER,
         },
         "members": {"init_min_members": spec.trainers, "open": spec.is_open},
-        "model": model.model_dump() | {"max_tier": int(has_half)},
+        "model": model.model_dump(),
         "data": describe_tokens(dataset, length, bos_token_id, is_served=spec.serve_to_peers),
         "checkpoint": {"keep": CHECKPOINTS if _fit_checkpoints(model) else 3},
     }

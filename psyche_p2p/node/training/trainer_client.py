@@ -389,5 +389,5 @@ class TrainerClient:
         if self._deaths >= _MAX_DEATHS:
             raise ResourceError(
                 f"the trainer died {self._deaths} times: {cause}",
-                "free memory, use a larger --tier, or see the log above",
+                "free memory, or see the log above",
             )

@@ -76,6 +76,26 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     assert isinstance(again.exception, StorageError), "the run is not overwritten"
 
 
+@pytest.mark.parametrize("is_asked", [False, True])
+@pytest.mark.parametrize("source", ["data", "preset"])
+def test_pretrained_model_has_tiers_and_sorted_neurons_only_on_request(
+    tmp_path: Path, model: Path, source: str, is_asked: bool
+) -> None:
+    (tmp_path / "a.txt").write_text(TEXT * 400)
+    words = ["nano"] if source == "preset" else ["--data", str(tmp_path / "a.txt")]
+    if is_asked:
+        words += ["--set", "model.max_tier=1"]
+    out = tmp_path / "run"
+    result = CliRunner().invoke(run, ["create", *words, "--from", str(model), "--out", str(out)])
+    assert result.exit_code == 0, result.output + repr(result.exception)
+    assert load_run_config(out / "run.toml").model.max_tier == int(is_asked)
+    assert is_asked or "--tier" not in result.output
+    name = "model.layers.0.mlp.up_proj.weight"
+    published = open_checkpoint(model).read_state()[name]
+    initial = open_checkpoint(out / "checkpoint").read_state()[name]
+    assert initial.equal(published) != is_asked
+
+
 def test_lora_has_the_defaults_of_peft_with_adamw(tmp_path: Path, model: Path) -> None:
     chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
     result = create(model, chats, tmp_path / "run", "--lora-rank", "4")

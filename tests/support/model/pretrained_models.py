@@ -149,15 +149,15 @@ def store_pretrained_model(folder: Path, family: str, **changes: Any) -> Any:
 def make_pretrained_run(folder: Path, family: str, *, lora: int = 0) -> RunConfig:
     """Create the documented fine-tuning run; `folder` then holds tokens/, known/ and run/.
 
-    Its samples are shorter. A nonzero `lora` is the rank of a LoRA run.
+    Its samples are shorter, and it has tiers if it can. A nonzero `lora` is the rank of a LoRA run.
     """
     (folder / "tokens").mkdir()
     tokens = np.frombuffer(Path(__file__).read_bytes() * 40, np.uint8)
     tokens.astype("<u2").tofile(folder / "tokens" / "text.bin")
     text = _HOW_TO.read_text().split("```toml\n")[1].split("```")[0]
     text = text.replace("sequence_length = 512", "sequence_length = 64")
-    if lora or family in UNTIERED_FAMILIES:
-        text = text.replace("max_tier = 1", "max_tier = 0")
+    if not lora and family not in UNTIERED_FAMILIES:
+        text += "\n[model]\nmax_tier = 1\n"
     if lora:
         text = re.sub("warmup_tokens = .*", "", text)
     (folder / "run.toml").write_text(text)
