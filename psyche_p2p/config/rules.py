@@ -87,6 +87,7 @@ def find_contradictions(config: RunConfig) -> list[Problem]:
         *_objective(config),
         *_schedule(config),
         *_distillation(config),
+        *_unused_schedules(config),
         *_teachers(config),
     ]
 
@@ -431,6 +432,27 @@ def _distillation(config: RunConfig) -> Iterator[Problem]:
             yield Problem(
                 f"distillation.{key}", True, "must be false while model.max_tier is 0: no students"
             )
+
+
+def _unused_schedules(config: RunConfig) -> Iterator[Problem]:
+    """Refuse the schedule of something that is switched off, which would silently do nothing."""
+    distillation = config.distillation
+    gate = distillation.suffix_gate
+    on_policy = distillation.on_policy
+    for name, section, keys in (
+        ("distillation", distillation, ("start_round", "warmup_rounds")),
+        ("distillation.suffix_gate", gate, ("start_round", "warmup_rounds")),
+        ("distillation.on_policy", on_policy, ("start_round", "reasoning_effort")),
+    ):
+        for key in keys:
+            if getattr(section, key) and not section.enabled:
+                yield Problem(f"{name}.enabled", False, f"must be true if {name}.{key} is set")
+    if distillation.synergy.ramp_rounds and not (distillation.enabled or gate.enabled):
+        yield Problem(
+            "distillation.synergy.ramp_rounds",
+            distillation.synergy.ramp_rounds,
+            "schedules nothing: set distillation.enabled, distillation.suffix_gate.enabled or both",
+        )
 
 
 def _teachers(config: RunConfig) -> Iterator[Problem]:

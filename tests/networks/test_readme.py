@@ -15,7 +15,10 @@ from lab.localnet.peer import Peer, Tally
 from lab.wan.links import PathProfile
 from lab.wan.network import Wan
 
+from psyche_p2p.config import load_run_config
+from psyche_p2p.events import Metrics
 from psyche_p2p.identity import load_key
+from psyche_p2p.observe.event_log import read_events
 from tests.support.model.pretrained_models import store_pretrained_model
 from tests.support.readme import (
     INVITED,
@@ -35,12 +38,23 @@ _TOGETHER = "--trainers 2 --set members.min_members=2"
 """A machine on its own would train hundreds of rounds while the other starts."""
 
 
-def test_localnet_trains_its_budget_with_equal_roots(tmp_path: Path) -> None:
+def run_localnet(folder: Path, *flags: str) -> None:
     _, *program = TOOLS["localnet"]
     options = ["--tiers=0,1", "--exit-after-steps=6", "--json=out.json", "--keep=network"]
     options += [f"--set={change}" for change in SMALL_MODEL]
-    subprocess.run([sys.executable, *program, *options], cwd=tmp_path, check=True)
-    assert json.loads((tmp_path / "out.json").read_text())["roots_equal"]
+    subprocess.run([sys.executable, *program, *options, *flags], cwd=folder, check=True)
+    assert json.loads((folder / "out.json").read_text())["roots_equal"]
+
+
+def test_synergy_flags_alone_make_the_smaller_tier_distill(tmp_path: Path) -> None:
+    run_localnet(tmp_path, "--synergy-phase-a-rounds=1", "--synergy-ramp-rounds=2")
+    assert load_run_config(tmp_path / "network" / "run.toml").distillation.suffix_gate.enabled
+    events = [line.event for line in read_events(tmp_path / "network" / "peer1" / "events.jsonl")]
+    assert any(isinstance(event, Metrics) and "kd_raw" in event.values for event in events)
+
+
+def test_localnet_trains_its_budget_with_equal_roots(tmp_path: Path) -> None:
+    run_localnet(tmp_path)
     assert (tmp_path / "network" / "tokens" / "speeches.bin").exists(), "it trains on English"
 
 

@@ -18,6 +18,7 @@ ALICE = "12D3KooWBtg3aaRMjxwedh83aGiUkwSxDwUZkzuJcfaqUmo7R3pq"
 
 PART = {"name": "a", "weight": 1, "provider": "builtin"}
 
+SYNERGY = {"distillation__synergy__phase_a_rounds": 5, "distillation__synergy__ramp_rounds": 5}
 TAUGHT = {"distillation__enabled": True, "distillation__teachers": (ALICE,)}
 ANSWERING = {**TAUGHT, "distillation__on_policy__enabled": True}
 
@@ -127,6 +128,11 @@ def test_only_gradients_overlap_and_only_muloco_takes_local_steps(
          "schedule.warmup_tokens"),
         ({"distillation__synergy__ramp_rounds": 5}, "distillation.synergy.phase_a_rounds"),
         ({"distillation__synergy__phase_a_rounds": 5}, "distillation.synergy.ramp_rounds"),
+        (SYNERGY, "distillation.synergy.ramp_rounds"),
+        ({"distillation__start_round": 5}, "distillation.enabled"),
+        ({"distillation__enabled": True, "distillation__suffix_gate__warmup_rounds": 5},
+         "distillation.suffix_gate.enabled"),
+        ({**TAUGHT, "distillation__on_policy__start_round": 5}, "distillation.on_policy.enabled"),
         ({"distillation__top_k": 257}, "distillation.top_k"),
         ({"distillation__enabled": True, "model__max_tier": 0}, "distillation.enabled"),
         ({"distillation__enabled": True, "distillation__targets_wait_s": 60.0},
@@ -172,7 +178,8 @@ def test_a_broken_rule_names_its_key(changes: dict[str, Any], expected: str) -> 
         {"model__max_tier": 0, "model__intermediate_size": 500},
         {"model__architecture": "nanogpt", "model__max_tier": 0, "model__bias": True},
         {"schedule__kind": "warmup_stable_decay", "schedule__decay_tokens": 445_440},
-        {"distillation__synergy__phase_a_rounds": 5, "distillation__synergy__ramp_rounds": 5},
+        {**SYNERGY, "distillation__enabled": True},
+        {**SYNERGY, "distillation__suffix_gate__enabled": True},
         {"distillation__enabled": True},
         {"distillation__enabled": True, "distillation__targets_wait_s": 59.9},
         {"distillation__targets_wait_s": 600.0},

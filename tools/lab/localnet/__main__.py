@@ -20,13 +20,14 @@ from lab.localnet.options import (
     config_option,
     emulated_links,
     network_options,
+    parse_fractions,
     parse_tiers,
     stop_on_signals,
     work_folder,
 )
 from lab.localnet.outcome import describe_learning, describe_sample, summary_lines
 from lab.localnet.peer import Peer
-from lab.localnet.plan import DEFAULT_STEPS, Plan, make_run_config, require_tiers
+from lab.localnet.plan import DEFAULT_STEPS, Plan, make_run_config, require_helpers, require_tiers
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.config import RunConfig, load_run_config
@@ -48,6 +49,13 @@ _CODE_PROMPT, _ENGLISH_PROMPT = "def __init__(self, ", "The people of the "
     callback=parse_tiers,
     help="The trainers to start, as a comma-separated list of their tiers.",
 )
+@click.option(
+    "--helper-fractions",
+    default="",
+    callback=parse_fractions,
+    help="For each trainer, the fraction of the FFN neurons beyond its tier that it trains as "
+    "well, such as 0,0.5,0.5.",
+)
 @config_option(None)
 @click.option(
     "--witnesses",
@@ -64,8 +72,8 @@ _CODE_PROMPT, _ENGLISH_PROMPT = "def __init__(self, ", "The people of the "
 @click.option(
     "--synergy-phase-a-rounds",
     type=click.IntRange(1),
-    help="Initial rounds with the suffix gate closed and no distillation. Requires "
-    "--synergy-ramp-rounds.",
+    help="Switch the suffix gate and distillation on, but keep the gate closed and distill nothing "
+    "for so many rounds. Requires --synergy-ramp-rounds.",
 )
 @click.option(
     "--synergy-ramp-rounds",
@@ -145,11 +153,13 @@ def localnet(
     stop_on_signals()
     base = load_run_config(path or DEMO_RUN)
     plan = Plan(**options)
-    changes += _synergy(phase_a_rounds=synergy_phase_a_rounds, ramp_rounds=synergy_ramp_rounds)
+    synergy = _synergy(phase_a_rounds=synergy_phase_a_rounds, ramp_rounds=synergy_ramp_rounds)
+    changes = (*synergy, *changes)  # --set comes last, so it can switch one of the two off again
     require_tiers(plan.tiers, base)
     if exit_after_steps is None and plan.exit_after_s is None:
         exit_after_steps = -(-DEFAULT_STEPS // base.optimizer.steps_per_round)
     config = make_run_config(base, plan, exit_after_steps, changes)
+    require_helpers(plan, config)
     with emulated_links(wan, plan.peers, plan.seed) as links, work_folder(keep) as work:
         if path is None and plan.data_dir is None:
             plan = replace(plan, data_dir=write_demo_tokens(work.path / "tokens"))
@@ -213,7 +223,10 @@ def _describe_trial(model: Path, config: RunConfig) -> Iterator[str]:
 def _synergy(**rounds: int | None) -> tuple[str, ...]:
     """Convert the --synergy-* options to configuration overrides."""
     given = {key: value for key, value in rounds.items() if value is not None}
-    return tuple(f"distillation.synergy.{key}={value}" for key, value in given.items())
+    if not given:
+        return ()
+    schedule = (f"distillation.synergy.{key}={value}" for key, value in given.items())
+    return ("distillation.enabled=true", "distillation.suffix_gate.enabled=true", *schedule)
 
 
 if __name__ == "__main__":

@@ -127,6 +127,8 @@ class LocalNetwork:
         if peer.tally.role == "witness":
             return [*program, "witness", *argv, *own]
         argv += ["--tier", str(peer.tally.tier), "--threads", str(self.plan.threads)]
+        if self.plan.helper_fractions:
+            argv += ["--helper-fraction", str(self.plan.helper_fractions[peer.number])]
         if self.plan.data_dir is not None:
             argv += ["--data-dir", str(self.plan.data_dir)]
         for host in list_mirror_hosts(self.config):

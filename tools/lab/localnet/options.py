@@ -48,6 +48,12 @@ def parse_tiers(_ctx: click.Context, _param: click.Parameter, text: str) -> tupl
         raise click.BadParameter(f"{text!r} is not a list like 0,1,1") from None
 
 
+def parse_fractions(ctx: click.Context, param: click.Parameter, text: str) -> tuple[float, ...]:
+    """Parse a comma-separated list of numbers from 0 to 1."""
+    parts = text.split(",") if text else []
+    return tuple(click.FloatRange(0, 1).convert(part, param, ctx) for part in parts)
+
+
 def _parse_program(
     _ctx: click.Context, _param: click.Parameter, text: str | None
 ) -> tuple[str, ...]:

@@ -45,6 +45,8 @@ class Plan:
     """Assigned to the peers round-robin."""
     program: tuple[str, ...] = PSYCHE_PEER
     """The command that starts a peer."""
+    helper_fractions: tuple[float, ...] = ()
+    """Each trainer's --helper-fraction; empty if there are no helpers."""
 
     @property
     def peers(self) -> int:
@@ -119,6 +121,21 @@ def require_tiers(tiers: Sequence[int], config: RunConfig) -> None:
                 f"--tiers {','.join(map(str, tiers))}: tier {tier} is not allowed",
                 f"this run's model.max_tier is {config.model.max_tier}",
             )
+
+
+def require_helpers(plan: Plan, config: RunConfig) -> None:
+    """Raise ConfigError for helper fractions that a peer would refuse or ignore."""
+    fractions = plan.helper_fractions
+    if not fractions:
+        return
+    if len(fractions) != len(plan.tiers):
+        cause = f"--helper-fractions has {len(fractions)} numbers, for {len(plan.tiers)} trainers"
+        raise ConfigError(cause, "give one for each of --tiers")
+    if any(fraction and not tier for tier, fraction in zip(plan.tiers, fractions, strict=True)):
+        raise ConfigError("--helper-fractions: tier 0 trains the whole FFN already", "give it 0")
+    if any(fractions) and (config.distillation.enabled or config.distillation.suffix_gate.enabled):
+        cause = "--helper-fractions: a run with distillation or a suffix gate has no helpers"
+        raise ConfigError(cause, "leave out one or the other")
 
 
 def write_run_file(config: RunConfig, path: Path) -> None:
