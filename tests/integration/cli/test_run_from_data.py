@@ -77,16 +77,13 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
 
 
 @pytest.mark.parametrize("is_asked", [False, True])
-@pytest.mark.parametrize("source", ["data", "preset"])
 def test_pretrained_model_has_tiers_and_sorted_neurons_only_on_request(
-    tmp_path: Path, model: Path, source: str, is_asked: bool
+    tmp_path: Path, model: Path, is_asked: bool
 ) -> None:
     (tmp_path / "a.txt").write_text(TEXT * 400)
-    words = ["nano"] if source == "preset" else ["--data", str(tmp_path / "a.txt")]
-    if is_asked:
-        words += ["--set", "model.max_tier=1"]
+    words = ["--set", "model.max_tier=1"] if is_asked else []
     out = tmp_path / "run"
-    result = CliRunner().invoke(run, ["create", *words, "--from", str(model), "--out", str(out)])
+    result = create(model, tmp_path / "a.txt", out, *words)
     assert result.exit_code == 0, result.output + repr(result.exception)
     assert load_run_config(out / "run.toml").model.max_tier == int(is_asked)
     assert is_asked or "--tier" not in result.output

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p.config import load_run_config, parse_run_config
+from psyche_p2p.config.load import SHIPPED
 from psyche_p2p.config.rules import InvalidConfigError
 from psyche_p2p.errors import ConfigError, ExitCode
 from tests.support.paths import ROOT
@@ -113,3 +114,9 @@ def test_unreadable_file_is_refused_with_its_reason(tmp_path: Path, name: str) -
 @pytest.mark.parametrize("path", sorted(CONFIGS.glob("*.toml")), ids=lambda path: path.stem)
 def test_every_shipped_configuration_is_valid(path: Path) -> None:
     assert load_run_config(path).run.name == path.stem
+
+
+def test_pretrained_model_gets_the_tiers_of_a_file_but_not_of_a_preset() -> None:
+    model = load_run_config(Path("nano")).model.model_copy(update={"max_tier": 0})
+    assert load_run_config(Path("nano"), model).model.max_tier == 0
+    assert load_run_config(SHIPPED / "nano.toml", model).model.max_tier == 2
