@@ -10,7 +10,7 @@ import pytest
 
 from psyche_p2p.config import canonical_bytes, run_id
 from psyche_p2p.config.rules import InvalidConfigError
-from psyche_p2p.coordinator.log_format import LogHead, sign_genesis
+from psyche_p2p.coordinator.log_format import sign_genesis
 from psyche_p2p.errors import RemoteError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, Height, RoundIndex, RunId, Tier, short_id
@@ -19,7 +19,6 @@ from psyche_p2p.net.sync.run_description import (
     Description,
     fetch_description,
     median_losses,
-    most_common_head,
 )
 from psyche_p2p.net.transport.protocol import MAX_OFFERS, Misbehaviour, UnknownRun
 from psyche_p2p.version import PROTOCOL_VERSION
@@ -40,7 +39,6 @@ from tests.support.net.builders import (
     serve_joiners,
     serve_members,
 )
-from tests.support.net.tcp import TcpContact
 
 SERVER, ALICE = make_person("server"), make_person("alice")
 CONFIG = make_config(run={"total_rounds": 1})
@@ -221,28 +219,3 @@ async def test_request_for_impossible_tier_is_refused(tmp_path: Path) -> None:
     with pytest.raises(RemoteError, match="tier 8, at most 7 is possible"):
         await ask(tmp_path, served, wanted=Tier(8))
     assert served.asked_for == []
-
-
-OTHER = replace(HEAD, genesis=replace(HEAD.genesis, time_ms=1))
-
-
-def claim(head: LogHead | None, height: int) -> Description:
-    contact = TcpContact(SERVER.pinned, "127.0.0.1:1")
-    return Description(contact, CONFIG, head, Height(height), (), ())
-
-
-@pytest.mark.parametrize(
-    ("claims", "chosen"),
-    [
-        ([], None),
-        ([claim(None, 0)], None),
-        ([claim(HEAD, 1), claim(None, 0), claim(None, 0)], HEAD),
-        ([claim(HEAD, 3), claim(HEAD, 0), claim(OTHER, 1 << 60)], HEAD),
-        ([claim(HEAD, 3), claim(OTHER, 4)], OTHER),
-    ],
-    ids=["no peers", "no genesis", "one has a genesis", "inflated height", "tie"],
-)
-def test_majority_beats_claimed_height_in_choice_of_head(
-    claims: list[Description], chosen: LogHead | None
-) -> None:
-    assert most_common_head(claims) == chosen

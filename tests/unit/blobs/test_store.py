@@ -222,6 +222,16 @@ def test_full_store_evicts_earliest_rounds_but_not_the_latest(
     assert len(list_blobs(store)) == 6
 
 
+def test_blob_pinned_for_ever_does_not_make_the_open_round_look_old(tmp_path: Path) -> None:
+    store = BlobStore.open(tmp_path, 2_500_000)
+    store.pin(store.add(make_large(1_000_000, 0)), store_module.ALWAYS)
+    update = store.add(make_large(1_000_000, 1))
+    store.pin(update, ROUND)
+    with pytest.raises(StorageError, match="too much of that is held"):
+        store.add(make_large(1_000_000, 2))
+    assert store.has(update)
+
+
 def test_blob_that_cannot_fit_evicts_nothing(tmp_path: Path) -> None:
     store = BlobStore.open(tmp_path, 2_500_000)
     held, free = make_large(1_000_000, 0), make_large(1_000_000, 1)
