@@ -18,6 +18,7 @@ from psyche_p2p.model.spec.lora import (
     BaseForm,
     BasePrecision,
     estimate_base_bytes,
+    is_token_table,
     without_adapter,
 )
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
@@ -34,6 +35,8 @@ weights too often, and more is no faster."""
 FLOAT_BYTES, BF16_BYTES = 4, 2
 _DEVICE_COPIES = {"adamw": 2, "muloco": 4}
 """Working weights and gradients; for local steps also Muon's momentum and the summed descent."""
+_TABLE_COPIES = 1.5  # three in bf16: an iteration's input, its product, and the scaled result
+_GRAM_COPIES = 6  # the Gram matrix, its square, the factors and their product
 _FSDP_COPIES = 2  # FSDP's weights and gradients, beside the whole tensors at their owners
 _UPDATE_BYTES = 2  # per parameter: the integers of this trainer's updates that are not applied yet
 _TORCH_BYTES, _TRANSFORMERS_BYTES = 380 << 20, 130 << 20
@@ -104,12 +107,24 @@ def estimate_bytes(
     )
     fixed = held + _estimate_other_bytes(config, tier, device)
     fixed += estimate_logits_bytes(model, device)
-    if device.type == "cpu" or not model.lora.rank:  # the head's gradient, and its scaled copy
-        fixed += 2 * model.vocab_size * model.hidden_size * FLOAT_BYTES
+    if device.type == "cpu" or not model.lora.rank:
+        # the head's gradient and its scaled copy, which are freed before the optimizer's step
+        head = 2 * model.vocab_size * model.hidden_size * FLOAT_BYTES
+        fixed += max(head, estimate_table_step_bytes(config))
     if device.is_bfloat16 and ranks == 1:  # the backward pass needs the rounded weights
         inside = (s for name, s in parameter_shapes(model, tier).items() if INSIDE_BLOCKS in name)
         fixed += BF16_BYTES * sum(map(math.prod, inside)) // (model.num_layers if recomputes else 1)
     return fixed + micro_batch * estimate_sample_bytes(config, tier, device, recomputes=recomputes)
+
+
+def estimate_table_step_bytes(config: RunConfig) -> int:
+    """Estimate the temporaries with which Muon orthogonalizes the largest embedding or LM head."""
+    if config.optimizer.name != "muloco":
+        return 0
+    shapes = parameter_shapes(config.model)
+    tables = [shape for name, shape in shapes.items() if is_token_table(name) and len(shape) == 2]
+    floats = (_TABLE_COPIES * math.prod(shape) + _GRAM_COPIES * min(shape) ** 2 for shape in tables)
+    return round(max(floats, default=0) * FLOAT_BYTES)
 
 
 def estimate_adapter_bytes(

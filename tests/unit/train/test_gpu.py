@@ -1,4 +1,4 @@
-"""Five scenes on the simulated GPU; the nightly tier plays all."""
+"""A few scenes on the simulated GPU; the nightly tier plays all."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import pytest
 
 from tests.support.train.gpu import expect_pass, needs_simulated_gpu
 
-PLAYED = {"cuda": ("muloco", "distillation", "lora-nf4"), "mps": ("adamw", "moe")}
+PLAYED = {"cuda": ("muloco", "distillation", "lora-nf4", "table-memory"), "mps": ("adamw", "moe")}
 
 
+@pytest.mark.slow
 @needs_simulated_gpu
 @pytest.mark.parametrize(("kind", "name"), [(k, name) for k in PLAYED for name in PLAYED[k]])
 def test_gpu_and_cpu_peers_agree_and_pass_each_others_audits(kind: str, name: str) -> None:

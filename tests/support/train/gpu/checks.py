@@ -27,7 +27,9 @@ from psyche_p2p.model.nn import loss
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
 from psyche_p2p.model.nn.precision import Precision, is_bfloat16_fast
 from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.model.spec.memory import estimate_table_step_bytes
 from psyche_p2p.optim.aggregation import list_stripes
+from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.runs import infer
 from psyche_p2p.training.audits.precision import measure_rounding
 from psyche_p2p.training.devices import memory
@@ -248,6 +250,16 @@ def fit_helpers_between_tiers(stage: Stage) -> None:
     assert helper < 0.9 * full
 
 
+def orthogonalize_tables_in_the_planned_memory(stage: Stage) -> None:
+    config, _ = built_in("muloco", model={"vocab_size": 128_256})(stage)
+    shape = (config.model.vocab_size, config.model.hidden_size)
+    head = {"lm_head.weight": torch.randn(shape).to(stage.kind)}
+    for dtype in (torch.float32, torch.bfloat16):
+        peak = _measure_peak(stage, partial(muon_step_, head, torch.ones(shape[0]), dtype))
+        temporary = peak - stage.meter.held_bytes
+        assert temporary <= estimate_table_step_bytes(config) <= 2 * temporary
+
+
 def audit_in_the_memory_of_training(stage: Stage) -> None:
     """A second model goes on the GPU only if there is room beside the peer's own rounds."""
     for optimizer in ("adamw", "muloco"):
@@ -344,6 +356,7 @@ USES: dict[str, Callable[[Stage], None]] = {
     "idle-bus": keep_the_bus_idle,
     "quantizing": quantize_as_the_host_does,
     "helper-memory": fit_helpers_between_tiers,
+    "table-memory": orthogonalize_tables_in_the_planned_memory,
     "audit-memory": audit_in_the_memory_of_training,
     "inference": generate_from_a_checkpoint,
     "doctor": pass_the_doctor,
