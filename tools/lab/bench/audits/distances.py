@@ -52,8 +52,8 @@ MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MAX_HONEST, MIN_REPLACED = 0.08, 0.3
 _BITS, _LENGTH, _RANK, _ADAPTER_STD = (1, 2, 4), 128, 8, 0.005
 _FP32, _BF16 = Participant(), Participant(Precision.BFLOAT16, noise=2e-4)
-_LOCAL_STEPS_RATE = 5e-3
-"""The default for this width. At 0.012 a first round of 16 steps is chaotic, and audits abstain."""
+_LOCAL_STEPS = ((16, 0.012), (32, 0.012), (128, 0.005))
+"""Local steps and learning rates at which audits must be sharp; 0.005 is this width's default."""
 _TWO_LAYERS = {"num_layers": 2}
 _EXPERTS = {"num_experts": 16, "experts_per_token": 2, "intermediate_size": 64}
 _DISTILLATION = {"enabled": True, "start_round": 0, "warmup_rounds": 1, "top_k": 9}
@@ -127,9 +127,9 @@ def _measure_pretrained(folder: Path, seed: int, *, has_lora: bool) -> Result:
     return result
 
 
-def _measure_local_steps(folder: Path, seed: int, steps: int) -> Result:
+def _measure_local_steps(folder: Path, seed: int, steps: int, rate: float) -> Result:
     """Audit a first round of one sample a step, and the same with 15 of 16 samples replaced."""
-    schedule = {"learning_rate": _LOCAL_STEPS_RATE}
+    schedule = {"learning_rate": rate}
     config = make_config("muloco", steps, model=SMALLEST_BF16, schedule=schedule, **_seeded(seed))
     run = AuditedRun(folder, config, (_BF16,), bits=2, samples=steps)
     run.play()
@@ -191,8 +191,9 @@ def _list_figures(folder: Path, seed: int, quick: bool) -> Iterator[Figure]:
                 if is_honest
                 else replace(figure, least=MIN_REPLACED)
             )
-    for steps in (16,) if quick else (16, 32):
-        for name, value in measure(f"steps-{steps}", _measure_local_steps, steps=steps).items():
+    for steps, rate in _LOCAL_STEPS[:1] if quick else _LOCAL_STEPS:
+        result = measure(f"steps-{steps}-{rate}", _measure_local_steps, steps=steps, rate=rate)
+        for name, value in result.items():
             figure = Figure(f"local_steps.{steps}.{name}", float(value))
             yield replace(figure, least=1) if name.endswith(("passes", "fails")) else figure
     rounds, results = 8 if quick else 40, []
