@@ -328,7 +328,7 @@ class PeerFaulted(Event):
     reason: str
 
 
-AuditOutcome: TypeAlias = Literal["pass", "fail", "abstain"]
+AuditOutcome: TypeAlias = Literal["pass", "differ", "fail", "abstain"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -346,6 +346,22 @@ class Audited(Event):
     verdict: AuditOutcome
     """It abstains if rounding would hide a cheat, or with a limit of 0 if it could not replay."""
     seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class DifferenceReported(Event):
+    """A member found that another's work differs a little from its replay. Either may be wrong."""
+
+    NAME: ClassVar[str] = "difference_reported"
+    peer: PeerId
+    auditor: PeerId
+    round: int
+    distance: float
+    peer_environment: str
+    """The trainer's device and library versions, as it states them."""
+    auditor_environment: str
+    bannable: tuple[PeerId, ...]
+    """The two machines, except for the founder's."""
 
 
 @dataclass(frozen=True, slots=True)

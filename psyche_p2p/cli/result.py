@@ -21,6 +21,7 @@ from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.dashboard import write_report
 from psyche_p2p.observe.overfitting import find_warnings
 from psyche_p2p.observe.run_history import Curve, RunHistory
+from psyche_p2p.observe.summary import describe_difference
 from psyche_p2p.runs.result import BEST_FOLDER, MODELFILE, export_result, find_newer_result
 
 _LABELS = {
@@ -49,9 +50,11 @@ def conclude(
             state = "A trainer failed its audit. The result is from before its cheat,"
         click.echo(f"{state} after {trained.rounds:,} rounds and {trained.tokens:,} tokens.")
     _print(_describe_losses(trained.history))
+    for report in trained.history.differences.values():
+        _print([("Results differ", describe_difference(trained.history, report).note)])
     if trained.unaudited:
         names = ", ".join(map(trained.history.name_of, trained.unaudited))
-        _print([("Not audited", f"{names}: no other member has checked this work")])
+        _print([("Not audited", f"{names}: no other member has passed this work")])
     try:
         if (kept := find_newer_result(trained, out)) is not None:
             _print([("Kept", f"the model of round {kept:,}, which is newer")])

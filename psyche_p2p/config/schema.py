@@ -253,8 +253,11 @@ class CommitteeConfig(Section):
     """Peer ids of a fixed committee. If empty, the committee is sampled from the members."""
     audit_fraction: Annotated[float, Field(ge=0.0, le=0.5)] = 0.05
     """The fraction of its time that every trainer spends replaying the rounds of others."""
-    audit_action: Literal["eject", "report"] = "eject"
-    """The consequence of a conviction: eject the trainer and rewind the run, or only report it."""
+    audit_action: Literal["eject", "strict", "report"] = "eject"
+    """What follows from false work. "eject" bans a convict and rewinds the run, but only reports a
+    distance of up to 0.5 of the founder or an invited machine. "strict" holds these to the audit's
+    limit too. "report" never ejects.
+    """
     group_size: Annotated[int, Field(ge=0, le=256)] = 0
     """The reducers that each sum one shard of the model. 0 selects 4, or 8 in an open run.
     With fewer voters than two groups need, so always with 256, every peer sums all updates.

@@ -33,6 +33,8 @@ ACCUSER_WAIT_ROUNDS = 256
 """A member is heard once in so many rounds, unless its accusation led to a conviction."""
 REWOUND_ROUNDS = 64
 """A rewind goes at least so far back from a failed round: audits rarely find the first."""
+INVITED_TOLERANCE = 0.5
+"""An invited machine fails only beyond this distance. Zeros lie at 0.7, and other data above 1."""
 _PASS_ROUNDS, _KEPT_PASSES = 16, 8
 """The log keeps a trainer's last passes, so many rounds apart that they span `AUDIT_ROUNDS`."""
 
@@ -46,10 +48,35 @@ def can_audit(state: State, auditor: Member, peer: PeerId, tier: Tier) -> bool:
     return is_holder and state.principal_of(auditor.peer) != state.principal_of(peer)
 
 
+def is_heard(state: State, auditor: PeerId, peer: PeerId, tier: Tier) -> bool:
+    """Return True if an auditor's word on a peer's work counts: it is trusted, and can audit it."""
+    member = state.find_member(auditor)
+    return member is not None and state.is_trusted(auditor) and can_audit(state, member, peer, tier)
+
+
+def is_founders(state: State, peer: PeerId) -> bool:
+    """Return True for a machine of the founder: its own, or a delegate."""
+    account = state.find_account(state.principal_of(peer))
+    return account is not None and account.is_founder
+
+
 def list_judges(state: State, peer: PeerId, tier: Tier) -> frozenset[PeerId]:
     """Return the principals of the voters that can replay a peer's work at a tier."""
     able = (voter for voter in state.voters if can_audit(state, voter, peer, tier))
     return frozenset(state.principal_of(voter.peer) for voter in able)
+
+
+def find_tolerance(state: State, peer: PeerId) -> float:
+    """Return the distance up to which a peer's work is reported, where it would otherwise fail.
+
+    Among invited machines a faulty library or device is likelier than fraud. Delegates count as
+    invited, since their conviction would ban their member.
+    """
+    # A closed run has no strangers, so there a ban does not turn earlier differences into fraud.
+    is_stranger = (
+        state.rules.is_open and not is_founders(state, peer) and not state.is_invited(peer)
+    )
+    return 0.0 if is_stranger or state.rules.has_strict_audits else INVITED_TOLERANCE
 
 
 def is_convicting(state: State, verdict: Verdict, signers: frozenset[PeerId]) -> bool:
@@ -88,12 +115,11 @@ def compute_closing_ms(state: State) -> int:
 
 def apply_record_verdict(state: State, command: RecordVerdict, verify: Verify) -> State:
     """Log a verdict. One that would change nothing is rejected, so none can be repeated."""
-    verdict, auditor = command.verdict, state.find_member(command.auditor)
+    verdict = command.verdict
     account = state.find_account(verdict.peer)
     if not state.rules.audit_permille or state.phase is Phase.FINISHED:
         raise Rejected("this run has no audits, or is finished")
-    is_able = auditor is not None and can_audit(state, auditor, verdict.peer, verdict.tier)
-    if not is_able or not state.is_trusted(command.auditor):
+    if not is_heard(state, command.auditor, verdict.peer, verdict.tier):
         raise Rejected(f"{short_id(command.auditor)} cannot audit this work")
     if account is None or account.lowest_tier is None or account.failed_round is not None:
         raise Rejected(f"{short_id(verdict.peer)} has no work, or is convicted already")

@@ -10,7 +10,7 @@ from psyche_p2p.coordinator import Signed
 from psyche_p2p.ids import EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, Verdict
-from psyche_p2p.wire.messages import AttestedBlob, HeldoutLoss, ShardSum
+from psyche_p2p.wire.messages import AttestedBlob, Difference, HeldoutLoss, ShardSum
 
 Roots: TypeAlias = tuple[ParamRoot, ...]
 """One param root per tier, smallest model first."""
@@ -129,6 +129,13 @@ class AuditEnded:
 
 
 @dataclass(frozen=True, slots=True)
+class DifferenceFound:
+    """An audit of ours has neither passed nor failed; the other members should hear of it."""
+
+    difference: Difference
+
+
+@dataclass(frozen=True, slots=True)
 class ParametersMissing:
     """Neither this peer nor another has served it the weights after so many rounds."""
 
@@ -213,6 +220,7 @@ Input: TypeAlias = (
     | UpdateTrained
     | TargetsMade
     | AuditEnded
+    | DifferenceFound
     | ParametersMissing
     | ParametersChanged
     | ParametersRecounted

@@ -31,6 +31,7 @@ from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId, RoundIndex, Signature, Tier, View
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.audits import AuditDuties
+from psyche_p2p.member.differences import Differences
 from psyche_p2p.member.distillation import Distillation
 from psyche_p2p.member.effects import (
     AppendBlock,
@@ -52,6 +53,7 @@ from psyche_p2p.member.inputs import (
     BlobRefused,
     BlocksReceived,
     ClockStepped,
+    DifferenceFound,
     HeightReported,
     HeldoutMeasured,
     Input,
@@ -75,11 +77,13 @@ from psyche_p2p.member.rounds import Rounds, compute_retry_ms
 from psyche_p2p.member.shards import Shards
 from psyche_p2p.member.voting import FollowedRun, Voting
 from psyche_p2p.wire import Commitment, Envelope, Join, Phase, Proposal, Role, Vote
-from psyche_p2p.wire.messages import HeldoutLoss, Receipt
+from psyche_p2p.wire.messages import Difference, HeldoutLoss, Receipt
 from psyche_p2p.wire.records import Applicant
 
 REPEAT_MS = 2000
 """Least time without progress after which this peer's statements are retransmitted."""
+_Notice: TypeAlias = HeldoutLoss | Difference
+"""The messages that are only gossiped: no block depends on one."""
 _TrainerInput: TypeAlias = (
     ParametersChanged
     | ParametersRecounted
@@ -87,6 +91,7 @@ _TrainerInput: TypeAlias = (
     | Speed
     | HeldoutMeasured
     | AuditEnded
+    | DifferenceFound
 )
 
 
@@ -165,6 +170,7 @@ class Member:
         self._shards = Shards(self.peer, keys.sign, self.mempool, actions)
         self._audits = AuditDuties(self.peer, actions)
         self._membership = Membership(self.peer, join, self._own, self._audits, actions)
+        self._differences = Differences(actions)
         self._voting = Voting(self.peer, self._run, core, self.mempool, actions)
 
     # Queries
@@ -271,8 +277,8 @@ class Member:
                 return False
             self._follow(self._voting.pass_on())
             return True
-        if isinstance(envelope.message, HeldoutLoss):
-            self._actions.do(CountHeldout(envelope.sender, envelope.message))
+        if isinstance(envelope.message, _Notice):
+            self._on_notice(envelope.sender, envelope.message)
             return True
         if not self.mempool.take(envelope):
             return isinstance(envelope.message, Join)  # its refusal may have to be reported
@@ -282,6 +288,13 @@ class Member:
         if isinstance(envelope.message, Commitment):
             self._rounds.on_commitment(as_signed(envelope))
         return True
+
+    def _on_notice(self, sender: PeerId, notice: _Notice) -> None:
+        match notice:
+            case HeldoutLoss():
+                self._actions.do(CountHeldout(sender, notice))
+            case Difference():
+                self._differences.on_report(sender, notice, self.state)
 
     def _on_blob(self, event: BlobHeld | BlobRefused | BlobMissing) -> None:
         match event:
@@ -305,6 +318,9 @@ class Member:
             case AuditEnded():
                 self._audits.on_ended(event, self.state)
                 self._membership.on_state(self.state)
+            case DifferenceFound(difference):
+                self._actions.publish(difference)
+                self._differences.on_report(self.peer, difference, self.state)
             case ParametersChanged():
                 self._own.note(event)
                 self._compare_with_log()

@@ -112,11 +112,19 @@ class Membership:
             self._publish_join(self._join, state)
 
     def _restate_speed(self, state: State) -> None:
-        """Repeat our logged join with the current speed, if rounds are planned with a stale one."""
+        """Repeat our logged join with the current capabilities, if the log has stale ones."""
         me = state.find_member(self._me)
         is_too_soon = Join in self._published_at_ms and self._has_published_lately(Join)
-        if me is not None and self._is_speed_stale(state) and not is_too_soon:
+        is_stale = self._is_speed_stale(state) or self._is_environment_stale(state)
+        if me is not None and is_stale and not is_too_soon:
             self._publish_join(replace(me.join, capabilities=self._join.capabilities), state)
+
+    def _is_environment_stale(self, state: State) -> bool:
+        """Return True if this peer has restarted with other versions, and stayed a member."""
+        me = state.find_member(self._me)
+        if me is None or me.status is not MemberStatus.ACTIVE or state.phase is not Phase.TRAIN:
+            return False
+        return me.join.capabilities.environment != self._join.capabilities.environment
 
     def _is_speed_stale(self, state: State) -> bool:
         """Return True if the log needs a new join to learn our speed.

@@ -27,7 +27,7 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, describe_model
 from psyche_p2p.observe.overfitting import find_warnings
 from psyche_p2p.observe.run_history import RunHistory, advise_ban
-from psyche_p2p.observe.summary import describe_progress
+from psyche_p2p.observe.summary import describe_difference, describe_progress
 from psyche_p2p.text import round_off
 from psyche_p2p.wire import Block, Phase, Role
 from psyche_p2p.wire.records import Member, MemberStatus
@@ -299,6 +299,10 @@ def log_event(event: events.Event, history: RunHistory) -> None:
             _log.warning("peer misbehaved", peer=event.peer, reason=event.reason)
         case events.Audited():
             _log_audit(event, history.name_of(event.peer))
+        case events.DifferenceReported():
+            _log.warning(
+                f"two machines' results differ: {describe_difference(history, event).note}"
+            )
         case events.Rewound():
             _log.warning("the run is rewound", to_round=event.to_round, tokens=event.tokens)
         case events.Diverged():
@@ -324,6 +328,8 @@ def _log_audit(event: events.Audited, peer: str) -> None:
         _log.error("a trainer failed its audit", **fields, remedy=remedy)
     elif event.verdict == "pass":
         _log.info("audit passed", **fields)
+    elif event.verdict == "differ":
+        _log.info("audit found a small difference", **fields)
     elif event.limit:
         remedy = "a lower learning rate (`run amend`), or fewer local steps"
         _log.warning("an audit is blind: rounding would hide a cheat", **fields, remedy=remedy)

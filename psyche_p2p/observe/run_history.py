@@ -19,6 +19,7 @@ from psyche_p2p.events import (
     Audited,
     CheckpointWritten,
     Continued,
+    DifferenceReported,
     Diverged,
     Evaluated,
     Event,
@@ -56,6 +57,7 @@ _OPEN_ROUNDS = 8
 """Upper bound on simultaneously open rounds; updates of older ones are dropped."""
 FAILED_AUDIT = "failed an audit"
 _MAX_NOTICES = 50
+_MAX_DIFFERENCES = 3
 _MOST_CREDITS = 1000
 _MOST_SAMPLES, _MOST_ROLLOUTS = 3, 4
 _MOST_METRICS = 1000
@@ -233,6 +235,8 @@ class RunHistory:
         """The newest value of each key in `Metrics` events."""
         self.rounds: deque[ClosedRound] = deque(maxlen=_ROUNDS_SHOWN)
         self.notices: deque[Notice] = deque(maxlen=_MAX_NOTICES)
+        self.differences: dict[frozenset[PeerId], DifferenceReported] = {}
+        """The newest reports, by pair of machines. Unlike notices, nothing else displaces them."""
         self._updates: dict[int, dict[PeerId, tuple[int, Trained | Received]]] = {}
         """Arrival time and event of each update, by open round and trainer."""
         self._opened: tuple[int, int, int] | None = None
@@ -314,6 +318,8 @@ class RunHistory:
                 self._on_round_closed(time_ms, event)
             case PeerFaulted() | MemberChanged(what="ejected"):
                 self._on_fault(event)
+            case DifferenceReported():
+                self._on_difference(event)
             case _:
                 self._on_measurement(time_ms, event)
         if notice := _as_notice(time_ms, event, peer):
@@ -370,6 +376,11 @@ class RunHistory:
             self._accused.add(event.peer)
         else:
             self.points.pop(event.peer, None)
+
+    def _on_difference(self, report: DifferenceReported) -> None:
+        self.differences[frozenset((report.peer, report.auditor))] = report
+        if len(self.differences) > _MAX_DIFFERENCES:
+            del self.differences[next(iter(self.differences))]
 
     def _on_members(self, members: MembersListed) -> None:
         work = members.tokens_per_s, members.samples, members.points

@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, TypeAlias
 
+from psyche_p2p.events import DifferenceReported
 from psyche_p2p.ids import PeerId
 from psyche_p2p.observe.run_history import (
     FAILED_AUDIT,
@@ -19,6 +20,7 @@ from psyche_p2p.observe.run_history import (
     PeerHistory,
     Point,
     RunHistory,
+    advise_ban,
     find_best_informed,
 )
 from psyche_p2p.text import show_bytes, show_count, show_duration
@@ -175,7 +177,7 @@ def describe_setup(seen: RunHistory) -> Iterator[Fact]:
 
 
 def describe_figures(seen: RunHistory) -> Iterator[Fact]:
-    """Yield the run's losses and speed as far as known, and the trainers that failed an audit."""
+    """Yield the run's losses and speed as far as known, and what audits have found."""
     for tier, curve in sorted(seen.heldout.items()):
         yield from _describe_curve(_name_heldout(seen, tier), curve)
     yield from _describe_curve("on general text", seen.general)
@@ -196,6 +198,22 @@ def describe_figures(seen: RunHistory) -> Iterator[Fact]:
         yield Fact("throughput", f"{seen.speedup:.1f} times", note, tone)
     for notice in {n.peer: n for n in seen.notices if n.what == FAILED_AUDIT}.values():
         yield Fact(FAILED_AUDIT, seen.name_of(notice.peer), notice.reason, "bad")
+    for report in seen.differences.values():
+        yield describe_difference(seen, report)
+
+
+def describe_difference(seen: RunHistory, report: DifferenceReported) -> Fact:
+    """Word an auditor's report of a small difference, with what its readers can do."""
+    trainer = seen.name_of(report.peer)
+    auditor = seen.name_of(report.auditor)
+    bans = " or ".join(advise_ban(peer, report.round) for peer in report.bannable)
+    note = (
+        f"round {report.round} of {trainer} ({report.peer_environment}) is at distance "
+        f"{report.distance:.2f} from its replay on {auditor} ({report.auditor_environment}). "
+        "Either may be at fault, and both train on. Install the same versions on both, or have "
+        f"the owner ban one and undo its work: {bans}"
+    )
+    return Fact("results differ", f"{trainer} and {auditor}", note, "bad")
 
 
 def describe_progress(seen: RunHistory) -> dict[str, object]:

@@ -10,6 +10,7 @@ from typing import Any
 from psyche_p2p.blobs import BlobStore, read_layout
 from psyche_p2p.blobs.folders import StoreFolders
 from psyche_p2p.config import RunConfig, canonical_bytes
+from psyche_p2p.coordinator.audits import find_tolerance
 from psyche_p2p.errors import ModelError, StorageError
 from psyche_p2p.events import AuditOutcome
 from psyche_p2p.ids import PeerId, RoundIndex, short_id
@@ -86,7 +87,7 @@ def audit_run(
     history = RoundHistory()
     with copied_log(latest.log) as log:
         config = log.head.config
-        replay_own(log, history.on_state)
+        state = replay_own(log, history.on_state)
     index = RoundIndex(history.closed_count - 1 if round_index is None else round_index)
     if (closed := history.round(index)) is None:
         raise StorageError(
@@ -94,7 +95,10 @@ def audit_run(
         )
     snapshot = _find_snapshot(latest, config, history, index)
     chosen = dict.fromkeys(map(PeerId, peers)) or sorted(blob.trainer for blob in closed.work)
-    works = [make_work(history, peer, index, snapshot) for peer in chosen]
+    works = [
+        replace(make_work(history, peer, index, snapshot), tolerance=find_tolerance(state, peer))
+        for peer in chosen
+    ]
     setup = Setup(
         config=canonical_bytes(config).decode(),
         store=str(latest.store),

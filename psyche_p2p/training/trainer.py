@@ -37,7 +37,7 @@ from psyche_p2p.training.devices.memory import (
     return_freed_memory,
     translate_out_of_memory,
 )
-from psyche_p2p.training.devices.select import describe_devices
+from psyche_p2p.training.devices.select import describe_devices, describe_environment
 from psyche_p2p.training.forgetting import measure_general_loss, read_canary
 from psyche_p2p.training.gradients import Emit, GradientAccumulator
 from psyche_p2p.training.ipc.messages import (
@@ -117,6 +117,7 @@ class Trainer(Replicator):
         return replace(
             super().ready(seconds),
             device=describe_devices(state.devices),
+            environment=describe_environment(state.device),
             precision=self.gradients.precision.value,
             data_manifest=BlobHash(state.samples.manifest.digest),
             memory_bytes=state.estimate_memory(self.gradients.micro_batch // len(state.devices)),

@@ -239,6 +239,15 @@ class Verdict:
 
 
 @dataclass(frozen=True, slots=True)
+class Difference:
+    """An auditor's report of work beyond the audit's limit, but within its trainer's tolerance."""
+
+    peer: PeerId
+    round: RoundIndex
+    distance: float
+
+
+@dataclass(frozen=True, slots=True)
 class Capabilities:
     """A machine's self-reported throughput, memory and device."""
 
@@ -250,6 +259,8 @@ class Capabilities:
     """The fixed cost of one optimizer step."""
     uplink_mbps: int = 0
     """The upload bandwidth in Mbit/s; 0 if unknown."""
+    environment: str = ""
+    """The model of its device, and its library versions. It is shown, and decides nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -608,6 +619,7 @@ class Kind(IntEnum):
     VERDICT = 14
     REVOCATION = 15
     HELDOUT_LOSS = 16
+    DIFFERENCE = 17
     RECEIPT = 30
     REDUCTION = 31
     DISPUTE = 32
@@ -627,6 +639,7 @@ BODIES: dict[Kind, tuple[type[Any], int]] = {
     Kind.VERDICT: (Verdict, KIB),
     Kind.REVOCATION: (Revocation, KIB),
     Kind.HELDOUT_LOSS: (HeldoutLoss, KIB),
+    Kind.DIFFERENCE: (Difference, KIB),
     Kind.RECEIPT: (Receipt, KIB),
     Kind.REDUCTION: (Reduction, KIB),
     Kind.DISPUTE: (Dispute, KIB),

@@ -6,6 +6,7 @@ import pytest
 from lab.attacks.catalogue import Attack
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import (
+    ADAMW,
     SHORT_EPOCHS,
     lasting,
     read_commands,
@@ -143,3 +144,69 @@ def test_a_trainer_that_no_member_can_audit_finishes_and_is_named(world: World) 
     result = world.until_exit(founder)
     assert result.is_finished
     assert result.unaudited == (founder.id,)
+
+
+# Honest differences
+
+FAULT = 0.35
+
+
+def start_as_in_the_readme(world: World, *changes: str) -> None:
+    """Let the first machine train alone for a while, and then invite the others."""
+    founder, *friends = world.machines
+    world.create_run(tiny_run(*changes), founder)
+    founder.start()
+    world.until_round(2)
+    for friend in friends:
+        world.join(friend)
+    world.until_training(*friends)
+
+
+@pytest.mark.parametrize(
+    ("faulty", "changes"),
+    # AdamW's planner may go down to 1 bit, where this fault shows only half and passes
+    [(0, ()), (1, ()), (1, (*ADAMW, "optimizer.bits=2"))],
+    ids=["founder", "friend", "adamw"],
+)
+def test_an_honest_difference_is_reported_once_without_ban_or_rewind(
+    world: World, faulty: int, changes: tuple[str, ...]
+) -> None:
+    founder, friend = world.add(), world.add()
+    founder.device.environment = "RTX 4090, PyTorch 2.9"
+    friend.device.environment = "RX 7900, PyTorch 2.7"
+    world.machines[faulty].device.gradient_error = FAULT
+    start_as_in_the_readme(world, *changes, lasting(40))
+    for machine in world.machines:
+        result = world.until_exit(machine)
+        assert (result.is_finished, result.failure) == (True, None)
+        assert set(result.unaudited) == {founder.id, friend.id}, "a report is no pass"
+        (line,) = (line for line in machine.log if "results differ" in line)
+        (report,) = machine.seen(events.DifferenceReported)
+        assert f"{report.distance:.2f}" in line
+        assert all(each.device.environment in line for each in world.machines)
+        assert line.endswith(f"work: psyche-peer run ban {friend.id} --failed-round {report.round}")
+    audits = founder.seen(events.Audited)
+    assert len(audits) > 1
+    assert all(0.25 < audit.distance < 0.45 for audit in audits), audits
+    assert not founder.seen(events.Rewound)
+
+
+def test_strict_audits_eject_a_friend_that_differs(world: World) -> None:
+    founder, friend = world.add(), world.add()
+    friend.device.gradient_error = FAULT
+    friend.is_honest = False
+    world.start_run(tiny_run(lasting(4), 'committee.audit_action="strict"'))
+    with pytest.raises((Rejected, AuditFailed)):  # each of the two finds the other at fault
+        world.until_exit(friend)
+    until_rewound(world, founder)
+    assert not founder.seen(events.DifferenceReported)
+
+
+def test_a_witness_that_joins_later_hears_of_a_difference(world: World) -> None:
+    founder, friend = world.add(), world.add()
+    friend.device.gradient_error = FAULT
+    world.start_run(tiny_run(OFTEN))
+    world.until(lambda: founder.seen(events.DifferenceReported))
+    witness = world.join(world.add(None))
+    (report,) = world.until(lambda: witness.seen(events.DifferenceReported))
+    assert report.bannable == (friend.id,)

@@ -26,6 +26,7 @@ from psyche_p2p.wire.messages import Amendment, Join
 MAX_ADDRESSES = 8
 MAX_ADDRESS_CHARACTERS = 256
 MAX_DEVICE_CHARACTERS = 128
+MAX_ENVIRONMENT_CHARACTERS = 160
 MAX_NAME_CHARACTERS = 32
 JOIN_LIFE_MS = 600_000
 """Maximum age of a join in a block. A waiting peer renews its join every few seconds."""
@@ -84,6 +85,8 @@ class Rules:
     audit_permille: int
     has_ejections: bool
     """False if a conviction is only reported."""
+    has_strict_audits: bool
+    """True if invited machines get no more tolerance than strangers."""
     group_size: int
     has_teachers: bool
     teachers: frozenset[PeerId]
@@ -155,7 +158,8 @@ def rules_of(config: RunConfig) -> Rules:
         witness_nodes=config.committee.witness_nodes,
         authorities=tuple(map(PeerId, config.committee.authorities)),
         audit_permille=_audit_permille(config),
-        has_ejections=config.committee.audit_action == "eject",
+        has_ejections=config.committee.audit_action != "report",
+        has_strict_audits=config.committee.audit_action == "strict",
         group_size=config.committee.group_size or (8 if members.open else 4),
         has_teachers=config.distillation.enabled,
         teachers=frozenset(map(PeerId, config.distillation.teachers)),
@@ -281,5 +285,7 @@ def _require_well_formed(rules: Rules, join: Join) -> None:
             raise Rejected(f"an address is at most {MAX_ADDRESS_CHARACTERS} ASCII characters")
     if len(join.capabilities.device) > MAX_DEVICE_CHARACTERS:
         raise Rejected(f"a device's name of more than {MAX_DEVICE_CHARACTERS} characters")
+    if len(join.capabilities.environment) > MAX_ENVIRONMENT_CHARACTERS:
+        raise Rejected(f"versions of more than {MAX_ENVIRONMENT_CHARACTERS} characters")
     if len(join.name) > MAX_NAME_CHARACTERS:
         raise Rejected(f"a peer's name of more than {MAX_NAME_CHARACTERS} characters")

@@ -11,6 +11,7 @@ from psyche_p2p import events
 from psyche_p2p.certificate import TlsCertificate
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.canonical import list_differences
+from psyche_p2p.coordinator.state.rules import MAX_ENVIRONMENT_CHARACTERS
 from psyche_p2p.errors import ConfigError, LocalError, ModelError
 from psyche_p2p.ids import BlobHash, RunId, SchemaHash, Signature, Tier
 from psyche_p2p.log import get_logger
@@ -26,6 +27,7 @@ from psyche_p2p.node.network.peer_directory import PeerDirectory
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.text import make_printable
 from psyche_p2p.training.ipc.messages import Ready
 from psyche_p2p.wire import Capabilities, Join, PeerRecord
 from psyche_p2p.wire.messages import Role, Ticket
@@ -178,6 +180,7 @@ def make_join(
 
     The sender must set a nonce that is newer than all of its earlier ones.
     """
+    environment = "" if ready is None else make_printable(ready.environment)
     return Join(
         roles=roles_of(options),
         tier=options.tier or Tier(0),
@@ -187,6 +190,7 @@ def make_join(
             memory_bytes=0 if ready is None else ready.memory_bytes,
             device="none" if ready is None else ready.device,
             uplink_mbps=options.uplink_mbit,
+            environment=environment[:MAX_ENVIRONMENT_CHARACTERS],
         ),
         addresses=(),
         tls_fingerprint=BlobHash(fingerprint),

@@ -17,7 +17,7 @@ from typing import Protocol
 from psyche_p2p import events
 from psyche_p2p.blobs import BlobError, BlobStore
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator.audits import can_convict
+from psyche_p2p.coordinator.audits import can_convict, find_tolerance
 from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS
 from psyche_p2p.coordinator.state.schedule import needs_targets
 from psyche_p2p.errors import StorageError, Unavailable
@@ -25,13 +25,14 @@ from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.member.history import RoundHistory
-from psyche_p2p.member.inputs import AuditEnded, Input
+from psyche_p2p.member.inputs import AuditEnded, DifferenceFound, Input
 from psyche_p2p.member.member import Member
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.training.suspicion import Suspicion, measure_cosines
 from psyche_p2p.node.training.trainer_client import TrainerFailed
 from psyche_p2p.training.ipc.messages import Reexecute, Reexecuted, Suspended, Work
 from psyche_p2p.wire import AttestedBlob, Verdict
+from psyche_p2p.wire.messages import Difference
 from psyche_p2p.wire.records import WHOLE_PERMILLE, ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 
@@ -258,6 +259,8 @@ class Auditor:
         self._report(work, result, result.outcome)
         if result.outcome == "fail":
             return self._on_failure(replace(work, is_failed=True))
+        if result.outcome == "differ":
+            self._dispatch(DifferenceFound(Difference(work.peer, work.round, result.distance)))
         return work if result.outcome == "pass" else None
 
     def _on_failure(self, verdict: Verdict) -> Verdict | None:
@@ -284,7 +287,8 @@ class Auditor:
         for closed in (*work.earlier, work.closed):  # the trainer may have looked ahead
             if closed.round >= base_round and (update := _find_update(closed, trainer)):
                 await self._inputs.fetch_work(closed, update)
-        return replace(work, is_targets=verdict.student is not None)
+        tolerance = find_tolerance(self._member.state, verdict.peer)
+        return replace(work, is_targets=verdict.student is not None, tolerance=tolerance)
 
     async def _replay(self, verdict: Verdict, work: Work, *, is_urgent: bool) -> Reexecuted | None:
         """Replay turn by turn, anew if the trainer restarts; None if the trainer is convicted."""

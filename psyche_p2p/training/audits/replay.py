@@ -26,6 +26,7 @@ from psyche_p2p.blobs import read_dense, read_layout
 from psyche_p2p.blobs.rollouts import decode_rollouts
 from psyche_p2p.codec import Quantized, Stripe
 from psyche_p2p.errors import LocalError, ResourceError, StorageError
+from psyche_p2p.events import AuditOutcome
 from psyche_p2p.ids import PeerId
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.precision import Precision
@@ -65,6 +66,7 @@ _ROUTED_LIMIT = 0.75
 """The least limit with experts: a trainer's rounding may flip routes where ours flips none."""
 _MARGIN, _LOCAL_STEPS_MARGIN = 4, 8
 """The limit in units of our own bf16 error, which local steps amplify unevenly."""
+_SEVERITY: tuple[AuditOutcome, ...] = ("pass", "abstain", "differ", "fail")
 ResultT = TypeVar("ResultT")
 
 
@@ -210,8 +212,9 @@ class Replay:
         tokens = self._judge(compute, measure, precision, _MARGIN)
         if tokens.outcome == "fail":
             return tokens
+        # Tokens that only differ must not end the audit, or any gradient could hide behind them.
         update = self._check_update(header, command, make_batch(state, groups), precision)
-        return tokens if (tokens.outcome, update.outcome) == ("abstain", "pass") else update
+        return max(update, tokens, key=lambda result: _SEVERITY.index(result.outcome))
 
     def _check_update(
         self, header: BlobHeader, command: Train, batch: Batch, precision: Precision
@@ -295,7 +298,9 @@ class Replay:
         exact = results[Precision.FLOAT32]
         rounding = measure(results[Precision.BFLOAT16], exact)
         limit = max(_ROUTED_LIMIT if self._has_experts else MIN_LIMIT, margin * rounding)
-        return Reexecuted(self._work.round, measure(None, exact), min(limit, FAR))
+        return Reexecuted(
+            self._work.round, measure(None, exact), min(limit, FAR), tolerance=self._work.tolerance
+        )
 
     def _rebuild(self, rounds: int) -> TrainingState:
         """Return the state with a replica of its own, as it was after so many rounds."""

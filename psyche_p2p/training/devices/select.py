@@ -5,10 +5,12 @@ from __future__ import annotations
 import os
 import platform
 from collections.abc import Sequence
+from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 import torch
 
+from psyche_p2p import __version__
 from psyche_p2p.errors import ResourceError
 from psyche_p2p.model.nn.precision import is_bfloat16_fast
 
@@ -60,6 +62,15 @@ def describe_devices(devices: Sequence[torch.device]) -> str:
     if len(devices) > _NAMED_DEVICES:
         return f"{devices[0]} and {len(devices) - 1} more"
     return ",".join(map(str, devices))
+
+
+def describe_environment(device: torch.device) -> str:
+    """Name what can make two honest machines compute different updates."""
+    try:
+        transformers = f"transformers {version('transformers')}"
+    except PackageNotFoundError:
+        transformers = "no transformers"
+    return f"{describe_driver(device)}, {transformers}, psyche-p2p {__version__}"
 
 
 def describe_driver(device: torch.device) -> str:

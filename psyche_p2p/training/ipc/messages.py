@@ -112,6 +112,8 @@ class Work:
     """The rounds from the snapshot up to this one."""
     is_targets: bool = False
     """Audit the teacher targets that the update was trained on, instead of the update."""
+    tolerance: float = 0.0
+    """The distance up to which this work does not fail, whatever the audit's limit."""
 
     @property
     def round(self) -> RoundIndex:
@@ -203,6 +205,8 @@ class Ready:
     recomputes: bool = False
     """True with activation checkpointing."""
     heldout_count: int = 0
+    environment: str = ""
+    """The model of the device, and the versions of the libraries that compute an update."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,12 +299,14 @@ class Reexecuted:
     limit: float
     """The largest distance that an honest trainer's arithmetic explains."""
     seconds: float = 0.0
+    tolerance: float = 0.0
+    """Beyond the limit and up to this distance, the work differs but does not fail."""
 
     @property
     def outcome(self) -> AuditOutcome:
         """The finding. Zeros are about 0.7 away, so a limit near that would hide a cheat."""
         if self.distance > self.limit:
-            return "fail"
+            return "fail" if self.distance > self.tolerance else "differ"
         return "pass" if self.limit < 0.5 else "abstain"
 
 

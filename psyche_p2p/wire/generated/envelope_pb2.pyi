@@ -20,6 +20,7 @@ class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     KIND_VERDICT: _ClassVar[Kind]
     KIND_REVOCATION: _ClassVar[Kind]
     KIND_HELDOUT_LOSS: _ClassVar[Kind]
+    KIND_DIFFERENCE: _ClassVar[Kind]
     KIND_RECEIPT: _ClassVar[Kind]
     KIND_REDUCTION: _ClassVar[Kind]
     KIND_DISPUTE: _ClassVar[Kind]
@@ -37,6 +38,7 @@ KIND_RECOUNT: Kind
 KIND_VERDICT: Kind
 KIND_REVOCATION: Kind
 KIND_HELDOUT_LOSS: Kind
+KIND_DIFFERENCE: Kind
 KIND_RECEIPT: Kind
 KIND_REDUCTION: Kind
 KIND_DISPUTE: Kind

@@ -141,6 +141,16 @@ class Verdict(_message.Message):
     is_failed: bool
     def __init__(self, peer: _Optional[bytes] = ..., round: _Optional[int] = ..., tier: _Optional[int] = ..., student: _Optional[bytes] = ..., is_failed: _Optional[bool] = ...) -> None: ...
 
+class Difference(_message.Message):
+    __slots__ = ("peer", "round", "distance")
+    PEER_FIELD_NUMBER: _ClassVar[int]
+    ROUND_FIELD_NUMBER: _ClassVar[int]
+    DISTANCE_FIELD_NUMBER: _ClassVar[int]
+    peer: bytes
+    round: int
+    distance: float
+    def __init__(self, peer: _Optional[bytes] = ..., round: _Optional[int] = ..., distance: _Optional[float] = ...) -> None: ...
+
 class HeldoutLoss(_message.Message):
     __slots__ = ("param_round", "tier", "samples", "loss", "tokens")
     PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]

@@ -174,6 +174,20 @@ def test_gradient_of_other_advantages_fails_though_the_rollouts_are_true(run: Au
     assert run.audit(0, update).outcome == "fail"
 
 
+def test_tokens_that_only_differ_hide_no_false_gradient(run: AuditedRun) -> None:
+    def reverse(state: Any, groups: Any) -> Any:
+        return make_batch(state, [replace(g, rewards_g=-g.rewards_g) for g in groups])
+
+    def differ(theirs: object, *_: object, **__: object) -> float:
+        return 1.5 if theirs is None else 0.0  # in units of the limit
+
+    with patch("psyche_p2p.training.trainer.make_batch", reverse):
+        false = train_again(run)
+    with patch("psyche_p2p.training.audits.replay.compare_margins", differ):
+        assert run.audit(0, tolerance=0.5).outcome == "differ"
+        assert run.audit(0, false, tolerance=0.5).outcome == "fail"
+
+
 @pytest.mark.parametrize("flaw", ["cut short", "goes on", "vocabulary", "missing", "infinite"])
 def test_witnesses_refuse_malformed_rollouts(run: AuditedRun, flaw: str) -> None:
     config, batch = run.states[0].config, run.commands[0].batch

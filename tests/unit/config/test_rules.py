@@ -54,7 +54,7 @@ def broken_by(**changes: Any) -> list[str]:
         ("optimizer__max_local_steps", (10_000,), (0, 10_001)),
         ("rounds__max_batch_growth", (1,), (0, 17)),
         ("committee__audit_fraction", (0.0, 0.5), (-0.1, 0.51, nan)),
-        ("committee__audit_action", ("eject", "report"), ("ban",)),
+        ("committee__audit_action", ("eject", "strict", "report"), ("ban",)),
     ],
 )
 def test_optimizer_key_is_refused_outside_its_range(

@@ -9,7 +9,12 @@ from typing import Any
 import pytest
 
 from psyche_p2p.coordinator import Mempool, Statements, due_commands
-from psyche_p2p.coordinator.audits import ACCUSER_WAIT_ROUNDS, can_convict, list_unaudited
+from psyche_p2p.coordinator.audits import (
+    ACCUSER_WAIT_ROUNDS,
+    can_convict,
+    find_tolerance,
+    list_unaudited,
+)
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.misconduct import find_misconduct
 from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS
@@ -186,6 +191,16 @@ def test_in_report_mode_a_conviction_is_named_and_changes_nothing_else() -> None
     assert [fault.peer for fault in find_misconduct(before, after, world.blocks[-1])] == [CHEAT]
     assert account_of(world, CHEAT) == replace(account, failed_round=failure().round)
     assert (after.rewind_target, len(after.active_members)) == (None, 4)
+
+
+@pytest.mark.parametrize(("action", "invited"), [("eject", 0.5), ("report", 0.5), ("strict", 0.0)])
+def test_only_the_founder_and_invitees_have_a_tolerance(action: str, invited: float) -> None:
+    world = World.start(make_config(run=OWNED, committee={"audit_action": action}), 1)
+    friend, stranger = identity(2), identity(3)
+    world.decide(*(admit(key, make_join(), world.run_id) for key in (friend, stranger)))
+    order(world, OwnerAction.INVITE, friend.peer_id)
+    peers = FOUNDER, friend.peer_id, stranger.peer_id
+    assert [find_tolerance(world.state, peer) for peer in peers] == [invited, invited, 0.0]
 
 
 # Bad verdicts

@@ -67,6 +67,7 @@ def test_another_schema_is_refused_with_both_hashes() -> None:
         ({"addresses": ("x" * 257,)}, "at most 256 ASCII characters"),
         ({"addresses": ("/dns4/\u00e9",)}, "ASCII"),
         ({"capabilities": Capabilities(1, 1, "x" * 129)}, "more than 128 characters"),
+        ({"capabilities": Capabilities(1, 1, "", environment="x" * 161)}, "more than 160"),
         ({"name": "x" * 33}, "more than 32 characters"),
     ],
 )

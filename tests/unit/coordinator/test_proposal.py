@@ -15,6 +15,7 @@ from psyche_p2p.coordinator.state.rules import (
     MAX_ADDRESSES,
     MAX_CONTRIBUTIONS,
     MAX_DEVICE_CHARACTERS,
+    MAX_ENVIRONMENT_CHARACTERS,
 )
 from psyche_p2p.ids import MAX_TIER, BlobHash, EpochIndex, ParamRoot, RoundIndex, Signature
 from psyche_p2p.wire import Block, Capabilities, Phase, Withdraw, max_encoded_bytes
@@ -57,7 +58,12 @@ def test_the_largest_admissible_join_finds_room() -> None:
     big = replace(
         make_join(),
         addresses=("x" * MAX_ADDRESS_CHARACTERS,) * MAX_ADDRESSES,
-        capabilities=Capabilities(HUGE, HUGE, "\U0001f40c" * MAX_DEVICE_CHARACTERS),
+        capabilities=Capabilities(
+            HUGE,
+            HUGE,
+            "\U0001f40c" * MAX_DEVICE_CHARACTERS,
+            environment="\U0001f40c" * MAX_ENVIRONMENT_CHARACTERS,
+        ),
     )
     pool = Statements(joins=(world.sign(identity(9).peer_id, big),))
     assert len(due_commands(world.state, pool, world.clock_ms)) == 1

@@ -11,6 +11,7 @@ import pytest
 from psyche_p2p.events import (
     Audited,
     Continued,
+    DifferenceReported,
     Evaluated,
     Event,
     FormerPoints,
@@ -174,6 +175,13 @@ def test_only_failed_audits_are_shown_with_the_owners_remedy() -> None:
     assert (notice.peer, notice.what) == (OTHER, "failed an audit")
     *_, figure = describe_figures(seen)
     assert figure.tone == "bad"
+    assert figure.note.endswith(f"run ban {OTHER} --failed-round 19")
+
+
+def test_a_report_stays_on_the_panel_once() -> None:
+    report = DifferenceReported(OTHER, ME, 19, 0.31, "new torch", "old torch", (OTHER,))
+    seen = history_of(*resume(), report, report).run_history
+    (figure,) = (figure for figure in describe_figures(seen) if figure.label == "results differ")
     assert figure.note.endswith(f"run ban {OTHER} --failed-round 19")
 
 

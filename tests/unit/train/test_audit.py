@@ -6,6 +6,7 @@ import math
 import threading
 from collections.abc import Sequence
 from dataclasses import replace
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -15,6 +16,7 @@ import pytest
 import torch
 from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_config, replay_in_turns
 
+from psyche_p2p import __version__
 from psyche_p2p.annotators.targets import make_targets
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.codec import Quantized
@@ -285,3 +287,10 @@ def test_trainer_with_memory_only_for_bf16_survives_its_self_test(tmp_path: Path
     with patch.object(gradients, "accumulate_gradients", accumulate):
         run.play()
     assert run.audit().outcome == "pass"
+
+
+def test_a_trainer_states_the_versions_that_a_report_shows(tmp_path: Path) -> None:
+    stated = AuditedRun(tmp_path, make_config("adamw")).trainers[0].ready(0.0).environment
+    assert all(
+        part in stated for part in ("cpu", __version__, version("torch"), version("transformers"))
+    )

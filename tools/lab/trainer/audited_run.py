@@ -174,10 +174,11 @@ class AuditedRun:
         update: BlobHash | None = None,
         *,
         is_targets: bool = False,
+        tolerance: float = 0.0,
         precision: Precision = Precision.FLOAT32,
     ) -> Reexecuted:
         """Audit what `describe` names, or the targets that it was trained on, without a pause."""
-        work = replace(self.describe(number, update), is_targets=is_targets)
+        work = replace(self.describe(number, update), is_targets=is_targets, tolerance=tolerance)
         result = self.audits.run(Reexecute(work, math.inf, _AUDITED_AT_ONCE), precision)
         assert isinstance(result, Reexecuted), "it had all the time"
         return result

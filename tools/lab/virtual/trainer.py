@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import cmath
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -45,8 +47,18 @@ class Device:
     """The time to import torch and to load the model."""
     bit_flips: float = 0
     """The number of coming rounds after each of which a bit of the weights flips."""
+    gradient_error: float = 0.0
+    """The relative error of all its gradients, also in audits, from its next start on."""
+    environment: str = ""
+    """Its stated versions. The installed ones would enter the log, and so change a seed's story."""
     evaluated_samples: int = 0
     """The held-out samples that it has computed, counted once for each tier."""
+
+
+def _rotate_pairs(angle: float, gradient: torch.Tensor) -> torch.Tensor:
+    """Rotate neighbouring columns. Orthogonalization keeps the size of such an error."""
+    pairs = torch.view_as_complex(gradient.reshape(-1, 2))
+    return torch.view_as_real(pairs * cmath.rect(1, angle)).reshape(gradient.shape)
 
 
 class _Engine:
@@ -61,6 +73,9 @@ class _Engine:
             self.trainer = Replicator(self.state)
             return
         state = self.state = open_training_state(settle_setup(setup))
+        if device.gradient_error:
+            for parameter in (p for p in state.model.parameters() if p.requires_grad):
+                parameter.register_hook(partial(_rotate_pairs, device.gradient_error))
         samples = TamperedSamples(state.samples, home, state.config.model.vocab_size)
         self.trainer = Trainer(replace(state, samples=samples), lambda _: None)
         self._audits = AuditExecutor(state, lambda: self._audits.samples * self._sample_s)
@@ -152,7 +167,8 @@ class VirtualTrainer:
         except PsycheError as error:
             raise TrainerFailed(messages.Failed.by("Setup", error)) from error
         self.replica = engine.state.replica
-        self._responses.put_nowait(engine.trainer.ready(self._device.start_s))
+        ready = engine.trainer.ready(self._device.start_s)
+        self._responses.put_nowait(replace(ready, environment=self._device.environment))
         masters_free_s = both_free_s = 0.0
         while True:
             command = await self._commands.get()

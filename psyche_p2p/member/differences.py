@@ -1,0 +1,72 @@
+"""Reports of small differences between invited machines (docs/concepts/audits.md).
+
+A report is gossiped after every audit that finds one, so a member that was away hears a later one.
+It is in no block and decides nothing. Each member chooses which ones to show.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.audits import find_tolerance, is_founders, is_heard
+from psyche_p2p.events import DifferenceReported
+from psyche_p2p.ids import PeerId
+from psyche_p2p.member.actions import Actions
+from psyche_p2p.member.effects import Report
+from psyche_p2p.wire.messages import Difference
+
+MAX_REPORTS = 3
+"""The reports shown by one member, and about one: enough to tell which machine is the odd one."""
+
+
+class Differences:
+    """Shows one report for each pair of members. A delegate counts as its member."""
+
+    def __init__(self, actions: Actions) -> None:
+        self._actions = actions
+        self._pairs: set[frozenset[PeerId]] = set()
+        # Counted apart, so that false reports about a member do not silence it.
+        self._by: Counter[PeerId] = Counter()
+        self._about: Counter[PeerId] = Counter()
+
+    def on_report(self, auditor: PeerId, report: Difference, state: State) -> None:
+        """Show a report, ours or another member's, if it is plausible and news."""
+        by = state.principal_of(auditor)
+        about = state.principal_of(report.peer)
+        pair = frozenset((by, about))
+        has_room = self._by[by] < MAX_REPORTS and self._about[about] < MAX_REPORTS
+        if pair in self._pairs or not has_room or not _is_plausible(state, auditor, report):
+            return
+        self._pairs.add(pair)
+        self._by[by] += 1
+        self._about[about] += 1
+        event = DifferenceReported(
+            peer=report.peer,
+            auditor=auditor,
+            round=report.round,
+            distance=report.distance,
+            peer_environment=_describe_machine(state, report.peer),
+            auditor_environment=_describe_machine(state, auditor),
+            bannable=tuple(peer for peer in (report.peer, auditor) if not is_founders(state, peer)),
+        )
+        self._actions.do(Report(event))
+
+
+def _is_plausible(state: State, auditor: PeerId, report: Difference) -> bool:
+    account = state.find_account(report.peer)
+    if account is None or account.first_round is None:
+        return False
+    return (
+        is_heard(state, auditor, report.peer, state.rules.max_tier)
+        and account.first_round <= report.round < state.next_round
+        and 0 < report.distance <= find_tolerance(state, report.peer)
+    )
+
+
+def _describe_machine(state: State, peer: PeerId) -> str:
+    """Quote a member's own join, so that an auditor cannot misstate another's versions."""
+    member = state.find_member(peer)
+    if member is None:
+        return "no longer a member"
+    return member.join.capabilities.environment or member.join.capabilities.device
