@@ -30,7 +30,7 @@ from psyche_p2p.wire.messages import Phase, Role, Verdict
 from psyche_p2p.wire.records import Account, Accusation, Member
 
 ACCUSER_WAIT_ROUNDS = 256
-"""A member is heard once in so many rounds, unless its accusation led to a conviction."""
+"""A member is heard once in so many rounds, unless it was right or is the owner's peer."""
 REWOUND_ROUNDS = 64
 """A rewind goes at least so far back from a failed round: audits rarely find the first."""
 INVITED_TOLERANCE = 0.5
@@ -85,8 +85,12 @@ def is_convicting(state: State, verdict: Verdict, signers: frozenset[PeerId]) ->
     needed = max(2, max_faulty(len(state.voters)) + 1, len(judges) // 2 + 1)
     if len(judges) >= needed:
         return len(signers & judges) >= needed
-    accounts = map(state.find_account, signers & judges)
-    return state.rules.owner is not None and any(a is not None and a.is_founder for a in accounts)
+    return any(_is_owners(state, signer) for signer in signers & judges)
+
+
+def _is_owners(state: State, peer: PeerId) -> bool:
+    """Return True for the owner's peer: the founder of a run that has an owner."""
+    return state.rules.owner is not None and is_founders(state, peer)
 
 
 def can_convict(state: State, verdict: Verdict) -> bool:
@@ -163,19 +167,37 @@ def _accuse(state: State, signer: Account, verdict: Verdict) -> State:
     """Add a signature to an open accusation, or open one."""
     known = next((old for old in state.accusations if old.verdict == verdict), None)
     if known is None:
-        if state.closed_count < signer.next_accusation_round:
-            name, index = short_id(signer.peer), signer.next_accusation_round
-            raise Rejected(f"{name} has accused lately, and is heard again in round {index}")
-        heard = replace(signer, next_accusation_round=state.closed_count + ACCUSER_WAIT_ROUNDS)
         known = Accusation(verdict, ())
-        state = replace(with_accounts(state, [heard]), accusations=(*state.accusations, known))
-    if signer.peer in known.signers:
+        state = _make_room(state, signer, verdict)
+        state = replace(state, accusations=(*state.accusations, known))
+    convicts = is_convicting(state, verdict, frozenset((*known.signers, signer.peer)))
+    if signer.peer not in known.signers:
+        signed = Accusation(verdict, (*known.signers, signer.peer))
+        accusations = tuple(signed if old == known else old for old in state.accusations)
+        state = replace(state, accusations=accusations)
+    # The owner's peer signs again once the judges that it waited for have lost their votes.
+    elif not (convicts and _is_owners(state, signer.peer)):
         raise Rejected(f"{short_id(signer.peer)} has signed this accusation already")
-    signed = Accusation(verdict, (*known.signers, signer.peer))
-    accusations = tuple(signed if old == known else old for old in state.accusations)
-    state = replace(state, accusations=accusations)
-    if not is_convicting(state, verdict, frozenset(signed.signers)):
-        return state
+    return _convict(state, verdict) if convicts else state
+
+
+def _make_room(state: State, accuser: Account, verdict: Verdict) -> State:
+    """Admit a new accusation. They are rationed, since each costs every judge an urgent replay."""
+    name = short_id(accuser.peer)
+    if not _is_owners(state, accuser.peer):
+        if state.closed_count < (index := accuser.next_accusation_round):
+            raise Rejected(f"{name} has accused lately, and is heard again in round {index}")
+        heard = replace(accuser, next_accusation_round=state.closed_count + ACCUSER_WAIT_ROUNDS)
+        return with_accounts(state, [heard])
+    own = (old for old in state.accusations if old.signers[0] == accuser.peer)
+    earlier = next((old for old in own if old.verdict.peer == verdict.peer), None)
+    # Only a later round replaces it, or any peer could swap two signed verdicts for ever.
+    if earlier is not None and verdict.round <= earlier.verdict.round:
+        raise Rejected(f"{name} has accused this trainer of round {earlier.verdict.round} already")
+    return replace(state, accusations=tuple(old for old in state.accusations if old != earlier))
+
+
+def _convict(state: State, verdict: Verdict) -> State:
     principal = state.principal_of(verdict.peer)
     if not state.rules.has_ejections:
         return _record_conviction(state, principal, verdict.round)

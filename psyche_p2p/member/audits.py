@@ -73,9 +73,15 @@ class AuditDuties:
     def _list_accused(self, state: State) -> list[AuditAtOnce]:
         me = state.principal_of(self._me)
         is_voter = any(voter.peer == self._me for voter in state.voters)
+        awaited = (
+            old.verdict
+            for old in state.accusations
+            # one that we have signed is replayed once more if our word alone would now convict
+            if me not in old.signers or is_of_use(state, self._me, old.verdict)
+        )
         return [
             AuditAtOnce(verdict.peer, replace(verdict, is_failed=False))
-            for verdict in (old.verdict for old in state.accusations if me not in old.signers)
+            for verdict in awaited
             if is_voter and me in list_judges(state, verdict.peer, verdict.tier)
             if verdict not in self._verdicts
         ]

@@ -219,6 +219,28 @@ def test_an_accuser_is_heard_once_in_256_rounds_but_may_always_confirm() -> None
     assert len(record(world, [FOUNDER], failure(JUDGE, 250)).accusations) == 2
 
 
+def test_the_owners_peer_has_one_open_accusation_of_each_trainer_and_no_wait() -> None:
+    world = grow(4, OWNED)
+    for verdict in (failure(index=0), failure(JUDGE, 0), failure(index=2)):
+        record(world, [FOUNDER], verdict)
+    assert [old.verdict for old in world.state.accusations] == [failure(JUDGE, 0), failure()]
+    for replayed in (failure(index=0), failure(tier=1), failure()):
+        with pytest.raises(Rejected, match="already"):
+            record(world, [FOUNDER], replayed)
+    record(world, [JUDGE], failure(index=0))
+    with pytest.raises(Rejected, match="heard again"):
+        record(world, [JUDGE], failure(index=1))
+
+
+def test_the_owners_peer_convicts_by_signing_again_once_the_other_judge_is_gone() -> None:
+    world = grow(3, OWNED)
+    record(world, [FOUNDER], failure())
+    withdraw(world, identity(3))
+    assert not account_of(world, CHEAT).is_banned
+    record(world, [FOUNDER], failure())
+    assert account_of(world, CHEAT).is_banned
+
+
 def test_an_accuser_that_was_right_is_heard_again_at_once() -> None:
     world = start((0,) * 5)
     record(world, [FOUNDER, *PEERS[2:4]], failure())
