@@ -12,6 +12,8 @@ import click
 from psyche_p2p.api.session import REPORT
 from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.errors import LossDiverged, PsycheError
+from psyche_p2p.events import AuditOutcome
+from psyche_p2p.ids import PeerId
 from psyche_p2p.log import get_logger, is_json
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER
 from psyche_p2p.node.reporting import format_generate_command
@@ -29,6 +31,12 @@ _LABELS = {
     MODEL_FOLDER: "Model",
     BEST_FOLDER: "Best model",
     REPORT: "Report",
+}
+_OUTCOMES: dict[AuditOutcome, str] = {
+    "pass": "passed",
+    "differ": "differed",
+    "fail": "failed",
+    "abstain": "abstained",
 }
 _log = get_logger(__name__)
 
@@ -50,11 +58,7 @@ def conclude(
             state = "A trainer failed its audit. The result is from before its cheat,"
         click.echo(f"{state} after {trained.rounds:,} rounds and {trained.tokens:,} tokens.")
     _print(_describe_losses(trained.history))
-    for report in trained.history.differences.values():
-        _print([("Results differ", describe_difference(trained.history, report).note)])
-    if trained.unaudited:
-        names = ", ".join(map(trained.history.name_of, trained.unaudited))
-        _print([("Not audited", f"{names}: no other member has passed this work")])
+    _print(_describe_audits(trained))
     try:
         if (kept := find_newer_result(trained, out)) is not None:
             _print([("Kept", f"the model of round {kept:,}, which is newer")])
@@ -69,7 +73,12 @@ def conclude(
     if is_json():
         paths = {name: str(path) for name, path in written.items()}
         counts = {"rounds": trained.rounds, "tokens": trained.tokens}
-        click.echo(json.dumps({**counts, "unaudited": trained.unaudited, **paths}))
+        audits = {
+            "audits": trained.history.audits,
+            "unaudited": trained.unaudited,
+            "left_out": trained.left_out,
+        }
+        click.echo(json.dumps({**counts, **audits, **paths}))
 
 
 def _write(trained: TrainedModel, events: Path, out: Path, *, merges: bool) -> Iterator[Path]:
@@ -98,6 +107,28 @@ def _describe_losses(history: RunHistory) -> Iterator[tuple[str, str]]:
     if history.general.last is not None:
         yield "General text", _describe_change(history.general)
     yield from (("Warning", warning) for warning in find_warnings(history))
+
+
+def _describe_audits(trained: TrainedModel) -> Iterator[tuple[str, str]]:
+    history = trained.history
+
+    def name(peers: Iterable[PeerId]) -> str:
+        return ", ".join(map(history.name_of, peers))
+
+    for peer, counts in history.audits.items():
+        found = (
+            f"{counts[outcome]} {word}" for outcome, word in _OUTCOMES.items() if counts[outcome]
+        )
+        yield "Audited here", f"{history.name_of(peer)}: {', '.join(found)}"
+    named = {*history.audits, *trained.unaudited}
+    if skipped := [peer for peer in trained.other_trainers if peer not in named]:
+        yield "Audited here", f"{name(skipped)}: never"
+    for report in history.differences.values():
+        yield "Results differ", describe_difference(history, report).note
+    if trained.unaudited:
+        yield "Not audited", f"{name(trained.unaudited)}: no other member has passed this work"
+    if left_out := [peer for peer in trained.left_out if peer not in trained.unaudited]:
+        yield "Left out", f"{name(left_out)}: this machine knows of no pass of the last rounds"
 
 
 def _advise(

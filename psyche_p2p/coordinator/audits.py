@@ -33,6 +33,8 @@ ACCUSER_WAIT_ROUNDS = 256
 """A member is heard once in so many rounds, unless it was right or is the owner's peer."""
 REWOUND_ROUNDS = 64
 """A rewind goes at least so far back from a failed round: audits rarely find the first."""
+DRAWN_ROUNDS = 64
+"""An audit draws work of at most this age: the judges must still have it afterwards."""
 INVITED_TOLERANCE = 0.5
 """An invited machine fails only beyond this distance. Zeros lie at 0.7, and other data above 1."""
 _PASS_ROUNDS, _KEPT_PASSES = 16, 8
@@ -64,6 +66,12 @@ def list_judges(state: State, peer: PeerId, tier: Tier) -> frozenset[PeerId]:
     """Return the principals of the voters that can replay a peer's work at a tier."""
     able = (voter for voter in state.voters if can_audit(state, voter, peer, tier))
     return frozenset(state.principal_of(voter.peer) for voter in able)
+
+
+def count_needed_passes(state: State, peer: PeerId, tier: Tier) -> int:
+    """Return how many members must pass a peer's work: more than f, or else all its judges."""
+    faulty = max_faulty(min(len(state.voters), MAX_COMMITTEE))
+    return max(1, min(faulty + 1, len(list_judges(state, peer, tier))))
 
 
 def find_tolerance(state: State, peer: PeerId) -> float:
@@ -98,6 +106,11 @@ def can_convict(state: State, verdict: Verdict) -> bool:
     return is_convicting(state, verdict, list_judges(state, verdict.peer, verdict.tier))
 
 
+def is_convicted(state: State, peer: PeerId) -> bool:
+    account = state.find_account(peer)
+    return account is not None and account.failed_round is not None
+
+
 def list_unaudited(state: State) -> list[PeerId]:
     """Return the trainers with work in the weights that are neither proven nor convicted."""
     worked = (account for account in state.accounts if account.first_round is not None)
@@ -105,7 +118,7 @@ def list_unaudited(state: State) -> list[PeerId]:
 
 
 def is_closing(state: State) -> bool:
-    """Return True in the run's last cooldown, in which peers audit the trainers without a pass."""
+    """Return True in the run's last cooldown, in which every trainer gets its last audit."""
     return state.phase is Phase.COOLDOWN and is_spent(state) and state.rewind_target is None
 
 
@@ -153,10 +166,8 @@ def _pass(state: State, signer: PeerId, verdict: Verdict, account: Account) -> S
     if not rounds or verdict.round >= rounds[-1] + _PASS_ROUNDS:
         passed = replace(passed, passed_rounds=(*rounds, verdict.round)[-_KEPT_PASSES:])
     if not account.is_proven and signer not in account.passed_by:
-        faulty = max_faulty(min(len(state.voters), MAX_COMMITTEE))
-        needed = min(faulty + 1, len(list_judges(state, verdict.peer, verdict.tier)))
         passed = replace(passed, passed_by=(*account.passed_by, signer))
-        if len(passed.passed_by) >= needed:
+        if len(passed.passed_by) >= count_needed_passes(state, verdict.peer, verdict.tier):
             passed = replace(passed, passed_by=(), is_proven=True)
     if passed == account:
         raise Rejected(f"the log has such a pass of {short_id(verdict.peer)} already")

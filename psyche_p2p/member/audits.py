@@ -9,19 +9,21 @@ from dataclasses import replace
 
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import (
-    can_audit,
     compute_closing_ms,
-    is_closing,
+    is_convicted,
     is_of_use,
     list_judges,
-    list_unaudited,
 )
-from psyche_p2p.coordinator.state.committee import rank
+from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS
 from psyche_p2p.ids import PeerId
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.member.inputs import AuditEnded
+from psyche_p2p.member.last_audits import HEARTBEAT_MS, LastAudits
 from psyche_p2p.wire import Verdict
+
+_SILENCE_MS = 2 * HEARTBEAT_MS
+"""An auditor that is not heard for so long is taken to be gone."""
 
 
 class AuditDuties:
@@ -30,32 +32,41 @@ class AuditDuties:
     Nothing is persisted: a restarted peer finds the open accusations in the log.
     """
 
-    def __init__(self, me: PeerId, actions: Actions) -> None:
+    def __init__(self, me: PeerId, last: LastAudits, actions: Actions) -> None:
         self._me = me
+        self.last = last
         self._actions = actions
         self._verdicts: list[Verdict] = []
         """Our verdicts that the log lacks."""
-        self._requested: set[AuditAtOnce] = set()
-        self._running: set[AuditAtOnce] = set()
+        self._requested: set[Verdict] = set()
+        self._judging: dict[PeerId, Verdict] = {}
+        """One replay for each accused at a time: replaced accusations must not pile them up."""
 
     def on_state(self, state: State) -> None:
-        """Judge the accusations, and audit one unproven trainer after another that has stopped."""
+        """Judge the accusations, and audit one trainer after another that has stopped."""
         self._verdicts = [own for own in self._verdicts if is_of_use(state, self._me, own)]
-        accused, unaudited = self._list_accused(state), self._list_unaudited(state)
-        self._requested.intersection_update((*accused, *unaudited))
-        self._running &= self._requested
-        for request in (*accused, *unaudited):
-            if request not in self._requested and (request.work or not self._running):
-                self._requested.add(request)
-                self._running.add(request)
-                self._actions.do(request)
+        accused = self._list_accused(state)
+        self._requested.intersection_update(accused)
+        self._judging = {
+            peer: work
+            for peer, work in self._judging.items()
+            if work.round >= state.closed_count - AUDIT_ROUNDS and not is_convicted(state, peer)
+        }
+        for work in accused:
+            if work not in self._requested and work.peer not in self._judging:
+                self._requested.add(work)
+                self._judging[work.peer] = work
+                self._actions.do(AuditAtOnce(work.peer, work))
+        self.last.on_state(state)
 
     def on_ended(self, ended: AuditEnded, state: State) -> None:
         """Publish an audit's verdict, if the log has a use for it."""
-        self._running.discard(ended.request)
+        judged = None if ended.request is None else ended.request.work
+        self._judging = {peer: work for peer, work in self._judging.items() if work != judged}
         if ended.verdict is not None and is_of_use(state, self._me, ended.verdict):
             self._verdicts.append(ended.verdict)
             self._actions.publish(ended.verdict)
+        self.last.on_ended(ended, state)
         self.on_state(state)
 
     def repeat(self) -> None:
@@ -67,10 +78,18 @@ class AuditDuties:
         """Return True while the run's end should wait for our audits, or for their confirmation."""
         me = state.principal_of(self._me)
         is_accusing = any(me in accusation.signers for accusation in state.accusations)
-        is_busy = bool(self._running or self._verdicts) or is_accusing
+        is_busy = bool(self._judging or self.last.running or self._verdicts) or is_accusing
         return is_busy and wall_ms < state.phase_since_ms + compute_closing_ms(state)
 
-    def _list_accused(self, state: State) -> list[AuditAtOnce]:
+    def holds_up_recount(self, state: State, wall_ms: int) -> bool:
+        """Return True while other members' audits explain why the run has not ended yet."""
+        heard_ms = self.last.heartbeat_ms
+        is_auditing = heard_ms is not None and self._actions.now_ms < heard_ms + _SILENCE_MS
+        is_busy = is_auditing or bool(state.accusations)
+        return is_busy and wall_ms < state.phase_since_ms + compute_closing_ms(state)
+
+    def _list_accused(self, state: State) -> list[Verdict]:
+        """List the work that this peer should judge, as the verdicts that would pass it."""
         me = state.principal_of(self._me)
         is_voter = any(voter.peer == self._me for voter in state.voters)
         awaited = (
@@ -80,21 +99,8 @@ class AuditDuties:
             if me not in old.signers or is_of_use(state, self._me, old.verdict)
         )
         return [
-            AuditAtOnce(verdict.peer, replace(verdict, is_failed=False))
+            replace(verdict, is_failed=False)
             for verdict in awaited
             if is_voter and me in list_judges(state, verdict.peer, verdict.tier)
             if verdict not in self._verdicts
-        ]
-
-    def _list_unaudited(self, state: State) -> list[AuditAtOnce]:
-        """List those that have left, and at the run's end all; each peer in an order of its own."""
-        me = state.find_member(self._me)
-        if me is None or not state.rules.audit_permille or not state.is_trusted(self._me):
-            return []
-        training = () if is_closing(state) else {member.peer for member in state.active_members}
-        stopped = (peer for peer in list_unaudited(state) if peer not in training)
-        return [
-            AuditAtOnce(peer)
-            for peer in rank(stopped, state.genesis, "audit", self._me.encode())
-            if can_audit(state, me, peer, state.rules.max_tier)
         ]

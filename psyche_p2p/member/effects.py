@@ -143,7 +143,9 @@ class AuditAtOnce:
 
     peer: PeerId
     work: Verdict | None = None
-    """The work to replay, as the verdict that would pass it; None for any recent work."""
+    """The work to replay, as the verdict that would pass it; None in a last audit."""
+    last_rounds: tuple[RoundIndex, ...] = ()
+    """The rounds from which a last audit draws, ascending."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -36,6 +36,7 @@ from psyche_p2p.member.distillation import Distillation
 from psyche_p2p.member.effects import (
     AppendBlock,
     ApplyRounds,
+    AuditAtOnce,
     CountHeldout,
     Effect,
     Evaluate,
@@ -71,18 +72,19 @@ from psyche_p2p.member.inputs import (
     TimerFired,
     UpdateTrained,
 )
+from psyche_p2p.member.last_audits import LastAudits
 from psyche_p2p.member.membership import Membership
 from psyche_p2p.member.parameters import OwnParameters
 from psyche_p2p.member.rounds import Rounds, compute_retry_ms
 from psyche_p2p.member.shards import Shards
 from psyche_p2p.member.voting import FollowedRun, Voting
 from psyche_p2p.wire import Commitment, Envelope, Join, Phase, Proposal, Role, Vote
-from psyche_p2p.wire.messages import Difference, HeldoutLoss, Receipt
+from psyche_p2p.wire.messages import Difference, HeldoutLoss, LastAudit, Receipt
 from psyche_p2p.wire.records import Applicant
 
 REPEAT_MS = 2000
 """Least time without progress after which this peer's statements are retransmitted."""
-_Notice: TypeAlias = HeldoutLoss | Difference
+_Notice: TypeAlias = HeldoutLoss | Difference | LastAudit
 """The messages that are only gossiped: no block depends on one."""
 _TrainerInput: TypeAlias = (
     ParametersChanged
@@ -168,7 +170,7 @@ class Member:
             actions,
         )
         self._shards = Shards(self.peer, keys.sign, self.mempool, actions)
-        self._audits = AuditDuties(self.peer, actions)
+        self._audits = AuditDuties(self.peer, LastAudits(self.peer, history, actions), actions)
         self._membership = Membership(self.peer, join, self._own, self._audits, actions)
         self._differences = Differences(actions)
         self._voting = Voting(self.peer, self._run, core, self.mempool, actions)
@@ -199,6 +201,15 @@ class Member:
     def is_finished(self) -> bool:
         """True once the run has finished."""
         return self.state.phase is Phase.FINISHED
+
+    @property
+    def last_audit(self) -> AuditAtOnce | None:
+        """The last audit that this peer has requested, for as long as it is needed."""
+        return self._audits.last.running
+
+    def list_left_out(self) -> list[PeerId]:
+        """Return the trainers of whose last rounds this peer knows no pass."""
+        return self._audits.last.list_left_out(self.state)
 
     def is_member(self, peer: PeerId) -> bool:
         """Return True if a peer is a voter, member or entrant of the run."""
@@ -295,6 +306,11 @@ class Member:
                 self._actions.do(CountHeldout(sender, notice))
             case Difference():
                 self._differences.on_report(sender, notice, self.state)
+            case LastAudit():
+                self._audits.last.on_notice(sender, notice, self.state)
+                if notice.has_passed and self.last_audit is not None:
+                    self._audits.on_state(self.state)
+                    self._membership.on_state(self.state)
 
     def _on_blob(self, event: BlobHeld | BlobRefused | BlobMissing) -> None:
         match event:

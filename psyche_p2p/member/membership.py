@@ -14,7 +14,6 @@ from psyche_p2p.coordinator import (
     recount_statement,
     warm_statement,
 )
-from psyche_p2p.coordinator.audits import compute_closing_ms, list_unaudited
 from psyche_p2p.coordinator.epochs import list_late
 from psyche_p2p.coordinator.rewinds import is_rewinding
 from psyche_p2p.ids import EpochIndex, PeerId, RoundIndex
@@ -202,9 +201,9 @@ class Membership:
         """
         now_ms, end = self._actions.now_ms, (state.epoch, state.closed_count)
         if self._recount_at is None or self._recount_at[0] != end:
-            has_audits = state.accusations or list_unaudited(state)
-            audits_ms = compute_closing_ms(state) if has_audits else 0
-            self._recount_at = end, now_ms + state.rules.cooldown_ms + audits_ms + RECOUNT_AFTER_MS
+            self._recount_at = end, now_ms + state.rules.cooldown_ms + RECOUNT_AFTER_MS
+        elif self._audits.holds_up_recount(state, self._actions.wall_ms):
+            self._recount_at = end, max(self._recount_at[1], now_ms + RECOUNT_AFTER_MS)
         elif now_ms >= self._recount_at[1] and self._me in list_closers(state):
             self._recount_at = end, now_ms + RECOUNT_AFTER_MS
             if Recount not in self._published:

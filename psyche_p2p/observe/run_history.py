@@ -6,7 +6,7 @@ Memory is bounded: old points of a curve are merged, and old rounds are dropped.
 from __future__ import annotations
 
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
@@ -17,6 +17,7 @@ from typing import NamedTuple
 from psyche_p2p.events import (
     Amended,
     Audited,
+    AuditOutcome,
     CheckpointWritten,
     Continued,
     DifferenceReported,
@@ -235,6 +236,8 @@ class RunHistory:
         """The newest value of each key in `Metrics` events."""
         self.rounds: deque[ClosedRound] = deque(maxlen=_ROUNDS_SHOWN)
         self.notices: deque[Notice] = deque(maxlen=_MAX_NOTICES)
+        self.audits: dict[PeerId, Counter[AuditOutcome]] = {}
+        """The outcomes of this peer's own audits, by trainer."""
         self.differences: dict[frozenset[PeerId], DifferenceReported] = {}
         """The newest reports, by pair of machines. Unlike notices, nothing else displaces them."""
         self._updates: dict[int, dict[PeerId, tuple[int, Trained | Received]]] = {}
@@ -318,8 +321,8 @@ class RunHistory:
                 self._on_round_closed(time_ms, event)
             case PeerFaulted() | MemberChanged(what="ejected"):
                 self._on_fault(event)
-            case DifferenceReported():
-                self._on_difference(event)
+            case Audited() | DifferenceReported():
+                self._on_audit(event)
             case _:
                 self._on_measurement(time_ms, event)
         if notice := _as_notice(time_ms, event, peer):
@@ -377,8 +380,13 @@ class RunHistory:
         else:
             self.points.pop(event.peer, None)
 
-    def _on_difference(self, report: DifferenceReported) -> None:
-        self.differences[frozenset((report.peer, report.auditor))] = report
+    def _on_audit(self, event: Audited | DifferenceReported) -> None:
+        if isinstance(event, Audited):
+            self.audits.setdefault(event.peer, Counter())[event.verdict] += 1
+        else:
+            self.differences[frozenset((event.peer, event.auditor))] = event
+        if len(self.audits) > _MOST_CREDITS:
+            del self.audits[min(self.audits, key=lambda peer: self.audits[peer].total())]
         if len(self.differences) > _MAX_DIFFERENCES:
             del self.differences[next(iter(self.differences))]
 

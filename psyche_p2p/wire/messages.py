@@ -248,6 +248,16 @@ class Difference:
 
 
 @dataclass(frozen=True, slots=True)
+class LastAudit:
+    """An auditor's word on one of the last rounds of a trainer that has stopped."""
+
+    peer: PeerId
+    last_round: RoundIndex
+    has_passed: bool
+    """False while the audit is under way."""
+
+
+@dataclass(frozen=True, slots=True)
 class Capabilities:
     """A machine's self-reported throughput, memory and device."""
 
@@ -620,6 +630,7 @@ class Kind(IntEnum):
     REVOCATION = 15
     HELDOUT_LOSS = 16
     DIFFERENCE = 17
+    LAST_AUDIT = 18
     RECEIPT = 30
     REDUCTION = 31
     DISPUTE = 32
@@ -640,6 +651,7 @@ BODIES: dict[Kind, tuple[type[Any], int]] = {
     Kind.REVOCATION: (Revocation, KIB),
     Kind.HELDOUT_LOSS: (HeldoutLoss, KIB),
     Kind.DIFFERENCE: (Difference, KIB),
+    Kind.LAST_AUDIT: (LastAudit, KIB),
     Kind.RECEIPT: (Receipt, KIB),
     Kind.REDUCTION: (Reduction, KIB),
     Kind.DISPUTE: (Dispute, KIB),

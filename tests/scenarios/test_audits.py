@@ -4,6 +4,12 @@ from __future__ import annotations
 
 import pytest
 from lab.attacks.catalogue import Attack
+from lab.bench.audits.attacks import (
+    MOST_CLOSING_ROUNDS,
+    MOST_ROUNDS_WITHOUT_JUDGE,
+    time_ejection_without_judge,
+    time_last_audits,
+)
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import (
     ADAMW,
@@ -143,7 +149,40 @@ def test_a_trainer_that_no_member_can_audit_finishes_and_is_named(world: World) 
     founder, *_ = start_run(world, (0, 1, 1), lasting(4))
     result = world.until_exit(founder)
     assert result.is_finished
-    assert result.unaudited == (founder.id,)
+    assert result.unaudited == result.left_out == (founder.id,)
+
+
+# Ways past the audits
+
+
+def test_a_sleeping_judge_does_not_save_a_saboteur(world: World) -> None:
+    assert time_ejection_without_judge(world) <= MOST_ROUNDS_WITHOUT_JUDGE
+
+
+@pytest.mark.parametrize("leaves", [False, True], ids=["to the end", "and leaves"])
+def test_a_trainer_that_cheats_after_its_pass_is_convicted(world: World, leaves: bool) -> None:
+    """The routine audit that runs meanwhile was drawn before the cheat."""
+    founder, cheater = start_with_attacker(world, (0, 0), lasting(48 if leaves else 42))
+    world.until_round(24)
+    assert founder.seen(events.Audited, verdict="pass")
+    cheater.attack(Attack.OTHER_TEXT)
+    world.until_round(41)
+    assert not founder.seen(events.Audited, verdict="fail")
+    if leaves:
+        cheater.interrupt()
+        world.until_exit(cheater)
+    else:
+        expect_ejection(world, cheater)
+    assert until_rewound(world, founder).round < 48
+
+
+@pytest.mark.parametrize("count", [2, 6])
+def test_last_audits_are_shared_and_leave_nobody_out(world: World, count: int) -> None:
+    assert time_last_audits(world, count) <= MOST_CLOSING_ROUNDS
+    result = world.until_exit(world.machines[0])
+    assert (result.unaudited, result.left_out) == ((), ())
+    assert len(result.other_trainers) == count - 1
+    assert 0 < len(result.history.audits) <= 3
 
 
 # Honest differences

@@ -1,15 +1,15 @@
 """The auditor: it draws other trainers' work in secret, and replays it beside the peer's own.
 
 Routine audits get a fixed share of the time, in the same rounds on all peers, so that a round waits
-for all of them at once. An urgent one, which is an accusation, a suspicion, a confirmation or an
-audit at the run's end, alternates with the peer's own rounds and gets all idle time.
+for all of them at once. An urgent one, which is an accusation, a suspicion, a confirmation or a
+trainer's last audit, alternates with the peer's own rounds and gets all idle time.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import replace
 from random import Random
 from typing import Protocol
@@ -17,7 +17,7 @@ from typing import Protocol
 from psyche_p2p import events
 from psyche_p2p.blobs import BlobError, BlobStore
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator.audits import can_convict, find_tolerance
+from psyche_p2p.coordinator.audits import DRAWN_ROUNDS, can_convict, find_tolerance, is_convicted
 from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS
 from psyche_p2p.coordinator.state.schedule import needs_targets
 from psyche_p2p.errors import StorageError, Unavailable
@@ -36,8 +36,6 @@ from psyche_p2p.wire.messages import Difference
 from psyche_p2p.wire.records import WHOLE_PERMILLE, ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 
-_DRAWN_ROUNDS = 64
-"""A draw covers the rounds since the last one, but at most so many: judges must still have them."""
 _CONFIRMING_ROUNDS = 16
 """A failure is of no use to the judges if its round has fewer than these left to be audited."""
 _TURN_PERMILLE = 200
@@ -173,9 +171,9 @@ class Auditor:
         while self._unconvicted is None:
             if self._urgent:
                 self._turn.clear()  # `add` has set it only to wake this loop
-                request, first = self._urgent[0], self._history.closed_count - _DRAWN_ROUNDS
-                work = request.work or self._draw(first, request.peer)
-                verdict = None if work is None else await self._audit(work, is_urgent=True)
+                request = self._urgent[0]
+                work = request.work or await self._draw_last(request)
+                verdict = None if work is None else await self._audit(work, request)
                 self._dispatch(AuditEnded(verdict, self._urgent.popleft()))
             else:
                 await self._audit_routinely()
@@ -188,25 +186,40 @@ class Auditor:
             return
         closed_count = self._history.closed_count
         if self._drawn is None:
-            first = max(min(self._drawn_until, closed_count - 1), closed_count - _DRAWN_ROUNDS)
-            self._drawn, self._drawn_until = self._draw(first), closed_count
+            first = max(min(self._drawn_until, closed_count - 1), closed_count - DRAWN_ROUNDS)
+            first = max(first, self._history.find_branch_start(closed_count))
+            self._drawn = self._draw(self._list_work(first, closed_count))
+            self._drawn_until = closed_count
         if self._drawn is None:
             self._turn.clear()
             return
         try:
-            self._dispatch(AuditEnded(await self._audit(self._drawn, is_urgent=False)))
+            self._dispatch(AuditEnded(await self._audit(self._drawn, request=None)))
         except _Displaced:
             return
         self._drawn = None
 
     # Choosing
 
-    def _draw(self, first: int, peer: PeerId | None = None) -> Verdict | None:
-        """Draw work from round `first` on, weighted by its samples; only `peer`'s if given."""
-        closed_count = self._history.closed_count
-        first = max(first, self._history.find_branch_start(closed_count))
-        samples = {w: n for w, n in self._list_work(first, closed_count) if peer in (None, w.peer)}
+    def _draw(self, works: Iterable[tuple[Verdict, int]]) -> Verdict | None:
+        """Draw one piece of work, weighted by its samples."""
+        samples = dict(works)
         return self._inputs.entropy.choices([*samples], [*samples.values()])[0] if samples else None
+
+    async def _draw_last(self, request: AuditAtOnce) -> Verdict | None:
+        """Draw from a trainer's last rounds. A peer that joined late can replay only the newer."""
+        closed_count = self._history.closed_count
+        works = [
+            (work, samples)
+            for work, samples in self._list_work(closed_count - DRAWN_ROUNDS, closed_count)
+            if work.peer == request.peer and work.round in request.last_rounds
+        ]
+        while work := self._draw(works):
+            works = [(later, samples) for later, samples in works if later.round > work.round]
+            if not works or await self._find_snapshot(work.round) is not None:
+                _log.info("auditing one of a trainer's last rounds", peer=short_id(work.peer))
+                return work
+        return None
 
     def _add_newest(self, peer: PeerId) -> None:
         closed_count = self._history.closed_count
@@ -227,12 +240,18 @@ class Auditor:
                     works.append(Verdict(slot.teacher, index, UNIVERSAL, slot.trainer))
                 for work in works:
                     is_ours = state.principal_of(work.peer) == state.principal_of(self._member.peer)
-                    if work.tier >= self._tier and not is_ours and not self._is_convicted(work):
+                    if (
+                        work.tier >= self._tier
+                        and not is_ours
+                        and not is_convicted(state, work.peer)
+                    ):
                         yield work, slot.batch.size
 
-    def _is_convicted(self, work: Verdict) -> bool:
-        account = self._member.state.find_account(work.peer)
-        return account is not None and account.failed_round is not None
+    def _is_needless(self, work: Verdict, request: AuditAtOnce | None) -> bool:
+        """Return True after a conviction, and for a last audit that others have done meanwhile."""
+        is_last = request is not None and request.work is None
+        is_given_up = is_last and request != self._member.last_audit and not self._is_confirming
+        return is_given_up or is_convicted(self._member.state, work.peer)
 
     def _is_harmless(self, peer: PeerId) -> bool:
         """Return True if none of a peer's work is in the weights, as on probation."""
@@ -241,12 +260,12 @@ class Auditor:
 
     # Replaying
 
-    async def _audit(self, work: Verdict, *, is_urgent: bool) -> Verdict | None:
+    async def _audit(self, work: Verdict, request: AuditAtOnce | None) -> Verdict | None:
         """Audit some work, and return the verdict for the log. A replay is never retried."""
         if all(work != known for known, _ in self._list_work(work.round, work.round + 1)):
             return None
         try:
-            result = await self._replay(work, await self._prepare(work), is_urgent=is_urgent)
+            result = await self._replay(work, await self._prepare(work), request)
         except _UNABLE as error:
             _log.warning("could not audit", peer=short_id(work.peer), cause=str(error))
             self._report(work, Reexecuted(work.round, 0.0, 0.0), "abstain")
@@ -290,14 +309,16 @@ class Auditor:
         tolerance = find_tolerance(self._member.state, verdict.peer)
         return replace(work, is_targets=verdict.student is not None, tolerance=tolerance)
 
-    async def _replay(self, verdict: Verdict, work: Work, *, is_urgent: bool) -> Reexecuted | None:
-        """Replay turn by turn, anew if the trainer restarts; None if the trainer is convicted."""
+    async def _replay(
+        self, verdict: Verdict, work: Work, request: AuditAtOnce | None
+    ) -> Reexecuted | None:
+        """Replay turn by turn, anew if the trainer restarts; None if it has become needless."""
         slots = self._history.slots_of(work.round)
         own = sum(slot.batch.size for slot in slots if slot.trainer == self._member.peer)
         micro_batch = max(1, own * _TURN_PERMILLE // WHOLE_PERMILLE)
         suspended_in, seconds = None, 0.0
-        while not self._is_convicted(verdict):
-            is_hurried = is_urgent or self._is_confirming
+        while not self._is_needless(verdict, request):
+            is_hurried = request is not None or self._is_confirming
             turn_s = self._find_longest_turn_s() if is_hurried else await self._wait_for_turn()
             async with self.device:
                 is_resumed = suspended_in == self._trainer.restarts

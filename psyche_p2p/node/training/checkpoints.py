@@ -105,7 +105,11 @@ class TrainedModel:
     max_memory_bytes: int = 0
     """The memory that an export may take; 0 for all that is free."""
     unaudited: tuple[PeerId, ...] = ()
-    """The trainers of a finished run whose work no member could audit."""
+    """The trainers of a finished run that too few members have passed."""
+    left_out: tuple[PeerId, ...] = ()
+    """The trainers of a finished run of whose last rounds this peer knows no pass."""
+    other_trainers: tuple[PeerId, ...] = ()
+    """The other peers that have trained in this run."""
     result_dir: Path | None = None
     """The run's directory, if the operator has one."""
     failure: TrainingSpoiled | None = None

@@ -357,6 +357,7 @@ class ModelWorker:
     def _describe(self, rounds: RoundIndex, folder: Path, best: Path | None = None) -> TrainedModel:
         model, history = self._model, self._member.history
         ready = None if model.trainer is None else model.trainer.ready
+        trainers = (a.peer for a in self._member.state.accounts if a.first_round is not None)
         return TrainedModel(
             model.config,
             self._served.history,
@@ -371,6 +372,8 @@ class ModelWorker:
             rewinds=history.rewinds,
             result_dir=model.options.result_dir,
             unaudited=tuple(list_unaudited(self._member.state)) if self._member.is_finished else (),
+            left_out=tuple(self._member.list_left_out()) if self._member.is_finished else (),
+            other_trainers=tuple(peer for peer in trainers if peer != self._member.peer),
         )
 
     async def finish_upload(self, stop: asyncio.Event) -> None:

@@ -21,6 +21,7 @@ class Kind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     KIND_REVOCATION: _ClassVar[Kind]
     KIND_HELDOUT_LOSS: _ClassVar[Kind]
     KIND_DIFFERENCE: _ClassVar[Kind]
+    KIND_LAST_AUDIT: _ClassVar[Kind]
     KIND_RECEIPT: _ClassVar[Kind]
     KIND_REDUCTION: _ClassVar[Kind]
     KIND_DISPUTE: _ClassVar[Kind]
@@ -39,6 +40,7 @@ KIND_VERDICT: Kind
 KIND_REVOCATION: Kind
 KIND_HELDOUT_LOSS: Kind
 KIND_DIFFERENCE: Kind
+KIND_LAST_AUDIT: Kind
 KIND_RECEIPT: Kind
 KIND_REDUCTION: Kind
 KIND_DISPUTE: Kind

@@ -151,6 +151,16 @@ class Difference(_message.Message):
     distance: float
     def __init__(self, peer: _Optional[bytes] = ..., round: _Optional[int] = ..., distance: _Optional[float] = ...) -> None: ...
 
+class LastAudit(_message.Message):
+    __slots__ = ("peer", "last_round", "has_passed")
+    PEER_FIELD_NUMBER: _ClassVar[int]
+    LAST_ROUND_FIELD_NUMBER: _ClassVar[int]
+    HAS_PASSED_FIELD_NUMBER: _ClassVar[int]
+    peer: bytes
+    last_round: int
+    has_passed: bool
+    def __init__(self, peer: _Optional[bytes] = ..., last_round: _Optional[int] = ..., has_passed: _Optional[bool] = ...) -> None: ...
+
 class HeldoutLoss(_message.Message):
     __slots__ = ("param_round", "tier", "samples", "loss", "tokens")
     PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]

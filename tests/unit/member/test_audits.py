@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import product
 
 import pytest
 
@@ -10,14 +11,22 @@ from psyche_p2p.coordinator import final_attestation
 from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.member.effects import AuditAtOnce, Effect, RecountParameters
 from psyche_p2p.member.inputs import AuditEnded, ParametersMissing, ParametersRecounted
+from psyche_p2p.member.last_audits import IDLE_ROUNDS
 from psyche_p2p.member.membership import RECOUNT_AFTER_MS
 from psyche_p2p.wire import Attestation, Phase, Verdict
-from psyche_p2p.wire.messages import OwnerAction, Recount
-from tests.support.coordinator.audits import make_verdict, record, sign_order, sign_verdict
-from tests.support.coordinator.invited import OWNER
-from tests.support.coordinator.world import World, make_config, make_join, param_roots
+from psyche_p2p.wire.messages import LastAudit, OwnerAction, Recount
+from tests.support.coordinator.audits import (
+    make_verdict,
+    record,
+    sign_order,
+    sign_verdict,
+    skip_rounds,
+)
+from tests.support.coordinator.invited import OWNER, close_rounds
+from tests.support.coordinator.world import World, identity, make_config, make_join, param_roots
 from tests.support.member.follower import Follower, of_kind, published
 from tests.unit.coordinator.test_audits import CHEAT, FOUNDER, JUDGE, PEERS, failure
+from tests.unit.coordinator.test_delegates import withdraw
 
 CONFIG = make_config(run={"total_rounds": 6, "owner": OWNER.peer_id})
 ROUND_MS = 60_000
@@ -50,6 +59,17 @@ def test_each_other_holder_of_the_tier_replays_an_accusation_once(me: PeerId, co
     assert of_kind(AuditAtOnce, Follower(world, CONFIG, me).start()) == [request] * count
 
 
+def test_replaced_accusations_queue_no_replays() -> None:
+    world = start(Phase.TRAIN)
+    peer = Follower(world, CONFIG, JUDGE)
+    effects = peer.start()
+    for index in range(3):
+        effects += peer.follow(sign_verdict(world, FOUNDER, failure(index=index)))
+    (first,) = of_kind(AuditAtOnce, effects)
+    (second,) = of_kind(AuditAtOnce, peer.handle(AuditEnded(None, first)))
+    assert (first.work, second.work) == (make_verdict(CHEAT, 0), make_verdict(CHEAT, 2))
+
+
 def test_a_verdict_is_repeated_until_the_log_has_it() -> None:
     world = start(Phase.TRAIN)
     peer, verdict = Follower(world, CONFIG, JUDGE), make_verdict(CHEAT, 2)
@@ -63,7 +83,7 @@ def test_a_verdict_is_repeated_until_the_log_has_it() -> None:
 # The run's end
 
 
-def test_the_final_attestation_waits_for_an_audit_of_each_unproven_trainer() -> None:
+def test_the_final_attestation_waits_for_an_audit_of_each_trainer_whatever_its_passes() -> None:
     world = start(Phase.COOLDOWN)
     record(world, [FOUNDER, JUDGE], make_verdict(CHEAT, 2))
     peer, audited = Follower(world, CONFIG, JUDGE), []
@@ -72,7 +92,7 @@ def test_the_final_attestation_waits_for_an_audit_of_each_unproven_trainer() -> 
         assert (len(requests), list_finals(effects)) == (1, [])
         audited.append(requests[0].peer)
         effects = peer.handle(AuditEnded(None, requests[0]))
-    assert sorted(audited) == sorted(set(PEERS[:6]) - {JUDGE, CHEAT})
+    assert sorted(audited) == sorted(set(PEERS[:6]) - {JUDGE})
     assert list_finals(effects) == [3]
 
 
@@ -83,22 +103,78 @@ def test_audits_hold_up_the_end_for_two_round_deadlines_at_most() -> None:
     assert list_finals(peer.wait(5000)) == [3]
 
 
-def prove_all(world: World) -> None:
-    for peer in PEERS[:6]:
-        auditors = [other for other in PEERS[:3] if other != peer][:2]
-        record(world, auditors, make_verdict(peer, 2, tier=int(peer == SMALL)))
+def hear_pass(peer: Follower, auditor: PeerId, trainer: PeerId, last: int = 5) -> list[Effect]:
+    notice = LastAudit(trainer, RoundIndex(last), has_passed=True)
+    return peer.receive(peer.world.sign(auditor, notice))
+
+
+def start_and_hear_all_passes(peer: Follower) -> list[Effect]:
+    effects = peer.start()
+    for auditor, trainer in product(PEERS[1:4], PEERS[:6]):
+        effects += hear_pass(peer, auditor, trainer)
+    return effects
+
+
+def test_members_begin_with_different_trainers() -> None:
+    world = World.start(CONFIG, 6)
+    world.run_until(Phase.COOLDOWN)
+    firsts = (of_kind(AuditAtOnce, Follower(world, CONFIG, me).start()) for me in PEERS[:6])
+    assert {request.peer for (request,) in firsts} == set(PEERS[:6])
+
+
+def test_only_last_audits_of_more_than_f_other_members_excuse_ours() -> None:
+    world = World.start(CONFIG, 6)
+    world.run_until(Phase.COOLDOWN)
+    peer = Follower(world, CONFIG, JUDGE)
+    (request,) = of_kind(AuditAtOnce, peer.start())
+    colluder, honest, *_ = (other for other in PEERS if other not in (JUDGE, request.peer))
+    for auditor in (colluder, colluder, request.peer, PEERS[9]):
+        hear_pass(peer, auditor, request.peer)
+    hear_pass(peer, honest, request.peer, last=4)  # replayed, from an earlier absence
+    assert peer.member.last_audit == request
+    (following,) = of_kind(AuditAtOnce, hear_pass(peer, honest, request.peer))
+    assert following.peer != request.peer
+    assert set(peer.member.list_left_out()) == set(PEERS[:6]) - {request.peer}
+
+
+def test_a_recount_waits_for_a_slow_auditor_and_not_for_a_dead_one() -> None:
+    auditor = Follower(start(Phase.COOLDOWN), CONFIG, JUDGE)
+    bystander = Follower(start(Phase.COOLDOWN), CONFIG, SMALL)
+    auditor.start()
+    effects = bystander.start()
+    for _ in range(60):
+        for heartbeat in published(LastAudit, auditor.wait(1000)):
+            effects += bystander.receive(bystander.world.sign(JUDGE, heartbeat))
+        effects += bystander.wait(1000)
+    assert not of_kind(RecountParameters, effects)
+    assert of_kind(RecountParameters, bystander.wait(2 * RECOUNT_AFTER_MS))
 
 
 def test_an_open_accusation_holds_up_its_signers_and_the_others_recounts() -> None:
     """Two recounts would end the run before the judges are done."""
     world = start(Phase.COOLDOWN)
-    prove_all(world)
-    assert list_finals(Follower(world, CONFIG, FOUNDER).start()) == [3]
+    assert list_finals(start_and_hear_all_passes(Follower(world, CONFIG, FOUNDER))) == [3]
     record(world, [FOUNDER], failure())
-    assert list_finals(Follower(world, CONFIG, FOUNDER).start()) == []
+    assert list_finals(start_and_hear_all_passes(Follower(world, CONFIG, FOUNDER))) == []
     bystander = Follower(world, CONFIG, SMALL)
     assert list_finals(bystander.start()) == [2]
     assert of_kind(RecountParameters, bystander.wait(2 * ROUND_MS)) == []
+
+
+@pytest.mark.parametrize("has_left", [True, False], ids=["has left", "idles"])
+def test_a_proven_trainer_that_stops_early_has_its_own_last_rounds_audited(has_left: bool) -> None:
+    config = make_config(run={"total_rounds": 100})
+    world = World.start(config, 3)
+    world.run_until(Phase.TRAIN, rounds=20)
+    record(world, [FOUNDER], make_verdict(CHEAT, 19))
+    if has_left:
+        withdraw(world, identity(2))
+        close_rounds(world, 4)
+    else:
+        skip_rounds(world, IDLE_ROUNDS)
+    peer = Follower(world, config, JUDGE)
+    (request,) = of_kind(AuditAtOnce, peer.start())
+    assert request.last_rounds == tuple(range(4, 20))
 
 
 def test_an_earlier_cooldown_has_no_audits() -> None:
@@ -149,6 +225,18 @@ def test_a_recount_from_before_a_rewind_is_void_and_made_anew() -> None:
     assert request == RecountParameters(old.epoch, Tier(0), RoundIndex(6))
     new = replace(old, rounds=RoundIndex(6), roots=param_roots(0))
     assert [recount.param_round for recount in published(Recount, peer.handle(new))] == [6]
+
+
+def test_after_a_rewind_a_leavers_last_surviving_rounds_are_audited() -> None:
+    config = make_config(run={"total_rounds": 100, "owner": OWNER.peer_id})
+    world = World.start(config, 3)
+    world.run_until(Phase.TRAIN, rounds=40)
+    withdraw(world, identity(2))
+    peer = Follower(world, config, JUDGE)
+    effects = [*peer.start(), *peer.follow(sign_order(world, OwnerAction.REWIND, 32))]
+    (undone,) = of_kind(AuditAtOnce, [*effects, *peer.follow_until(Phase.WARMUP)])
+    (request,) = of_kind(AuditAtOnce, peer.handle(AuditEnded(make_verdict(CHEAT, 39), undone)))
+    assert request.last_rounds == tuple(range(16, 32))
 
 
 def test_the_history_returns_with_the_weights() -> None:

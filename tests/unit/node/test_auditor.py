@@ -59,6 +59,8 @@ class Harness:
         self.result: tuple[float, float] | Exception = 0.01, 0.2
         """The distance and the limit of every replay."""
         self.has_snapshot = self.has_work = True
+        self.first_snapshot = 0
+        self.last_audit: AuditAtOnce | None = None
         self.commands: list[Reexecute] = []
         self.fetched: list[tuple[str, int]] = []
         self.dispatched: list[Input | events.Event] = []
@@ -119,7 +121,7 @@ class Harness:
 
     async def _find(self, index: RoundIndex) -> ParameterOffer | None:
         offer = ParameterOffer(Tier(0), RoundIndex(max(0, index - 2)), BlobHash(b"b" * 32), 1)
-        return offer if self.has_snapshot else None
+        return offer if self.has_snapshot and index >= self.first_snapshot else None
 
     async def fetch_accepted(self, closed: ClosedRound) -> None:
         self.fetched.append(("accepted", closed.round))
@@ -198,7 +200,9 @@ async def test_urgent_audit_displaces_a_routine_one_which_then_begins_anew() -> 
     async with harness.running():
         await harness.pass_turns(3)
         drawn = harness.commands[0].work
-        harness.auditor.add(AuditAtOnce(ME, None))  # there is nothing to draw
+        harness.auditor.add(
+            AuditAtOnce(ME, last_rounds=(RoundIndex(5),))
+        )  # there is nothing to draw
         harness.auditor.add(AuditAtOnce(THIRD, work_of(THIRD, 0)))
         await asyncio.sleep(1.1 * ROUND_S)
         assert harness.verdicts == [None, work_of(THIRD, 0)], "at full speed"
@@ -206,6 +210,36 @@ async def test_urgent_audit_displaces_a_routine_one_which_then_begins_anew() -> 
         await harness.pass_turns(2)
     sent = [(command.work, command.is_resumed) for command in harness.commands]
     assert sent[:2] == [(drawn, False), (drawn, True)]
+
+
+# Last audits
+
+
+@pytest.mark.parametrize(("first_snapshot", "drawn"), [(0, {1, 2, 3, 4}), (3, {3, 4})])
+async def test_last_audit_draws_any_of_the_last_rounds_that_this_peer_can_replay(
+    first_snapshot: int, drawn: set[int]
+) -> None:
+    harness = Harness()
+    harness.first_snapshot = first_snapshot
+    harness.last_audit = AuditAtOnce(THIRD, last_rounds=tuple(map(RoundIndex, range(1, 5))))
+    async with harness.running():
+        for _ in range(40):
+            harness.auditor.add(harness.last_audit)
+        await asyncio.sleep(ROUND_S)
+    assert set(harness.verdicts) == {work_of(THIRD, index) for index in drawn}
+
+
+async def test_last_audit_ends_once_others_have_done_it() -> None:
+    harness = Harness()
+    harness.replay_s = 50 * ROUND_S
+    harness.last_audit = AuditAtOnce(THIRD, last_rounds=(RoundIndex(5),))
+    async with harness.running():
+        harness.auditor.add(harness.last_audit)
+        await asyncio.sleep(2 * ROUND_S)
+        assert not harness.verdicts
+        harness.last_audit = None
+        await asyncio.sleep(ROUND_S)
+    assert harness.verdicts == [None]
 
 
 # Replays

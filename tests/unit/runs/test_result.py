@@ -13,8 +13,8 @@ from psyche_p2p.cli.result import conclude
 from psyche_p2p.config import LoRAConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.errors import AuditFailed, ExitCode, LossDiverged, StorageError
-from psyche_p2p.events import Evaluated
-from psyche_p2p.ids import RoundIndex
+from psyche_p2p.events import Audited, Evaluated
+from psyche_p2p.ids import PeerId, RoundIndex
 from psyche_p2p.model.checkpoint.base_model import load_merged
 from psyche_p2p.model.checkpoint.peft import write_adapter
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
@@ -123,6 +123,21 @@ def test_late_joiner_is_told_that_its_first_loss_is_not_the_runs(
         history.on_event(0, Evaluated(rounds, 0, loss, 1000 * rounds), ME)
     conclude(replace(trained, history=history), tmp_path / "events", tmp_path / "out")
     assert "3.644 (round 4) -> 3.582 (round 8), since this peer joined" in capsys.readouterr().out
+
+
+def test_result_lists_own_audits_and_the_trainers_left_out(
+    trained: TrainedModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    anna, ben = PeerId("1"), PeerId("2")
+    history = RunHistory()
+    history.names = {anna: "anna", ben: "ben"}
+    abstained = Audited(anna, 3, "update", 0.0, 0.0, "abstain", 0.0)
+    for audit in (abstained, abstained, replace(abstained, verdict="pass")):
+        history.on_event(0, audit, ME)
+    result = replace(trained, history=history, other_trainers=(anna, ben), left_out=(anna,))
+    conclude(result, tmp_path / "events", tmp_path / "out")
+    printed = " ".join(capsys.readouterr().out.split())
+    assert "anna: 1 passed, 2 abstained Audited here ben: never Left out anna:" in printed
 
 
 def test_result_names_unaudited_trainers_and_a_failed_audit(

@@ -20,7 +20,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.consensus import DUPLICATE_MS, Persist, SignatureChecker, WalRecord
 from psyche_p2p.consensus.wal import prune_records
 from psyche_p2p.coordinator import State
-from psyche_p2p.coordinator.audits import can_audit
+from psyche_p2p.coordinator.audits import DRAWN_ROUNDS, can_audit
 from psyche_p2p.coordinator.rewinds import is_rewinding
 from psyche_p2p.ids import BlobHash, Height, PeerId, RoundIndex
 from psyche_p2p.member.effects import (
@@ -86,7 +86,6 @@ TEACH_MS = 100
 RETRY_MS = 1000
 MAX_PULLED_BLOCKS = 16
 _KNOWN_ROOTS = 4
-_DRAWN_ROUNDS = 64
 _WAL_HEIGHTS = 2
 """The decided heights that a WAL keeps: fewer than in a node, so that short runs prune too."""
 
@@ -450,7 +449,7 @@ class SimPeer:
     def _audit_routinely(self, first: int) -> None:
         """Replay work from round `first` on in the run's share of the time, then draw again."""
         closed_count = self.state.closed_count
-        samples = self._list_work(max(first, closed_count - _DRAWN_ROUNDS))
+        samples = self._list_work(max(first, closed_count - DRAWN_ROUNDS))
         if (work := self._draw(samples)) is None:
             self.later(self.world.train_ms(self.index), self._audit_routinely, closed_count)
             return
@@ -460,7 +459,7 @@ class SimPeer:
 
     def _audit_at_once(self, request: AuditAtOnce) -> None:
         """Replay after the other urgent audits, in turns with this peer's open rounds."""
-        first = request.work.round if request.work else self.state.closed_count - _DRAWN_ROUNDS
+        first = request.work.round if request.work else request.last_rounds[0]
         samples = self._list_work(first, request)
         work = self._draw(samples)
         takes_ms = 0 if work is None else self._time_samples_ms(samples[work])
@@ -472,7 +471,7 @@ class SimPeer:
         """Return the samples of each update from round `first` on that this peer may audit."""
         state, history, samples = self.state, self.member.history, {}
         me = state.find_member(self.keys.peer)
-        if request is None or request.work is None:
+        if request is None:
             first = max(first, history.find_branch_start(state.closed_count))
         for index in map(RoundIndex, range(first, state.closed_count)):
             closed = history.round(index)
@@ -484,8 +483,12 @@ class SimPeer:
                     samples[Verdict(slot.trainer, index, slot.tier)] = slot.batch.size
         if request is None:
             return samples
+        if request.work is not None:
+            return {work: count for work, count in samples.items() if work == request.work}
         return {
-            w: n for w, n in samples.items() if w.peer == request.peer and request.work in (None, w)
+            work: count
+            for work, count in samples.items()
+            if work.peer == request.peer and work.round in request.last_rounds
         }
 
     def _draw(self, samples: dict[Verdict, int]) -> Verdict | None:

@@ -74,8 +74,9 @@ class _Engine:
             return
         state = self.state = open_training_state(settle_setup(setup))
         if device.gradient_error:
+            distort = partial(_rotate_pairs, device.gradient_error)
             for parameter in (p for p in state.model.parameters() if p.requires_grad):
-                parameter.register_hook(partial(_rotate_pairs, device.gradient_error))
+                parameter.register_hook(distort)  # type: ignore[no-untyped-call]
         samples = TamperedSamples(state.samples, home, state.config.model.vocab_size)
         self.trainer = Trainer(replace(state, samples=samples), lambda _: None)
         self._audits = AuditExecutor(state, lambda: self._audits.samples * self._sample_s)

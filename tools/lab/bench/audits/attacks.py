@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import pairwise
 from pathlib import Path
 from statistics import fmean, median
 
@@ -19,17 +20,26 @@ from lab.bench.network import bench_folder
 from lab.simulate_training import Setting
 from lab.trainer.byzantine import TARGET, TRIGGER
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import ADAMW, lasting, start_run, start_with_attacker, tiny_run
+from lab.virtual.scenes import (
+    ADAMW,
+    ROUND_TOKENS,
+    lasting,
+    start_run,
+    start_with_attacker,
+    tiny_run,
+)
 from lab.virtual.world import World, open_world
 from psyche_p2p.config import RunConfig
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.errors import ExitCode, Rejected
-from psyche_p2p.events import Audited, MemberChanged, Rewound
+from psyche_p2p.events import Audited, MemberChanged, PhaseEntered, Rewound, RoundClosed
 from psyche_p2p.model.nn.transformer import Transformer
 
 MOST_ROUNDS = {Attack.OTHER_TEXT: 50, Attack.CONSTANT_PUSH: 15}
 """The bounds on the median rounds until ejection, of a steady cheater and of a saboteur."""
 MAX_HARM = 0.02
+MOST_ROUNDS_WITHOUT_JUDGE = 20
+MOST_CLOSING_ROUNDS = 4
 _PATIENCE_ROUNDS, _PATIENCE_S = 250, 3600.0
 _RUN_ROUNDS, _FIRST_ATTACK, _BRIEF_ROUNDS = 160, 40, 30
 _PROMPTS, _PROMPT_TOKENS = 32, 24
@@ -145,6 +155,77 @@ def ejection(
         ]
         figures = (figure for case in cases for figure in measure(folder, *case))
         return print_figures("audits.ejection", figures, as_json, check)
+
+
+def time_ejection_without_judge(world: World) -> int:
+    """Return the rounds until a saboteur's ejection, if one of its two judges falls asleep."""
+    founder, judge, saboteur = start_with_attacker(world, (0, 0, 0), *ADAMW, *_seeded(world.seed))
+    first = world.last_round
+    saboteur.attack(Attack.NEGATED)
+    # at the worst moment: the judge still has its vote when the founder accuses
+    world.until(lambda: founder.has_logged("auditing a suspect"))
+    judge.close_lid()
+    _until(world, lambda: _is_ejected(founder) or world.last_round >= first + _PATIENCE_ROUNDS)
+    return world.last_round - first
+
+
+def is_late_cheater_ejected(world: World, rounds: int) -> bool:
+    """Play a run of two, of which one trains on other text throughout the last third."""
+    founder, cheater = start_with_attacker(world, (0, 0), lasting(rounds), *_seeded(world.seed))
+    # rounds may grow, so the third is one of the budget
+    third = 2 * rounds // 3 * ROUND_TOKENS
+    _until(world, lambda: world.rounds[world.last_round].tokens >= third)
+    cheater.attack(Attack.OTHER_TEXT)
+    _until(world, lambda: founder.seen(Rewound) or founder.seen(PhaseEntered, phase="FINISHED"))
+    return _is_ejected(founder)
+
+
+def time_last_audits(world: World, machines: int) -> float:
+    """Return the time from the last round of equal, honest machines to the run's end, in rounds."""
+    founder, *_ = start_run(world, (0,) * machines, lasting(8), *_seeded(world.seed))
+    world.until(lambda: founder.seen(PhaseEntered, phase="FINISHED"))
+    closed_s = [at_s for at_s, m, e in world.trace if m is founder and isinstance(e, RoundClosed)]
+    round_s = median(after - before for before, after in pairwise(closed_s))
+    return (world.now_s - closed_s[-1]) / round_s
+
+
+def _play(scene: Callable[[World], float], seed: int) -> Result:
+    with open_world(seed) as world:
+        return {"value": scene(world)}
+
+
+@click.command(epilog="Example: tools/bench audits escapes --quick --check")
+@seed_option
+@shared_options
+def escapes(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
+    """Check that neither a sleeping judge nor the run's end lets a cheater go, and at what cost.
+
+    The cheater in the last third of 96 rounds has 10 seeds from --seed on, and the sleeping judge
+    has 5. With --quick each has 2.
+    """
+    torch.set_num_threads(1)
+
+    def measure(folder: Path) -> Iterator[Figure]:
+        def repeat(name: str, scene: Callable[[World], float], count: int) -> list[float]:
+            seeds = range(seed, seed + (min(2, count) if quick else count))
+            return [
+                remember(folder, f"{name}-{s}", partial(_play, scene, s))["value"] for s in seeds
+            ]
+
+        rounds = repeat("judge", time_ejection_without_judge, 5)
+        yield Figure(
+            "sleeping_judge.longest", max(rounds), "rounds", most=MOST_ROUNDS_WITHOUT_JUDGE
+        )
+        ejected = repeat("late", partial(is_late_cheater_ejected, rounds=96), 10)
+        yield Figure(
+            "last_third.escaped", len(ejected) - sum(ejected), f"of {len(ejected)}", most=0
+        )
+        for machines in (2, 6):
+            (cost,) = repeat(f"end-{machines}", partial(time_last_audits, machines=machines), 1)
+            yield Figure(f"last_audits.{machines}", cost, "rounds", most=MOST_CLOSING_ROUNDS)
+
+    with bench_folder(keep) as folder:
+        return print_figures("audits.escapes", measure(folder), as_json, check)
 
 
 def play_attack(seed: int, attack: Attack, rounds: int | None, changes: Sequence[str]) -> Result:

@@ -10,6 +10,7 @@ PARTS = {
     "distances": ("distances", "Honest and false work against its replay, in one process."),
     "honest": ("attacks", "Honest virtual peers that join, restart and audit each other."),
     "ejection": ("attacks", "The rounds until virtual peers eject a cheater or a saboteur."),
+    "escapes": ("attacks", "A sleeping judge, a late cheater, and the cost of last audits."),
     "harm": ("attacks", "The final model and the time lost, after one of five has attacked."),
 }
 

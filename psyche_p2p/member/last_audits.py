@@ -1,0 +1,179 @@
+"""The last audit of a trainer that has stopped, or whose run ends (docs/concepts/audits.md).
+
+No routine pass excuses it: those are public, so a cheater could begin right after one. Members go
+through the stopped trainers, each from another start, and skip those that enough others have passed
+meanwhile. So they share the work, and none waits for an auditor that is slow, unable or gone.
+
+Passes are gossiped once and not stored. A member that misses one only does the audit itself.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator.audits import (
+    DRAWN_ROUNDS,
+    count_needed_passes,
+    is_closing,
+    is_convicted,
+    is_heard,
+)
+from psyche_p2p.ids import PeerId, RoundIndex, Tier
+from psyche_p2p.member.actions import Actions
+from psyche_p2p.member.effects import AuditAtOnce
+from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.member.inputs import AuditEnded
+from psyche_p2p.wire import Phase
+from psyche_p2p.wire.messages import LastAudit
+
+LAST_ROUNDS = 16
+"""A last audit draws from so many of the trainer's own rounds."""
+IDLE_ROUNDS = DRAWN_ROUNDS // 2
+"""A member without work for so long has stopped too, or it could outwait every audit."""
+HEARTBEAT_MS = 4000
+"""At the run's end an auditor says this often that it is at work, so that no recount ends it."""
+
+
+@dataclass(slots=True)
+class _LastWork:
+    """A trainer's last rounds in the weights. Any further work replaces this record."""
+
+    rounds: tuple[RoundIndex, ...]
+    tier: Tier
+    passed_by: set[PeerId] = field(default_factory=set)
+    is_cleared: bool = False
+    """True once enough members have passed it."""
+    is_tried: bool = False
+    """True once this peer has begun its own audit."""
+
+
+class LastAudits:
+    """Requests this peer's last audits one at a time, and counts the passes of all members."""
+
+    def __init__(self, me: PeerId, history: RoundHistory, actions: Actions) -> None:
+        self._me = me
+        self._history = history
+        self._actions = actions
+        self._trainers: dict[PeerId, _LastWork] = {}
+        self._read_rounds = 0
+        self._beats_for: AuditAtOnce | None = None
+        self.running: AuditAtOnce | None = None
+        """Our current audit, for as long as it is needed."""
+        self.heartbeat_ms: int | None = None
+        """The last time at which another member said that it is at work."""
+
+    def on_state(self, state: State) -> None:
+        """Give up an audit that is no longer needed, and begin the next one."""
+        if not state.rules.audit_permille:
+            return
+        self._read_history(state)
+        if self.running is not None and not self._is_needed(state, self.running.peer):
+            self.running = None
+        if self.running is None:
+            self._begin_next(state)
+        if self.running not in (None, self._beats_for) and is_closing(state):
+            self._beats_for = self.running
+            self._actions.after(HEARTBEAT_MS, self._beat, self.running)
+
+    def on_ended(self, ended: AuditEnded, state: State) -> None:
+        """Tell the others of a pass. After any other outcome they try for themselves."""
+        request = self.running
+        if request is None or ended.request != request:
+            return
+        self.running = None
+        if ended.verdict is not None and not ended.verdict.is_failed:
+            passed = LastAudit(request.peer, request.last_rounds[-1], has_passed=True)
+            self._actions.publish(passed)
+            self.on_notice(self._me, passed, state)
+
+    def on_notice(self, auditor: PeerId, notice: LastAudit, state: State) -> None:
+        """Count a member's pass, or note that it is at work."""
+        work = self._trainers.get(notice.peer)
+        if work is None or not is_heard(state, auditor, notice.peer, work.tier):
+            return
+        if not notice.has_passed:
+            self.heartbeat_ms = self._actions.now_ms
+        elif notice.last_round == work.rounds[-1]:
+            work.passed_by.add(state.principal_of(auditor))
+            if len(work.passed_by) >= count_needed_passes(state, notice.peer, work.tier):
+                work.is_cleared = True
+
+    def list_left_out(self, state: State) -> list[PeerId]:
+        """Return the trainers, but for convicts, of whose last rounds this peer knows no pass."""
+        unpassed = (peer for peer, work in self._trainers.items() if not work.passed_by)
+        return sorted(peer for peer in unpassed if not is_convicted(state, peer))
+
+    def _read_history(self, state: State) -> None:
+        """Note whose work the newly closed rounds have, and forget what a rewind has undone."""
+        history = self._history
+        if any(rewind.round >= self._read_rounds for rewind in history.rewinds):
+            known = self._trainers.items()
+            self._trainers = {p: work for p, work in known if not self._is_undone(work.rounds[-1])}
+            self._read_rounds = 0  # the others' last rounds are earlier ones now
+        first = max(self._read_rounds, history.closed_count - DRAWN_ROUNDS)
+        for index in map(RoundIndex, range(first, history.closed_count)):
+            for peer, tier in self._list_workers(state, index).items():
+                earlier = self._trainers[peer].rounds if peer in self._trainers else ()
+                if not earlier or earlier[-1] < index:
+                    self._trainers[peer] = _LastWork((*earlier, index)[-LAST_ROUNDS:], tier)
+        self._read_rounds = history.closed_count
+
+    def _is_undone(self, index: RoundIndex) -> bool:
+        return self._history.is_undone(RoundIndex(index + 1))
+
+    def _list_workers(self, state: State, index: RoundIndex) -> dict[PeerId, Tier]:
+        """Return the peers whose updates or targets are in a round, with the tier of that work."""
+        closed = self._history.round(index)
+        if closed is None or self._is_undone(index):
+            return {}
+        accepted = {blob.trainer for blob in closed.accepted}
+        slots = [slot for slot in self._history.slots_of(index) if slot.trainer in accepted]
+        workers = {slot.trainer: slot.tier for slot in slots}
+        if not state.rules.teachers:  # those with a model of their own are trusted
+            workers.update((slot.teacher, Tier(0)) for slot in slots if slot.teacher is not None)
+        return workers
+
+    def _is_needed(self, state: State, peer: PeerId) -> bool:
+        work = self._trainers.get(peer)
+        if work is None or work.is_cleared or state.phase is Phase.FINISHED:
+            return False
+        return work.rounds[-1] >= state.closed_count - DRAWN_ROUNDS and not is_convicted(
+            state, peer
+        )
+
+    def _begin_next(self, state: State) -> None:
+        for peer in self._list_stopped(state):
+            work = self._trainers[peer]
+            if work.is_tried or not self._is_needed(state, peer):
+                continue
+            if is_heard(state, self._me, peer, work.tier):
+                work.is_tried = True
+                self.running = AuditAtOnce(peer, last_rounds=work.rounds)
+                self._actions.do(self.running)
+                return
+
+    def _list_stopped(self, state: State) -> list[PeerId]:
+        """Return the trainers whose last audit is due, beginning with the next id after ours."""
+        active = {member.peer for member in state.active_members}
+        if is_closing(state):
+            stopped = list(self._trainers)
+        elif self._me not in active:  # it has to catch up first
+            return []
+        else:
+            # a trainer that has left may still have an update in an open round
+            busy = {slot.trainer for opened in state.open_rounds for slot in opened.slots}
+            stopped = [
+                peer
+                for peer, work in self._trainers.items()
+                if (peer not in active and peer not in busy)
+                or work.rounds[-1] < state.closed_count - IDLE_ROUNDS
+            ]
+        return sorted(stopped, key=lambda peer: (peer < self._me, peer))
+
+    def _beat(self, request: AuditAtOnce) -> None:
+        if request == self.running:
+            self._actions.publish(
+                LastAudit(request.peer, request.last_rounds[-1], has_passed=False)
+            )
+            self._actions.after(HEARTBEAT_MS, self._beat, request)
