@@ -195,7 +195,7 @@ class ByzantineDriver(Driver):
         pieces = [read_layout(self.store.read(entry.blob_hash)) for entry in entries]
         update, *forged = forgery.forge_update(self._services.run.config, view, pieces, forge)
         for piece in forged:
-            self._serve(piece, honest.round)
+            self._serve_blob(piece, honest.round)
         return self.with_blob(honest, update)
 
     def with_excess_norm(self, honest: Commitment) -> Commitment:
@@ -222,7 +222,7 @@ class ByzantineDriver(Driver):
         header = read_layout(self.store.read(honest.blob_hash)).header
         update, pieces = seal_update(header, list_shards(config.model, opened.shard_count), parts)
         for piece in pieces:
-            self._serve(piece, honest.round)
+            self._serve_blob(piece, honest.round)
         return self.with_blob(honest, update)
 
     def with_false_tokens(self, honest: Commitment) -> Commitment:
@@ -236,7 +236,7 @@ class ByzantineDriver(Driver):
     def with_negated_sum(self, honest: ShardSum, index: RoundIndex) -> ShardSum:
         view = read_layout(self.store.read(honest.blob_hash))
         sealed = forgery.forge_sum(self._services.run.config, view, forgery.negate)
-        return ShardSum(honest.shard, self._serve(sealed, index), sealed.manifest.size_bytes)
+        return ShardSum(honest.shard, self._serve_blob(sealed, index), sealed.manifest.size_bytes)
 
     def with_anothers_blob(self, honest: Commitment) -> Commitment | None:
         """Commit to another trainer's blob of this round; None until there is one."""
@@ -317,12 +317,12 @@ class ByzantineDriver(Driver):
         """Return the commitment to a forged blob, which this peer then serves."""
         return replace(
             honest,
-            blob_hash=self._serve(sealed, honest.round),
+            blob_hash=self._serve_blob(sealed, honest.round),
             payload_hash=sealed.header.payload_hash,
             size_bytes=sealed.manifest.size_bytes,
         )
 
-    def _serve(self, sealed: SealedBlob, index: RoundIndex) -> BlobHash:
+    def _serve_blob(self, sealed: SealedBlob, index: RoundIndex) -> BlobHash:
         blob = self.store.add(sealed)
         self._services.contributions.keep(blob, index)
         return blob
