@@ -6,10 +6,12 @@ Admission comes before the operator's consent, and consent before any file of th
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from psyche_p2p import events
 from psyche_p2p.certificate import TlsCertificate
@@ -21,6 +23,7 @@ from psyche_p2p.errors import ConfigError, Rejected
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId, RunId
 from psyche_p2p.net.network import Network
+from psyche_p2p.net.tasks import end_tasks
 from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.consent import Prompt, count_pending_bytes, list_terms, obtain_consent
 from psyche_p2p.node.following import Following, read_following, write_following
@@ -30,6 +33,7 @@ from psyche_p2p.node.founding import (
     found_run,
     get_number,
     is_announced,
+    is_successor,
     read_successor,
     require_can_found,
 )
@@ -52,8 +56,10 @@ from psyche_p2p.node.storage.capacity import limit_to_disk
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.storage.records import read_record, write_record
 from psyche_p2p.node.succession.search import (
+    RunSearch,
     Superseded,
     inherit_downloads,
+    recall_successor,
     release_unasked_runs,
 )
 from psyche_p2p.node.sync.stopped_run import resolve_run_file
@@ -131,10 +137,19 @@ async def connect(stack: AsyncExitStack, local: LocalPeer, options: PeerOptions)
     emit, trust = local.dispatcher.emit, MemberTrust(local.clock)
     if config is None:
         network = await local.host.enter_network(stack, options, local.identity, emit)
-        config = await find_config(network, options, partial(_make_lookup, local, network, trust))
-        admission = _load_admission(local, options, config)
-        admission = await _seek_admission(local, options, config, network, trust, admission)
-        run = await _prepare_run(stack, local, options, config, trainer)
+        # A recorded successor is not looked for: all may have left it for the next.
+        config = recall_successor(local.home, options.run)
+        if config is None:
+            config = await find_config(
+                network, options, partial(_make_lookup, local, network, trust)
+            )
+
+        async def enter() -> tuple[Admission, LocalRun]:
+            admission = _load_admission(local, options, config)
+            admission = await _seek_admission(local, options, config, network, trust, admission)
+            return admission, await _prepare_run(stack, local, options, config, trainer)
+
+        admission, run = await _enter_unless_replaced(local, network, config, enter)
     else:
         admission = _load_admission(local, options, config)
         run = await _prepare_run(stack, local, options, config, trainer)
@@ -151,6 +166,32 @@ async def connect(stack: AsyncExitStack, local: LocalPeer, options: PeerOptions)
         emit(events.Continued(config.resume.round))
     emit(run_event(config))
     return Connection(network, trust, admission, run)
+
+
+async def _enter_unless_replaced(
+    local: LocalPeer,
+    network: Network,
+    config: RunConfig,
+    enter: Callable[[], Coroutine[Any, Any, tuple[Admission, LocalRun]]],
+) -> tuple[Admission, LocalRun]:
+    """Enter a run; raise Superseded if this peer is moving to it, and the owner has a newer one.
+
+    Otherwise a successor that waits for a key press would keep this peer from all later ones.
+    """
+    if recall_successor(local.home, run_id(config).hex()) is None:
+        return await enter()
+    search = RunSearch(network, local.host, local.peer_id, partial(is_successor, earlier=config))
+    if (newer := await search.look()) is not None:
+        raise Superseded(config, newer)
+    entering = asyncio.create_task(enter())
+    searching = asyncio.create_task(search.find())
+    try:
+        await asyncio.wait((entering, searching), return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        await end_tasks((entering, searching))
+    if entering.cancelled():
+        raise Superseded(config, searching.result())
+    return entering.result()
 
 
 def _open_run_file(local: LocalPeer, options: PeerOptions, run_file: Path) -> RunConfig:

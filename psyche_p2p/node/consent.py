@@ -5,26 +5,71 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeAlias
 
 from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.data.load import list_places
 from psyche_p2p.errors import ConfigError, LocalError, StorageError
-from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.log import get_logger
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.following import Following, read_following
 from psyche_p2p.node.footprint import Footprint, compute_footprint
-from psyche_p2p.node.founding import is_announced, locate_owner_key
+from psyche_p2p.node.founding import Lineage, is_announced, locate_owner_key
 from psyche_p2p.node.options import Limits, PeerOptions
 from psyche_p2p.node.reporting import name_model
 from psyche_p2p.node.storage.home import Home, RunFolder
+from psyche_p2p.node.storage.records import read_record, write_record
 from psyche_p2p.text import round_off, show_some
 
 Prompt: TypeAlias = Callable[[str], Coroutine[Any, Any, str]]
 """Asks the operator a question, and returns the line that was typed."""
 _SHOWN_PATTERNS = 4
+_SHOWN_EXCESS = 8
 _STAT_BLOCK_BYTES = 512
 _log = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Consent:
+    """What a run takes on this machine. Once accepted, it also bounds the owner's successors."""
+
+    run: str
+    lineage: Lineage
+    terms: frozenset[str]
+    """What other options could add within the run; see `list_terms`."""
+    file_uses: frozenset[str]
+    """The local files that are read, by hash, and what is served to whom."""
+    sizes: dict[str, int]
+
+    @classmethod
+    def of(cls, config: RunConfig, options: PeerOptions, footprint: Footprint) -> Consent:
+        sizes = {
+            # a witness's footprint has no model, but it loads one to recheck a result
+            "parameters": count_parameters(config.model),
+            "memory": footprint.memory_bytes,
+            "disk": footprint.disk_bytes,
+            "download": footprint.download_bytes,
+        }
+        file_uses = frozenset(_list_file_uses(config, options, footprint))
+        terms = list_terms(options, footprint)
+        return cls(run_id(config).hex(), Lineage.of(config), terms, file_uses, sizes)
+
+    def list_excess(self, needed: Consent) -> list[str]:
+        """List what another run needs beyond this."""
+        larger = [name for name, size in needed.sizes.items() if size > self.sizes.get(name, 0)]
+        return [
+            *(f"more {name}" for name in larger),
+            *sorted(needed.terms - self.terms),
+            *sorted(needed.file_uses - self.file_uses),
+        ]
+
+    def union(self, other: Consent) -> Consent:
+        """Add what was accepted for the same run with other options."""
+        sizes = {name: max(size, other.sizes.get(name, 0)) for name, size in self.sizes.items()}
+        file_uses = self.file_uses | other.file_uses
+        return replace(self, terms=self.terms | other.terms, file_uses=file_uses, sizes=sizes)
 
 
 async def obtain_consent(
@@ -35,7 +80,8 @@ async def obtain_consent(
     The run's directory is created only then, and records the answer. The operator is asked again
     only if other options add a host, a download or a local directory to the footprint. A run file,
     or a run that this home's owner key has signed, is the operator's own choice, and needs no
-    confirmation unless it contacts a web server. Nor does a run within what a follower agreed to.
+    confirmation unless it contacts a web server. Nor does a run within what a follower agreed to,
+    or on any other machine the owner's successor that takes no more than an accepted run did.
 
     Args:
         prompt: None if the peer has no terminal.
@@ -45,28 +91,52 @@ async def obtain_consent(
         StorageError: The downloads do not fit on the disk.
     """
     footprint, home = compute_footprint(config, options), Home(options.home)
-    folder, prefix = home.locate_run(run_id(config)), run_id(config).hex()
+    folder = home.locate_run(run_id(config))
     _require_free_space(config, options, footprint, folder)
-    terms, accepted = list_terms(options, footprint), _read_terms(folder)
-    stated = {f"{prefix} {term}" for term in terms}  # the directory's name has a part of the id
+    needed = Consent.of(config, options, footprint)
+    accepted = _read_consent(folder)
+    if accepted is not None and accepted.run != needed.run:
+        accepted = None  # the directory's name has only a part of the id
+    earlier = _list_earlier_consents(home, config)
     summary = list(describe_footprint(config, options, footprint))
     following = read_following(home) if options.follows else None
+    is_signed_here = is_announced(config) and locate_owner_key(config, home, None) is not None
+    is_own = options.run_file is not None or is_signed_here
+    must_ask = not is_own or options.follows or bool(footprint.hosts.public)
+    other_way = "raise --limits" if options.follows else "add --yes"
     if options.follows and (following is None or following.owner != config.run.owner):
         limits = options.limits or Limits()
         summary.append(f"follows:  this owner into later runs, unasked within {limits} (--limits)")
-    elif stated <= accepted:
-        return footprint
+    elif accepted is not None and needed.terms <= accepted.terms:
+        must_ask = False
     elif following is not None and following.is_next(config):
-        if not (excess := following.list_excess(config, footprint, terms, now_ms)):
+        if not (excess := following.list_excess(config, footprint, needed.terms, now_ms)):
             home.run_folder(run_id(config))
             return footprint
         summary.append(f"exceeds:  what you agreed to follow with: {', '.join(excess)}")
-    is_signed_here = is_announced(config) and locate_owner_key(config, home, None) is not None
-    if not (options.run_file or is_signed_here) or options.follows or footprint.hosts.public:
-        await _ask(summary, options, prompt)
-    home.run_folder(run_id(config))
-    write_atomically(folder.consent, "".join(f"{t}\n" for t in sorted(stated | accepted)).encode())
+    elif earlier and following is None:
+        # One consent must cover it all: two may not add up to a run that nobody has seen.
+        excess = min((consent.list_excess(needed) for consent in earlier), key=len)
+        must_ask = must_ask and bool(excess)
+        summary.append(f"exceeds:  the run that it continues: {show_some(excess, _SHOWN_EXCESS)}")
+        if not _is_named(config, options):
+            options = replace(options, assume_yes=False)
+            other_way = "give this successor's own invite code with --yes"
+    if must_ask:
+        await _ask(summary, options, prompt, other_way)
+    consent = needed if accepted is None else needed.union(accepted)
+    if consent != accepted:
+        write_record(home.run_folder(run_id(config)).consent, consent)
     return footprint
+
+
+def _is_named(config: RunConfig, options: PeerOptions) -> bool:
+    """Return True if the command names this very run.
+
+    A repeated command without a code finds the successor in its predecessor's place.
+    """
+    code = options.invite_code
+    return options.run_file is not None or (code is not None and code.run_id == run_id(config))
 
 
 def is_agreed(following: Following, config: RunConfig, options: PeerOptions, now_ms: int) -> bool:
@@ -129,7 +199,9 @@ def describe_footprint(
         yield f"serves:   {' and '.join(served)}, to every machine that may join the run"
 
 
-async def _ask(summary: Sequence[str], options: PeerOptions, prompt: Prompt | None) -> None:
+async def _ask(
+    summary: Sequence[str], options: PeerOptions, prompt: Prompt | None, other_way: str
+) -> None:
     if prompt is not None and not options.assume_yes:
         if not await confirm(prompt, "\n".join([*summary, "Join this run?"])):
             raise ConfigError(
@@ -142,8 +214,7 @@ async def _ask(summary: Sequence[str], options: PeerOptions, prompt: Prompt | No
     if not options.assume_yes:
         raise ConfigError(
             "joining this run needs your consent, and there is no terminal to ask at",
-            "run the command in a terminal once"
-            + (", or raise --limits" if options.follows else ", or add --yes"),
+            f"run the command in a terminal once, or {other_way}",
         )
 
 
@@ -158,13 +229,38 @@ def list_terms(options: PeerOptions, footprint: Footprint) -> frozenset[str]:
     return frozenset(terms)
 
 
-def _read_terms(folder: RunFolder) -> frozenset[str]:
+def _list_file_uses(config: RunConfig, options: PeerOptions, footprint: Footprint) -> Iterator[str]:
+    """Yield what a run id fixes about this machine's files, and a successor could change."""
+    if footprint.local_patterns:
+        for place in list_places(config.data):
+            for pattern in place.files:
+                yield f"read {pattern!r} with hash {place.manifest}"
+    if options.base and config.model.lora.rank:
+        for pin in config.model.lora.files + config.model.pretrained.files:
+            yield f"read {pin!r} in --base"
+    if options.reward is not None and config.objective.reward_hash:
+        yield f"run the reward with hash {config.objective.reward_hash}"
+    if footprint.serves_data:
+        yield "serve the data"
+    if footprint.serves_base:
+        yield "serve the base model"
+    if config.members.open:
+        yield "admit anyone"
+
+
+def _read_consent(folder: RunFolder) -> Consent | None:
     try:
-        return frozenset(folder.consent.read_text("utf-8", "replace").splitlines())
-    except FileNotFoundError:
-        return frozenset()
-    except OSError as error:
-        raise storage_error("cannot read", folder.consent, error) from error
+        return read_record(Consent, folder.consent)
+    except StorageError:  # a damaged record permits nothing
+        return None
+
+
+def _list_earlier_consents(home: Home, config: RunConfig) -> list[Consent]:
+    """List what was accepted for the runs that the owner has replaced by this one."""
+    if not (config.resume.run and is_announced(config)):
+        return []
+    given = filter(None, map(_read_consent, home.list_runs()))
+    return [consent for consent in given if consent.lineage.is_replaced_by(config)]
 
 
 def count_missing(size_bytes: int, directory: Path) -> int:

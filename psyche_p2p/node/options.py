@@ -205,7 +205,9 @@ class PeerOptions(TrainingOptions):
     home: Annotated[Path, Flag()] = DEFAULT_HOME
     """The directory for this peer's key, block log, blobs and checkpoints. One per peer."""
     assume_yes: Annotated[bool, Flag("--yes")] = False
-    """Accept the run's hosts, downloads and disk use without asking: for scripts and services."""
+    """Accept the run's hosts, downloads and disk use without asking: for scripts and services.
+    A successor that needs more asks all the same.
+    """
     follows: Annotated[bool, Flag("--follow", only=("join",))] = False
     """Also join this owner's later runs and successors, unasked within --limits, and wait for the
     next when a run is over.

@@ -18,7 +18,14 @@ from typing import Any
 from psyche_p2p import events
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import State
-from psyche_p2p.errors import DiskFull, DivergenceError, PsycheError, TrainingSpoiled, Unavailable
+from psyche_p2p.errors import (
+    DiskFull,
+    DivergenceError,
+    PsycheError,
+    TrainingSpoiled,
+    Unavailable,
+    VersionError,
+)
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.net.gossip.pubsub import Gossip
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
@@ -42,13 +49,14 @@ from psyche_p2p.node.services import RunServices, open_run
 from psyche_p2p.node.storage.block_log import DamagedLog
 from psyche_p2p.node.storage.capacity import count_spare_bytes, wait_for_room, watch_disk
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.succession.notices import OwnSuccessorNotice, VersionNotice
+from psyche_p2p.node.succession.retirement import retire_predecessors
 from psyche_p2p.node.succession.search import (
+    RunSearch,
     Superseded,
     choose_options,
-    find_later_run,
     look_for_next_run,
     move_options,
-    retire_predecessors,
 )
 from psyche_p2p.node.succession.successor import Predecessor, make_successor
 from psyche_p2p.node.sync.catch_up import LeftBehind
@@ -111,6 +119,9 @@ class Peer:
         self._dispatcher = Dispatcher(host.clock, emit)
         self._prompt = prompt
         self._keep = keep
+        self._version_notice = VersionNotice(host.clock)
+        self._origin: tuple[PeerOptions, RunConfig] | None = None
+        """The options and the run that this peer is moving from, until it has entered another."""
         self._run: LocalRun | None = None
         """The run that was last connected to."""
         self._refused: set[str | None] = set()
@@ -168,10 +179,11 @@ class Peer:
             _log.info("asking for consent again", cause=change.cause)
         elif isinstance(change, Superseded):
             _log.info("moving to the owner's later run", cause=change.cause)
-            retire_predecessors(self._home, change.later)
-            self._options = move_options(self._options, change.earlier, change.later)
-            if change.addresses:
-                self._options = replace(self._options, bootstrap=change.addresses)
+            await retire_predecessors(self._home, change.later, self._host)
+            # A run that is skipped on the way must not cost the tier or the local files.
+            self._origin = self._origin or (self._options, change.earlier)
+            moved = move_options(*self._origin, change.later)
+            self._options = replace(moved, bootstrap=change.addresses or self._options.bootstrap)
         elif self._run is None:
             raise change
         elif isinstance(change, DiskFull):
@@ -197,6 +209,8 @@ class Peer:
         if not isinstance(error, Unavailable):
             self._refused.add(self._options.run)
         failed = self._options.run
+        if self._origin is not None:
+            self._options, _ = self._origin
         self._options = replace(self._options, run=None)
         last = self._run
         if last is None or failed == following.run or last.folder.successor.exists():
@@ -214,6 +228,7 @@ class Peer:
         if (found := await self._find_next_run()) is None:
             return None
         later, addresses = found
+        await retire_predecessors(self._home, later, self._host)
         earlier = self._run.config if self._run else None
         self._options = replace(move_options(self._options, earlier, later), bootstrap=addresses)
         return later
@@ -224,9 +239,16 @@ class Peer:
         with activity("waiting for the owner's next run"):
             while (following := self._read_following()) is not None:
                 wants = partial(self._is_next, following)
-                if found := await look_for_next_run(self._host, self._home, following, wants):
+                found = await look_for_next_run(
+                    self._host, self._home, following, wants, self._on_other_version
+                )
+                if found is not None:
                     return found
         return None
+
+    def _on_other_version(self, error: VersionError) -> None:
+        if self._options.follows:
+            self._version_notice.tell(error)
 
     def _is_next(self, following: Following, config: RunConfig) -> bool:
         is_done = following.has_finished(config) or run_id(config).hex() in self._refused
@@ -248,6 +270,7 @@ class Peer:
         with activity("connecting"):
             connection = await connect(stack, local, self._options)
             self._run = connection.run
+            self._origin = None
             return await open_run(stack, local, connection)
 
     async def _serve(
@@ -328,7 +351,7 @@ class Peer:
     async def _drive(self, services: RunServices, tree: TaskTree, ended: asyncio.Event) -> None:
         with activity("catching up with the run"):
             synced = await sync_log(services)
-        retire_predecessors(self._home, services.run.config)
+        await retire_predecessors(self._home, services.run.config, self._host)
         self._is_started_to_serve = _is_started_to_serve(services, synced.state)
         driver = self.driver_type(services, synced, restore_member(services, synced), tree)
         driver.start()
@@ -361,8 +384,15 @@ class Peer:
                 following, other, options, now_ms()
             )
 
-        me = services.local.peer_id
-        later = await find_later_run(services.network, self._host, me, wants)
+        search = RunSearch(
+            services.network,
+            self._host,
+            services.local.peer_id,
+            wants,
+            on_unwanted=OwnSuccessorNotice(services).examine,
+            on_unreadable=self._on_other_version,
+        )
+        later = await search.find()
         if self._driver is not None:
             await self._driver.wait_for_last_work()
         raise Superseded(config, later)

@@ -21,6 +21,7 @@ from psyche_p2p.node.options import Limits
 from psyche_p2p.node.storage.home import OWNER_KEY
 from psyche_p2p.node.storage.issued import Issued, IssuedInvitation
 from psyche_p2p.node.sync.light_client import revoke_invitation
+from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire.messages import Denial, InviteCode, OwnerAction
 
 _SHORT = (lasting(4), "members.init_min_members=2")
@@ -181,3 +182,13 @@ def test_unfollowing_ends_a_waiting_peer(world: World) -> None:
     assert read_following(follower.open_home())
     unfollow(follower.open_home())
     assert world.until_exit(follower) is None
+
+
+def test_follower_says_once_that_a_run_needs_newer_software(world: World) -> None:
+    start_run(world, [0], lasting(4))
+    follower = follow(world)
+    world.until(lambda: follower.results)
+    advertised = [f"psyche:{PROTOCOL_VERSION + 1}:unreadable"]
+    with patch.object(follower, "find_on_lan", return_value=advertised):
+        world.wait(300)
+    assert sum("update psyche-p2p on this machine" in line for line in follower.log) == 1

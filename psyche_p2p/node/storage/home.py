@@ -10,6 +10,7 @@ runs/<run id>/    log, wal (and wal.incomplete while votes may be missing), comm
                   checkpoints/, consent, speed.json, *.receipt, and the downloads: data/ and base/
                   log.backup: the log's head and a recent state; *.damaged: what was moved aside
                   options.json: the peer's options; successor: the run that has replaced this one
+                  left-behind/: the last model, if that successor may lack some of its rounds
                   founding: the permit to sign the genesis, until the founder has used it
 events.jsonl      the event log
 page-port         the dashboard's last port
@@ -104,6 +105,11 @@ class RunFolder:
     def successor(self) -> Path:
         """The configuration of the run by which the owner has replaced this one."""
         return self.root / "successor"
+
+    @property
+    def left_behind(self) -> Path:
+        """The model with the rounds that the successor has not taken over."""
+        return self.root / "left-behind"
 
     @property
     def speed(self) -> Path:

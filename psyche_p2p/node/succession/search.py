@@ -5,20 +5,20 @@ from __future__ import annotations
 import asyncio
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from psyche_p2p.config import RunConfig, canonical_bytes, run_id
+from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.errors import ConfigError, PsycheError, Unavailable, VersionError
-from psyche_p2p.files import write_atomically
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId, RunId, Tier
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.network import Network
+from psyche_p2p.net.sync.run_description import Description
 from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.following import Following
 from psyche_p2p.node.founding import is_successor, read_successor
@@ -51,70 +51,116 @@ class Superseded(Unavailable):
         """Where the later run was found, if not in the earlier run's network."""
 
 
-async def find_later_run(network: Network, host: Host, me: PeerId, wants: Wanted) -> RunConfig:
-    """Watch the network's runs until some are wanted, and return the one announced last."""
-    unwanted: set[RunId] = set()
-    while True:
-        found, peers = [], 0
+async def _dismiss(_described: Description) -> bool:
+    return True
+
+
+class RunSearch:
+    """A search of the network's runs, which reads the configuration of each once.
+
+    Args:
+        on_unwanted: Receives every other run, and returns False to see it again.
+        on_unreadable: Receives the error of each run with another protocol version.
+    """
+
+    def __init__(
+        self,
+        network: Network,
+        host: Host,
+        me: PeerId,
+        wants: Wanted,
+        on_unwanted: Callable[[Description], Awaitable[bool]] = _dismiss,
+        on_unreadable: Callable[[VersionError], None] = lambda _: None,
+    ) -> None:
+        self._network = network
+        self._host = host
+        self._me = me
+        self._wants = wants
+        self._on_unwanted = on_unwanted
+        self._on_unreadable = on_unreadable
+        self._dismissed: set[RunId] = set()
+        self._peer_count = 0
+
+    async def find(self) -> RunConfig:
+        """Look until a run is wanted."""
+        while (found := await self.look()) is None:  # noqa: ASYNC110 - the DHT sends no news
+            await asyncio.sleep(_LOOK_S * compute_slowdown(self._peer_count) ** 2)
+        return found
+
+    async def look(self) -> RunConfig | None:
+        """Examine some of the listed runs, and return the newest that is wanted."""
+        found = []
         with suppress(PsycheError):
-            runs = await network.discovery.find_runs()
-            listed, peers = {run.run_id for run in runs}, sum(run.peers for run in runs)
-            unwanted &= listed
-            new = sorted(listed - unwanted)
-            for run in host.entropy.sample(new, min(len(new), _EXAMINED_AT_ONCE)):
-                try:
-                    config = await _fetch_config(network, host, me, run)
-                except VersionError:
-                    unwanted.add(run)
+            runs = await self._network.discovery.find_runs()
+            self._peer_count = sum(run.peers for run in runs)
+            listed = {run.run_id for run in runs}
+            self._dismissed &= listed
+            new = sorted(listed - self._dismissed)
+            for run in self._host.entropy.sample(new, min(len(new), _EXAMINED_AT_ONCE)):
+                if (described := await self._describe(run)) is None:
                     continue
-                if config is not None and wants(config):
-                    found.append(config)
-                elif config is not None:
-                    unwanted.add(run)
-        if found:
-            return max(found, key=lambda config: config.run.nonce)
-        await asyncio.sleep(_LOOK_S * compute_slowdown(peers) ** 2)
+                if self._wants(described.config):
+                    found.append(described.config)
+                elif await self._on_unwanted(described):
+                    self._dismissed.add(run)
+        return max(found, key=lambda config: config.run.nonce, default=None)
 
-
-async def _fetch_config(network: Network, host: Host, me: PeerId, run: RunId) -> RunConfig | None:
-    directory = PeerDirectory(run, me, network.discovery, MemberTrust(host.clock), host.entropy)
-    await directory.look()
-    contacts = list(directory.join_endpoints().values())[:_EXAMINED_AT_ONCE]
-    async with network.rpc.make_client() as client:
-        # a run stays listed for a while after its peers have left it
-        described = await describe(client, contacts, run, straggler_s=STRAGGLER_S, warns=False)
-    return described[0].config if described else None
+    async def _describe(self, run: RunId) -> Description | None:
+        """Fetch a run's description, with its genesis if a peer has that."""
+        trust = MemberTrust(self._host.clock)
+        directory = PeerDirectory(run, self._me, self._network.discovery, trust, self._host.entropy)
+        await directory.look()
+        contacts = list(directory.join_endpoints().values())[:_EXAMINED_AT_ONCE]
+        async with self._network.rpc.make_client() as client:
+            try:
+                # a run stays listed for a while after its peers have left it
+                answers = await describe(
+                    client, contacts, run, straggler_s=STRAGGLER_S, warns=False
+                )
+            except VersionError as error:
+                self._dismissed.add(run)
+                self._on_unreadable(error)
+                return None
+        return max(answers, key=lambda answer: answer.head is not None, default=None)
 
 
 async def look_for_next_run(
-    host: Host, home: Home, following: Following, wants: Wanted
+    host: Host,
+    home: Home,
+    following: Following,
+    wants: Wanted,
+    on_unreadable: Callable[[VersionError], None],
 ) -> tuple[RunConfig, tuple[Multiaddr, ...]] | None:
     """Visit the LAN and the peers met before for a while; return a wanted run and its addresses."""
     addresses = [*map(parse_multiaddr, following.addresses), *home.read_peer_cache(None)]
     for text in await host.find_on_lan():
-        with suppress(ConfigError):
-            addresses[:0] = addresses_of(parse_invite_code(text))
+        try:
+            code = parse_invite_code(text)
+        except ConfigError as error:
+            if isinstance(error, VersionError):
+                on_unreadable(error)
+            continue
+        addresses[:0] = addresses_of(code)
     guest, known = Identity.generate(host.entropy), tuple(dict.fromkeys(addresses))
     try:
         async with AsyncExitStack() as stack:
             network = await host.visit_network(stack, known, guest)
-            looking = find_later_run(network, host, guest.peer_id, wants)
-            return await asyncio.wait_for(looking, _VISIT_S), known
+            search = RunSearch(network, host, guest.peer_id, wants, on_unreadable=on_unreadable)
+            return await asyncio.wait_for(search.find(), _VISIT_S), known
     except (PsycheError, asyncio.TimeoutError) as error:
         _log.debug("the owner has no new run", cause=str(error))
     await asyncio.sleep(_LOOK_S)
     return None
 
 
-def retire_predecessors(home: Home, config: RunConfig) -> None:
-    """Never start this home's runs again that the owner has replaced by this one."""
+def recall_successor(home: Home, run: str | None) -> RunConfig | None:
+    """Return the run with this id, if it has replaced one of this home's runs."""
     for folder in home.known_runs():
-        try:
-            newest = read_successor(folder) or read_log_head(folder.log).config
-        except PsycheError:  # damaged, or of another protocol version
-            continue
-        if is_successor(config, newest):
-            write_atomically(folder.successor, canonical_bytes(config))
+        with suppress(PsycheError):  # damaged, or of another protocol version
+            successor = read_successor(folder)
+            if successor is not None and run_id(successor).hex() == run:
+                return successor
+    return None
 
 
 def move_options(options: PeerOptions, earlier: RunConfig | None, later: RunConfig) -> PeerOptions:
@@ -143,7 +189,7 @@ def choose_options(
         checkpoint=None,
         trusted_block=None,
         invite_code=None,
-        assume_yes=options.assume_yes and not options.follows,
+        assume_yes=False,  # it was given for the run that the operator named
         tier=options.tier and Tier(min(options.tier, later.model.max_tier)),
         data_dir=files.data_dir,
         share_data=files.share_data,

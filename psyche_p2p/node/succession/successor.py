@@ -8,8 +8,8 @@ earlier run's log. That needs no other peer, and no orderly stop.
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import AsyncIterator, Callable
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
@@ -176,13 +176,45 @@ class _Recovered:
     tokens: int
 
 
+@dataclass(frozen=True, slots=True)
+class _Rebuilt:
+    """A trainer that holds the state of a stopped run."""
+
+    trainer: TrainerClient
+    store: BlobStore
+    rounds: RoundIndex
+    root: ParamRoot
+
+
+async def save_last_model(earlier: Predecessor, out: Path, host: Host) -> None:
+    """Write the newest weights of a stopped run that can be rebuilt, or raise ModelError."""
+    async with _rebuild(earlier, host.make_trainer, at_most=None) as rebuilt:
+        await rebuilt.trainer.ask(messages.Save(str(out)))
+
+
 async def _recover_state(
     earlier: Predecessor,
     out: Path,
     make_trainer: Callable[[], TrainerLink],
     at_most: int | None,
 ) -> _Recovered:
-    """Write the newest state that can be rebuilt, of at most so many rounds, into a directory.
+    """Write the newest state that can be rebuilt, of at most so many rounds, into a directory."""
+    async with _rebuild(earlier, make_trainer, at_most) as rebuilt:
+        made = await rebuilt.trainer.ask(messages.Snapshot(rebuilt.rounds, Tier(0)))
+    assert isinstance(made, messages.Snapshotted), f"{made} is no snapshot"
+    write_atomically(out / SNAPSHOT_FILE, iter([rebuilt.store.read(made.offer.blob_hash)]))
+    position = earlier.history.find_position(rebuilt.rounds)
+    if position is None:
+        point = find_point(earlier.state, rebuilt.rounds)
+        position = point.data_index, point.trained_samples * earlier.state.rules.sequence_length
+    return _Recovered(rebuilt.rounds, rebuilt.root, *position)
+
+
+@asynccontextmanager
+async def _rebuild(
+    earlier: Predecessor, make_trainer: Callable[[], TrainerLink], at_most: int | None
+) -> AsyncIterator[_Rebuilt]:
+    """Load a snapshot into a new trainer, and apply the stored updates, up to so many rounds.
 
     Raises:
         ModelError: This machine has no such state, or its weights differ from the log's.
@@ -215,13 +247,8 @@ async def _recover_state(
             if history.find_difference({RoundIndex(index + 1): done.roots}):
                 cause = f"after {index + 1} rounds the weights here differ from the log's"
                 raise ModelError(cause, "run this command on another machine")
-        made = await trainer.ask(messages.Snapshot(rounds, Tier(0)))
-    assert isinstance(done, messages.Loaded | messages.Applied), f"{done} has no roots"
-    assert isinstance(made, messages.Snapshotted), f"{made} is no snapshot"
-    write_atomically(out / SNAPSHOT_FILE, iter([store.read(made.offer.blob_hash)]))
-    point = find_point(state, rounds)
-    position = point.data_index, point.trained_samples * state.rules.sequence_length
-    return _Recovered(rounds, done.roots[-1], *history.find_position(rounds) or position)
+        assert isinstance(done, messages.Loaded | messages.Applied), f"{done} has no roots"
+        yield _Rebuilt(trainer, store, rounds, done.roots[-1])
 
 
 def _find_snapshot(earlier: Predecessor, store: BlobStore, last: RoundIndex) -> ParameterOffer:

@@ -11,14 +11,17 @@ from typing import Any
 import pytest
 
 from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
 from psyche_p2p.errors import ConfigError, ModelError, StorageError
 from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.memory import estimate_bytes
 from psyche_p2p.node.consent import obtain_consent
 from psyche_p2p.node.footprint import compute_footprint
+from psyche_p2p.node.founding import sign_run
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.wire.messages import InviteCode
 from tests.support.coordinator.world import identity
 from tests.support.node.builders import make_config, options_of
 
@@ -198,3 +201,80 @@ def test_footprint_counts_the_tokenizer_in_every_checkpoint(options: PeerOptions
     without, footprint = (compute_footprint(run, options) for run in (plain, config))
     assert footprint.disk_bytes - without.disk_bytes > config.checkpoint.keep * 10**8
     assert footprint.memory_bytes - without.memory_bytes == count_sandbox_bytes(10**8)
+
+
+OWNER = identity(1)
+LARGER = {"model.num_layers": 8}
+
+
+def make_owned(**sections: Any) -> RunConfig:
+    config = make_config(run={"owner": OWNER.peer_id}, members={"open": False}, **sections)
+    return sign_run(config, OWNER)
+
+
+def succeed(earlier: RunConfig, changes: dict[str, Any], number: int = 1) -> RunConfig:
+    resume = {
+        "run.founder": OWNER.peer_id,
+        "run.nonce": f"{number:012x}{0:020}",
+        "resume.run": run_id(earlier).hex(),
+        "resume.first_run": earlier.resume.first_run or run_id(earlier).hex(),
+        "resume.param_root": HASH,
+    }
+    return sign_run(with_changes(earlier, resume | changes), OWNER)
+
+
+async def test_consent_carries_over_to_successors_that_take_no_more(options: PeerOptions) -> None:
+    first = make_owned(data=HTTP | PIN)
+    await obtain_consent(first, options, Operator(agrees=True), 0)
+    smaller = succeed(first, {"data.size_bytes": 1000})
+    await obtain_consent(smaller, options, None, 0)
+    missed = succeed(smaller, {"data.size_bytes": PIN["size_bytes"]}, number=2)
+    await obtain_consent(succeed(missed, {}, number=3), options, None, 0)
+
+
+@pytest.mark.parametrize(
+    ("data", "changes", "excess"),
+    [
+        (HTTP, LARGER, "more parameters, more memory, more disk, more download"),
+        (HTTP, {"data.size_bytes": 30_000_001}, "more disk, more download"),
+        (HTTP, {"checkpoint.keep": 50}, "more disk"),
+        (HTTP, {"data.mirrors": ["https://c.example/"]}, "contact c.example"),
+        (TOKENS, {"data.files": ["secret/*.bin"]}, "read 'secret/*.bin'"),
+        (TOKENS, {"data.manifest": "cd" * 32}, "read '**/*.bin' with hash cdcd"),
+        (TOKENS, {"data.serve_to_peers": True}, "serve the data"),
+        (TOKENS, {"members.open": True}, "admit anyone"),
+    ],
+)
+async def test_successor_that_takes_more_asks_despite_yes(
+    options: PeerOptions, data: dict[str, Any], changes: dict[str, Any], excess: str
+) -> None:
+    willing = replace(options, assume_yes=True, data_dir=Path("/datasets"), share_data=True)
+    first = make_owned(data=data | PIN)
+    await obtain_consent(first, willing, None, 0)
+    later = succeed(first, changes)
+    operator = Operator(agrees=False)
+    with pytest.raises(ConfigError, match="you declined"):
+        await obtain_consent(later, willing, operator, 0)
+    assert f"the run that it continues: {excess}" in operator.questions[0]
+    code = InviteCode(run_id(later), (), None, None)
+    await obtain_consent(later, replace(willing, invite_code=code), None, 0)
+
+
+async def test_witness_is_asked_about_a_larger_model(options: PeerOptions) -> None:
+    witness = replace(options, tier=None, assume_yes=True)
+    await obtain_consent(make_owned(), witness, None, 0)
+    with pytest.raises(ConfigError, match="needs your consent"):
+        await obtain_consent(succeed(make_owned(), LARGER), witness, None, 0)
+
+
+async def test_consent_carries_over_to_no_other_run(options: PeerOptions) -> None:
+    accepted = succeed(make_owned(), {}, number=5)
+    await obtain_consent(accepted, options, Operator(agrees=True), 0)
+    member = identity(2)
+    forged = sign_run(succeed(accepted, {}, number=6), member)
+    members_own = sign_run(succeed(accepted, {"run.owner": member.peer_id}, number=6), member)
+    older = succeed(make_owned(), {}, number=4)
+    unrelated = succeed(make_owned(checkpoint={"keep": 1}), {}, number=6)
+    for other in (forged, members_own, older, unrelated):
+        with pytest.raises(ConfigError, match="needs your consent"):
+            await obtain_consent(other, options, None, 0)

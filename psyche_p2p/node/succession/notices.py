@@ -1,0 +1,98 @@
+"""Log lines about runs that a peer does not move to. They are bounded: anyone can list a run."""
+
+from __future__ import annotations
+
+import shlex
+
+from psyche_p2p.clock import Clock
+from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.errors import VersionError
+from psyche_p2p.ids import PeerId, short_id
+from psyche_p2p.log import get_logger
+from psyche_p2p.net.sync.run_description import Description
+from psyche_p2p.node.founding import Lineage, is_announced
+from psyche_p2p.node.network.invite_code import format_invite_code, make_invite_code
+from psyche_p2p.node.services import RunServices
+from psyche_p2p.node.storage.home import DEFAULT_HOME
+
+_VERSION_INTERVAL_S = 3600.0
+_MAX_LINES_PER_MEMBER = 3
+_log = get_logger(__name__)
+
+
+class VersionNotice:
+    """Tells a follower of runs with another protocol version, whose owner it cannot read."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+        self._told_s: float | None = None
+
+    def tell(self, error: VersionError) -> None:
+        now_s = self._clock.monotonic_s()
+        if self._told_s is None or now_s - self._told_s >= _VERSION_INTERVAL_S:
+            self._told_s = now_s
+            _log.warning("a run that may be the owner's is passed over", cause=str(error))
+
+
+class OwnSuccessorNotice:
+    """Tells of the successors that members have made without the owner's key."""
+
+    def __init__(self, services: RunServices) -> None:
+        self._services = services
+        self._told: dict[PeerId, set[str]] = {}
+        """The nonces of the runs that were told of, by founder."""
+
+    async def examine(self, described: Description) -> bool:
+        """Log a run if it is such a successor. Return False if that cannot be decided yet."""
+        config = described.config
+        gatekeeper = self._services.endpoint.gatekeeper
+        if not _is_branch(config, self._services.run.config):
+            return True
+        # Only the genesis proves who has founded a run: a stranger could name a member.
+        if described.head is None or not gatekeeper.is_synced:
+            return False
+        founder = PeerId(config.run.founder)
+        account = gatekeeper.roster.accounts.find(founder)
+        if not gatekeeper.roster.is_full_member(founder):
+            return True
+        told = self._told.setdefault(founder, set())
+        if config.run.nonce in told or len(told) >= _MAX_LINES_PER_MEMBER:
+            return True
+        if (command := await self._advise_joining(config)) is None:
+            return False
+        told.add(config.run.nonce)
+        _log.warning(
+            "a member goes on in a successor of its own, which the owner has not signed",
+            member=account.name if account and account.name else short_id(founder),
+            after_round=config.resume.round,
+            to_join=command,
+        )
+        return True
+
+    async def _advise_joining(self, config: RunConfig) -> str | None:
+        """Return the command that joins a successor. It lists the members, who need no voucher."""
+        network = self._services.network
+        peers = list((await network.discovery.lookup(run_id(config))).values())
+        peers.sort(key=lambda found: found.peer != config.run.founder)
+        addresses = [
+            address.with_peer(found.peer) for found in peers for address in found.addresses
+        ]
+        code = make_invite_code(run_id(config), (*addresses, *network.locate().hubs), None)
+        if code is None:
+            return None
+        words = ["psyche-peer", "join", format_invite_code(code)]
+        options = self._services.run.options
+        if options.is_witness:
+            words.append("--witness")
+        if options.home != DEFAULT_HOME.expanduser():
+            words += ["--home", str(options.home)]
+        return shlex.join(words)
+
+
+def _is_branch(other: RunConfig, ours: RunConfig) -> bool:
+    """Return True if another owner continues our run, or the run that ours continues."""
+    if not other.resume.run or other.run.owner == ours.run.owner:
+        return False
+    origins = {other.resume.run, Lineage.of(other).first_run}
+    is_related = not origins.isdisjoint((run_id(ours).hex(), ours.resume.run))
+    return is_related and is_announced(other)
