@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 from _environment import TOOLS
@@ -29,13 +30,16 @@ from tests.support.readme import (
     read_command,
     wait_for_line,
 )
-from tests.support.real_peers import SMALL_MODEL, TIMEOUT_S, expect_progress
+from tests.support.real_peers import SMALL_MODEL, TIMEOUT_S, expect_progress, wait_until
 from tests.unit.data.test_encoders import CHAT, PLAIN, write_chat_model, write_chats
 
 _ENDLESS = "--passes 10000 --sequence-length 96 --batch-size 16"
 """A tiny model would finish the README's two passes before the second machine has started."""
 _TOGETHER = "--trainers 2 --set members.min_members=2"
 """A machine on its own would train hundreds of rounds while the other starts."""
+_WEIGHTS = "adapter/adapter_model.safetensors"
+_MANY_CHATS = 6000
+"""Enough for the README's two passes to outlast the start of a second machine several times."""
 
 
 def run_localnet(folder: Path, *flags: str) -> None:
@@ -88,6 +92,52 @@ def test_two_machines_on_a_lan_fine_tune_through_a_ctrl_c(tmp_path: Path) -> Non
 
 
 @needs_namespaces
+def test_owner_leaves_and_gets_the_model_that_a_friend_has_finished(tmp_path: Path) -> None:
+    with Wan([PathProfile()]) as lan, ExitStack() as stack:
+        enter = stack.enter_context
+        owner, guest = enter(closing(Terminal())), enter(closing(Terminal()))
+        first, second = (make_machine(lan, tmp_path / name) for name in ("first", "second"))
+        write_model_and_data(first.home, _MANY_CHATS)
+        first.do(read_command("run create"))
+        founder = enter(first.doing(read_command("start"), owner.device))
+        wait_for_line(first, founder, INVITED)
+        friend = enter(second.doing(read_command("join"), guest.device))
+        owner.answer("Its code, or Enter: ", wait_for_line(second, friend, r"owner types (\S+)"))
+        guest.say_yes()
+        peer = enter(closing(watch(1, second)))
+
+        def count_shared_rounds() -> int:
+            return sum(peer.tally.peer in trainers for trainers in peer.tally.accepted.values())
+
+        wait_until([peer], "ten shared rounds", lambda: count_shared_rounds() >= 10)
+        founder.send_signal(signal.SIGINT)
+        assert founder.wait(TIMEOUT_S) == 0, first.output.read_text()
+        assert "Stopped after" in first.output.read_text()
+        while friend.poll() is None:  # only a hang is a failure, however long all rounds take
+            last = peer.tally.last_round
+            wait_until([peer], "another round", partial(has_gone_on, peer, friend, last))
+        assert friend.returncode == 0, second.output.read_text()
+        assert "this machine holds the result" in second.output.read_text()
+        (final,) = peer.home.glob(f"runs/*/{_WEIGHTS}")
+        weights = final.read_bytes()
+        assert (first.home / "my-run" / _WEIGHTS).read_bytes() != weights
+
+        founder = enter(first.doing(read_command("start"), owner.device))
+        wait_for_line(first, founder, "(hold the result)", first.count_output())
+        friend = enter(second.doing(read_command("join"), guest.device))
+        assert founder.wait(TIMEOUT_S) == 0, first.output.read_text()
+        assert (first.home / "my-run" / _WEIGHTS).read_bytes() == weights
+        assert (first.home / "my-run" / "model" / "config.json").exists()
+        wait_for_line(second, friend, "(serving the result)")
+        friend.send_signal(signal.SIGINT)
+        assert friend.wait(TIMEOUT_S) == 0, second.output.read_text()
+
+
+def has_gone_on(peer: Peer, process: subprocess.Popen[bytes], last_round: int | None) -> bool:
+    return process.poll() is not None or peer.tally.last_round != last_round
+
+
+@needs_namespaces
 def test_a_machine_trains_on_prompts_with_a_reward(tmp_path: Path) -> None:
     with Wan([PathProfile()]) as lan:
         machine = make_machine(lan, tmp_path / "first")
@@ -111,13 +161,15 @@ def make_machine(lan: Wan, home: Path) -> Machine:
     return machine
 
 
-def write_model_and_data(home: Path) -> None:
+def write_model_and_data(home: Path, chat_count: int = 80) -> None:
     """A directory with the name of the README's model takes the place of the hub's."""
     store_pretrained_model(home / MODEL, "llama", vocab_size=300)
     (home / MODEL / "chat_template.jinja").unlink()
     write_chat_model(home / MODEL, PLAIN)
     (home / "my-data").mkdir()
-    chats = [[*CHAT[:-1], {"role": "assistant", "content": f"{n**3} dogs."}] for n in range(80)]
+    chats = [
+        [*CHAT[:-1], {"role": "assistant", "content": f"{n**3} dogs."}] for n in range(chat_count)
+    ]
     write_chats(home / "my-data" / "chats.jsonl", chats)
 
 
