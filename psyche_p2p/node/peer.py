@@ -312,13 +312,15 @@ class Peer:
     ) -> TrainedModel | None:
         """Serve a finished run to the members that missed its end, or say how to."""
         following = self._read_following()
+        will_serve = following is not None or self._is_started_to_serve
         if result is not None and result.is_finished and _is_owner_away(services, driver.state):
+            advice = "repeat this command when the owner is back; without a terminal, add --serve"
+            if will_serve:
+                advice = "leave this peer running until the owner has it"
             _log.warning(
-                "the owner was away at the end: this machine holds the result",
-                cure="have the same command running when the owner is back (without a terminal, "
-                "add --serve)",
+                "the owner was away at the end: this machine holds the result", cure=advice
             )
-        if following is None and not self._is_started_to_serve:
+        if not will_serve:
             return result
         is_kept = following is not None and following.has_finished(services.run.config)
         if result is not None and not is_kept:
