@@ -184,6 +184,28 @@ class Idle(Event):
     """The change that would let it train; empty if it only has to wait."""
 
 
+Trend: TypeAlias = Literal["waiting for the weights", "gaining", "not gaining", "resting"]
+
+
+@dataclass(frozen=True, slots=True)
+class CatchingUp(Event):
+    """This trainer is too far behind to train. One that is resting tries again next epoch."""
+
+    NAME: ClassVar[str] = "catching_up"
+    rounds_behind: int
+    trend: Trend
+
+
+@dataclass(frozen=True, slots=True)
+class JoinerHelped(Event):
+    """Rounds are now sized for a trainer to catch up, or no longer although it has not."""
+
+    NAME: ClassVar[str] = "joiner_helped"
+    peer: PeerId
+    name: str
+    what: Literal["is catching up", "has not caught up"]
+
+
 @dataclass(frozen=True, slots=True)
 class Stalled(Event):
     """The run waits for something. With an empty cause, it no longer does."""

@@ -506,7 +506,7 @@ _KINDS: dict[type[Any], _Kind] = {
         _may_enter,
         lambda pool, signed: signed.message.epoch >= pool.state.epoch,
         # a `ready_statement` follows the epoch's `warm_statement`: its sender missed warmup
-        replaces=_unless_older(attrgetter("epoch", "join_nonce")),
+        replaces=_unless_older(lambda warm: (warm.epoch, warm.join_nonce)),
         evicts=True,
     ),
     Recount: _Kind(

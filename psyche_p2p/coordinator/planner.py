@@ -8,6 +8,9 @@ is room, these steps are undone in reverse order (docs/concepts/round.md, "The s
 
 The turnaround is the witnesses' median and ignores the f slowest trainers, so neither a straggler
 nor a proposer can change the size.
+
+A trainer that catches up must download updates faster than they are made, and no wait shows that.
+So the same steps are taken for it by a schedule, for a bounded number of rounds.
 """
 
 from __future__ import annotations
@@ -15,8 +18,10 @@ from __future__ import annotations
 from dataclasses import replace
 from statistics import median_low
 
+from psyche_p2p.coordinator.membership import with_accounts
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import Rules
+from psyche_p2p.ids import PeerId
 from psyche_p2p.wire.messages import Role
 from psyche_p2p.wire.records import WHOLE_PERMILLE, SealedRound, Sizing
 
@@ -30,26 +35,29 @@ _RARE_AUDITS_PERMILLE = 66
 """Up to this share, audits take a turn in at most every third round, which the rule ignores."""
 _MIN_GAIN_PERCENT = 4
 """Fewer bits cost quality, so they are kept only if trainers get this much busier."""
+MAX_HELPED_ROUNDS = 128
+"""The rounds that are sized for one member's machines to catch up. Training earns them back."""
+_UNHELPED_ROUNDS = 4
+"""On a fast link a joiner is in after so many rounds."""
+_HELP_STEP_ROUNDS = 12
+"""Each step of the help gets so many rounds to work, since it costs quality."""
+_MISSED_RENEWALS = 3
+"""A trainer renews its join while it catches up. After missing so many, it counts as gone."""
 
 
 def resize(state: State, sealed: SealedRound) -> State:
     """Measure the head round as it closes, and choose the size of the rounds that open next."""
-    opened, old = state.open_rounds[0], state.sizing
-    if opened.round < old.since_round or not opened.planned_ms:
-        return state
-    took_ms = state.time_ms - state.head_since_ms
-    round_ms = sealed.turnaround_ms // (state.rules.pipeline_depth + 1) or took_ms
-    if state.rules.audit_permille > _RARE_AUDITS_PERMILLE:  # auditing is not waiting
-        round_ms -= round_ms * state.rules.audit_permille // WHOLE_PERMILLE
-    is_alone = sum(Role.TRAINER in member.join.roles for member in state.active_members) == 1
-    busy = WHOLE_PERMILLE * opened.planned_ms // max(round_ms, opened.planned_ms)
-    recent = (*old.busy_permilles, WHOLE_PERMILLE if is_alone else max(1, busy))
-    new = replace(old, busy_permilles=recent[-_MEASURED_ROUNDS:])
-    if not sealed.closed.accepted and not is_alone:  # a second such round would drop the trainers
-        least = replace(new, bits=state.rules.min_bits, growth=_halve(old.growth))
-        new = _defer_probe(state, replace(least, before_permille=0))
-    elif len(recent) >= _MEASURED_ROUNDS:
-        new = _choose(state, new)
+    opened = state.open_rounds[0]
+    old = state.sizing
+    joiners = list_catching_up(state)
+    state = _account_for_help(state, joiners, sealed)
+    new = replace(old, catch_up_rounds=old.catch_up_rounds + 1 if joiners else 0)
+    if is_helping(new) and sealed.closed.accepted:
+        new = _help_catch_up(state, new, sealed)
+    elif not opened.planned_ms:  # nothing is measured, so nothing else would undo the help
+        new = replace(new, bits=new.bits_to_restore or new.bits, bits_to_restore=None)
+    elif opened.round >= old.since_round:
+        new = _follow_waits(state, new, sealed)
     if (new.bits, new.growth) == (old.bits, old.growth):
         return replace(state, sizing=new)
     return replace(
@@ -63,6 +71,94 @@ def find_max_growth(rules: Rules) -> int:
     """Return the largest growth that the configuration and the token budget allow."""
     rounds = rules.total_samples // rules.batch_size
     return max(1, min(rules.max_growth, rounds // MIN_ROUNDS))
+
+
+def list_catching_up(state: State) -> list[PeerId]:
+    """Return the invited trainers that are trying to enter, and have not used up their help."""
+    active = {member.peer for member in state.active_members}
+    if len(active) >= state.rules.max_members:
+        return []
+    oldest_ms = state.time_ms - _MISSED_RENEWALS * state.patience_ms
+    return [
+        applicant.peer
+        for applicant in state.applicants
+        if Role.TRAINER in applicant.join.roles
+        and applicant.peer not in active
+        and applicant.join.nonce >= oldest_ms
+        and _may_be_helped(state, applicant.peer)
+    ]
+
+
+def is_helping(sizing: Sizing) -> bool:
+    """Return True if rounds are sized for a trainer that catches up."""
+    return sizing.catch_up_rounds > _UNHELPED_ROUNDS
+
+
+def _may_be_helped(state: State, peer: PeerId) -> bool:
+    account = state.find_account(state.principal_of(peer))
+    has_help_left = account is not None and account.helped_rounds < MAX_HELPED_ROUNDS
+    return has_help_left and state.is_invited(peer)
+
+
+def _account_for_help(state: State, joiners: list[PeerId], sealed: SealedRound) -> State:
+    """Charge a round to the members that catch up, and refund one to those that trained in it.
+
+    In a short run a round counts as several, so that a member's help covers half of it at most.
+    """
+    samples = state.rules.batch_size * state.sizing.growth
+    cost = -(-2 * MAX_HELPED_ROUNDS * samples // state.rules.total_samples)
+    changes = {state.principal_of(blob.trainer): -1 for blob in sealed.closed.accepted}
+    # no refund while a machine waits, or a stuck delegate would live on its principal's work
+    changes |= {state.principal_of(applicant.peer): 0 for applicant in state.applicants}
+    changes |= {state.principal_of(peer): cost for peer in joiners}
+    changed = [
+        replace(account, helped_rounds=account.helped_rounds + change)
+        for peer, change in changes.items()
+        if change and (account := state.find_account(peer)) and account.helped_rounds + change >= 0
+    ]
+    return with_accounts(state, changed)
+
+
+def _help_catch_up(state: State, sizing: Sizing, sealed: SealedRound) -> Sizing:
+    """Take the fewest bits at once, and then double the growth every few rounds."""
+    growth = sizing.growth
+    is_step_due = (sizing.catch_up_rounds - _UNHELPED_ROUNDS) % _HELP_STEP_ROUNDS == 0
+    if is_step_due and state.open_rounds[0].planned_ms:
+        growth = min(2 * growth, _find_fitting_growth(state, _measure_busy(state, sealed)))
+    # no measurement or deferred probe is kept, so the steps are undone as soon as there is room
+    return Sizing(
+        bits=state.rules.min_bits,
+        growth=growth,
+        since_round=sizing.since_round,
+        catch_up_rounds=sizing.catch_up_rounds,
+        bits_to_restore=sizing.bits_to_restore or sizing.bits,
+    )
+
+
+def _follow_waits(state: State, sizing: Sizing, sealed: SealedRound) -> Sizing:
+    """Add the head round to the measurements, and take the step that they call for."""
+    recent = (*sizing.busy_permilles, _measure_busy(state, sealed))
+    sizing = replace(sizing, busy_permilles=recent[-_MEASURED_ROUNDS:])
+    if not sealed.closed.accepted and not _is_alone(state):  # another would drop the trainers
+        least = replace(sizing, bits=state.rules.min_bits, growth=_halve(sizing.growth))
+        return _defer_probe(state, replace(least, before_permille=0))
+    return _choose(state, sizing) if len(recent) >= _MEASURED_ROUNDS else sizing
+
+
+def _measure_busy(state: State, sealed: SealedRound) -> int:
+    """Return the part of the head round that its trainers spent training, in permille."""
+    if _is_alone(state):
+        return WHOLE_PERMILLE
+    planned_ms = state.open_rounds[0].planned_ms
+    took_ms = state.time_ms - state.head_since_ms
+    round_ms = sealed.turnaround_ms // (state.rules.pipeline_depth + 1) or took_ms
+    if state.rules.audit_permille > _RARE_AUDITS_PERMILLE:  # auditing is not waiting
+        round_ms -= round_ms * state.rules.audit_permille // WHOLE_PERMILLE
+    return max(1, WHOLE_PERMILLE * planned_ms // max(round_ms, planned_ms))
+
+
+def _is_alone(state: State) -> bool:
+    return sum(Role.TRAINER in member.join.roles for member in state.active_members) == 1
 
 
 def _choose(state: State, sizing: Sizing) -> Sizing:
@@ -105,7 +201,10 @@ def _step_down(state: State, sizing: Sizing, busy: int) -> Sizing:
         is_due = may_probe if state.rules.pipeline_depth else has_room
         return replace(sizing, growth=_halve(sizing.growth)) if is_due else sizing
     if may_probe and sizing.bits < state.rules.max_bits:
-        return _defer_probe(state, replace(sizing, bits=2 * sizing.bits, futile_permille=0))
+        raised = replace(sizing, bits=2 * sizing.bits, futile_permille=0)
+        if sizing.bits_to_restore is not None and raised.bits < sizing.bits_to_restore:
+            return raised
+        return _defer_probe(state, replace(raised, bits_to_restore=None))
     return sizing
 
 

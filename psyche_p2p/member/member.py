@@ -31,6 +31,7 @@ from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId, RoundIndex, Signature, Tier, View
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.audits import AuditDuties
+from psyche_p2p.member.catch_up import CatchUp
 from psyche_p2p.member.differences import Differences
 from psyche_p2p.member.distillation import Distillation
 from psyche_p2p.member.effects import (
@@ -169,10 +170,11 @@ class Member:
             self.mempool,
             actions,
         )
-        self._shards = Shards(self.peer, keys.sign, self.mempool, actions)
+        self._shards = Shards(self.peer, keys.sign, self._own, self.mempool, actions)
         self._audits = AuditDuties(self.peer, LastAudits(self.peer, history, actions), actions)
         self._membership = Membership(self.peer, join, self._own, self._audits, actions)
         self._differences = Differences(actions)
+        self._catch_up = CatchUp(self.peer, history, self._own, actions)
         self._voting = Voting(self.peer, self._run, core, self.mempool, actions)
 
     # Queries
@@ -210,6 +212,16 @@ class Member:
     def list_left_out(self) -> list[PeerId]:
         """Return the trainers of whose last rounds this peer knows no pass."""
         return self._audits.last.list_left_out(self.state)
+
+    @property
+    def is_behind(self) -> bool:
+        """True if this peer's weights are too old to train the open rounds with."""
+        return self._own.is_behind
+
+    @property
+    def is_resting(self) -> bool:
+        """True while this peer is to download no weights or updates: it could not catch up."""
+        return self._catch_up.is_resting
 
     def is_member(self, peer: PeerId) -> bool:
         """Return True if a peer is a voter, member or entrant of the run."""
@@ -340,6 +352,7 @@ class Member:
             case ParametersChanged():
                 self._own.note(event)
                 self._compare_with_log()
+                self._catch_up.on_parameters()
                 self._rounds.on_parameters()
                 self._membership.on_state(self.state)
 
@@ -407,6 +420,9 @@ class Member:
         self._shards.on_state(state)
         self._audits.on_state(state)
         self._membership.on_state(state)
+        self._catch_up.on_state(state)
+        if self._catch_up.is_trying:
+            self._membership.renew_join(state)
         progress = (state.phase, state.epoch, state.closed_count)
         if progress != self._progress:
             self._progress = progress

@@ -32,10 +32,6 @@ RECOUNT_AFTER_MS = 20_000
 """Delay after cooldown, and retry interval, for the recount of an epoch that has not closed."""
 
 
-_MAX_LAG_ROUNDS = 2
-"""Rounds that a ready peer may lag: one on its way to the trainer process, one just closed."""
-
-
 class Membership:
     """Publishes this peer's own membership statements, from epoch to epoch."""
 
@@ -110,10 +106,17 @@ class Membership:
         if not self._takes_part(state) and not self._has_pending_join(state):
             self._publish_join(self._join, state)
 
+    def renew_join(self, state: State) -> None:
+        """Show that this peer is still catching up: the planner helps only after a recent join."""
+        me = list_late(state).get(self._me)
+        is_old = me is not None and state.time_ms >= me.join.nonce + state.patience_ms
+        if is_old and state.is_invited(self._me) and not self._has_published_lately(Join):
+            self._publish_join(self._join, state)
+
     def _restate_speed(self, state: State) -> None:
         """Repeat our logged join with the current capabilities, if the log has stale ones."""
         me = state.find_member(self._me)
-        is_too_soon = Join in self._published_at_ms and self._has_published_lately(Join)
+        is_too_soon = self._has_published_lately(Join)
         is_stale = self._is_speed_stale(state) or self._is_environment_stale(state)
         if me is not None and is_stale and not is_too_soon:
             self._publish_join(replace(me.join, capabilities=self._join.capabilities), state)
@@ -159,11 +162,10 @@ class Membership:
 
     def _publish_ready(self, state: State) -> None:
         """Request work mid-epoch, once the local weights have caught up with the log."""
-        is_near = self._own.applied + _MAX_LAG_ROUNDS >= state.closed_count
         statement = self._find_ready_statement(state)
         if (
             statement is not None
-            and is_near
+            and not self._own.is_behind
             and not self._has_published(statement)
             and self._own.match_state(state)
         ):
@@ -231,7 +233,8 @@ class Membership:
         return is_same and self._has_published_lately(type(message))
 
     def _has_published_lately(self, kind: type) -> bool:
-        return self._actions.now_ms < self._published_at_ms[kind] + ASK_AGAIN_MS
+        published_ms = self._published_at_ms.get(kind)
+        return published_ms is not None and self._actions.now_ms < published_ms + ASK_AGAIN_MS
 
     def _is_current(self, message: Any, state: State) -> bool:
         if isinstance(message, Join):

@@ -11,6 +11,9 @@ from psyche_p2p.ids import RoundIndex
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import ParametersChanged, Roots
 
+_MAX_LAG_ROUNDS = 2
+"""Rounds that a ready peer may lag: one on its way to the trainer process, one just closed."""
+
 
 class OwnParameters:
     """A trainer's roots after each of the last rounds; a witness has no model, and no roots."""
@@ -25,6 +28,11 @@ class OwnParameters:
     def applied(self) -> RoundIndex:
         """The number of rounds applied; a witness has no weights and is never behind."""
         return self._applied if self._is_trainer else self._history.closed_count
+
+    @property
+    def is_behind(self) -> bool:
+        """True if the weights are too old to train the open rounds with."""
+        return self.applied + _MAX_LAG_ROUNDS < self._history.closed_count
 
     def roots_at(self, param_round: RoundIndex) -> Roots | None:
         """Return the local roots after this many rounds, or None if they are unknown."""

@@ -306,6 +306,8 @@ class Rounds:
             return
         if about in tracked.held or key in tracked.requested:
             return
+        if self._own.is_behind and self._me not in tracked.opened.committee:
+            return  # the link is needed for the oldest updates, which are applied first
         tracked.requested.add(key)
         fault = find_size_fault(self._state.rules, commitment.size_bytes)
         if fault:
@@ -379,8 +381,10 @@ class Rounds:
         self._attest_if_complete(tracked)
 
     def on_parameters(self) -> None:
-        """Attest the rounds that were waiting for the local weights to advance."""
+        """Fetch and attest what was waiting for the local weights to advance."""
         for tracked in self._rounds.values():
+            if self._me not in tracked.opened.committee:
+                self._fetch_announced(tracked)
             self._attest_if_complete(tracked)
 
     def _attest_if_complete(self, tracked: _Round) -> None:

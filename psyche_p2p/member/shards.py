@@ -10,6 +10,7 @@ from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import PeerId, RoundIndex
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.inputs import BlobHeld, PieceFetched, ShardReduced, SumFetched, SumsChecked
+from psyche_p2p.member.parameters import OwnParameters
 from psyche_p2p.member.pieces import Pieces
 from psyche_p2p.member.sums import Sums
 from psyche_p2p.wire import Commitment, Envelope
@@ -23,9 +24,12 @@ _POLL_DIVISOR = 16
 class Shards:
     """Holds the `Pieces` of every open round that has groups, and the `Sums` of a sealed one."""
 
-    def __init__(self, me: PeerId, sign: Sign, mempool: Mempool, actions: Actions) -> None:
+    def __init__(
+        self, me: PeerId, sign: Sign, own: OwnParameters, mempool: Mempool, actions: Actions
+    ) -> None:
         self._me = me
         self._sign = sign
+        self._own = own
         self._mempool = mempool
         self._actions = actions
         self._pieces: dict[RoundIndex, Pieces] = {}
@@ -48,6 +52,8 @@ class Shards:
             if opened.groups and index not in self._pieces:
                 self._pieces[index] = Pieces(self._me, state, opened, mempool, actions)
                 self._poll_pieces(index, actions.now_ms)
+        if self._own.is_behind and all(voter.peer != self._me for voter in state.voters):
+            return  # the link is needed for the oldest sums, which are applied first
         if state.sealed is not None and (index := state.sealed.closed.round) not in self._sums:
             self._pieces[index].seal()
             self._sums[index] = Sums(self._me, state, self._pieces[index], mempool, actions)

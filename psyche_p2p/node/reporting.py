@@ -12,11 +12,13 @@ from psyche_p2p import events
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import State, learning_rate_from_bits
 from psyche_p2p.coordinator.audits import list_judges
+from psyche_p2p.coordinator.epochs import list_late
 from psyche_p2p.coordinator.misconduct import find_misconduct
+from psyche_p2p.coordinator.planner import is_helping, list_catching_up
 from psyche_p2p.coordinator.state.payouts import count_points
 from psyche_p2p.errors import StorageError
 from psyche_p2p.files import write_atomically
-from psyche_p2p.ids import PeerId, RoundIndex, Tier
+from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
 from psyche_p2p.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER, get_logger
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.lora import without_adapter
@@ -26,7 +28,7 @@ from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokeni
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, describe_model
 from psyche_p2p.observe.overfitting import find_warnings
-from psyche_p2p.observe.run_history import RunHistory, advise_ban
+from psyche_p2p.observe.run_history import CATCH_UP_REMEDY, RunHistory, advise_ban
 from psyche_p2p.observe.summary import describe_difference, describe_progress
 from psyche_p2p.text import round_off
 from psyche_p2p.wire import Block, Phase, Role
@@ -184,6 +186,7 @@ def report_losses(history: RunHistory) -> tuple[LossReport, ...]:
 
 
 def _changes(before: State, after: State) -> Iterator[events.Event]:
+    yield from _joiners_helped(before, after)
     if after.rewinds != before.rewinds:
         rewind = after.rewinds[-1]
         yield events.Rewound(rewind.round, rewind.to_round, after.trained_tokens)
@@ -206,6 +209,17 @@ def _changes(before: State, after: State) -> Iterator[events.Event]:
     yield from report_former(before, after)
     if is_new_phase:
         yield phase_event(after)
+
+
+def _joiners_helped(before: State, after: State) -> Iterator[events.JoinerHelped]:
+    earlier = list_catching_up(before) if is_helping(before.sizing) else []
+    now = list_catching_up(after) if is_helping(after.sizing) else []
+    for peer, applicant in list_late(after).items():
+        name = applicant.join.name or short_id(peer)
+        if peer in now and peer not in earlier:
+            yield events.JoinerHelped(peer, name, "is catching up")
+        elif peer in earlier and peer not in now:
+            yield events.JoinerHelped(peer, name, "has not caught up")
 
 
 def _resized(before: State, after: State) -> Iterator[events.RoundResized]:
@@ -321,6 +335,28 @@ def _log_stall(event: events.Stalled) -> None:
         _log.info("the run goes on")
 
 
+def _log_catching_up(event: events.CatchingUp | events.JoinerHelped) -> None:
+    match event:
+        case events.CatchingUp(trend="resting"):
+            _log.warning(
+                "this peer cannot catch up, and rests until the epoch ends or it is restarted",
+                rounds_behind=event.rounds_behind,
+                cause="the run makes updates faster than it gets and applies them",
+                remedy=CATCH_UP_REMEDY,
+            )
+        case events.CatchingUp():
+            _log.info("catching up", rounds_behind=event.rounds_behind, trend=event.trend)
+        case events.JoinerHelped(what="is catching up"):
+            _log.info("a trainer is catching up", peer=event.name)
+        case events.JoinerHelped():
+            _log.warning(
+                "a trainer has not caught up, and rounds are no longer sized for it",
+                peer=event.name,
+                cause="it is gone, or the run makes updates faster than it gets and applies them",
+                remedy=CATCH_UP_REMEDY,
+            )
+
+
 def _log_audit(event: events.Audited, peer: str) -> None:
     fields = {"peer": peer, "round": event.round, "distance": event.distance, "limit": event.limit}
     if event.verdict == "fail":
@@ -351,6 +387,8 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
             parts = ((key.partition("/term="), value) for key, value in event.values.items())
             if terms := {term: value for (name, _, term), value in parts if name == "distillation"}:
                 _progress_log.info("distillation stats", round=event.round, **terms)
+        case events.CatchingUp() | events.JoinerHelped():
+            _log_catching_up(event)
         case events.RootAgreed():
             _log.debug("root agreed", rounds=event.param_round, root=event.roots[-1][:16])
         case events.PhaseEntered():

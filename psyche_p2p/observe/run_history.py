@@ -18,6 +18,7 @@ from psyche_p2p.events import (
     Amended,
     Audited,
     AuditOutcome,
+    CatchingUp,
     CheckpointWritten,
     Continued,
     DifferenceReported,
@@ -28,6 +29,7 @@ from psyche_p2p.events import (
     FormerPoints,
     Idle,
     Invited,
+    JoinerHelped,
     JoinRefused,
     MemberChanged,
     MembersListed,
@@ -57,6 +59,9 @@ _ROUNDS_SHOWN = 48
 _OPEN_ROUNDS = 8
 """Upper bound on simultaneously open rounds; updates of older ones are dropped."""
 FAILED_AUDIT = "failed an audit"
+CATCH_UP_REMEDY = (
+    "a faster link, or a run with a larger batch (--batch-size) or fewer trained parameters"
+)
 _MAX_NOTICES = 50
 _MAX_DIFFERENCES = 3
 _MOST_CREDITS = 1000
@@ -212,6 +217,8 @@ class RunHistory:
         self.phase = ""
         self.stall: Stalled | None = None
         """The cause of the run's stall, if it has one."""
+        self.catching_up: CatchingUp | None = None
+        """How far this peer is behind, until it trains again."""
         self.members: dict[PeerId, Member] = {}
         self.points: dict[PeerId, int] = {}
         """All peers with points, including former members but not ejected ones."""
@@ -325,6 +332,8 @@ class RunHistory:
                 self._on_audit(event)
             case _:
                 self._on_measurement(time_ms, event)
+        if peer in self.members:
+            self.catching_up = None
         if notice := _as_notice(time_ms, event, peer):
             self.notices.append(notice)
 
@@ -348,6 +357,8 @@ class RunHistory:
                 self.checkpoint = event
             case Stalled():
                 self.stall = event if event.cause else None
+            case CatchingUp():
+                self.catching_up = event
             case Metrics():
                 self._on_metrics(event.values)
 
@@ -465,6 +476,8 @@ def _as_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
             found = f"round {event.round} is at distance {event.distance:.2f} from its replay"
             reason = f"{found}; if the run does not eject it: {advise_ban(event.peer, event.round)}"
             return Notice(time_ms, FAILED_AUDIT, event.peer, reason, True)
+        case JoinerHelped(what="has not caught up"):
+            return Notice(time_ms, event.what, event.peer, f"it needs {CATCH_UP_REMEDY}", False)
         case JoinRefused():
             return Notice(time_ms, "was refused admission", event.peer, event.reason, False)
         case Rewound():

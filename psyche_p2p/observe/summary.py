@@ -13,6 +13,7 @@ from typing import NamedTuple, TypeAlias
 from psyche_p2p.events import DifferenceReported
 from psyche_p2p.ids import PeerId
 from psyche_p2p.observe.run_history import (
+    CATCH_UP_REMEDY,
     FAILED_AUDIT,
     ClosedRound,
     Curve,
@@ -238,6 +239,10 @@ def describe_wait(history: PeerHistory) -> str:
         return _describe_phase(history.run_history)
     if history.started.role == "witness":
         return _STATES["waiting"] if _is_waiting(history) else "verifying updates"
+    if (behind := history.run_history.catching_up) is not None:
+        if behind.trend == "resting":
+            return f"cannot catch up: it needs {CATCH_UP_REMEDY}"
+        return f"catching up: {behind.rounds_behind} rounds behind, {behind.trend}"
     return "waiting to be given work" if _is_waiting(history) else "waiting for the round to close"
 
 

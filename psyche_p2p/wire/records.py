@@ -139,6 +139,8 @@ class Account:
     """The epochs that ended early to give it a vote."""
     next_vote_round: int = 0
     """No epoch ends for its vote until so many rounds have closed."""
+    helped_rounds: int = 0
+    """The rounds that were sized for its machines to catch up, less those that it trained since."""
 
     @property
     def unvested_points(self) -> int:
@@ -281,6 +283,10 @@ class Sizing:
     """That part when fewer bits last failed to help; 0 if it never did."""
     probe_round: int = 0
     """The round from which more bits, or with overlap less growth, are tried."""
+    catch_up_rounds: int = 0
+    """The rounds in a row in which a trainer was catching up."""
+    bits_to_restore: int | None = None
+    """The bits before they were lowered for such a trainer, until they are back."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
+from contextlib import suppress
 from random import Random
 from typing import Protocol
 
@@ -109,6 +110,7 @@ class Contributions:
         self._reported: set[tuple[BlobHash, RoundIndex]] = set()
         self._entries: dict[Tier, tuple[TensorEntry, ...]] = {}
         self._checks: dict[asyncio.Task[None], tuple[RoundIndex, BlobHash | None]] = {}
+        self._prefetches: dict[RoundIndex, asyncio.Task[None]] = {}
         self._targets_lock = asyncio.Lock()  # decoding targets takes many times a blob's bytes
 
     def _shuffle(self, peers: Iterable[PeerId]) -> list[PeerId]:
@@ -137,7 +139,7 @@ class Contributions:
 
     async def close(self) -> None:
         """Cancel all fetches."""
-        await end_tasks(tuple(self._checks))
+        await end_tasks((*self._checks, *self._prefetches.values()))
 
     async def _fetch_and_check(self, request: FetchUpdate | FetchTargets) -> None:
         signed, clock = request.signed, asyncio.get_running_loop().time
@@ -236,6 +238,18 @@ class Contributions:
         if not closed.groups:
             holders = {blob.blob_hash: [blob.trainer] for blob in closed.accepted}
         await asyncio.gather(*(self.fetch(blob, closed.round, holders[blob]) for blob in holders))
+
+    def prefetch_accepted(self, closed: ClosedRound) -> None:
+        """Start `fetch_accepted` early. A failure shows when the round's turn has come."""
+
+        async def fetch() -> None:
+            with suppress(Unavailable, StorageError, BlobError):
+                await self.fetch_accepted(closed)
+
+        if closed.round not in self._prefetches:
+            task = asyncio.create_task(fetch(), name="prefetch-round")
+            self._prefetches[closed.round] = task
+            task.add_done_callback(lambda _: self._prefetches.pop(closed.round))
 
     async def fetch_work(self, closed: ClosedRound, blob: AttestedBlob) -> None:
         """Fetch all of an update and the teacher targets that it was trained on, for an audit."""

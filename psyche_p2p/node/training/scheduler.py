@@ -287,6 +287,8 @@ class TrainerScheduler:
 
     def _offer_idle_turn(self) -> None:
         """Let a peer without samples audit too; the others do so after their own rounds."""
+        if self._member.is_behind:  # catching up needs the link and the device
+            return
         me, rounds = self._member.peer, self._member.state.open_rounds
         if rounds and all(slot.trainer != me for opened in rounds for slot in opened.slots):
             self._auditor.on_round(rounds[-1].round)

@@ -30,6 +30,8 @@ RECOVERABLE = (Unavailable, StorageError, BlobError)
 """The failures after which the weights are restored."""
 _KEPT_ROOTS = 64
 _RETRY_S = 1.0
+_READ_AHEAD_ROUNDS = 2
+"""Enough to keep the link busy while a round is applied. More would delay the one needed next."""
 
 EventT = TypeVar("EventT")
 Dispatch: TypeAlias = Callable[[Input | events.Event], None]
@@ -199,6 +201,7 @@ class WeightSync:
         )
 
     async def _restore_from_peers(self) -> bool:
+        await self._wait_while_resting()
         await self._load(offer := await self._snapshots.source.fetch())
         self._snapshots.keep(offer)  # the others may not be back
         return True
@@ -212,6 +215,7 @@ class WeightSync:
         """Apply every round and rewind that the log has settled, and take the due snapshots."""
         weights = self._weights
         while True:
+            await self._wait_while_resting()
             await self._snapshots.take_if_point(weights.applied)
             if (rewind := self.find_rewind()) is not None:
                 await self._rewind(rewind)
@@ -222,9 +226,19 @@ class WeightSync:
                 return
             if self.find_rewind() is None:  # one may have come meanwhile
                 await self._contributions.fetch_accepted(closed)
+                self._read_ahead(closed.round)
                 await weights.apply(closed)
                 await self._snapshots.take_if_due(weights.applied)
                 await self._on_applied(closed)
+
+    def _read_ahead(self, after: RoundIndex) -> None:
+        for index in range(after + 1, after + 1 + _READ_AHEAD_ROUNDS):
+            if (closed := self._history.round(RoundIndex(index))) is not None:
+                self._contributions.prefetch_accepted(closed)
+
+    async def _wait_while_resting(self) -> None:
+        while self._member.is_resting:  # noqa: ASYNC110 (the sans-IO member has no event)
+            await asyncio.sleep(_RETRY_S)
 
     def find_rewind(self) -> RewindRound | None:
         """Return the last rewind, unless the weights have it; it skips all rounds before it."""

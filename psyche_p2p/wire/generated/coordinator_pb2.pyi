@@ -343,7 +343,7 @@ class Allowance(_message.Message):
     def __init__(self, round: _Optional[int] = ..., grace_ms: _Optional[int] = ..., renewal_ms: _Optional[int] = ...) -> None: ...
 
 class Account(_message.Message):
-    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count", "is_proven", "is_founder", "passed_by", "passed_rounds", "first_round", "lowest_tier", "vesting", "name", "ended_epochs", "next_vote_round")
+    __slots__ = ("peer", "nonce", "points", "epoch_points", "is_banned", "failed_round", "next_accusation_round", "is_invited", "pardon_height", "pardon_round", "principal", "delegate_count", "is_proven", "is_founder", "passed_by", "passed_rounds", "first_round", "lowest_tier", "vesting", "name", "ended_epochs", "next_vote_round", "helped_rounds")
     PEER_FIELD_NUMBER: _ClassVar[int]
     NONCE_FIELD_NUMBER: _ClassVar[int]
     POINTS_FIELD_NUMBER: _ClassVar[int]
@@ -366,6 +366,7 @@ class Account(_message.Message):
     NAME_FIELD_NUMBER: _ClassVar[int]
     ENDED_EPOCHS_FIELD_NUMBER: _ClassVar[int]
     NEXT_VOTE_ROUND_FIELD_NUMBER: _ClassVar[int]
+    HELPED_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     peer: bytes
     nonce: int
     points: int
@@ -388,7 +389,8 @@ class Account(_message.Message):
     name: str
     ended_epochs: int
     next_vote_round: int
-    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., principal: _Optional[bytes] = ..., delegate_count: _Optional[int] = ..., is_proven: _Optional[bool] = ..., is_founder: _Optional[bool] = ..., passed_by: _Optional[_Iterable[bytes]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ..., ended_epochs: _Optional[int] = ..., next_vote_round: _Optional[int] = ...) -> None: ...
+    helped_rounds: int
+    def __init__(self, peer: _Optional[bytes] = ..., nonce: _Optional[int] = ..., points: _Optional[int] = ..., epoch_points: _Optional[int] = ..., is_banned: _Optional[bool] = ..., failed_round: _Optional[int] = ..., next_accusation_round: _Optional[int] = ..., is_invited: _Optional[bool] = ..., pardon_height: _Optional[int] = ..., pardon_round: _Optional[int] = ..., principal: _Optional[bytes] = ..., delegate_count: _Optional[int] = ..., is_proven: _Optional[bool] = ..., is_founder: _Optional[bool] = ..., passed_by: _Optional[_Iterable[bytes]] = ..., passed_rounds: _Optional[_Iterable[int]] = ..., first_round: _Optional[int] = ..., lowest_tier: _Optional[int] = ..., vesting: _Optional[_Iterable[int]] = ..., name: _Optional[str] = ..., ended_epochs: _Optional[int] = ..., next_vote_round: _Optional[int] = ..., helped_rounds: _Optional[int] = ...) -> None: ...
 
 class InvitationRecord(_message.Message):
     __slots__ = ("id", "inviter", "expires_ms", "admitted", "is_revoked")
@@ -481,7 +483,7 @@ class ClosedRound(_message.Message):
     def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., delegations: _Optional[_Iterable[_Union[Delegation, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ...) -> None: ...
 
 class Sizing(_message.Message):
-    __slots__ = ("bits", "growth", "since_round", "busy_permilles", "before_bits", "before_permille", "futile_permille", "probe_round")
+    __slots__ = ("bits", "growth", "since_round", "busy_permilles", "before_bits", "before_permille", "futile_permille", "probe_round", "catch_up_rounds", "bits_to_restore")
     BITS_FIELD_NUMBER: _ClassVar[int]
     GROWTH_FIELD_NUMBER: _ClassVar[int]
     SINCE_ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -490,6 +492,8 @@ class Sizing(_message.Message):
     BEFORE_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     FUTILE_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     PROBE_ROUND_FIELD_NUMBER: _ClassVar[int]
+    CATCH_UP_ROUNDS_FIELD_NUMBER: _ClassVar[int]
+    BITS_TO_RESTORE_FIELD_NUMBER: _ClassVar[int]
     bits: int
     growth: int
     since_round: int
@@ -498,7 +502,9 @@ class Sizing(_message.Message):
     before_permille: int
     futile_permille: int
     probe_round: int
-    def __init__(self, bits: _Optional[int] = ..., growth: _Optional[int] = ..., since_round: _Optional[int] = ..., busy_permilles: _Optional[_Iterable[int]] = ..., before_bits: _Optional[int] = ..., before_permille: _Optional[int] = ..., futile_permille: _Optional[int] = ..., probe_round: _Optional[int] = ...) -> None: ...
+    catch_up_rounds: int
+    bits_to_restore: int
+    def __init__(self, bits: _Optional[int] = ..., growth: _Optional[int] = ..., since_round: _Optional[int] = ..., busy_permilles: _Optional[_Iterable[int]] = ..., before_bits: _Optional[int] = ..., before_permille: _Optional[int] = ..., futile_permille: _Optional[int] = ..., probe_round: _Optional[int] = ..., catch_up_rounds: _Optional[int] = ..., bits_to_restore: _Optional[int] = ...) -> None: ...
 
 class SealedRound(_message.Message):
     __slots__ = ("closed", "pace_ms", "turnaround_ms", "patience_ms", "deadline_ms")

@@ -190,6 +190,8 @@ class Harness:
         return self.world.state
 
     is_finished = False
+    is_behind = False
+    is_resting = False
     config = CONFIG
 
     def is_open(self, index: RoundIndex) -> bool:
@@ -202,6 +204,9 @@ class Harness:
         """Succeed as soon as `updates_come` is set."""
         self.wants_updates.set()
         await self.updates_come.wait()
+
+    def prefetch_accepted(self, _: ClosedRound) -> None:
+        """Do nothing: `fetch_accepted` decides when updates come."""
 
     async def fetch(self) -> ParameterOffer:
         """Return another peer's snapshot."""

@@ -40,6 +40,8 @@ def values_of(hint: Any) -> st.SearchStrategy[Any]:
         return st.dictionaries(st.text(), values_of(float), max_size=3)
     if get_origin(hint) is Literal:
         return st.sampled_from(get_args(hint))
+    if hint == float | None:
+        return st.none() | values_of(float)
     simple = {int: st.integers(0, 1 << 53), float: st.floats(allow_nan=False, allow_infinity=False)}
     return simple.get(hint, st.text())
 
@@ -71,11 +73,11 @@ def test_every_event_round_trips(event: Event, time_ms: int) -> None:
 
 def test_event_names_are_stable() -> None:
     assert sorted(EVENTS) == [
-        "amended", "applied", "attested", "audit_result", "checkpoint_uploaded",
+        "amended", "applied", "attested", "audit_result", "catching_up", "checkpoint_uploaded",
         "checkpoint_written",
-        "continued", "diverged", "evaluated",
+        "continued", "difference_reported", "diverged", "evaluated",
         "finished", "former_points",
-        "idle", "invited", "join_refused", "member", "members", "metrics", "paths",
+        "idle", "invited", "join_refused", "joiner_helped", "member", "members", "metrics", "paths",
         "peer_fault", "phase", "received", "reduced", "restarted", "resynced",
         "rewound", "root_agreed",
         "round_closed", "round_resized", "run_found", "sampled", "stalled", "started", "stopped",

@@ -10,6 +10,7 @@ import pytest
 
 from psyche_p2p.events import (
     Audited,
+    CatchingUp,
     Continued,
     DifferenceReported,
     Evaluated,
@@ -35,7 +36,7 @@ from psyche_p2p.events import (
 from psyche_p2p.ids import PeerId
 from psyche_p2p.observe.metrics import render_metrics
 from psyche_p2p.observe.run_history import Outcome, PeerHistory, Point
-from psyche_p2p.observe.summary import Fact, Summary, describe_figures, summarize
+from psyche_p2p.observe.summary import Fact, Summary, describe_figures, describe_wait, summarize
 from tests.support.observe.run_events import (
     ALONE,
     BATCH,
@@ -80,6 +81,16 @@ def test_summary_has_curve_members_and_time_left() -> None:
     )
     own = [cell.text for cell in summary.members[0].values()]
     assert own == ["anna", "tier 0", "cuda", "900", "67%", "47%"]
+
+
+def test_panel_shows_the_backlog_until_this_peer_is_a_member_again() -> None:
+    without_me = MembersListed((OTHER,), ("ben",), (0,), ("cpu",), (1,), (1,), (0,))
+    history = history_of(without_me, CatchingUp(25, "gaining"), history=after(2))
+    assert describe_wait(history) == "catching up: 25 rounds behind, gaining"
+    history_of(CatchingUp(60, "resting"), history=history)
+    assert "a faster link" in describe_wait(history)
+    history_of(replace(without_me, peers=(ME,)), history=history)
+    assert describe_wait(history) == "waiting for the round to close"
 
 
 def test_stopped_peer_claims_no_phase_and_no_time_left() -> None:

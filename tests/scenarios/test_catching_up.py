@@ -1,0 +1,98 @@
+"""A friend joins a GPU-paced run over a home uplink.
+
+The scene has the ratios of an 8B model with LoRA at 20 Mbit/s: a lone trainer makes 4-bit updates
+1.65 times as fast as its link carries them.
+"""
+
+from __future__ import annotations
+
+import pytest
+from lab.virtual.machine import Machine
+from lab.virtual.scenes import ADAMW, tiny_run
+from lab.virtual.world import World
+
+from psyche_p2p import events
+from psyche_p2p.config import RunConfig
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.model.spec.schema import count_parameters
+
+BATCHES = 256
+BATCH_TOKENS = 16 * 2
+BATCH_S = 1.06
+RUN = tiny_run(
+    *ADAMW,
+    f"run.total_tokens={BATCHES * BATCH_TOKENS}",
+    "data.sequence_length=2",
+    "model.hidden_size=128",  # or consensus would outweigh the updates
+    "model.intermediate_size=512",
+    "model.max_tier=0",
+    "rounds.global_batch_size=16",
+    "rounds.max_batch_growth=16",
+)
+HOME_MBIT = 4.15e-6 * count_parameters(RUN.model) / (1.65 * BATCH_S)
+
+
+def join_late(
+    world: World, mbit: float, age: int, run: RunConfig = RUN, batch_s: float = BATCH_S
+) -> tuple[Machine, Machine]:
+    """Return the founder and its friend, once that has loaded its model."""
+    founder = world.add()
+    friend = world.add()
+    for machine in (founder, friend):
+        machine.device.tokens_per_s = BATCH_TOKENS / batch_s
+        machine.link.mbit = mbit
+    world.create_run(run, founder)
+    founder.start()
+    world.until_round(age)
+    world.join(friend)
+    world.until(lambda: friend.seen(events.PhaseEntered))
+    return founder, friend
+
+
+@pytest.mark.slow
+def test_friend_trains_within_60_rounds_and_the_run_ends_sooner(world: World) -> None:
+    founder, friend = join_late(world, HOME_MBIT, age=16)
+    ready_round = world.last_round
+    alone_until_s = world.now_s + (BATCHES - ready_round - 2) * BATCH_S
+    world.until(lambda: friend.id in world.rounds[world.last_round].trainers)
+    assert world.last_round - ready_round <= 60
+    assert friend.seen(events.CatchingUp, trend="gaining")
+    world.until(lambda: world.rounds[world.last_round].tokens >= RUN.run.total_tokens)
+    assert world.now_s < alone_until_s
+    assert not founder.seen(events.MemberChanged, what="dropped")
+
+
+@pytest.mark.slow
+def test_friend_that_needs_a_snapshot_trains_within_60_rounds(world: World) -> None:
+    """Links and GPUs are five times as fast, since a snapshot's chunks are not scaled down."""
+    _, friend = join_late(world, 5 * HOME_MBIT, age=30, batch_s=BATCH_S / 5)
+    ready_round = world.last_round
+    world.until(lambda: friend.id in world.rounds[world.last_round].trainers)
+    assert world.last_round - ready_round <= 60
+    assert friend.seen(events.Resynced)
+
+
+@pytest.mark.slow
+def test_friend_that_cannot_catch_up_says_so_and_frees_the_uplink(world: World) -> None:
+    fixed_batch = with_changes(RUN, {"rounds.max_batch_growth": 1})
+    founder, friend = join_late(world, HOME_MBIT / 2, age=2, run=fixed_batch, batch_s=BATCH_S / 1.5)
+    world.until(lambda: friend.seen(events.CatchingUp, trend="resting"))
+    assert friend.has_logged("cannot catch up")
+    world.until(lambda: founder.has_logged("has not caught up"), within_s=35)
+    sent_bytes = founder.link.sent_bytes
+    world.wait(20)
+    sent_mbit = 8e-6 * (founder.link.sent_bytes - sent_bytes) / 20
+    assert sent_mbit < founder.link.mbit / 5, "it still follows the log"
+    assert founder.seen(events.RoundResized)[-1].bits == 4
+    founder.link.mbit = 100
+    friend.link.mbit = 100
+    world.join(world.add(None))  # which ends the epoch
+    world.until_training(friend)
+
+
+@pytest.mark.quick
+def test_friend_fetches_no_new_update_before_the_old_ones(world: World) -> None:
+    _, friend = join_late(world, HOME_MBIT, age=6)
+    world.until(lambda: friend.seen(events.CatchingUp))
+    assert len(friend.seen(events.Applied)) >= 4
+    assert not friend.seen(events.Received)

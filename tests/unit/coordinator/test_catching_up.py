@@ -1,0 +1,77 @@
+"""Rounds are sized for an invitee that catches up, but not for long, and for no stranger."""
+
+from __future__ import annotations
+
+from itertools import groupby
+from typing import Any
+
+import pytest
+
+from psyche_p2p.coordinator.planner import MAX_HELPED_ROUNDS
+from tests.support.coordinator.audits import account_of
+from tests.support.coordinator.invited import MEMBER, close_rounds, make_admit, make_code
+from tests.support.coordinator.world import identity
+from tests.unit.coordinator.test_round_size import Run, start
+
+FRIEND = identity(5)
+OTHER = identity(6)
+
+
+def start_run(peers: int = 1, batches: int = 2000, **rounds: Any) -> Run:
+    members = {"open": True, "allowlist": [MEMBER.peer_id, FRIEND.peer_id]}
+    run = start(peers=peers, members=members, rounds=rounds, run={"total_rounds": batches})
+    run.world.dead = {FRIEND.peer_id, OTHER.peer_id}  # they never get ready
+    return run
+
+
+def keep_joining(run: Run, rounds: int, joiner: str = "invitee") -> list[tuple[int, int]]:
+    """Renew a join every fourth round, and return the bits and the growth of each round."""
+    key = FRIEND if joiner == "invitee" else OTHER
+    ticket = make_code(run.world.run_id, MEMBER).ticket(key) if joiner == "delegate" else None
+    sizes = []
+    for _ in range(rounds // 4):
+        run.world.decide(make_admit(run.world, key, ticket))
+        sizes += run.play(4)
+    return sizes
+
+
+@pytest.mark.parametrize("peers", [1, 2])
+def test_bits_fall_then_rounds_grow_and_both_return_once_the_joiner_is_gone(peers: int) -> None:
+    run = start_run(peers, max_batch_growth=4)
+    assert keep_joining(run, 28) == [(4, 1)] * 4 + [(1, 1)] * 11 + [(1, 2)] * 12 + [(1, 4)]
+    assert run.list_changes(28) == [(1, 4), (1, 2), (1, 1), (2, 1), (4, 1)]
+
+
+def test_run_with_equal_batches_lends_its_bits_too() -> None:
+    run = start_run(equal_batches=True)
+    assert keep_joining(run, 4)[-1] == (4, 1)
+    assert run.play(1) == [(1, 1)]
+    run.world.dead.clear()
+    run.play(1)
+    assert run.world.state.sizing.bits == 4
+
+
+def test_stranger_changes_nothing() -> None:
+    assert set(keep_joining(start_run(), 12, "stranger")) == {(4, 1)}
+
+
+@pytest.mark.parametrize(
+    ("joiner", "batches", "most"),
+    [
+        ("invitee", 64, 32),
+        ("delegate", 64, 32),
+        pytest.param("invitee", 2000, MAX_HELPED_ROUNDS, marks=pytest.mark.slow),
+    ],
+)
+def test_stuck_joiner_cannot_keep_the_run_at_one_bit(joiner: str, batches: int, most: int) -> None:
+    bits = [bits for bits, _ in keep_joining(start_run(batches=batches), most + 24, joiner)]
+    assert bits.count(1) <= most
+    assert [value for value, _ in groupby(bits)] == [4, 1, 2, 4]
+
+
+def test_training_earns_the_help_back() -> None:
+    run = start_run()
+    keep_joining(run, 8)
+    run.world.dead.clear()
+    close_rounds(run.world, 12)
+    assert account_of(run.world, FRIEND.peer_id).helped_rounds == 0
