@@ -45,11 +45,11 @@ from psyche_p2p.node.host import Host
 from psyche_p2p.node.inbox import Dispatcher
 from psyche_p2p.node.log_sync import sync_log
 from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.run_notices import OwnSuccessorNotice, VersionNotice
 from psyche_p2p.node.services import RunServices, open_run
 from psyche_p2p.node.storage.block_log import DamagedLog
 from psyche_p2p.node.storage.capacity import count_spare_bytes, wait_for_room, watch_disk
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.succession.notices import OwnSuccessorNotice, VersionNotice
 from psyche_p2p.node.succession.retirement import retire_predecessors
 from psyche_p2p.node.succession.search import (
     RunSearch,
