@@ -292,7 +292,7 @@ class Peer:
             raise
         except TrainingSpoiled as failure:
             assert self._driver is not None, "only a member trains"
-            return await self._driver.give_up(failure)
+            return await self._give_up(self._driver, failure)
         finally:
             await cancel_all(watches)
         if self._driver is None:
@@ -301,6 +301,17 @@ class Peer:
         if stop.is_set():
             return result
         return await self._hold_result(services, self._driver, tree, result, stop)
+
+    async def _give_up(self, driver: Driver, failure: TrainingSpoiled) -> TrainedModel:
+        """Leave a spoiled run. A follower keeps its result, and passes the run over for good."""
+        result = await driver.give_up(failure)
+        following = self._read_following()
+        if following is None:
+            return result
+        await asyncio.to_thread(self._keep, result)
+        if following.run == self._options.run:
+            write_following(self._home, replace(following, run=""))
+        raise failure
 
     async def _hold_result(
         self,

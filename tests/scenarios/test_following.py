@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import continue_on, lasting, order, start_run, tiny_run
+from lab.virtual.scenes import ADAMW, continue_on, lasting, order, start_run, tiny_run
 from lab.virtual.world import World
 
 from psyche_p2p import events
@@ -22,7 +22,7 @@ from psyche_p2p.node.storage.home import OWNER_KEY
 from psyche_p2p.node.storage.issued import Issued, IssuedInvitation
 from psyche_p2p.node.sync.light_client import revoke_invitation
 from psyche_p2p.version import PROTOCOL_VERSION
-from psyche_p2p.wire.messages import Denial, InviteCode, OwnerAction
+from psyche_p2p.wire.messages import Amendment, Denial, InviteCode, OwnerAction
 
 _SHORT = (lasting(4), "members.init_min_members=2")
 
@@ -192,3 +192,14 @@ def test_follower_says_once_that_a_run_needs_newer_software(world: World) -> Non
     with patch.object(follower, "find_on_lan", return_value=advertised):
         world.wait(300)
     assert sum("update psyche-p2p on this machine" in line for line in follower.log) == 1
+
+
+def test_follower_keeps_a_diverged_runs_best_model_and_joins_the_next(world: World) -> None:
+    (founder,) = start_run(world, [0], *ADAMW, "checkpoint.every_rounds=3")
+    follower = follow(world)
+    world.until(lambda: len(follower.seen(events.CheckpointWritten)) > 1)
+    order(world, OwnerAction.AMEND, amendment=Amendment(learning_rate=3.0))
+    (result,) = world.until(lambda: follower.results)
+    assert result.failure is not None
+    later = found_next(world, founder)
+    world.until(lambda: later in list_runs(follower))
