@@ -19,7 +19,7 @@ import torch
 from pydantic import TypeAdapter
 
 from lab.bench.speedup.contest import Entry, compute_training_s
-from lab.dense import compute_gradients, make_optimizer
+from lab.dense import RIVAL_MUON, compute_gradients, make_optimizer
 from psyche_p2p.files import write_atomically
 
 _MATCHMAKING_S = 5.0
@@ -31,7 +31,7 @@ def train(folder: Path, number: int, address: str) -> None:
     batches, step_s = entry.share(entry.recipe.batch), compute_training_s(entry.recipe.batch)
     setting = entry.make_setting(batches, round(entry.seconds / step_s))
     model = setting.make_model()
-    muon = make_optimizer("muon", model, setting.samples)
+    muon = make_optimizer(RIVAL_MUON, model, setting.samples)
     known = _await_file(folder / "ready0").split() if number else []
     dht = hivemind.DHT(initial_peers=known, host_maddrs=[f"/ip4/{address}/tcp/0"], start=True)
     half = hivemind.compression.Float16Compression()

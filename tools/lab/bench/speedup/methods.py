@@ -14,7 +14,7 @@ from pydantic import TypeAdapter
 
 from lab.bench.figures import Result
 from lab.bench.speedup.contest import DELAY_S, MODEL, Entry, compute_training_s
-from lab.dense import make_optimizer, take_step
+from lab.dense import RIVAL_MUON, make_optimizer, take_step
 from lab.simulate_training import Simulation, train_dense
 from lab.wan.links import parse_profile
 from lab.wan.network import Wan
@@ -58,7 +58,7 @@ def train_ddp(entry: Entry) -> Result:
     training_s = compute_training_s(batches[0])
     step_s = max(training_s, (1 - _BACKWARD_SHARE) * training_s + compute_all_reduce_s(entry))
     setting = entry.make_setting(batches, round(entry.seconds / step_s))
-    loss = setting.measure(train_dense(setting))[0]
+    loss = setting.measure(train_dense(setting, RIVAL_MUON))[0]
     return {"loss": loss, "seconds": round(setting.rounds * step_s, 1)}
 
 
@@ -69,7 +69,7 @@ def train_diloco(entry: Entry) -> Result:
     rounds = round(entry.seconds / round_s)
     setting = entry.make_setting(batches, rounds * recipe.local_steps)
     agreed, *models = (setting.make_model() for _ in range(1 + len(batches)))
-    inner = [make_optimizer("muon", model, setting.samples) for model in models]
+    inner = [make_optimizer(RIVAL_MUON, model, setting.samples) for model in models]
     momentum = recipe.outer_momentum
     outer = torch.optim.SGD(agreed.parameters(), recipe.outer_rate, momentum, nesterov=momentum > 0)
     shares = torch.tensor(batches) / sum(batches)
