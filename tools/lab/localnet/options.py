@@ -51,7 +51,7 @@ def parse_tiers(_ctx: click.Context, _param: click.Parameter, text: str) -> tupl
 def parse_fractions(ctx: click.Context, param: click.Parameter, text: str) -> tuple[float, ...]:
     """Parse a comma-separated list of numbers from 0 to 1."""
     parts = text.split(",") if text else []
-    return tuple(click.FloatRange(0, 1).convert(part, param, ctx) for part in parts)
+    return tuple(float(click.FloatRange(0, 1).convert(part, param, ctx)) for part in parts)
 
 
 def _parse_program(
