@@ -162,8 +162,13 @@ def time_ejection_without_judge(world: World) -> int:
     founder, judge, saboteur = start_with_attacker(world, (0, 0, 0), *ADAMW, *_seeded(world.seed))
     first = world.last_round
     saboteur.attack(Attack.NEGATED)
+
+    def is_alarmed(machine: Machine) -> bool:
+        has_failed = bool(machine.seen(Audited, verdict="fail"))
+        return has_failed or machine.has_logged("auditing a suspect")
+
     # at the worst moment: the judge still has its vote when the founder accuses
-    world.until(lambda: founder.has_logged("auditing a suspect"))
+    world.until(lambda: is_alarmed(founder) or is_alarmed(judge))
     judge.close_lid()
     _until(world, lambda: _is_ejected(founder) or world.last_round >= first + _PATIENCE_ROUNDS)
     return world.last_round - first
