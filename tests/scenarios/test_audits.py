@@ -230,6 +230,16 @@ def test_an_honest_difference_is_reported_once_without_ban_or_rewind(
     assert not founder.seen(events.Rewound)
 
 
+@pytest.mark.parametrize("attack", [Attack.CONSTANT_PUSH, Attack.NEGATED, Attack.BACKDOOR])
+def test_a_friends_gross_attack_is_beyond_the_tolerance(world: World, attack: Attack) -> None:
+    founder, friend = world.add(), world.add()
+    friend.turn_byzantine()
+    friend.attack(attack)
+    world.start_run(tiny_run(lasting(4)))
+    expect_ejection(world, friend)
+    assert until_rewound(world, founder).to_round == 0
+
+
 def test_strict_audits_eject_a_friend_that_differs(world: World) -> None:
     founder, friend = world.add(), world.add()
     friend.device.gradient_error = FAULT
