@@ -167,6 +167,7 @@ def test_a_proven_trainer_that_stops_early_has_its_own_last_rounds_audited(has_l
     world = World.start(config, 3)
     world.run_until(Phase.TRAIN, rounds=20)
     record(world, [FOUNDER], make_verdict(CHEAT, 19))
+    record(world, [CHEAT], make_verdict(FOUNDER, 19))
     if has_left:
         withdraw(world, identity(2))
         close_rounds(world, 4)
