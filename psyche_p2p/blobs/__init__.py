@@ -1,6 +1,6 @@
 """Content-addressed blobs: chunk manifests, kinds, validation, and the store on disk."""
 
-from psyche_p2p.blobs.check import DamagedBlob, StoreReport, check_blob, check_store
+from psyche_p2p.blobs.check import check_blob
 from psyche_p2p.blobs.dense import read_dense, seal_dense
 from psyche_p2p.blobs.layout import BlobView, Expectation, Origin, SealedBlob, read_layout
 from psyche_p2p.blobs.manifest import (
@@ -12,7 +12,7 @@ from psyche_p2p.blobs.manifest import (
     decode_manifest,
 )
 from psyche_p2p.blobs.partial import PartialBlob
-from psyche_p2p.blobs.store import BlobStore, Usage, damaged_blob
+from psyche_p2p.blobs.store import BlobStore, damaged_blob
 from psyche_p2p.blobs.teacher_targets import (
     expect_run_targets,
     read_rollouts,
@@ -48,9 +48,5 @@ __all__ = [
     "BlobStore",
     "damaged_blob",
     "PartialBlob",
-    "Usage",
-    "StoreReport",
-    "DamagedBlob",
-    "check_store",
     "check_blob",
 ]

@@ -1,4 +1,4 @@
-"""Scrub a store: verify every blob, and turn corrupted ones into partial blobs to refetch.
+"""Verify a stored blob, and turn a corrupted one into a partial blob, which a fetch completes.
 
 A corrupted blob keeps its good chunks, so a flipped bit costs 1 MiB of traffic, not the whole blob.
 If its manifest is lost too, nothing can be verified and it is deleted.
@@ -6,12 +6,9 @@ If its manifest is lost too, nothing can be verified and it is deleted.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
-
 from psyche_p2p.blobs.folders import hold_lock
 from psyche_p2p.blobs.manifest import CHUNK_BYTES, compute_blob_hash, compute_manifest
-from psyche_p2p.blobs.partial import PartialBlob, open_partial, try_remove_partial
+from psyche_p2p.blobs.partial import PartialBlob, open_partial
 from psyche_p2p.blobs.store import BlobStore, read_manifest, remove_blob
 from psyche_p2p.files import storage_error
 from psyche_p2p.ids import BlobHash, short_id
@@ -22,56 +19,19 @@ _log = get_logger(__name__)
 _WRITABLE = 0o644
 
 
-@dataclass(frozen=True, slots=True)
-class DamagedBlob:
-    """A blob whose bytes no longer match its hash."""
-
-    blob_hash: BlobHash
-    manifest: ChunkManifest | None
-    """None if the manifest was lost too, and the blob deleted."""
-    missing: tuple[int, ...]
-    """The chunks to fetch again; the others were kept."""
-
-
-@dataclass(frozen=True, slots=True)
-class StoreReport:
-    """The result of `check_store`."""
-
-    blobs: int
-    damaged: tuple[DamagedBlob, ...]
-
-
-def check_store(
-    store: BlobStore, on_progress: Callable[[int], None] = lambda _: None
-) -> StoreReport:
-    """Verify every blob, calling `on_progress` with the size of each."""
-    blobs = 0
-    damaged = []
-    for blob_hash, status in list(store.folders.list_blobs()):
-        finding = check_blob(store, blob_hash)
-        blobs += 1
-        if finding is not None:
-            damaged.append(finding)
-        on_progress(status.st_size)
-    _sweep(store)
-    return StoreReport(blobs, tuple(damaged))
-
-
-def check_blob(store: BlobStore, blob_hash: BlobHash) -> DamagedBlob | None:
-    """Verify one blob; if it is corrupted, stop serving it and return the chunks to refetch."""
-    if _is_intact(store, blob_hash) or not store.has(blob_hash):
-        return None
+def check_blob(store: BlobStore, blob_hash: BlobHash) -> bool:
+    """Return whether a blob is stored and intact. A corrupted one is set aside."""
+    if not store.has(blob_hash):
+        return False
+    if _is_intact(store, blob_hash):
+        return True
+    _log.warning("a damaged blob is set aside, to be fetched again", blob=short_id(blob_hash))
     manifest = read_manifest(store.folders.manifest(blob_hash), blob_hash)
     if manifest is None:
         store.remove(blob_hash)
-        finding = DamagedBlob(blob_hash, None, ())
     else:
-        missing = _demote_to_partial(store, manifest)
-        if missing is None:
-            return None
-        finding = DamagedBlob(blob_hash, manifest, missing)
-    _log.warning("damaged blob", blob=short_id(blob_hash), missing=len(finding.missing))
-    return finding
+        _demote_to_partial(store, manifest)
+    return False
 
 
 def _is_intact(store: BlobStore, blob_hash: BlobHash) -> bool:
@@ -84,8 +44,8 @@ def _is_intact(store: BlobStore, blob_hash: BlobHash) -> bool:
     return compute_blob_hash(manifest) == blob_hash
 
 
-def _demote_to_partial(store: BlobStore, manifest: ChunkManifest) -> tuple[int, ...] | None:
-    """Make a corrupted blob partial; return its missing chunks, or None if it is gone."""
+def _demote_to_partial(store: BlobStore, manifest: ChunkManifest) -> None:
+    """Make a corrupted blob partial. Its chunks are verified when a fetch resumes it."""
     blob_hash = compute_blob_hash(manifest)
     partial = open_partial(store.folders.partial(blob_hash), manifest, wait=True)
     with partial:
@@ -95,10 +55,6 @@ def _demote_to_partial(store: BlobStore, manifest: ChunkManifest) -> tuple[int, 
             raise storage_error("cannot take apart", partial.folder, error) from error
         if not is_ours:
             partial.abandon()
-            return None
-        partial.reserve()
-        partial.resume()
-        return tuple(partial.missing())
 
 
 def _move_into(store: BlobStore, partial: PartialBlob) -> bool:
@@ -113,13 +69,3 @@ def _move_into(store: BlobStore, partial: PartialBlob) -> bool:
         path.replace(partial.data_path)
         remove_blob(store.folders, partial.blob_hash)
     return True
-
-
-def _sweep(store: BlobStore) -> None:
-    """Remove leftovers of killed processes: orphan manifests, and partials of complete blobs."""
-    with hold_lock(store.folders.lock_file):
-        for path in store.folders.list_orphan_manifests():
-            path.unlink(missing_ok=True)
-    for blob_hash in store.incomplete():
-        if store.has(blob_hash):
-            try_remove_partial(store.folders.partial(blob_hash))

@@ -72,11 +72,6 @@ class StoreFolders:
         """Yield every partial blob with its directory's status."""
         return _list_with_status(self.partials)
 
-    def list_orphan_manifests(self) -> list[Path]:
-        """List manifests without a blob, left by a killed process."""
-        manifests = self.blobs.glob(f"*/*{_MANIFEST_SUFFIX}")
-        return [path for path in manifests if not path.with_suffix("").exists()]
-
     def list_pins(self) -> Iterator[tuple[RoundIndex, Path]]:
         """Yield every round that pins blobs, with its pin directory."""
         for folder in sorted(self.pins.iterdir()):

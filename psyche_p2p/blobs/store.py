@@ -45,14 +45,6 @@ ALWAYS = RoundIndex(10**18)
 _log = get_logger(__name__)
 
 
-@dataclass(frozen=True, slots=True)
-class Usage:
-    """A store's disk usage; a partial blob counts at its full size."""
-
-    size_bytes: int
-    pinned_bytes: int
-
-
 class BlobStore:
     """The local blobs of one run. Any number of processes may open the same directory."""
 
@@ -81,13 +73,9 @@ class BlobStore:
         """List the partial blobs, which may be resumed or left to eviction."""
         return [blob_hash for blob_hash, _ in self._folders.list_partials()]
 
-    def usage(self) -> Usage:
-        """Measure total and pinned usage."""
-        holdings = _list_holdings(self._folders)
-        return Usage(
-            sum(holding.size_bytes for holding in holdings),
-            sum(holding.size_bytes for holding in holdings if holding.last_round != _NO_ROUND),
-        )
+    def measure_bytes(self) -> int:
+        """Return the disk usage; a partial blob counts at its full size."""
+        return sum(holding.size_bytes for holding in _list_holdings(self._folders))
 
     def add(self, sealed: SealedBlob) -> BlobHash:
         """Store a local blob, waiting if another process is writing the same one."""
@@ -224,6 +212,7 @@ class BlobStore:
     def _rebuild_manifest(self, blob_hash: BlobHash) -> ChunkManifest:
         manifest = compute_manifest([self.read(blob_hash)])
         if compute_blob_hash(manifest) != blob_hash:
+            self.remove(blob_hash)
             raise damaged_blob(blob_hash)
         write_atomically(self._folders.manifest(blob_hash), encode(manifest))
         return manifest
@@ -243,7 +232,7 @@ def damaged_blob(blob_hash: BlobHash) -> StorageError:
     """Build the error for a stored blob that no longer matches its hash."""
     return StorageError(
         f"blob {short_id(blob_hash)} on this disk is damaged",
-        "stop the peer, run `psyche-peer inspect blob --repair`, and start it again",
+        "a peer fetches it again when it needs it",
     )
 
 

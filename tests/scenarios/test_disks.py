@@ -10,7 +10,9 @@ from lab.virtual.scenes import ADAMW, continue_on, find_log, tiny_run
 from lab.virtual.world import World
 
 from psyche_p2p import events
+from psyche_p2p.blobs.folders import StoreFolders
 from psyche_p2p.node.storage.home import RunFolder
+from psyche_p2p.node.training.snapshots import read_offers
 
 
 def start_one_by_one(world: World, count: int) -> list[Machine]:
@@ -34,6 +36,15 @@ def flip_bits(world: World, path: Path, count: int) -> None:
         data[bit // 8] ^= 1 << bit % 8
     path.chmod(0o600)
     path.write_bytes(data)
+
+
+def damage_blobs(world: World, machine: Machine, *, are_snapshots: bool) -> None:
+    folder = find_folder(machine)
+    snapshots = {offer.blob_hash for offer in read_offers(folder.snapshots)}
+    store = StoreFolders(folder.store)
+    for blob, _ in store.list_blobs():
+        if (blob in snapshots) == are_snapshots:
+            flip_bits(world, store.blob(blob), 1)
 
 
 def until_offer_to_continue(world: World, machine: Machine) -> events.Stalled:
@@ -121,3 +132,30 @@ def test_log_that_is_damaged_under_a_running_peer_heals_when_it_is_read(world: W
     friend = world.join(world.add())
     world.until_training(founder, friend)
     assert founder.has_logged("starting again to repair the block log")
+
+
+def test_damaged_updates_are_fetched_again(world: World) -> None:
+    founder, friend = start_one_by_one(world, 2)
+    friend.interrupt()
+    world.until_exit(friend)
+    damage_blobs(world, friend, are_snapshots=False)
+    friend.forget_history()
+    friend.start()
+    world.until_training(founder, friend)
+    assert friend.has_logged("a damaged blob is set aside")
+    assert not friend.seen(events.Resynced), "its own snapshot and the updates are enough"
+    world.expect_one_root()
+
+
+def test_damaged_snapshots_are_replaced_for_a_joiner_and_after_a_restart(world: World) -> None:
+    (founder,) = start_one_by_one(world, 1)
+    world.until_round(34)
+    damage_blobs(world, founder, are_snapshots=True)
+    friend = world.join(world.add())
+    world.until_training(founder, friend)
+    friend.kill()
+    damage_blobs(world, friend, are_snapshots=True)
+    friend.start()
+    world.until_training(founder, friend)
+    assert all(machine.has_logged("a damaged blob is set aside") for machine in world.machines)
+    world.expect_one_root()

@@ -23,7 +23,6 @@ from psyche_p2p.cli.inspection.blob_report import (
     fit_sheets,
     validate_source,
 )
-from psyche_p2p.cli.inspection.store import repair_stores
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.cli.terminal import Sheet, print_sheets
 from psyche_p2p.errors import ExitCode, StorageError
@@ -59,19 +58,12 @@ _HEXADECIMAL = set("0123456789abcdef")
     show_default=True,
     help="The blob store to search for HASH, or a directory that contains stores.",
 )
-@click.option(
-    "--repair",
-    is_flag=True,
-    help="Verify all blobs of the stopped peer whose home is --store, and discard corrupted "
-    "chunks, which it then downloads again.",
-)
 def inspect_blob(
     blob: str | None,
     as_json: bool,
     diff: tuple[str, str] | None,
     against: Path | None,
     store: Path,
-    repair: bool,
 ) -> int:
     """Show and validate the blob in FILE, or the stored blob whose hash starts with HASH.
 
@@ -82,10 +74,8 @@ def inspect_blob(
     Exit codes: 0: valid. 5: not found or unreadable. 11: invalid, or it does not fit the
     checkpoint; the reasons are listed.
     """
-    if (blob is not None) + (diff is not None) + repair != 1:
-        raise click.UsageError("give a blob, or two with --diff, or --repair")
-    if repair:
-        return repair_stores(store, as_json)
+    if (blob is None) == (diff is None):
+        raise click.UsageError("give a blob, or two with --diff")
     if diff is not None:
         if against is not None:
             raise click.UsageError("--against is for one blob")

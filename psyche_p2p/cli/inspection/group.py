@@ -26,7 +26,7 @@ _LAZY = {
     ),
     "blob": LazyCommand(
         "psyche_p2p.cli.inspection.blob:inspect_blob",
-        "Show and validate a blob, or repair a peer's store.",
+        "Show and validate a blob.",
     ),
     "log": LazyCommand(
         "psyche_p2p.cli.inspection.log:log", "Show a run's block log, or verify it from genesis."

@@ -12,6 +12,7 @@ from psyche_p2p.blobs import (
     BlobError,
     BlobStore,
     PartialBlob,
+    check_blob,
     compute_blob_hash,
     damaged_blob,
     read_layout,
@@ -140,8 +141,9 @@ class ChunkReader:
     def _is_held(self, blob_hash: BlobHash) -> bool:
         return blob_hash in self._partials or self._store.has(blob_hash)
 
-    def forget(self, blob_hash: BlobHash) -> None:
-        """Drop the cached handle of a corrupted blob, so that the next read reopens it."""
+    def recheck(self, blob_hash: BlobHash) -> None:
+        """Stop serving a blob that could not be read, unless it proves intact."""
+        check_blob(self._store, blob_hash)
         with self._lock:
             self._open.pop(blob_hash, None)
 

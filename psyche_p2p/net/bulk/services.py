@@ -147,7 +147,7 @@ class BlobMethods:
                     await call.pause(wait_s)
                 await call.send(chunk)
         except StorageError:
-            self._reader.forget(query.blob_hash)
+            await asyncio.to_thread(self._reader.recheck, query.blob_hash)
             raise
 
     async def excerpt(self, call: Call, request: bytes) -> None:

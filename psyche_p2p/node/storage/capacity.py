@@ -67,7 +67,7 @@ def limit_to_disk(store_bytes: int, folder: Path, reserved_bytes: int = 0) -> in
 
     `reserved_bytes` of the free space are left for downloads.
     """
-    held = BlobStore.open(folder, store_bytes).usage().size_bytes
+    held = BlobStore.open(folder, store_bytes).measure_bytes()
     return min(store_bytes, max(0, held + shutil.disk_usage(folder).free - reserved_bytes) * 3 // 4)
 
 

@@ -15,7 +15,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from psyche_p2p.blobs import BlobStore
+from psyche_p2p.blobs import BlobStore, check_blob
 from psyche_p2p.config import RunConfig, canonical_bytes, run_id
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.config.schema import MAX_CREDITS
@@ -254,8 +254,9 @@ async def _rebuild(
 def _find_snapshot(earlier: Predecessor, store: BlobStore, last: RoundIndex) -> ParameterOffer:
     history = earlier.history
     for offer in read_offers(earlier.folder.snapshots):
-        is_usable = offer.tier == 0 and store.has(offer.blob_hash) and offer.param_round <= last
+        is_usable = offer.tier == 0 and offer.param_round <= last
         is_usable = is_usable and not history.is_undone(offer.param_round)
+        is_usable = is_usable and check_blob(store, offer.blob_hash)
         if is_usable and not find_parameters_fault(
             store, earlier.config, offer, history.agreed_roots
         ):
@@ -275,7 +276,7 @@ def _find_reach(
         if closed is None or history.is_undone(RoundIndex(index + 1)):
             return index
         blobs = closed.sums if closed.groups else closed.accepted
-        if not all(store.has(blob.blob_hash) for blob in blobs):
+        if not all(check_blob(store, blob.blob_hash) for blob in blobs):
             return index
     return last
 

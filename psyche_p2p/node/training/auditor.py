@@ -95,6 +95,9 @@ class AuditInputs(Protocol):
     store: BlobStore
     entropy: Random
 
+    def distrust_disk(self) -> None:
+        """Have stored blobs hashed again by the next fetches."""
+
     async def fetch_accepted(self, closed: ClosedRound) -> None:
         """Fetch the updates or sums that applying a closed round takes."""
 
@@ -300,6 +303,7 @@ class Auditor:
         if (snapshot := await self._find_snapshot(index)) is None:
             raise StorageError(f"no snapshot for round {index} is left")
         work = make_work(self._history, trainer, index, snapshot)
+        self._inputs.distrust_disk()  # our own damage must not count against the trainer
         for closed in work.earlier:
             await self._inputs.fetch_accepted(closed)
         base_round = find_base_round(self._history, index, self._member.state.rules.pipeline_depth)

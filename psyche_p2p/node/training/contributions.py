@@ -19,6 +19,7 @@ from psyche_p2p.blobs import (
     Expectation,
     Origin,
     Reason,
+    check_blob,
     expect_run_targets,
     list_tensors,
     read_layout,
@@ -107,6 +108,8 @@ class Contributions:
         self.genesis = BlockHash(bytes(DIGEST_BYTES))
         """The hash of the log's genesis, which every member's signature covers."""
         self._kept: set[tuple[BlobHash, RoundIndex]] = set()
+        self._intact: set[BlobHash] = set()
+        """The blobs that were fetched, made or hashed since the last `distrust_disk`."""
         self._reported: set[tuple[BlobHash, RoundIndex]] = set()
         self._entries: dict[Tier, tuple[TensorEntry, ...]] = {}
         self._checks: dict[asyncio.Task[None], tuple[RoundIndex, BlobHash | None]] = {}
@@ -275,7 +278,14 @@ class Contributions:
                 members[peer] for peer in self._shuffle(members) if peer not in first
             ]
 
+        if blob not in self._intact and self.store.has(blob):
+            await asyncio.to_thread(check_blob, self.store, blob)
         await self._swarm.fetch(blob, find_sources, size_bytes=size_bytes)
+        self._intact.add(blob)
+
+    def distrust_disk(self) -> None:
+        """Hash each stored blob before its next use, and fetch it again if it is damaged."""
+        self._intact.clear()
 
     async def _check(
         self, request: FetchUpdate | FetchTargets, expected: Expectation
@@ -311,6 +321,7 @@ class Contributions:
 
     def keep_own(self, commitment: Commitment) -> None:
         """Pin a blob that this peer has made, and its pieces."""
+        self._intact.add(commitment.blob_hash)
         if self.keep(commitment.blob_hash, commitment.round):
             for entry in _list_pieces(self.store.read(commitment.blob_hash)):
                 self.keep(entry.blob_hash, commitment.round)
@@ -332,6 +343,7 @@ class Contributions:
         self.store.release_rounds(round_index)
         self._kept = {pin for pin in self._kept if pin[1] >= round_index}
         self._reported &= self._kept
+        self._intact &= {blob for blob, _ in self._kept}
 
     def _check_update(
         self, request: FetchUpdate | FetchPiece, data: memoryview, expected: Expectation

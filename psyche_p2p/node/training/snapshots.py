@@ -16,7 +16,7 @@ from typing import Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from psyche_p2p.blobs import BlobStore, validate_blob
+from psyche_p2p.blobs import BlobStore, check_blob, validate_blob
 from psyche_p2p.blobs.store import ALWAYS
 from psyche_p2p.config import RunConfig
 from psyche_p2p.files import write_atomically
@@ -129,10 +129,21 @@ class Snapshots:
         room = self._store.max_bytes // _POINTS_SHARE // newest.size_bytes
         return [newest, *(*kept[-1:], *kept[:-1])[: max(0, room - 1)]]
 
+    def check(self, offer: ParameterOffer) -> bool:
+        """Hash a snapshot, and return whether it is still stored and intact."""
+        return check_blob(self._store, offer.blob_hash)
+
+    def forget_lost(self) -> None:
+        """Forget the snapshots that were damaged or evicted, so that new ones are taken."""
+        for offer in (*self._offers.current(), *self._own):
+            if not self._store.has(offer.blob_hash):
+                self.forget(offer)
+
     def forget(self, offer: ParameterOffer) -> None:
         """Withdraw and delete an unusable snapshot."""
         self._own = [own for own in self._own if own != offer]
         self._offers.withdraw(offer.blob_hash)
+        self._store.unpin(offer.blob_hash, ALWAYS)  # its good chunks may remain, as a partial blob
         self._store.remove(offer.blob_hash)
         _write(self._path, self._own)
 
@@ -158,6 +169,8 @@ class SnapshotPolicy:
     async def find_own(self, fits: Callable[[ParameterOffer], bool]) -> ParameterOffer | None:
         """Return the newest local snapshot that fits and matches the log."""
         for offer in filter(fits, self._snapshots.own):
+            if not await asyncio.to_thread(self._snapshots.check, offer):
+                continue
             fault = await asyncio.to_thread(self.source.find_fault, offer)
             if fault is None:
                 return offer
@@ -195,6 +208,7 @@ class SnapshotPolicy:
     async def _take(self, applied: RoundIndex, tier: Tier) -> float:
         """Take a snapshot if one is needed, and return the seconds that it took."""
         points = self._list_points()
+        self._snapshots.forget_lost()
         if self._snapshots.has(applied, tier):
             return 0.0
         if applied not in points and not self._may_replace_last(applied, tier):

@@ -166,6 +166,7 @@ class WeightSync:
         while not weights.in_sync:
             for attempt in attempts:
                 weights.begin_restore()
+                self._contributions.distrust_disk()  # a damaged update may be the cause
                 try:
                     if await attempt():
                         if has_diverged:

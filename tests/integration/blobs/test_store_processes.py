@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from psyche_p2p.blobs import CHUNK_BYTES, BlobStore, check_store
+from psyche_p2p.blobs import CHUNK_BYTES, BlobStore, check_blob
 from psyche_p2p.ids import BlobHash
 from tests.support.blobs.builders import make_large
 from tests.support.blobs.store import list_blobs
@@ -50,7 +50,7 @@ def read_lines(process: subprocess.Popen[str], count: int) -> list[str]:
 
 def assert_sound(store: BlobStore) -> None:
     """Every blob that is there has the content of its name."""
-    assert check_store(store).damaged == ()
+    assert all(check_blob(store, blob) for blob, _ in store.folders.list_blobs())
 
 
 def test_kill_9_in_the_middle_of_writes_loses_no_chunk_that_was_written(tmp_path: Path) -> None:
@@ -104,7 +104,7 @@ def test_processes_that_add_the_same_blobs_under_a_budget_that_evicts(tmp_path: 
     assert codes == [0, 0, 0]
     assert [len(printed) for printed in added] == [24, 24, 24]
     assert_sound(store)
-    assert 0 < store.usage().size_bytes <= budget
+    assert 0 < store.measure_bytes() <= budget
     assert store.incomplete() == []
 
 

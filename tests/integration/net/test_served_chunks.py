@@ -34,7 +34,7 @@ def test_corruption_is_detected_before_serving(tmp_path: Path) -> None:
         file.write(b"corrupted on disk")
     served = ChunkReader(store).open(sealed.blob_hash)
     assert served.read(1) == sealed.to_bytes()[CHUNK_BYTES : 2 * CHUNK_BYTES]
-    with pytest.raises(StorageError, match=r"damaged; .*`psyche-peer inspect blob --repair`"):
+    with pytest.raises(StorageError, match="on this disk is damaged"):
         served.read(2)
 
 

@@ -15,3 +15,8 @@ def list_pinning_rounds(store: BlobStore, blob_hash: BlobHash) -> list[RoundInde
     """List the rounds that pin a blob."""
     rounds = (index for index, _ in store.folders.list_pins())
     return [index for index in rounds if store.folders.pin(blob_hash, index).exists()]
+
+
+def count_pinned_bytes(store: BlobStore) -> int:
+    pinned = store.folders.pinned()
+    return sum(status.st_size for blob, status in store.folders.list_blobs() if blob in pinned)

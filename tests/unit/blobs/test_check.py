@@ -13,18 +13,19 @@ import pytest
 from psyche_p2p.blobs import (
     CHUNK_BYTES,
     BlobStore,
-    DamagedBlob,
     PartialBlob,
     SealedBlob,
     check_blob,
-    check_store,
 )
 from psyche_p2p.blobs.manifest import split_chunks
 from psyche_p2p.blobs.partial import open_partial
 from psyche_p2p.ids import RoundIndex
 from psyche_p2p.wire import ChunkManifest
 from tests.support.blobs.builders import make_large, make_update
-from tests.support.blobs.store import list_blobs, list_pinning_rounds
+from tests.support.blobs.store import (
+    list_blobs,
+    list_pinning_rounds,
+)
 
 BUDGET = 1 << 26
 SIZE = 5 * CHUNK_BYTES
@@ -62,12 +63,9 @@ def fetch_missing(store: BlobStore, manifest: ChunkManifest, source: SealedBlob)
     return missing
 
 
-def test_intact_store_has_nothing_to_report(store: BlobStore) -> None:
-    sealed = [make_update(1), make_update(2)]
-    for each in sealed:
-        store.add(each)
-    report = check_store(store)
-    assert (report.blobs, report.damaged) == (2, ())
+def test_intact_blob_passes_and_a_missing_one_does_not(store: BlobStore) -> None:
+    assert check_blob(store, store.add(make_update(1)))
+    assert not check_blob(store, make_update(2).blob_hash)
 
 
 @pytest.mark.slow
@@ -91,14 +89,11 @@ def test_only_the_bad_chunks_are_fetched_again(
     sealed = make_large(SIZE)
     change_file(store.folders.blob(store.add(sealed)), change)
     store.pin(sealed.blob_hash, RoundIndex(1))
-    progress: list[int] = []
-    report = check_store(store, progress.append)
-    assert report.damaged == (DamagedBlob(sealed.blob_hash, sealed.manifest, missing),)
-    assert len(progress) == 1
+    assert not check_blob(store, sealed.blob_hash)
     assert not store.has(sealed.blob_hash)
     assert fetch_missing(store, sealed.manifest, sealed) == list(missing)
     assert bytes(store.read(sealed.blob_hash)) == sealed.to_bytes()
-    assert check_store(store).damaged == ()
+    assert check_blob(store, sealed.blob_hash)
     assert list_pinning_rounds(store, sealed.blob_hash) == [1]
 
 
@@ -107,10 +102,10 @@ def test_without_a_manifest_a_damaged_blob_is_deleted(store: BlobStore) -> None:
     store.add(sealed)
     change_file(store.folders.blob(sealed.blob_hash), flip(5))
     store.folders.manifest(sealed.blob_hash).write_bytes(b"junk")
-    assert check_blob(store, sealed.blob_hash) == DamagedBlob(sealed.blob_hash, None, ())
+    assert not check_blob(store, sealed.blob_hash)
     assert list_blobs(store) == store.incomplete() == []
     store.add(sealed)
-    assert check_blob(store, sealed.blob_hash) is None
+    assert check_blob(store, sealed.blob_hash)
 
 
 def test_a_disk_that_cannot_be_read_is_damage(
@@ -128,14 +123,11 @@ def test_a_disk_that_cannot_be_read_is_damage(
         return read(descriptor, length, offset)
 
     monkeypatch.setattr(os, "pread", failing)
-    finding = check_blob(store, sealed.blob_hash)
-    monkeypatch.undo()
-    assert finding is not None
-    assert finding.missing == (1,)
+    assert not check_blob(store, sealed.blob_hash)
     assert fetch_missing(store, sealed.manifest, sealed) == [1]
 
 
-def test_a_blob_that_vanishes_meanwhile_is_not_reported(
+def test_a_blob_that_vanishes_meanwhile_leaves_nothing(
     store: BlobStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sealed = make_large(SIZE)
@@ -147,19 +139,5 @@ def test_a_blob_that_vanishes_meanwhile_is_not_reported(
         return open_partial(*arguments, **keywords)
 
     monkeypatch.setattr("psyche_p2p.blobs.check.open_partial", slowly)
-    assert check_blob(store, sealed.blob_hash) is None
+    assert not check_blob(store, sealed.blob_hash)
     assert store.incomplete() == []
-
-
-def test_leftovers_of_killed_processes_are_removed(store: BlobStore) -> None:
-    sealed, gone = make_large(SIZE), make_update()
-    for each in (sealed, gone):
-        store.add(each)
-    store.folders.blob(gone.blob_hash).unlink()
-    leftover = store.folders.partial(sealed.blob_hash)
-    leftover.mkdir()
-    (leftover / "have").write_bytes(b"\xff")
-    assert check_store(store).damaged == ()
-    assert list_blobs(store) == [sealed.blob_hash]
-    assert not store.folders.manifest(gone.blob_hash).exists()
-    assert not leftover.exists()

@@ -21,7 +21,11 @@ from psyche_p2p.blobs.manifest import split_chunks
 from psyche_p2p.errors import StorageError, Unavailable
 from psyche_p2p.ids import BlobHash, RoundIndex
 from tests.support.blobs.builders import make_large, make_parameters, make_update
-from tests.support.blobs.store import list_blobs, list_pinning_rounds
+from tests.support.blobs.store import (
+    count_pinned_bytes,
+    list_blobs,
+    list_pinning_rounds,
+)
 
 BUDGET = 1 << 26
 ROUND = RoundIndex(7)
@@ -57,7 +61,7 @@ def test_add_is_idempotent(store: BlobStore) -> None:
     sealed = make_update()
     assert store.add(sealed) == store.add(sealed)
     assert len(list_blobs(store)) == 1
-    assert store.usage().size_bytes == sealed.manifest.size_bytes
+    assert store.measure_bytes() == sealed.manifest.size_bytes
 
 
 def test_a_blob_appears_only_when_all_of_it_is_there(store: BlobStore) -> None:
@@ -177,7 +181,7 @@ def test_oldest_blob_is_evicted_first(tmp_path: Path) -> None:
     assert not store.has(older.blob_hash)
     assert store.has(old.blob_hash)
     assert store.has(new.blob_hash)
-    assert store.usage().size_bytes <= 3_500_000
+    assert store.measure_bytes() <= 3_500_000
 
 
 def test_store_with_room_is_not_scanned_for_every_blob(
@@ -205,7 +209,7 @@ def test_blob_pinned_by_a_recent_round_is_not_evicted(tmp_path: Path) -> None:
     store.add(make_large(1_000_000, 2))
     assert store.has(held.blob_hash)
     assert not store.has(free.blob_hash)
-    assert store.usage().pinned_bytes == held.manifest.size_bytes
+    assert count_pinned_bytes(store) == held.manifest.size_bytes
 
 
 def test_full_store_evicts_earliest_rounds_but_not_the_latest(
@@ -279,7 +283,7 @@ def test_blob_can_be_pinned_before_it_arrives(store: BlobStore) -> None:
     store.unpin(sealed.blob_hash, RoundIndex(8))
     store.unpin(sealed.blob_hash, RoundIndex(8))
     assert list_pinning_rounds(store, sealed.blob_hash) == []
-    assert store.usage().pinned_bytes == 0
+    assert count_pinned_bytes(store) == 0
 
 
 def test_a_reader_keeps_a_blob_that_is_removed(store: BlobStore) -> None:

@@ -166,6 +166,7 @@ def test_commitment_to_another_batch_does_not_bind_this_one(elsewhere: dict[str,
     bench = Bench()
     again = bench.restart(replace(bench.ours, blob_hash=OTHER_BLOB, **elsewhere))
     assert trained(again.start()) == [0, 1]
+    assert published(Commitment, again.handle(UpdateTrained(bench.ours))) == [bench.ours]
 
 
 def test_rounds_before_the_kept_commitments_are_not_trained_again() -> None:
@@ -173,7 +174,6 @@ def test_rounds_before_the_kept_commitments_are_not_trained_again() -> None:
     bench = Bench()
     again = bench.restart(replace(bench.ours, blob_hash=OTHER_BLOB, round=RoundIndex(20)))
     assert trained(again.start()) == []
-    assert published(Commitment, again.handle(UpdateTrained(bench.ours))) == [bench.ours]
 
 
 def test_commitments_to_old_rounds_are_forgotten() -> None:

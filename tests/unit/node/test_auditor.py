@@ -123,6 +123,9 @@ class Harness:
         offer = ParameterOffer(Tier(0), RoundIndex(max(0, index - 2)), BlobHash(b"b" * 32), 1)
         return offer if self.has_snapshot and index >= self.first_snapshot else None
 
+    def distrust_disk(self) -> None:
+        pass
+
     async def fetch_accepted(self, closed: ClosedRound) -> None:
         self.fetched.append(("accepted", closed.round))
 

@@ -37,7 +37,7 @@ from psyche_p2p.training.ipc.rounds import compute_norm_bound
 from psyche_p2p.wire import Commitment, SignedCommitment
 from psyche_p2p.wire.records import OpenRound, Slot
 from tests.support.blobs.builders import make_stripes, seal_stripes
-from tests.support.blobs.store import list_pinning_rounds
+from tests.support.blobs.store import count_pinned_bytes, list_pinning_rounds
 from tests.support.coordinator.closing import head
 from tests.support.coordinator.world import SCHEMA, make_config
 from tests.support.member.follower import in_training
@@ -269,7 +269,7 @@ def test_an_update_must_have_the_size_that_was_committed_to(tmp_path: Path) -> N
             replace(request, signed=harness.world.sign(harness.student, forged))
         )
         assert reason(refused) == f"size: {true_bytes} bytes, its commitment says {size_bytes}"
-    assert harness.store.usage().pinned_bytes == 0
+    assert count_pinned_bytes(harness.store) == 0
 
 
 @pytest.mark.parametrize("size_bytes", [0, 1 << 30, 1 << 40])

@@ -200,6 +200,9 @@ class Harness:
     async def fetch_work(self, _closed: object, _update: object) -> None:
         """Do nothing: there are no students."""
 
+    def distrust_disk(self) -> None:
+        pass
+
     async def fetch_accepted(self, _: ClosedRound) -> None:
         """Succeed as soon as `updates_come` is set."""
         self.wants_updates.set()
@@ -239,6 +242,12 @@ class Harness:
 
     def find_last(self, tier: Tier) -> ParameterOffer | None:
         return next((offer for offer in reversed(self.snapshots) if offer.tier == tier), None)
+
+    def check(self, _offer: ParameterOffer) -> bool:
+        return True
+
+    def forget_lost(self) -> None:
+        """Do nothing: no snapshot is damaged."""
 
     def forget(self, offer: ParameterOffer) -> None:
         self.snapshots.remove(offer)
