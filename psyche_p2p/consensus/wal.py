@@ -55,6 +55,33 @@ def prune_records(records: Sequence[WalRecord], through: int) -> list[WalRecord]
     return [record for record in records if record.height > through or record.height == newest]
 
 
+class HeightBound:
+    """Learns from the committee a height above which no block was decided before this start."""
+
+    def __init__(self) -> None:
+        self.height: Height | None = None
+        """None while unknown."""
+        self._reported: dict[PeerId, Height] = {}
+
+    def record(self, peer: PeerId, height: Height) -> None:
+        """Record the height that a peer is deciding; `settle` keeps only committee members'."""
+        if self.height is None:
+            self._reported[peer] = max(height, self._reported.get(peer, Height(0)))
+
+    def settle(self, height: Height, committee: Committee) -> None:
+        """Fix the bound once enough members have reported, and we have caught up with them."""
+        if self.height is not None:
+            return
+        reported = {peer: h for peer, h in self._reported.items() if peer in committee.voters}
+        self._reported = reported
+        enough = committee.recovery_quorum
+        if len(reported) < enough:
+            return
+        highest = sorted(reported.values())[enough - 1]
+        if height >= highest:
+            self.height = highest
+
+
 class WalState:
     """Tracks from which height a peer may vote, given that its WAL is complete or lost."""
 
@@ -63,7 +90,7 @@ class WalState:
         self._votes_from = min(signed, default=Height(0) if is_complete else None)
         """None while unknown."""
         self._signed_through = max(signed, default=Height(0))
-        self._reported: dict[PeerId, Height] = {}
+        self._decided = HeightBound()
 
     def may_vote_at(self, height: Height) -> bool:
         """Return True if a vote at this height cannot conflict with a lost one."""
@@ -74,19 +101,14 @@ class WalState:
         return not self.may_vote_at(height) or height < self._signed_through
 
     def record_height(self, peer: PeerId, height: Height) -> None:
-        """Record a peer's reported height; `settle` keeps only those of committee members."""
+        """Record the height that a peer has reported."""
         if self._votes_from is None:
-            self._reported[peer] = max(height, self._reported.get(peer, Height(0)))
+            self._decided.record(peer, height)
 
     def settle(self, height: Height, committee: Committee) -> None:
         """Fix the first voting height once enough members have reported and we have caught up."""
         if self._votes_from is not None:
             return
-        reported = {peer: h for peer, h in self._reported.items() if peer in committee.voters}
-        self._reported = reported
-        enough = committee.recovery_quorum
-        if len(reported) < enough:
-            return
-        highest = sorted(reported.values())[enough - 1]
-        if height >= highest:
-            self._votes_from = Height(highest + 2)
+        self._decided.settle(height, committee)
+        if self._decided.height is not None:
+            self._votes_from = Height(self._decided.height + 2)

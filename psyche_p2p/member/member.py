@@ -24,6 +24,7 @@ from psyche_p2p.consensus import (
     compute_slowdown,
 )
 from psyche_p2p.consensus.run_application import Apply
+from psyche_p2p.consensus.wal import HeightBound
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state.signed import as_signed
@@ -111,7 +112,7 @@ class PersistedState:
 
     statements: Sequence[WalRecord] = ()
     commitments: Sequence[Commitment] | None = ()
-    """None if they are lost: the peer then skips the rounds that are open at its start."""
+    """None if they are lost: the peer then skips all rounds that it may have seen open."""
     is_whole: bool = True
     """False if WAL records may be missing; the peer then delays voting (see `WalState`)."""
 
@@ -170,6 +171,8 @@ class Member:
             self.mempool,
             actions,
         )
+        self._seen_before = HeightBound()
+        """The last block that can have opened the round of a lost commitment."""
         self._shards = Shards(self.peer, keys.sign, self._own, self.mempool, actions)
         self._audits = AuditDuties(self.peer, LastAudits(self.peer, history, actions), actions)
         self._membership = Membership(self.peer, join, self._own, self._audits, actions)
@@ -277,6 +280,9 @@ class Member:
                 self._follow([step for block in blocks for step in self._voting.on_block(block)])
             case HeightReported(peer, height):
                 self._follow(self._voting.on_height(peer, height))
+                if self._rounds.may_have_committed:
+                    self._seen_before.record(peer, height)
+                    self._bound_lost_commitments()
             case UpdateTrained(commitment) | TargetsMade(commitment):
                 self._rounds.commit(commitment)
                 self._shards.on_commitments(commitment.round)
@@ -417,6 +423,8 @@ class Member:
     def _update_duties(self) -> None:
         state = self.state
         self._rounds.on_state(state)
+        if self._rounds.may_have_committed:
+            self._bound_lost_commitments()
         self._shards.on_state(state)
         self._audits.on_state(state)
         self._membership.on_state(state)
@@ -428,6 +436,19 @@ class Member:
             self._progress = progress
             self._audits.repeat()
             self._repeat_later(progress)
+
+    def _bound_lost_commitments(self) -> None:
+        """Allow commitments to new rounds once the log has all blocks that this peer can have seen.
+
+        The log at the start proves nothing: the disk that lost commitments may have lost blocks.
+        """
+        bound = self._seen_before
+        deciding = self._run.height
+        if not self.wal_state.is_recovering_at(deciding):
+            bound.record(self.peer, deciding)
+        bound.settle(deciding, self._run.committee())
+        if bound.height is not None and deciding > bound.height:
+            self._rounds.may_have_committed = False
 
     def _repeat_later(self, progress: tuple[object, ...]) -> None:
         """Schedule a retransmission. A joining peer repeats little, and must not wait for long."""

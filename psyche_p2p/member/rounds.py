@@ -181,7 +181,8 @@ class Rounds:
         self._committed = {_batch_of(commitment): commitment for commitment in committed or ()}
         self._first_kept = min((kept.round for kept in self._committed.values()), default=0)
         """Earlier commitments are pruned, and their rounds look open if the log has lost blocks."""
-        self._has_lost_commitments = committed is None
+        self.may_have_committed = committed is None
+        """True while a round that the log opens may be one of a lost commitment."""
         self._forgotten_before = RoundIndex(0)
         """No new commitment may be made while a round before this one is open."""
         self._mempool = mempool
@@ -205,8 +206,8 @@ class Rounds:
             self._pace.on_closed(self._rounds.get(self._closed_count), self._actions.now_ms)
             self._forget_before(state)
         self._closed_count = state.closed_count
-        if self._has_lost_commitments:
-            self._has_lost_commitments, self._forgotten_before = False, state.next_round
+        if self.may_have_committed:
+            self._forgotten_before = state.next_round
         self._note_sealed()
         had_count, self._root_count = self._root_count, state.root_count_of(self._me)
         for tracked in self._rounds.values():

@@ -82,7 +82,7 @@ def restore_member(services: RunServices, synced: SyncedLog) -> Member:
             "this peer has lost the record of its votes: it votes again once others decide a block",
             cure="if the run needs its vote, go on in a successor: psyche-peer run continue",
         )
-    may_be_lost = synced.is_returning and bool(state.open_rounds)
+    may_be_lost = state.find_account(services.local.peer_id) is not None
     commitments = synced.commitments.load(may_be_lost=may_be_lost)
     member_config = MemberConfig(
         IdentitySigner(services.local.identity, run_id(config), state.genesis),

@@ -150,6 +150,7 @@ async def _use_permit(services: RunServices, ready: Ready | None, wal: FileWal) 
         head = sign_genesis(run.config, genesis, local.identity)
         begin_log(head)  # validate first: never write a log that cannot be opened again
         wal.note_whole()
+        CommitmentFile(run.folder.commitments).write(())
         BlockLog.create(run.folder.log, head).close()
     if run.options.run_file is not None:
         record_founding(run.options.run_file, run.config)

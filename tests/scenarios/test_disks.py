@@ -83,6 +83,20 @@ def test_damaged_voter_returns_and_votes_if_the_others_have_a_quorum(
     world.expect_one_root()
 
 
+@pytest.mark.parametrize("index", [0, 1], ids=["decider", "partner"])
+def test_one_of_two_trains_again_after_losing_blocks_and_commitments(
+    world: World, index: int
+) -> None:
+    machines = start_one_by_one(world, 2)
+    victim = machines[index]
+    victim.kill()
+    flip_bits(world, find_log(victim), 100)
+    flip_bits(world, find_folder(victim).commitments, 100)
+    victim.start()
+    world.until_training(*machines)
+    assert not any(machine.seen(events.PeerFaulted) for machine in machines)
+
+
 def test_decider_fetches_what_its_partner_has_and_proves_the_rest(world: World) -> None:
     founder, friend = start_one_by_one(world, 2)
     world.until_round(55)

@@ -11,7 +11,7 @@ import pytest
 from psyche_p2p import events
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.coordinator.misconduct import make_ejection
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
+from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, Height, PeerId, RoundIndex
 from psyche_p2p.member.effects import (
     Effect,
     FetchUpdate,
@@ -26,6 +26,7 @@ from psyche_p2p.member.inputs import (
     BlobMissing,
     BlobRefused,
     BlocksReceived,
+    HeightReported,
     UpdateTrained,
 )
 from psyche_p2p.member.member import REPEAT_MS, PersistedState
@@ -148,13 +149,31 @@ def test_first_commitment_stands_if_training_is_repeated() -> None:
         assert published(Commitment, effects) == [bench.ours]
 
 
+def report_height(bench: Bench, member: Follower, blocks_ahead: int) -> None:
+    deciding = Height(bench.world.state.height + 1 + blocks_ahead)
+    for signed in bench.theirs:
+        member.handle(HeightReported(signed.sender, deciding))
+
+
 def test_peer_that_lost_its_commitments_skips_the_open_rounds() -> None:
     """Until the last of them closes, it persists nothing that would look like a complete record."""
     bench = Bench()
     again = Follower(bench.world, CONFIG, bench.me, PersistedState(commitments=None))
     assert trained(again.start()) == []
-    begun = [trained(again.follow()) for _ in range(3)]
-    assert begun == [[], [3], [4]], "round 2 opened while round 1 was open"
+    report_height(bench, again, blocks_ahead=0)
+    begun = [trained(again.follow()) for _ in range(4)]
+    assert begun == [[], [], [4], [5]], "round 2 may have opened unknown to the reporters"
+
+
+@pytest.mark.parametrize("is_told", [True, False])
+def test_peer_that_also_lost_blocks_skips_the_rounds_that_they_opened(is_told: bool) -> None:
+    bench = Bench()
+    again = Follower(bench.world, CONFIG, bench.me, PersistedState(commitments=None))
+    again.start()
+    if is_told:
+        report_height(bench, again, blocks_ahead=4)
+    begun = [index for _ in range(8) for index in trained(again.follow())]
+    assert begun == ([8, 9] if is_told else [])
 
 
 @pytest.mark.parametrize(
