@@ -686,7 +686,8 @@ def _estimate_round_ms(state: State, pace_ms: int) -> int:
     earlier rounds say nothing about its link.
     """
     usual, is_first = state.usual_round_ms, state.head_since_ms == state.epoch_since_ms
-    took_ms = max(1, state.time_ms - state.head_since_ms)
+    # time beyond the deadline is a sleep or a clock's jump, and would stretch every later wait
+    took_ms = min(max(1, state.time_ms - state.head_since_ms), state.rules.max_round_ms)
     if _find_allowances_ms(state):
         return max(usual, min(took_ms, pace_ms))
     estimate = _update_estimate(usual, took_ms, pace_ms)
