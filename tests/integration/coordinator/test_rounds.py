@@ -175,6 +175,14 @@ def test_no_member_is_dropped_after_a_one_round_outage_of_all() -> None:
     assert statuses(world) == {MemberStatus.ACTIVE}
 
 
+def test_a_jump_of_the_clock_does_not_enter_the_usual_round_time() -> None:
+    world, needs_s = steady(3)
+    world.busy = set(needs_s)
+    world.wait(86_400)
+    world.decide(*due_commands(world.state, world.statements(), world.clock_ms))
+    assert world.state.usual_round_ms <= world.state.rules.max_round_ms
+
+
 def test_members_that_return_together_are_not_dropped_for_being_slower() -> None:
     """Their first round back does not wait for them, but is no miss: they attested."""
     world, needs_s = steady(7)

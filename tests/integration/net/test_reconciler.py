@@ -94,6 +94,7 @@ class Node:
     client: BulkClient
     changed: asyncio.Event
     blocks: list[DecidedBlock] = field(default_factory=list)
+    heights: list[Height] = field(default_factory=list)
 
     def reconciler(self, members: Mapping[PeerId, Contact], period_s: float = 0.05) -> Reconciler:
         def on_blocks(_: PeerId, blocks: Sequence[DecidedBlock]) -> None:
@@ -108,6 +109,7 @@ class Node:
             SystemClock(),
             lambda: members,
             on_blocks,
+            lambda _, height: self.heights.append(height),
         )
 
 
@@ -144,6 +146,20 @@ async def test_lost_statements_reach_all_peers(tmp_path: Path) -> None:
         ]
         await asyncio.wait_for(all_hold(nodes, count), 20)
         await cancel_all(running)
+
+
+@pytest.mark.parametrize("is_recovering", [False, True])
+async def test_height_of_a_recovering_member_does_not_count(
+    tmp_path: Path, is_recovering: bool
+) -> None:
+    async with network(tmp_path, FEW[:2]) as (asking, asked):
+        asked.pool.move_to(replace(FRONTIER, is_recovering=is_recovering))
+        asked.pool.accept(make_statement(PEOPLE[1].identity, 0))
+        contacts = {asked.host.person.peer: asked.host.contact()}
+        running = asyncio.create_task(asking.reconciler(contacts).run())
+        await asyncio.wait_for(all_hold([asking], 1), 20)
+        await cancel_all([running])
+    assert set(asking.heights) == (set() if is_recovering else {FRONTIER.height + 1})
 
 
 async def test_converges_within_three_seconds_at_20_percent_loss(tmp_path: Path) -> None:

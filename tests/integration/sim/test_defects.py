@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from lab.attacks.catalogue import Attack
 from lab.sim.network import LinkModel
-from lab.sim.schedule import Fault, FaultKind, OrderKind, Schedule
+from lab.sim.schedule import Fault, FaultKind, OrderKind, Schedule, random_schedule
 from lab.sim.world import World
 
 from psyche_p2p.consensus import agreement, certificates, rules, run_application
@@ -65,6 +65,12 @@ def _simulate_crashes() -> None:
         )
         links = LinkModel(latency_ms=120, jitter_ms=50)
         _simulate(seeds=2, faults=faults, links=links)
+
+
+def _simulate_damaged_disks() -> None:
+    """Run random schedules in which a peer loses records of a height that it has voted at."""
+    for seed in (45, 91, 324):
+        assert World(random_schedule(seed)).run(12_000).violations == ()
 
 
 def _locking(name: str) -> Callable[[], None]:
@@ -239,6 +245,11 @@ DEFECTS = (
         "a peer without its WAL votes at once",
         ((WalState, "may_vote_at", lambda _memory, _height: True),),
         _without_memory,
+    ),
+    Defect(
+        "a peer votes despite lost records, in the simulator",
+        ((WalState, "may_vote_at", lambda _memory, _height: True),),
+        _simulate_damaged_disks,
     ),
     Defect(
         "points made from nothing",
