@@ -256,7 +256,7 @@ def _require_consecutive_rounds(machine: Machine) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("home", range(6))
-def test_random_home_finishes_with_each_sample_trained_once(world: World, home: int) -> None:
-    """`tools/bench home random` plays a thousand."""
+def test_random_home_keeps_its_promises(world: World, home: int) -> None:
+    """`tools/bench home random` plays 500."""
     world.rng.seed(f"{world.seed} {home}")
     play_home(world)

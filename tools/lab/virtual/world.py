@@ -64,6 +64,8 @@ class World:
         """The rounds of the newest run that any honest machine has seen closed."""
         self.trace: list[tuple[float, Machine, events.Event]] = []
         """The course of the run, which is the same for the same seed."""
+        self.listeners: list[Callable[[Machine, events.Event], None]] = []
+        """They get each event that has passed the invariants."""
         self._internet = Internet()
         self._code: InviteCode | None = None
         self._runs: dict[Machine, str] = {}
@@ -288,6 +290,8 @@ class World:
                 self.trace.append((self.now_s, machine, news))
             if machine.is_honest and not self._is_safe(machine, news):
                 raise AssertionError(f"an invariant is broken: {machine} reports {news}")
+            for listener in self.listeners:
+                listener(machine, news)
 
     def _is_safe(self, machine: Machine, event: events.Event) -> bool:
         """Check an honest machine's event against all earlier ones, and remember it."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -16,17 +17,27 @@ from psyche_p2p.errors import ExitCode
 @click.command(epilog="Example: tools/bench home random --quick --check")
 @click.argument("part", type=click.Choice(("random", "day", "recovery", "flood")))
 @click.option("--quick", is_flag=True, help="A smaller size, of five minutes at most.")
-@click.option("--homes", type=click.IntRange(1), help="With random.  [default: 1,000; 50 if quick]")
+@click.option("--homes", type=click.IntRange(1), help="With random.  [default: 500; 50 if quick]")
+@click.option(
+    "--jobs", type=click.IntRange(1), help="With random: processes.  [default: one a core]"
+)
 @seed_option
 @click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON.")
 @check_option
 def bench(
-    part: str, quick: bool, homes: int | None, seed: int, as_json: bool, check: bool
+    part: str,
+    quick: bool,
+    homes: int | None,
+    jobs: int | None,
+    seed: int,
+    as_json: bool,
+    check: bool,
 ) -> ExitCode:
     """Measure how a run survives a home.
 
     \b
-    random    homes of two to five virtual peers with random faults, from --seed on
+    random    homes of two to five virtual peers with random faults, from --seed on;
+              --homes 1 prints the logs of one
     day       memory and disk of five virtual peers over a day with hourly faults
     recovery  seconds that two real peers need after SIGSTOP, SIGKILL and a full disk
     flood     the pace of two real peers while a stranger floods the founder
@@ -46,7 +57,7 @@ def bench(
 
         if part == "day":
             return play_day(seed, 6 if quick else 24)
-        return play_homes(seed, homes or (50 if quick else 1000))
+        return play_homes(seed, homes or (50 if quick else 500), jobs or os.cpu_count() or 1)
 
     with TemporaryDirectory() as temporary:
         return print_figures(part, measure(Path(temporary)), as_json, check)

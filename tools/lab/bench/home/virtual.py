@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import gc
+import multiprocessing
+import traceback
 from collections.abc import Iterator
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 
 import click
 
@@ -20,19 +24,45 @@ _STORE_BYTES, _KEPT_BLOCKS = 16 << 20, 128
 """Small, so that both are full long before the second half."""
 
 
-def play_homes(first_seed: int, count: int) -> Iterator[Figure]:
+def play_homes(first_seed: int, count: int, jobs: int) -> Iterator[Figure]:
+    """Play homes in so many processes, and print each failure. A single home prints its logs."""
+    seeds = range(first_seed, first_seed + count)
+    play = partial(_find_failure, prints_logs=count == 1)
     failures = 0
-    for seed in range(first_seed, first_seed + count):
-        with open_world(seed) as world:
-            try:
-                play_home(world)
-            except Exception as error:  # noqa: BLE001 - every kind is a finding
+    with ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn")) as pool:
+        outcomes = map(play, seeds) if min(jobs, count) == 1 else pool.map(play, seeds)
+        for done, failure in enumerate(outcomes, 1):
+            if failure is not None:
                 failures += 1
-                click.echo(f"home {seed} failed: {error!r:.300}\n{world.describe()}", err=True)
-        if (seed + 1) % 50 == 0:
-            click.echo(f"{seed + 1 - first_seed} of {count} homes, {failures} failed", err=True)
+                click.echo(failure, err=True)
+            if done % 50 == 0:
+                click.echo(f"{done} of {count} homes, {failures} failed", err=True)
     yield Figure("homes", count)
     yield Figure("failed", failures, most=0)
+
+
+def _find_failure(seed: int, *, prints_logs: bool) -> str | None:
+    with open_world(seed) as world:
+        try:
+            play_home(world)
+        except Exception as error:  # noqa: BLE001 - every kind is a finding
+            cause = traceback.format_exc() if prints_logs else f"{error!r:.300}"
+            command = f"tools/bench home random --homes 1 --seed {seed}"
+            return f"home {seed} failed after {world.now_s:.0f} s: {cause}\n  repeat it: {command}"
+        finally:
+            if prints_logs:
+                click.echo(_merge_logs(world), err=True)
+    return None
+
+
+def _merge_logs(world: World) -> str:
+    """Return the machines' hardware, and their logs in the order of time."""
+    hardware = [
+        f"{m}: tier {m.options.tier}, {m.device.tokens_per_s:g} tokens/s, {m.link.mbit:g} Mbit/s"
+        for m in world.machines
+    ]
+    lines = [f"{machine} {line}" for machine in world.machines for line in machine.log]
+    return "\n".join(hardware + sorted(lines, key=lambda line: float(line.split()[1])))
 
 
 def play_day(seed: int, hours: int) -> Iterator[Figure]:
@@ -49,7 +79,7 @@ def play_day(seed: int, hours: int) -> Iterator[Figure]:
             home.wait_until((hour - 0.6) * _HOUR_S)
             home.strike(victim, fault)
             home.wait_until(world.now_s + world.rng.uniform(10, _LONGEST_OUTAGE_S))
-            home.heal(victim, fault)
+            home.heal(victim)
             home.wait_until(hour * _HOUR_S)
             sizes.append((_count_objects(world), max(map(_count_disk_bytes, machines))))
             rounds = world.last_round - first_round

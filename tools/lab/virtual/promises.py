@@ -1,0 +1,153 @@
+"""What the people of a home expect of their peers, checked on events and files alone."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Mapping
+from dataclasses import dataclass
+from itertools import pairwise
+from statistics import median_low
+
+from lab.virtual.machine import Machine
+from lab.virtual.scenes import read_saved_root
+from lab.virtual.world import World
+from psyche_p2p import events
+from psyche_p2p.config import RunConfig
+from psyche_p2p.coordinator import State
+from psyche_p2p.ids import BatchInterval
+from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.node.storage.block_log import copied_log
+from psyche_p2p.node.sync.catch_up import replay_own
+from psyche_p2p.node.training.checkpoints import TrainedModel
+
+_SILENT_S = 30.0
+_SILENT_ROUNDS = 3
+_LEFT_OUT_S = 20.0
+_LEFT_OUT_ROUNDS = 6
+"""A machine has the longer of these two to start and deliver, and the time to get the weights."""
+
+
+@dataclass
+class _Wait:
+    """The time in which a process has seen no round close with its update; a witness, none."""
+
+    process: object
+    since_s: float
+    is_explained: bool = False
+
+
+@dataclass
+class _Absence:
+    """The time in which a machine has been up, and no round has accepted its update."""
+
+    since_s: float
+    since_round: int
+
+
+class Promises:
+    """Checks that no wait is silent, and that each machine that can keep up has its work accepted.
+
+    Args:
+        struck: The machines that suffer a fault, which the caller keeps current.
+    """
+
+    def __init__(self, world: World, config: RunConfig, struck: Mapping[Machine, str]) -> None:
+        self._world = world
+        self._batch = config.rounds.global_batch_size
+        self._weights_mbit = 32 * count_parameters(config.model) / 1e6
+        self._struck = struck
+        self._waits = {machine: _Wait(None, world.now_s) for machine in world.machines}
+        self._absences = {machine: self._begin_absence() for machine in world.machines}
+        self._last_round = world.last_round
+        self._closed_s = deque[float](maxlen=6)
+        world.listeners.append(self._on_event)
+
+    def check(self) -> None:
+        """Raise AssertionError for a broken promise. Call it whenever time has passed."""
+        for machine in self._waits:
+            self._check_silence(machine)
+            self._check_acceptance(machine)
+
+    def _on_event(self, machine: Machine, event: events.Event) -> None:
+        new_wait = _Wait(machine.process, self._world.now_s)
+        match event:
+            case events.RoundClosed():
+                if machine.id in event.trainers or machine.options.is_witness:
+                    self._waits[machine] = new_wait
+                if event.round > self._last_round:
+                    self._on_new_round(event)
+            case events.Stalled(cause=""):  # it has taken its explanation back
+                self._waits[machine] = new_wait
+            case events.Stalled() | events.Idle() | events.Finished():
+                self._waits[machine].is_explained = True
+
+    def _on_new_round(self, closed: events.RoundClosed) -> None:
+        self._last_round = closed.round
+        self._closed_s.append(self._world.now_s)
+        for machine in self._absences:
+            if machine.id in closed.trainers:
+                self._absences[machine] = self._begin_absence()
+
+    def _check_silence(self, machine: Machine) -> None:
+        now_s = self._world.now_s
+        wait = self._waits[machine]
+        if wait.process is not machine.process:
+            self._waits[machine] = _Wait(machine.process, now_s)
+        elif not machine.is_running:
+            wait.since_s = now_s
+        elif not wait.is_explained and now_s - wait.since_s > _SILENT_S:
+            rounds_s = [later - earlier for earlier, later in pairwise(self._closed_s)]
+            is_short = now_s - wait.since_s <= _SILENT_ROUNDS * median_low(rounds_s or [0])
+            assert is_short, f"{machine} has waited silently since {wait.since_s:.0f} s"
+
+    def _check_acceptance(self, machine: Machine) -> None:
+        # Peers refuse each other's messages for as long as their clocks disagree.
+        are_clocks_right = not any(other.clock.ahead_s for other in self._struck)
+        if machine in self._struck or not machine.is_running or not are_clocks_right:
+            self._absences[machine] = self._begin_absence()
+        absence = self._absences[machine]
+        download_s = self._weights_mbit / min(other.link.mbit for other in self._absences)
+        if (
+            self._last_round - absence.since_round > _LEFT_OUT_ROUNDS
+            and self._closed_s[-1] - absence.since_s > _LEFT_OUT_S + download_s
+            and self._can_keep_up(machine)
+        ):
+            raise AssertionError(f"{machine} is left out since round {absence.since_round}")
+
+    def _begin_absence(self) -> _Absence:
+        return _Absence(self._world.now_s, self._world.last_round)
+
+    def _can_keep_up(self, machine: Machine) -> bool:
+        """Return True for a trainer whose speed earns it more than one sample of a round."""
+        trainers = [other for other in self._absences if not other.options.is_witness]
+        total = sum(trainer.device.tokens_per_s for trainer in trainers)
+        return machine in trainers and self._batch * machine.device.tokens_per_s > total
+
+
+def require_final_model(world: World, result: TrainedModel | None) -> None:
+    """Raise AssertionError unless a peer's result is the model on which the run has ended."""
+    agreed = (event for machine in world.machines for event in machine.seen(events.RootAgreed))
+    final = max(agreed, key=lambda event: event.param_round)
+    assert result is not None, "the owner has no model"
+    assert result.is_finished, f"the owner has the model of round {result.rounds}"
+    assert read_saved_root(result.newest).hex() == final.roots[-1], "the owner has another model"
+
+
+def require_each_sample_once(world: World, config: RunConfig) -> None:
+    """Raise AssertionError unless the logs have accepted each sample of the budget exactly once."""
+    by_round: dict[int, list[BatchInterval]] = {}
+    for path in (path for m in world.machines for path in m.options.home.glob("runs/*/log")):
+        states: list[State] = []
+        with copied_log(path) as log:
+            replay_own(log, states.append)
+        for before, after in pairwise(states):
+            if after.height == before.height + 1 and after.closed_count > before.closed_count:
+                accepted = {blob.batch for blob in after.closed_rounds[-1].accepted}
+                slots = (slot for slot in before.open_rounds[0].slots if not slot.is_spare)
+                by_round[before.closed_count] = [s.batch for s in slots if s.batch in accepted]
+        if len(by_round) > world.last_round:  # else this log has skipped an epoch
+            break
+    batches = [batch for accepted in by_round.values() for batch in accepted]
+    trained = sorted(index for batch in batches for index in range(batch.start, batch.end))
+    budget = config.run.total_tokens // config.data.sequence_length
+    assert trained == list(range(budget)), f"trained {trained}"
