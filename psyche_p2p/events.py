@@ -216,6 +216,35 @@ class Stalled(Event):
     """If the run lacks a quorum, how to go on without it; otherwise empty."""
 
 
+WaitReason: TypeAlias = Literal[
+    "own work",
+    "catching up",
+    "admission",
+    "probation",
+    "samples",
+    "too late",
+    "warm-up",
+    "updates",
+    "exchange",
+    "epoch's end",
+    "agreement",
+]
+
+
+@dataclass(frozen=True, slots=True)
+class Waiting(Event):
+    """No round has accepted this peer's update for long; on a witness, none has closed.
+
+    It comes within 30 s or three rounds, whichever is longer, unless `stalled` has told the cause.
+    """
+
+    NAME: ClassVar[str] = "waiting"
+    reason: WaitReason
+    cause: str
+    peers: tuple[PeerId, ...]
+    """The peers that the run waits for, if any."""
+
+
 @dataclass(frozen=True, slots=True)
 class Metrics(Event):
     """Numbers that this peer measured in a round.

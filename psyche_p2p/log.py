@@ -11,8 +11,9 @@ import json
 import logging
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Any, TextIO
@@ -82,21 +83,40 @@ class Activity:
 
 
 _activities: list[Activity] = []
+_collected: ContextVar[list[Activity]] = ContextVar("collected")
+
+
+@contextmanager
+def collect_activities() -> Iterator[Sequence[Activity]]:
+    """Yield the running steps of this block and its tasks alone: a process may have two peers."""
+    token = _collected.set([])
+    try:
+        yield _collected.get()
+    finally:
+        _collected.reset(token)
 
 
 @contextmanager
 def activity(what: str, total: int = 0, unit: str = "") -> Iterator[Activity]:
     """Name the step that the block performs; the caller may update the yielded progress."""
     _activities.append(current := Activity(what, total, unit))
+    collected = _collected.get([])
+    collected.append(current)
     try:
         yield current
     finally:
         _activities.remove(current)
+        collected.remove(current)
 
 
 def current_activity() -> Activity | None:
-    """Return the newest running step, preferring one of known size. Any thread may call this."""
-    return max(_activities[::-1], key=lambda running: running.total > 0, default=None)
+    """Return the step to show of all that run in this process. Any thread may call this."""
+    return choose_activity(_activities)
+
+
+def choose_activity(activities: Sequence[Activity]) -> Activity | None:
+    """Return the newest step, preferring one of known size."""
+    return max(activities[::-1], key=lambda running: running.total > 0, default=None)
 
 
 class JsonFormatter(logging.Formatter):

@@ -226,6 +226,12 @@ class Member:
         """True while this peer is to download no weights or updates: it could not catch up."""
         return self._catch_up.is_resting
 
+    @property
+    def lacks_weights(self) -> bool:
+        """True if this trainer lacks weights, or more than the round that has just closed."""
+        applied = self._own.applied
+        return self._own.roots_at(applied) is None or applied + 1 < self.state.closed_count
+
     def is_member(self, peer: PeerId) -> bool:
         """Return True if a peer is a voter, member or entrant of the run."""
         return self._run.is_member(peer)

@@ -12,7 +12,7 @@ from typing import Any, TypeAlias
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.data.load import list_places
 from psyche_p2p.errors import ConfigError, LocalError, StorageError
-from psyche_p2p.log import get_logger
+from psyche_p2p.log import activity, get_logger
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.following import Following, read_following
 from psyche_p2p.node.footprint import Footprint, compute_footprint
@@ -203,7 +203,9 @@ async def _ask(
     summary: Sequence[str], options: PeerOptions, prompt: Prompt | None, other_way: str
 ) -> None:
     if prompt is not None and not options.assume_yes:
-        if not await confirm(prompt, "\n".join([*summary, "Join this run?"])):
+        with activity("waiting for your consent"):
+            is_accepted = await confirm(prompt, "\n".join([*summary, "Join this run?"]))
+        if not is_accepted:
             raise ConfigError(
                 "you declined the run, and nothing was downloaded",
                 "repeat the command to be asked again",

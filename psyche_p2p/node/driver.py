@@ -169,6 +169,10 @@ class Driver:
 
     async def run(self, finished: asyncio.Event) -> None:
         """Handle inputs until cancelled, and set `finished` once the run is."""
+        with self._dispatcher.waits.following(self._member):
+            await self._handle_inputs(finished)
+
+    async def _handle_inputs(self, finished: asyncio.Event) -> None:
         member, inputs = self._member, self._dispatcher.inputs
         try:
             await self._perform_all(member.start(self._now_ms()))

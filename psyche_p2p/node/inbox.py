@@ -16,6 +16,7 @@ from psyche_p2p.member.member import Member
 from psyche_p2p.net.gossip.pubsub import Gossip, Validation, ignore, validate_sender
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.node.reporting import log_event
+from psyche_p2p.node.waits import WaitWatch
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.wire import Envelope
 
@@ -32,6 +33,7 @@ class Dispatcher:
         self.inputs: asyncio.Queue[Input] = asyncio.Queue()
         self.history = PeerHistory()
         """Summary of the events emitted in this home directory, also by earlier processes."""
+        self.waits = WaitWatch()
 
     def dispatch(self, message: Input | events.Event) -> None:
         """Queue an input for the member, or emit and log an event."""
@@ -44,6 +46,7 @@ class Dispatcher:
     def emit(self, event: events.Event) -> None:
         """Record an event in the history and pass it to the sink."""
         self.history.on_event(events.Recorded(self._clock.time_ms(), event))
+        self.waits.on_event(event)
         self._sink(event)
 
 

@@ -139,6 +139,10 @@ class Peer:
             spoiled, earlier ones.
         """
         await asyncio.to_thread(self._load_event_history)
+        async with self._dispatcher.waits.watching(self._dispatcher.dispatch):
+            return await self._take_part_in_runs(stop)
+
+    async def _take_part_in_runs(self, stop: asyncio.Event) -> TrainedModel | None:
         while not stop.is_set():
             is_waiting = self._options.follows and self._options.run is None
             if is_waiting and await finish_unless(stop, self._await_next_run()) is None:

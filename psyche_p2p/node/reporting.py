@@ -389,6 +389,8 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
                 _progress_log.info("distillation stats", round=event.round, **terms)
         case events.CatchingUp() | events.JoinerHelped():
             _log_catching_up(event)
+        case events.Waiting():
+            _log.info("this peer waits", cause=event.cause)
         case events.RootAgreed():
             _log.debug("root agreed", rounds=event.param_round, root=event.roots[-1][:16])
         case events.PhaseEntered():

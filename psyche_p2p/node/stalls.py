@@ -116,6 +116,7 @@ def list_whole_holders(state: State) -> list[PeerId]:
 def name_peers(state: State, peers: Iterable[PeerId]) -> str:
     """Join the names of some members, which are host names unless their operators chose others."""
     names = {member.peer: member.join.name for member in state.members}
+    names.update((entrant.peer, entrant.join.name) for entrant in state.entrants)
     return show_some(sorted(names.get(peer) or short_id(peer) for peer in peers), _MAX_NAMES)
 
 

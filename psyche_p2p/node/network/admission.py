@@ -101,9 +101,11 @@ class Joiner:
         """
         me, shown = self.identity.peer_id, ""
         ranked = sorted(contacts, key=lambda contact: contact.peer not in self.named)
+        doing = "asking for admission"
         while True:
             ask = partial(self._ask, client)
-            replies = (await ask_peers(ranked[:_ASKED_PEERS], ask, self._wait_for_yes)).results
+            with activity(doing):
+                replies = (await ask_peers(ranked[:_ASKED_PEERS], ask, self._wait_for_yes)).results
             if granted := self._take_answers(list(replies.values())):
                 return make_ticket(granted, self.identity, me)
             if not self.must_knock and any(map(_is_yes, replies.values())):
@@ -116,7 +118,8 @@ class Joiner:
             if shown != (code := self.knocker.code):
                 how, shown = f"at its prompt, or runs: psyche-peer run invite {code}", code
                 _log.info(f"to admit this machine, the run's owner types {code} {how}")
-            with activity(f"waiting for the run's owner to type {code}"):
+            doing = f"waiting for the run's owner to type {code}"
+            with activity(doing):
                 await asyncio.sleep(_ASK_AGAIN_S)
 
     async def _ask(self, client: BulkClient, contact: Contact) -> AdmissionReply:

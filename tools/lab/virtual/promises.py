@@ -78,7 +78,7 @@ class Promises:
                     self._on_new_round(event)
             case events.Stalled(cause=""):  # it has taken its explanation back
                 self._waits[machine] = new_wait
-            case events.Stalled() | events.Idle() | events.Finished():
+            case events.Stalled() | events.Idle() | events.Waiting():
                 self._waits[machine].is_explained = True
 
     def _on_new_round(self, closed: events.RoundClosed) -> None:

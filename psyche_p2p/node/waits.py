@@ -1,0 +1,181 @@
+"""No wait is silent: a peer that makes no progress says what it waits for, in any of its stages.
+
+Progress is a round that accepts this peer's update, or for a witness any round. `stalls.py` and
+`idleness.py` are quicker to report the causes that the operator can remedy.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from itertools import pairwise
+from statistics import median_low
+
+from psyche_p2p import events
+from psyche_p2p.coordinator import Signed, State, Statements, closing_voters, warm_statement
+from psyche_p2p.events import Waiting, WaitReason
+from psyche_p2p.ids import PeerId
+from psyche_p2p.log import Activity, choose_activity, collect_activities
+from psyche_p2p.member.member import Member
+from psyche_p2p.net.tasks import cancel_all, report_bug
+from psyche_p2p.node.stalls import name_peers
+from psyche_p2p.text import show_duration
+from psyche_p2p.wire import Phase
+
+# With the poll's delay, these keep the promise of 30 s or three rounds, whichever is longer.
+_PATIENCE_S = 25.0
+_PATIENCE_ROUNDS = 2.5
+_POLL_S = 1.0
+_MEASURED_ROUNDS = 5
+
+
+class WaitWatch:
+    """Reports the cause of each long wait, and again if the cause changes."""
+
+    def __init__(self) -> None:
+        self._member: Member | None = None
+        self._trainer: PeerId | None = None
+        """This peer, unless it is a witness."""
+        self._is_stalled = False
+        self._told: Waiting | None = None
+        self._since_s = 0.0
+        self._passed_rounds = 0
+        """The rounds that have closed since then."""
+        self._has_missed = False
+        """True if one of those has asked for this peer's update in vain."""
+        self._awake_s = 0.0
+        self._closed_s = deque[float](maxlen=_MEASURED_ROUNDS + 1)
+
+    @asynccontextmanager
+    async def watching(self, emit: Callable[[Waiting], None]) -> AsyncIterator[None]:
+        """Watch the peer that runs inside this block."""
+        with collect_activities() as activities:
+            task = asyncio.create_task(self._watch(activities, emit), name="wait-watch")
+            task.add_done_callback(report_bug)
+            try:
+                yield
+            finally:
+                await cancel_all([task])
+
+    @contextmanager
+    def following(self, member: Member) -> Iterator[None]:
+        """Look for causes in a member's run, for as long as this block lasts."""
+        self._member = member
+        try:
+            yield
+        finally:
+            self._member = None
+            self._is_stalled = False
+
+    def on_event(self, event: events.Event) -> None:
+        """Take note of one of the peer's events."""
+        match event:
+            case events.Started():
+                self._trainer = event.peer if event.role == "trainer" else None
+            case events.RoundClosed():
+                self._closed_s.append(self._awake_s)
+                self._passed_rounds += 1
+                self._has_missed |= self._trainer in event.missed
+                if self._trainer is None or self._trainer in event.trainers:
+                    self._wait_anew(told=None)
+            case events.Stalled():
+                self._is_stalled = bool(event.cause)
+                self._wait_anew(told=None)
+
+    async def _watch(self, activities: Sequence[Activity], emit: Callable[[Waiting], None]) -> None:
+        while True:
+            await asyncio.sleep(_POLL_S)
+            self._awake_s += _POLL_S  # not by a clock: a machine that sleeps does not wait
+            if self._is_stalled or self._awake_s < self._since_s + self._compute_patience_s():
+                continue
+            waiting = self._explain(choose_activity(activities))
+            if waiting != self._told:
+                emit(waiting)
+            self._wait_anew(told=waiting)
+
+    def _wait_anew(self, *, told: Waiting | None) -> None:
+        self._told = told
+        self._since_s = self._awake_s
+        self._has_missed = False
+        self._passed_rounds = 0
+
+    def _compute_patience_s(self) -> float:
+        if self._member is None:
+            return _PATIENCE_S
+        # Stalls lengthen the rounds that were seen, and timeouts the log's estimate.
+        seen_s = [later - earlier for earlier, later in pairwise(self._closed_s)]
+        round_s = min(median_low(seen_s or [0]), self._member.state.usual_round_ms / 1000)
+        return max(_PATIENCE_S, _PATIENCE_ROUNDS * round_s)
+
+    def _explain(self, activity: Activity | None) -> Waiting:
+        member = self._member
+        if member is None or member.is_finished:
+            return Waiting("own work", activity.what if activity else "leaving the run", ())
+        state = member.state
+        is_moving = self._passed_rounds > 1
+        is_active = any(other.peer == member.peer for other in state.active_members)
+        is_in_line = any(
+            other.peer == member.peer for other in (*state.applicants, *state.entrants)
+        )
+        if is_moving and not (is_active or is_in_line):  # so no member serves it the weights
+            return Waiting(
+                "admission", "the voters have not taken this machine's request to join", ()
+            )
+        if member.lacks_weights:
+            return Waiting("catching up", "this machine's weights are behind the run's", ())
+        exclusion = self._explain_exclusion(state, member.peer) if is_moving else None
+        return exclusion or _explain_standstill(state, member.mempool.statements())
+
+    def _explain_exclusion(self, state: State, me: PeerId) -> Waiting | None:
+        """Say why rounds close without a trainer that has the weights; None if it has work now."""
+        if self._has_missed:
+            return Waiting("too late", "rounds have closed before this machine's updates came", ())
+        if all(member.peer != me for member in state.active_members):
+            return Waiting("admission", "this machine is ready, and in line to enter the run", ())
+        if state.is_on_probation(me):
+            return Waiting("probation", "this machine's updates count only after its probation", ())
+        if all(slot.trainer != me for opened in state.open_rounds for slot in opened.slots):
+            return Waiting("samples", "the rounds' samples go to other trainers", ())
+        return None
+
+
+def _explain_standstill(state: State, statements: Statements) -> Waiting:
+    """Say whose statements the run's next step lacks."""
+    for reason, cause, peers in _list_needs(state, statements):
+        if peers:
+            return Waiting(reason, cause.format(name_peers(state, peers)), tuple(sorted(peers)))
+    return Waiting("agreement", "the voters have not agreed on the run's next step", ())
+
+
+def _list_needs(
+    state: State, statements: Statements
+) -> Iterator[tuple[WaitReason, str, set[PeerId]]]:
+    """Yield what the phase needs, in order, with a template of words and the peers that owe it."""
+    if state.phase is Phase.WARMUP:
+        warm = _senders(s for s in statements.warm if s.message == warm_statement(state))
+        entrants = {entrant.peer for entrant in state.entrants}
+        limit = show_duration(state.rules.warmup_ms / 1000)
+        yield "warm-up", f"the epoch waits up to {limit} for {{}} to be ready", entrants - warm
+    elif state.phase is Phase.COOLDOWN:
+        final = (s for s in statements.attestations if s.message.param_round == state.closed_count)
+        silent = set(closing_voters(state)) - _senders(final)
+        yield "epoch's end", "the epoch waits for {} to confirm its weights and audits", silent
+    elif (opened := state.head_round) is not None:
+        active = {member.peer for member in state.active_members}
+        trainers = active.intersection(slot.trainer for slot in opened.slots)
+        limit = show_duration(state.rules.max_round_ms / 1000)
+        waits = f"round {opened.round} waits up to {limit} for"
+        done = _senders(s for s in statements.commitments if s.message.round == opened.round)
+        yield "updates", f"{waits} the work of {{}}", trainers - done
+        attested = (s for s in statements.attestations if s.message.round == opened.round)
+        holders = _senders(s for s in attested if len(s.message.blobs) >= len(trainers))
+        witnesses = active.intersection(opened.committee)
+        yield "exchange", f"{waits} its updates to reach {{}}", witnesses - holders
+        if state.sealed is not None:
+            yield "exchange", f"{waits} its sums to reach {{}}", witnesses
+
+
+def _senders(statements: Iterable[Signed]) -> set[PeerId]:
+    return {signed.sender for signed in statements}

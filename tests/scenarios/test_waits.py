@@ -1,0 +1,68 @@
+"""A peer that makes no progress names the true cause within 30 s or three rounds."""
+
+from __future__ import annotations
+
+import pytest
+from lab.virtual.machine import Machine
+from lab.virtual.scenes import start_run
+from lab.virtual.world import World
+
+from psyche_p2p import events
+
+
+def until_told(world: World, machine: Machine) -> events.Waiting:
+    (waiting,) = world.until(lambda: machine.seen(events.Waiting), 30)
+    assert machine.has_logged(waiting.cause)
+    return waiting
+
+
+@pytest.mark.quick
+def test_round_names_the_trainers_that_it_waits_for_once(world: World) -> None:
+    """They still answer, so the run has its quorum."""
+    founder, *friends = start_run(world, (0, 0, 0))
+    world.until_round(1)
+    for friend in friends:
+        friend.device.tokens_per_s = 0.1
+    waiting = until_told(world, founder)
+    assert waiting.reason == "updates"
+    assert set(waiting.peers) == {friend.id for friend in friends}
+    world.wait(30)
+    assert founder.seen(events.Waiting) == [waiting]
+
+
+def test_peers_outside_the_run_each_name_their_own_step(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    loading = world.add()
+    loading.device.start_s = 100
+    asking = world.add(assume_yes=False)
+    asking.operator = lambda _: None
+    world.join(loading)
+    world.join(asking)
+    assert "loading" in until_told(world, loading).cause
+    assert "consent" in until_told(world, asking).cause
+    assert not founder.seen(events.Waiting)
+
+
+def test_joiner_that_is_not_heard_says_so(world: World) -> None:
+    start_run(world, [0])
+    world.until_round(0)
+    friend = world.add()
+    friend.link.tamper = lambda *_: None
+    assert until_told(world, world.join(friend)).reason == "admission"
+
+
+def test_trainer_that_cannot_apply_the_rounds_says_so(world: World) -> None:
+    _, friend = start_run(world, (0, 0))
+    world.until_round(1)
+    friend.device.weights_s = 100
+    assert until_told(world, friend).reason == "catching up"
+
+
+def test_long_rounds_are_no_wait_once_their_length_is_known(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    world.until_round(0)
+    founder.device.tokens_per_s = 10
+    world.pass_rounds(3)
+    told = founder.seen(events.Waiting)
+    world.pass_rounds(3)
+    assert founder.seen(events.Waiting) == told
