@@ -79,7 +79,7 @@ def restore_member(services: RunServices, synced: SyncedLog) -> Member:
         wal.note_whole()
     if not wal.is_whole:
         _log.warning(
-            "this peer has lost the record of its votes: it votes again once others decide a block",
+            "this peer has lost the record of its votes: it votes again after two more blocks",
             cure="if the run needs its vote, go on in a successor: psyche-peer run continue",
         )
     may_be_lost = state.find_account(services.local.peer_id) is not None

@@ -83,6 +83,17 @@ def test_damaged_voter_returns_and_votes_if_the_others_have_a_quorum(
     world.expect_one_root()
 
 
+def test_damaged_voter_that_the_quorum_needs_votes_by_its_own_records(world: World) -> None:
+    founder, victim, third = start_one_by_one(world, 3)
+    world.pass_rounds(6)
+    founder.kill()
+    victim.kill()
+    flip_bits(world, find_log(victim), 100)
+    victim.start()
+    world.until_training(victim, third)
+    world.expect_one_root()
+
+
 @pytest.mark.parametrize("index", [0, 1], ids=["decider", "partner"])
 def test_one_of_two_trains_again_after_losing_blocks_and_commitments(
     world: World, index: int

@@ -156,6 +156,18 @@ def test_joins_that_no_block_could_admit_take_no_room() -> None:
     assert list_joiners(pool) == [newcomer]
 
 
+def test_date_of_a_clock_that_was_ahead_does_not_block_later_statements() -> None:
+    world = in_training()
+    pool = Mempool(world.state)
+    member = world.state.members[0].peer
+    tomorrow_ms = world.clock_ms + 86_400_000
+    for time_ms in (tomorrow_ms, world.clock_ms):
+        pool.time_ms = time_ms
+        assert pool.take(envelope(world, member, make_join(nonce=time_ms)))
+    assert [signed.message.nonce for signed in pool.statements().joins] == [world.clock_ms]
+    assert not pool.take(envelope(world, member, Withdraw(world.state.epoch, "", tomorrow_ms)))
+
+
 def test_the_newest_join_displaces_the_oldest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mempool, "_MAX_SENDERS", 3)
     world = in_training()
