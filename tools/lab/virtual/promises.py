@@ -60,6 +60,8 @@ class Promises:
         self._absences = {machine: self._begin_absence() for machine in world.machines}
         self._last_round = world.last_round
         self._closed_s = deque[float](maxlen=6)
+        self._sources = world.machines[:1]
+        """The trainers of the last updates. While all are away, no machine can catch up."""
         world.listeners.append(self._on_event)
 
     def check(self) -> None:
@@ -84,9 +86,10 @@ class Promises:
     def _on_new_round(self, closed: events.RoundClosed) -> None:
         self._last_round = closed.round
         self._closed_s.append(self._world.now_s)
-        for machine in self._absences:
-            if machine.id in closed.trainers:
-                self._absences[machine] = self._begin_absence()
+        trainers = [machine for machine in self._absences if machine.id in closed.trainers]
+        self._sources = trainers or self._sources
+        for machine in trainers:
+            self._absences[machine] = self._begin_absence()
 
     def _check_silence(self, machine: Machine) -> None:
         now_s = self._world.now_s
@@ -103,7 +106,8 @@ class Promises:
     def _check_acceptance(self, machine: Machine) -> None:
         # Peers refuse each other's messages for as long as their clocks disagree.
         are_clocks_right = not any(other.clock.ahead_s for other in self._struck)
-        if machine in self._struck or not machine.is_running or not are_clocks_right:
+        has_source = any(map(self._is_up, self._sources))
+        if not (self._is_up(machine) and has_source and are_clocks_right):
             self._absences[machine] = self._begin_absence()
         absence = self._absences[machine]
         download_s = self._weights_mbit / min(other.link.mbit for other in self._absences)
@@ -113,6 +117,9 @@ class Promises:
             and self._can_keep_up(machine)
         ):
             raise AssertionError(f"{machine} is left out since round {absence.since_round}")
+
+    def _is_up(self, machine: Machine) -> bool:
+        return machine.is_running and machine not in self._struck
 
     def _begin_absence(self) -> _Absence:
         return _Absence(self._world.now_s, self._world.last_round)

@@ -1,0 +1,43 @@
+"""The checks of the random homes fail if their promise is broken."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from lab.virtual.promises import Promises, require_each_sample_once, require_final_model
+from lab.virtual.scenes import lasting, tiny_run
+from lab.virtual.world import World
+
+from psyche_p2p.node.waits import WaitWatch
+
+
+@pytest.mark.quick
+def test_silent_wait_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The peer is started with a watch that tells nobody."""
+    watching = WaitWatch.watching
+    monkeypatch.setattr(WaitWatch, "watching", lambda watch, _: watching(watch, lambda _: None))
+    world.add().device.start_s = 100
+    promises = Promises(world, world.start_run(tiny_run()), {})
+    with pytest.raises(AssertionError, match="machine-0 has waited silently"):
+        world.until(promises.check, 31)
+
+
+def test_machine_that_is_left_out_is_found(world: World) -> None:
+    world.add()
+    config = world.start_run(tiny_run())
+    world.until_round(0)
+    world.join(world.add()).link.tamper = lambda *_: None
+    with pytest.raises(AssertionError, match="machine-1 is left out"):
+        world.until(Promises(world, config, {}).check, 40)
+
+
+def test_unfinished_model_and_untrained_samples_are_found(world: World) -> None:
+    founder = world.add()
+    world.start_run(tiny_run(lasting(6)))
+    result = world.until_exit(founder)
+    require_final_model(world, result)
+    with pytest.raises(AssertionError, match="the model of round"):
+        require_final_model(world, replace(result, is_finished=False))
+    with pytest.raises(AssertionError, match="trained"):
+        require_each_sample_once(world, tiny_run(lasting(7)))
