@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 
 from typing_extensions import Self
 
@@ -82,7 +82,7 @@ class ServedRun:
         """The LoRA base model that this peer serves, if any."""
         self.model_schema = model_schema(config.model)
 
-    @property
+    @cached_property
     def run_id(self) -> RunId:
         return run_id(self.config)
 
