@@ -163,7 +163,7 @@ class Driver:
             "clock-watch", watch_clocks(self._member, client, services.directory, self._clock)
         )
         tree.start("anchor-watch", watch_anchors(self._synced.log, client, services.directory))
-        if not services.directory.join_endpoints():
+        if not self._synced.is_compared:
             tree.start("fork-check", compare_later(self._synced.log, client, services.directory))
         services.inbox.attach(self._member)
 

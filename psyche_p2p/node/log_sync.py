@@ -41,6 +41,8 @@ class SyncedLog:
     """The trainer's report on the loaded model; None for a witness."""
     is_returning: bool
     """True if an earlier process with this identity may have signed statements in the run."""
+    is_compared: bool
+    """False if the fork check has found no peer, or has left out a silent one."""
 
 
 class Replay:
@@ -90,10 +92,13 @@ async def sync_log(services: RunServices) -> SyncedLog:
     await require_matching_genesis(log.head, config, ready, services.schema, others)
     services.follow(state)
     await directory.refresh_with_retries()
-    contacts, trusted = (
-        list(directory.join_endpoints().values()),
-        services.run.options.trusted_block,
-    )
+    if not others.silent:  # else the search for the genesis has just waited for them
+        await others.call_roll()
+    contacts = others.list_contacts()
+    trusted = services.run.options.trusted_block
+    if not contacts and trusted is not None and trusted.height > log.height:
+        # this peer cannot begin without that block, so the silent ones get more time
+        contacts = list(directory.join_endpoints().values())
     state = await follow_one_log(state, log, client, contacts, trusted, replay.on_state)
     log.back_up(state)
     services.follow(state)
@@ -102,7 +107,8 @@ async def sync_log(services: RunServices) -> SyncedLog:
     is_founder = config.run.founder == services.local.peer_id
     has_run_here = folder.commitments.exists()  # a log that has lost blocks may not show it
     is_returning = is_founder or has_run_here or has_taken_part(services.local.peer_id, state)
-    return SyncedLog(state, replay.history, log, wal, commitments, ready, is_returning)
+    is_compared = bool(contacts) and not others.silent
+    return SyncedLog(state, replay.history, log, wal, commitments, ready, is_returning, is_compared)
 
 
 async def _fetch_lost_blocks(
@@ -161,6 +167,7 @@ async def _use_permit(services: RunServices, ready: Ready | None, wal: FileWal) 
 async def _wait_for_genesis(services: RunServices, others: OtherPeers) -> LogHead:
     """Poll the run's peers until one has the founder's genesis."""
     await services.directory.refresh_with_retries()
+    await others.call_roll()
     if (head := await others.fetch_genesis(services.local.host.entropy)) is not None:
         return head
     if services.run.config.run.founder == services.local.peer_id:
@@ -175,5 +182,7 @@ async def _wait_for_genesis(services: RunServices, others: OtherPeers) -> LogHea
             await asyncio.sleep(
                 _POLL_S * compute_slowdown(len(services.directory.join_endpoints()))
             )
+            if others.silent:  # the founder may be one of them
+                await others.call_roll()
             head = await others.fetch_genesis(services.local.host.entropy)
     return head

@@ -46,6 +46,15 @@ def test_laptop_sleeps_until_it_is_dropped_and_trains_again(world: World) -> Non
     assert list_dropped(world) == [laptop]
 
 
+def test_joiner_waits_for_a_sleeping_machine_only_once(world: World) -> None:
+    *_, laptop = start_run(world, (0, 0, 0))
+    world.until_round(0)
+    laptop.close_lid()
+    world.pass_rounds(2)
+    joiner = world.join(world.add())
+    world.until(lambda: joiner.seen(events.RoundClosed), 15)
+
+
 @pytest.mark.slow
 def test_member_that_wakes_up_skips_the_rounds_of_its_backlog(world: World) -> None:
     *_, laptop = start_run(world, (0, 0, 0), *ADAMW, "members.max_missed_rounds=1000")

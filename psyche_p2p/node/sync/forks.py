@@ -105,7 +105,7 @@ async def require_one_log(log: BlockLog, client: BulkClient, contacts: Sequence[
 
 
 async def compare_later(log: BlockLog, client: BulkClient, directory: JoinEndpoints) -> None:
-    """Run the fork check once peers appear, for a peer that restarted before all others.
+    """Run the fork check once peers appear, for a peer that could not ask them at its start.
 
     It runs only once: otherwise a former founder could stop peers at any time.
     """

@@ -14,7 +14,7 @@ from psyche_p2p.coordinator.log_format import LogHead
 from psyche_p2p.data.manifest import Manifest, decode_manifest, describe_difference
 from psyche_p2p.errors import DataError, ModelError, Unavailable
 from psyche_p2p.identity import Identity
-from psyche_p2p.ids import ParamRoot, PeerId, SchemaHash, short_id
+from psyche_p2p.ids import Height, ParamRoot, PeerId, SchemaHash, short_id
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.schema import (
     Schema,
@@ -24,6 +24,7 @@ from psyche_p2p.model.spec.schema import (
 )
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.sync.log_fetch import END_GRACE_S
 from psyche_p2p.net.sync.run_description import most_common_head
 from psyche_p2p.node.network.bulk_endpoint import ServedRun
 from psyche_p2p.node.network.find_run import describe
@@ -34,6 +35,8 @@ from psyche_p2p.wire.commands import Admit, Genesis
 
 _MAX_REFUSED = 1024
 _HEDGE_S = 2.0
+_FIRST_ANSWER_S = 8.0
+"""Less than a call's own deadline, after which silence looks like any passing failure."""
 _POLLED = 4
 
 
@@ -121,10 +124,21 @@ class OtherPeers:
         self._directory = directory
         self._refused: dict[PeerId, str] = {}
         """The reason for each invalid response, so that polling logs it only once."""
+        self.silent: set[PeerId] = set()
+        """The peers that the last roll call has waited for in vain. They are not asked."""
+
+    async def call_roll(self) -> None:
+        """Wait for sleeping machines once, so that no later step of the sync waits for them."""
+        answers = await ask_peers(
+            self._directory.join_endpoints().values(),
+            lambda contact: self._client.log(contact, Height(1), 1),
+            lambda answers: END_GRACE_S if answers.results else _FIRST_ANSWER_S,
+        )
+        self.silent = {contact.peer for contact in answers.pending}
 
     async def fetch_genesis(self, entropy: random.Random) -> LogHead | None:
         """Return the log head that most peers report; None if a sample of them has none."""
-        contacts = self._contacts()
+        contacts = self.list_contacts()
         if len(contacts) > 2 * _POLLED:  # many joiners may be waiting for the founder
             some = entropy.sample(contacts, _POLLED)
             if await self._ask_head(some) is None:
@@ -140,7 +154,7 @@ class OtherPeers:
     async def describe_schema(self, theirs: SchemaHash) -> str:
         """Name the first field that differs in the schema with this hash; '' if no peer has it."""
         await self._directory.refresh_with_retries()
-        contacts = self._contacts()
+        contacts = self.list_contacts()
         schema = await self._first(contacts, self._ask_schema, lambda it: schema_hash(it) == theirs)
         return "" if schema is None else describe_schema_difference(self._ours.model_schema, schema)
 
@@ -151,13 +165,15 @@ class OtherPeers:
         def matches(manifest: Manifest) -> bool:
             return manifest.digest == theirs
 
-        matching = await self._first(self._contacts(), self._ask_manifest, matches)
+        matching = await self._first(self.list_contacts(), self._ask_manifest, matches)
         if matching is None or not self._ours.manifest:
             return ""
         return describe_difference(decode_manifest(self._ours.manifest, "our own"), matching)
 
-    def _contacts(self) -> Sequence[Contact]:
-        return list(self._directory.join_endpoints().values())
+    def list_contacts(self) -> Sequence[Contact]:
+        """List the join endpoints of all peers but the silent ones."""
+        endpoints = self._directory.join_endpoints()
+        return [contact for peer, contact in endpoints.items() if peer not in self.silent]
 
     async def _ask_schema(self, contact: Contact) -> Schema:
         encoded = await self._client.schema(contact, self._ours.run_id)
