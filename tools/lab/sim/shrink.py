@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from lab.sim.network import LinkModel
-from lab.sim.schedule import Schedule
+from lab.sim.schedule import Schedule, random_schedule
 
 
 def shrink(schedule: Schedule, fails: Callable[[Schedule], bool]) -> Schedule:
@@ -36,8 +36,11 @@ def describe(schedule: Schedule) -> str:
 def replay_command(schedule: Schedule, original: Schedule, kind: str = "") -> str:
     """Return the `tools/sim` command that replays a shrunk random schedule of this kind."""
     command = f"tools/sim --random --seed {original.seed}"
-    size = f" --peers {original.peers} --byzantine {len(original.byzantine)}"
-    command += f" --{kind}" if kind else size
+    if kind:
+        command += f" --{kind}"
+    elif original != random_schedule(original.seed, rounds=original.rounds):
+        # only if they were given: a size that is not drawn shifts all later draws
+        command += f" --peers {original.peers} --byzantine {len(original.byzantine)}"
     command += f" --rounds {schedule.rounds}"
     gone = [i for i, fault in enumerate(original.faults) if fault not in schedule.faults]
     honest = sorted(original.byzantine_indices - schedule.byzantine_indices)
