@@ -98,7 +98,7 @@ def is_convicting(state: State, verdict: Verdict, signers: frozenset[PeerId]) ->
 
 def _is_owners(state: State, peer: PeerId) -> bool:
     """Return True for the owner's peer: the founder of a run that has an owner."""
-    return state.rules.owner is not None and is_founders(state, peer)
+    return state.rules.owner is not None and state.principal_of(peer) == state.rules.founder
 
 
 def can_convict(state: State, verdict: Verdict) -> bool:

@@ -52,6 +52,7 @@ class Rules:
     first_trained_samples: int
     first_param_root: ParamRoot | None
     """None if the weights are initialized from the run's seed."""
+    founder: PeerId
     owner: PeerId | None
     init_min_members: int
     min_members: int
@@ -130,6 +131,7 @@ def rules_of(config: RunConfig) -> Rules:
         first_sample=config.resume.sample,
         first_trained_samples=config.resume.tokens // config.data.sequence_length,
         first_param_root=_first_param_root(config),
+        founder=PeerId(config.run.founder),
         owner=PeerId(config.run.owner) if config.run.owner else None,
         init_min_members=members.init_min_members,
         min_members=members.min_members,

@@ -66,6 +66,18 @@ def test_run_finishes_when_one_of_two_tier_0_holders_reports_false_roots(seed: i
     assert result.is_finished
 
 
+def test_no_first_voter_but_the_founder_convicts_alone() -> None:
+    """The founder withdraws, which leaves a false accuser as a trainer's only judge."""
+    assert World(random_schedule(411)).run(LIMIT_MS).violations == ()
+
+
+def test_replay_command_names_only_a_size_that_was_given() -> None:
+    drawn = random_schedule(411)
+    given = random_schedule(411, drawn.peers, len(drawn.byzantine))
+    assert "--peers" not in replay_command(drawn, drawn)
+    assert "--peers" in replay_command(given, given)
+
+
 @pytest.mark.slow
 def test_same_seed_gives_the_same_result() -> None:
     first, second = (World(random_schedule(7)).run(LIMIT_MS) for _ in range(2))
