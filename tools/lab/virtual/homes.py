@@ -105,7 +105,8 @@ class Household:
         if machine.process is not None and machine.process.done():
             with suppress(Unavailable, DiskFull):  # of a peer that has not found its run yet
                 result = machine.process.result()
-                if machine.seen(events.Finished) and machine not in self.struck:
+                has_result = bool(machine.seen(events.Finished)) and machine not in self.struck
+                if has_result or not machine.is_interrupted:  # perhaps it came after the end
                     self.results[machine] = result
             machine.kill()
         if machine.process is None and machine not in self.struck and machine not in self.results:

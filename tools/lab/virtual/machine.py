@@ -113,6 +113,11 @@ class Machine:
         return self.process is not None and self.port.loop.suspended_at_s is None
 
     @property
+    def is_interrupted(self) -> bool:
+        """True if Ctrl-C was pressed since the last start."""
+        return self._interrupted.is_set()
+
+    @property
     def replica(self) -> Replica:
         """The trainer's replicated state, which changes as soon as a command begins."""
         replica = None if self._trainer is None else self._trainer.replica
