@@ -64,8 +64,8 @@ def test_friend_trains_within_60_rounds_and_the_run_ends_sooner(world: World) ->
 
 @pytest.mark.slow
 def test_friend_that_needs_a_snapshot_trains_within_60_rounds(world: World) -> None:
-    """Links and GPUs are five times as fast, since a snapshot's chunks are not scaled down."""
-    _, friend = join_late(world, 5 * HOME_MBIT, age=30, batch_s=BATCH_S / 5)
+    """Chunks are not scaled down, so one takes longer here than a source may be silent at first."""
+    _, friend = join_late(world, HOME_MBIT, age=34)
     ready_round = world.last_round
     world.until(lambda: friend.id in world.rounds[world.last_round].trainers)
     assert world.last_round - ready_round <= 60

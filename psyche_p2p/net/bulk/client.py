@@ -133,11 +133,19 @@ class BulkClient:
         return await self._call(contact, "Manifest", encode(BlobRequest(blob_hash)))
 
     async def fetch(
-        self, contact: Contact, blob_hash: BlobHash, indices: Sequence[int]
+        self,
+        contact: Contact,
+        blob_hash: BlobHash,
+        indices: Sequence[int],
+        stall_s: float | None = None,
     ) -> AsyncGenerator[bytes, None]:
-        """Stream chunks in the given order, unverified. Closing the generator cancels the call."""
+        """Stream chunks in the given order, unverified. Closing the generator cancels the call.
+
+        `stall_s` replaces this client's longest wait for a chunk.
+        """
         request, count = encode(ChunkRequest(blob_hash, tuple(compress_ranges(indices)))), 0
-        async with aclosing(self._stream(contact, "Fetch", request, len(indices))) as chunks:
+        chunks = self._stream(contact, "Fetch", request, len(indices), stall_s)
+        async with aclosing(chunks):
             async for chunk in chunks:
                 count += 1
                 yield chunk
@@ -267,13 +275,19 @@ class BulkClient:
         return response
 
     async def _stream(
-        self, contact: Contact, method: str, request: bytes, limit: int
+        self,
+        contact: Contact,
+        method: str,
+        request: bytes,
+        limit: int,
+        stall_s: float | None = None,
     ) -> AsyncGenerator[bytes, None]:
         """Yield the messages of a server-streaming call, at most `limit` of them."""
         call = self._method(contact, "unary_stream", method)(request)
         count = 0
+        stall_s = stall_s or self._timeouts.stall_s
         try:
-            with self._translating_errors(contact), Watchdog(self._timeouts.stall_s) as watchdog:
+            with self._translating_errors(contact), Watchdog(stall_s) as watchdog:
                 while (message := await call.read()) is not grpc.aio.EOF:
                     if count == limit:
                         raise _misbehaviour(contact, f"more than the {limit} messages asked for")

@@ -25,7 +25,7 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.sync.swarm_plan import Order, PlanRules, SourceBook, SwarmPlan
+from psyche_p2p.net.sync.swarm_plan import LONGEST_STALL_S, Order, PlanRules, SourceBook, SwarmPlan
 from psyche_p2p.net.tasks import Watchdog, cancel_all
 from psyche_p2p.net.transport.protocol import Misbehaviour, NotHeld
 from psyche_p2p.wire import ChunkManifest
@@ -482,7 +482,10 @@ class _Download:
 
     async def _receive(self, order: Order, contact: Contact) -> None:
         writing: asyncio.Future[None] | None = None
-        incoming = self._client.fetch(contact, self._wanted.blob_hash, order.chunks)
+        # The plan knows the source's speed, and cancels a stalled order sooner.
+        incoming = self._client.fetch(
+            contact, self._wanted.blob_hash, order.chunks, LONGEST_STALL_S
+        )
         position = 0
         try:
             async with aclosing(incoming):

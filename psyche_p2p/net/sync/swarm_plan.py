@@ -17,6 +17,8 @@ from math import ceil
 from psyche_p2p.ids import PeerId
 
 MAX_REMEMBERED = 4096
+LONGEST_STALL_S = 30.0
+"""The most time that a slow source gets for a chunk."""
 _SMOOTHING = 0.2  # weight of the newest measurement
 _FIRST_RETRY_S = 0.5
 _LONGEST_RETRY_S = 60.0
@@ -65,6 +67,14 @@ class SourceBook:
         # infinitely fast.
         record.bytes_per_s = 1 / (known_s + _SMOOTHING * (measured_s - known_s))
         record.failures, record.last_problem = 0, ""
+
+    def note_stall(self, peer: PeerId, size_bytes: int, seconds: float) -> None:
+        """Record that a chunk has taken at least so long, which gives the next attempt more time.
+
+        Only whole chunks show progress, so a slow link looks like a dead one. It would otherwise
+        be cut off before its first chunk, every time.
+        """
+        self.of(peer).bytes_per_s = size_bytes / seconds
 
     def note_failure(self, peer: PeerId, problem: str, now: float) -> None:
         """Record a disconnect, stall or refusal, and back off exponentially.
@@ -186,7 +196,7 @@ class SwarmPlan:
         orders: list[Order] = []
         ready = [peer for peer in self._sources if self._book.is_usable(peer, now)]
         for peer in sorted(ready, key=self._speed, reverse=True):
-            while len(self._sources[peer].orders) < self._rules.orders_per_source:
+            while len(self._sources[peer].orders) < self._count_orders(peer):
                 chunks = self._choose(peer) or self._choose_endgame(peer, now)
                 if not chunks:
                     break
@@ -230,8 +240,12 @@ class SwarmPlan:
         return min((self._stalls_at(order) for order in self._orders.values()), default=None)
 
     def stalled(self, now: float) -> list[Order]:
-        """Return the stalled orders; the caller drops their sources."""
-        return [order for order in self._orders.values() if self._stalls_at(order) <= now]
+        """Return the stalled orders, and note their sources as slow; the caller drops those."""
+        orders = [order for order in self._orders.values() if self._stalls_at(order) <= now]
+        for order in orders:
+            waited_s = min(now - order.last_progress_at, LONGEST_STALL_S)  # we may have slept
+            self._book.note_stall(order.source, self._chunk_bytes, waited_s)
+        return orders
 
     def _choose(self, peer: PeerId) -> tuple[int, ...]:
         """Choose the rarest unrequested chunks, up to this peer's share."""
@@ -277,6 +291,11 @@ class SwarmPlan:
             self._copies[chunk] = self._copies.get(chunk, 0) + 1
         return order
 
+    def _count_orders(self, peer: PeerId) -> int:
+        """Return the orders that a source may have at once. Two double the time of each chunk."""
+        is_slow = 2 * self._chunk_s(peer) > self._rules.stall_s
+        return 1 if is_slow else self._rules.orders_per_source
+
     def _order_size(self, peer: PeerId) -> int:
         known = self._book.of(peer).bytes_per_s
         if known is None:
@@ -309,7 +328,8 @@ class SwarmPlan:
         return max((before + position + 1) * self._chunk_s(order.source) - silent_s, silent_s)
 
     def _stalls_at(self, order: Order) -> float:
-        return order.last_progress_at + max(self._rules.stall_s, 4 * self._chunk_s(order.source))
+        patience_s = min(4 * self._chunk_s(order.source), LONGEST_STALL_S)
+        return order.last_progress_at + max(self._rules.stall_s, patience_s)
 
     def _is_useful(self, order: Order) -> bool:
         return any(chunk in self._missing for chunk in order.remaining)
