@@ -6,7 +6,7 @@ import os
 from dataclasses import replace
 
 import pytest
-from lab.sim.schedule import conviction_schedule, random_schedule
+from lab.sim.schedule import FaultKind, conviction_schedule, random_schedule
 from lab.sim.shrink import describe, replay_command, shrink
 from lab.sim.world import World
 
@@ -69,6 +69,12 @@ def test_run_finishes_when_one_of_two_tier_0_holders_reports_false_roots(seed: i
 def test_no_first_voter_but_the_founder_convicts_alone() -> None:
     """The founder withdraws, which leaves a false accuser as a trainer's only judge."""
     assert World(random_schedule(411)).run(LIMIT_MS).violations == ()
+
+
+def test_drawn_withdrawals_leave_the_attackers_within_their_bound() -> None:
+    for schedule in map(random_schedule, range(700)):
+        gone = {fault.peers for fault in schedule.faults if fault.kind is FaultKind.WITHDRAW}
+        assert not schedule.byzantine or 3 * len(schedule.byzantine) < schedule.peers - len(gone)
 
 
 def test_replay_command_names_only_a_size_that_was_given() -> None:

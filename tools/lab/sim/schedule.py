@@ -342,10 +342,20 @@ def _with_absences(schedule: Schedule, rng: random.Random) -> Schedule:
     if not honest or rng.random() >= _ABSENT_SHARE:
         return schedule
     kinds = rng.choices((FaultKind.WITHDRAW, FaultKind.SLEEP, FaultKind.CRASH), k=rng.randint(1, 3))
-    absences = (
-        Fault(kind, rng.randint(0, 4000), rng.choice((500, 3000, 60_000)), (rng.choice(honest),))
-        for kind in kinds
-    )
+    staying = set(range(schedule.peers))
+    absences = []
+    for kind in kinds:
+        at_ms = rng.randint(0, 4000)
+        duration_ms = rng.choice((500, 3000, 60_000))
+        peer = rng.choice(honest)
+        absence = Fault(kind, at_ms, duration_ms, (peer,))
+        if kind is FaultKind.WITHDRAW:
+            # it shrinks the committee, and more than f attackers of the rest can fork the run
+            if schedule.byzantine and len(schedule.byzantine) > max_faulty(len(staying - {peer})):
+                absence = replace(absence, kind=FaultKind.CRASH)
+            else:
+                staying.discard(peer)
+        absences.append(absence)
     return replace(schedule, faults=(*schedule.faults, *absences))
 
 
