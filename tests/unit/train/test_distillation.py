@@ -61,6 +61,7 @@ SMALL: dict[str, dict[str, Any]] = {
     "data": {"sequence_length": 32},
     "distillation": {"enabled": True, "start_round": 3, "warmup_rounds": 4, "top_k": 9},
 }
+UNTAUGHT = {"enabled": False, "start_round": 0, "warmup_rounds": 0}
 
 
 def config_with(**changes: dict[str, Any]) -> RunConfig:
@@ -144,7 +145,7 @@ def test_distillation_changes_the_update(tmp_path: Path, optimizer: str) -> None
     command = train(made_by(teacher).commitment.blob_hash)
     command = replace(command, local_steps=OPTIMIZERS[optimizer], bits=8)
     distilled = student.train(command)
-    untaught = config_with(optimizer={"name": optimizer}, distillation={"enabled": False})
+    untaught = config_with(optimizer={"name": optimizer}, distillation=UNTAUGHT)
     plain = trainer_in(tmp_path, 2, untaught).train(replace(command, targets_commitment=None))
     assert "teacher_divergence" in distilled.metrics.keys() - plain.metrics.keys()
     assert distilled.loss == pytest.approx(plain.loss, rel=1e-5 if optimizer == "adamw" else 1e-2)
@@ -281,7 +282,7 @@ def test_targets_come_from_the_master_weights(
 def gated_config(optimizer: str = "muloco") -> RunConfig:
     gate = {"enabled": True}
     synergy = {"phase_a_rounds": 2, "ramp_rounds": 4}
-    distillation = {"enabled": False, "suffix_gate": gate, "synergy": synergy}
+    distillation = {**UNTAUGHT, "suffix_gate": gate, "synergy": synergy}
     return config_with(distillation=distillation, optimizer={"name": optimizer})
 
 

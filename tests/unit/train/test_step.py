@@ -36,7 +36,7 @@ from tests.support.train.teams import (
     make_setup,
     read_values,
 )
-from tests.unit.train.test_distillation import BITS, OPTIMIZERS, config_with
+from tests.unit.train.test_distillation import BITS, OPTIMIZERS, UNTAUGHT, config_with
 
 WIDE = {"hidden_size": 8, "intermediate_size": 2 * 4096 + 512}
 """A model of several stripes, in some of which the smallest tier has nothing."""
@@ -45,7 +45,7 @@ GATE = "model.layers.0.mlp.gate_proj.weight"
 
 def make_config(name: str, model: dict[str, Any] | None = None, **optimizer: Any) -> RunConfig:
     return config_with(
-        distillation={"enabled": False},
+        distillation=UNTAUGHT,
         model={"init_std": 0.05, **(model or {})},
         optimizer={"name": name, **optimizer},
     )
