@@ -83,13 +83,13 @@ def main() -> int:
 def _parse_arguments() -> tuple[argparse.Namespace, list[str]]:
     parser = argparse.ArgumentParser(
         prog="tools/test",
-        description="Run the static checks, the unit tests and scenarios in virtual time.",
+        description="Run the static checks, and quick unit tests and scenarios in virtual time.",
         epilog="Other arguments go to pytest and imply --integration: tools/test tests/unit -x",
         allow_abbrev=False,
     )
     tiers = parser.add_mutually_exclusive_group()
     for option, tier, meaning in (
-        ("--integration", INTEGRATION, "also real processes and four real networks, as in CI"),
+        ("--integration", INTEGRATION, "all of them, and real processes and networks, as in CI"),
         ("--nightly", NIGHTLY, "only the tests that need an external program or a real model"),
     ):
         tiers.add_argument(option, dest="tier", action="store_const", const=tier, help=meaning)

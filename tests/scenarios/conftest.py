@@ -23,6 +23,12 @@ def optimizer(request: pytest.FixtureRequest) -> tuple[str, ...]:
     return ADAMW if request.param == "adamw" else ()
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Leave a scenario to CI unless it is marked `quick`, so that tools/test stays short."""
+    if item.get_closest_marker("quick") is None:
+        item.add_marker(pytest.mark.slow)
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(
     item: pytest.Function,

@@ -27,6 +27,7 @@ from tests.support.cli.shell import run
 _AUDITED = "committee.audit_fraction=0.5"
 
 
+@pytest.mark.quick
 def test_peer_that_serves_corrupted_blobs_is_dropped(world: World) -> None:
     *_, attacker = start_with_attacker(world, (0, 0, 0))
     attacker.is_honest = False
@@ -48,7 +49,6 @@ def test_equivocation_ejects_and_takes_no_work_back(world: World) -> None:
         assert machine.seen(events.MemberChanged, peer=attacker.id, what="ejected")
 
 
-@pytest.mark.slow
 def test_copies_and_delays_drop_no_honest_peer(world: World) -> None:
     unaudited = "committee.audit_fraction=0"  # or the first copy that is drawn ends the attack
     *_, attacker = start_with_attacker(world, (0, 0, 0, 0), *ADAMW, unaudited)
@@ -63,7 +63,6 @@ def test_copies_and_delays_drop_no_honest_peer(world: World) -> None:
     assert list_dropped(world) in ([], [attacker])
 
 
-@pytest.mark.slow
 def test_smaller_tiers_settle_a_dispute_over_the_full_model(world: World) -> None:
     *honest, attacker = start_with_attacker(world, (0, 1, 1, 0), *SHORT_EPOCHS)
     attacker.attack(Attack.FALSE_PARAMETERS)
@@ -74,7 +73,6 @@ def test_smaller_tiers_settle_a_dispute_over_the_full_model(world: World) -> Non
     assert any(machine.has_logged("recomputing its weights") for machine in honest)
 
 
-@pytest.mark.slow
 def test_dropped_member_gets_back_in_through_a_crowd_of_sybils(world: World) -> None:
     founder, _, victim, attacker = start_with_attacker(
         world, (0, 0, 1, 0), *ADAMW, "members.open=true"
@@ -88,7 +86,6 @@ def test_dropped_member_gets_back_in_through_a_crowd_of_sybils(world: World) -> 
     world.until_training(victim)
 
 
-@pytest.mark.slow
 def test_valid_but_old_gradient_fails_an_audit(world: World) -> None:
     fixed = "optimizer.bits=4"  # at another width, an old update would be invalid
     founder, attacker = start_with_attacker(world, (0, 0), *ADAMW, _AUDITED, fixed)
@@ -97,7 +94,6 @@ def test_valid_but_old_gradient_fails_an_audit(world: World) -> None:
     world.until(lambda: founder.seen(events.Audited, verdict="fail"))
 
 
-@pytest.mark.slow
 def test_trainer_on_other_text_stays_if_audits_only_report_and_fails_the_audit_command(
     world: World, capsys: pytest.CaptureFixture[str]
 ) -> None:

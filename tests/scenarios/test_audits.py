@@ -75,7 +75,6 @@ def test_of_two_machines_the_other_leaves_a_cheating_owner(world: World) -> None
     assert not founder.seen(events.Rewound)
 
 
-@pytest.mark.slow
 def test_a_peer_that_leaves_a_cheating_owner_keeps_the_weights_from_before(world: World) -> None:
     founder, joiner = world.add(), world.add()
     founder.turn_byzantine()
@@ -240,6 +239,7 @@ def test_a_friends_gross_attack_is_beyond_the_tolerance(world: World, attack: At
     assert until_rewound(world, founder).to_round == 0
 
 
+@pytest.mark.quick
 def test_strict_audits_eject_a_friend_that_differs(world: World) -> None:
     founder, friend = world.add(), world.add()
     friend.device.gradient_error = FAULT

@@ -49,7 +49,6 @@ def join_late(
     return founder, friend
 
 
-@pytest.mark.slow
 def test_friend_trains_within_60_rounds_and_the_run_ends_sooner(world: World) -> None:
     founder, friend = join_late(world, HOME_MBIT, age=16)
     ready_round = world.last_round
@@ -62,7 +61,6 @@ def test_friend_trains_within_60_rounds_and_the_run_ends_sooner(world: World) ->
     assert not founder.seen(events.MemberChanged, what="dropped")
 
 
-@pytest.mark.slow
 def test_friend_that_needs_a_snapshot_trains_within_60_rounds(world: World) -> None:
     """Chunks are not scaled down, so one takes longer here than a source may be silent at first."""
     _, friend = join_late(world, HOME_MBIT, age=34)
@@ -72,7 +70,6 @@ def test_friend_that_needs_a_snapshot_trains_within_60_rounds(world: World) -> N
     assert friend.seen(events.Resynced)
 
 
-@pytest.mark.slow
 def test_friend_that_cannot_catch_up_says_so_and_frees_the_uplink(world: World) -> None:
     fixed_batch = with_changes(RUN, {"rounds.max_batch_growth": 1})
     founder, friend = join_late(world, HOME_MBIT / 2, age=2, run=fixed_batch, batch_s=BATCH_S / 1.5)

@@ -55,7 +55,6 @@ def test_joiner_waits_for_a_sleeping_machine_only_once(world: World) -> None:
     world.until(lambda: joiner.seen(events.RoundClosed), 15)
 
 
-@pytest.mark.slow
 def test_member_that_wakes_up_skips_the_rounds_of_its_backlog(world: World) -> None:
     *_, laptop = start_run(world, (0, 0, 0), *ADAMW, "members.max_missed_rounds=1000")
     world.until_round(2)
@@ -76,7 +75,6 @@ def test_trainer_is_killed_in_mid_round(world: World) -> None:
     assert len(victim.seen(events.Restarted, what="trainer")) == 1
 
 
-@pytest.mark.slow
 def test_proposer_is_killed_before_its_proposal_leaves(world: World) -> None:
     _, victim, _ = start_run(world, (0, 0, 0))
     world.until_round(1)
@@ -110,6 +108,7 @@ def test_peer_that_is_killed_after_its_commitment_signs_no_other(world: World) -
     assert len(victim.seen(events.Trained, round=2)) == 1
 
 
+@pytest.mark.quick
 def test_voter_that_lost_its_wal_signs_nothing_that_it_may_have_signed(world: World) -> None:
     (founder,) = start_run(world, [0])
     world.until_round(1)
@@ -148,7 +147,6 @@ def test_run_of_two_waits_for_a_founder_with_a_full_disk(world: World) -> None:
     world.expect_one_root()
 
 
-@pytest.mark.slow
 def test_no_half_of_a_partition_goes_on_alone(world: World) -> None:
     machines = start_run(world, (0, 0, 0, 0))
     world.until_round(1)
@@ -160,7 +158,6 @@ def test_no_half_of_a_partition_goes_on_alone(world: World) -> None:
     world.expect_one_root()
 
 
-@pytest.mark.slow
 def test_majority_goes_on_without_a_founder_that_is_cut_off(world: World) -> None:
     founder, *_ = start_run(world, (0, 0, 0))
     world.until_round(1)
@@ -192,7 +189,6 @@ def test_flipped_bit_is_noticed_and_repaired(world: World) -> None:
     world.expect_one_root()
 
 
-@pytest.mark.slow
 def test_peer_that_keeps_diverging_withdraws(world: World) -> None:
     founder, other, victim = start_run(world, (0, 0, 0), "members.max_missed_rounds=1000")
     world.until_round(1)
@@ -220,7 +216,6 @@ def test_ctrl_c_leaves_the_run_and_the_newest_weights(world: World) -> None:
     world.until_training(friend)
 
 
-@pytest.mark.slow
 def test_run_has_one_history_after_all_are_killed_in_every_phase(world: World) -> None:
     machines = start_run(world, (0, 0, 1), *ADAMW, *SHORT_EPOCHS)
     world.until_round(0)
@@ -263,7 +258,6 @@ def _require_consecutive_rounds(machine: Machine) -> None:
                 last = rounds
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("home", range(6))
 def test_random_home_keeps_its_promises(world: World, home: int) -> None:
     """`tools/bench home random` plays 500."""

@@ -184,6 +184,7 @@ def test_unfollowing_ends_a_waiting_peer(world: World) -> None:
     assert world.until_exit(follower) is None
 
 
+@pytest.mark.quick
 def test_follower_says_once_that_a_run_needs_newer_software(world: World) -> None:
     start_run(world, [0], lasting(4))
     follower = follow(world)

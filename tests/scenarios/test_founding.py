@@ -109,6 +109,7 @@ def test_same_command_resumes_before_and_after_the_genesis(world: World, name: s
     assert len({event.run_id for event in founder.seen(RunFound)}) == 1
 
 
+@pytest.mark.quick
 def test_lone_founder_that_lost_its_home_is_refused(world: World) -> None:
     founder = start_on_template(world, "run.toml")
     world.until_round(0)
@@ -139,7 +140,6 @@ def test_founder_that_lost_its_log_waits_for_the_others_and_fetches_it(world: Wo
     world.expect_one_root()
 
 
-@pytest.mark.slow
 def test_sole_voter_that_lost_its_log_does_not_fork_from_a_stale_copy(world: World) -> None:
     (founder,) = start_run(world, (0,), "rounds.epoch_s=3600")
     world.until_round(0)

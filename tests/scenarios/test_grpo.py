@@ -40,13 +40,13 @@ def play(world: World, folder: Path, rounds: int) -> list[Machine]:
     return machines
 
 
-@pytest.mark.slow
 def test_reward_rises_and_honest_peers_pass(world: World, tmp_path: Path) -> None:
     founder, *_ = play(world, tmp_path, 24)
     assert {made.reward is not None for made in founder.seen(events.Sampled)} == {True}
     assert 0 < founder.seen(events.Evaluated)[0].loss < 1
 
 
+@pytest.mark.quick
 def test_follower_with_a_reward_file_trains_with_built_in_rewards(
     world: World, tmp_path: Path
 ) -> None:

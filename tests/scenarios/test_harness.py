@@ -31,7 +31,6 @@ def play(seed: int) -> str:
         return "".join(f"{entry}\n" for entry in world.trace)
 
 
-@pytest.mark.slow
 def test_seed_gives_the_same_trace_in_another_process() -> None:
     """That process also orders its sets differently."""
     program = f"from {__name__} import play; print(play(7), end='')"
@@ -47,6 +46,7 @@ def test_second_root_fails_the_scenario(world: World) -> None:
         world.until_round(3)
 
 
+@pytest.mark.quick
 def test_accusation_of_an_honest_machine_fails_the_scenario(world: World) -> None:
     _, victim = start_run(world, (0, 0))
     victim.link.tamper = lambda method, data: data[::-1] if method == "Fetch" else data

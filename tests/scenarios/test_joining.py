@@ -38,9 +38,7 @@ def test_late_joiner_downloads_the_weights_and_trains(world: World) -> None:
 
 
 @pytest.mark.parametrize("optimizer", ["adamw", "muloco"])
-@pytest.mark.parametrize(
-    ("tier", "age"), [(0, 2), pytest.param(1, MAX_REPLAYED_ROUNDS + 1, marks=pytest.mark.slow)]
-)
+@pytest.mark.parametrize(("tier", "age"), [(0, 2), (1, MAX_REPLAYED_ROUNDS + 1)])
 def test_joiner_trains_its_full_share_within_two_rounds_of_being_ready(
     world: World, optimizer: str, tier: int, age: int
 ) -> None:
@@ -76,6 +74,7 @@ def test_two_late_joiners_outlive_their_founder(world: World, tier: int | None) 
     world.expect_one_root()
 
 
+@pytest.mark.quick
 def test_late_joiner_goes_on_after_the_founders_ctrl_c(world: World) -> None:
     (founder,) = start_run(world, [0])
     world.until_round(1)
@@ -87,7 +86,6 @@ def test_late_joiner_goes_on_after_the_founders_ctrl_c(world: World) -> None:
     world.until_training(friend)
 
 
-@pytest.mark.slow
 def test_stranger_in_an_open_run_counts_only_after_its_probation(world: World) -> None:
     (founder,) = start_run(world, [0], "members.open=true", "committee.audit_fraction=0.25")
     world.until_round(0)
@@ -100,7 +98,6 @@ def test_stranger_in_an_open_run_counts_only_after_its_probation(world: World) -
     world.expect_one_root()
 
 
-@pytest.mark.slow
 def test_peers_restart_and_join_from_a_pruned_log(world: World) -> None:
     founder = world.add(kept_blocks=1)
     world.start_run(tiny_run(*_PRUNING))
@@ -117,7 +114,6 @@ def test_peers_restart_and_join_from_a_pruned_log(world: World) -> None:
         assert run("inspect", "log", "--verify", find_log(machine)) == ExitCode.OK
 
 
-@pytest.mark.slow
 def test_sleeper_skips_ahead_when_its_next_block_was_pruned(world: World) -> None:
     founder = world.add(kept_blocks=1)
     world.start_run(tiny_run(*_PRUNING))

@@ -75,6 +75,7 @@ def test_knock_is_not_repeated_after_a_restart(world: World) -> None:
     assert read_code(joiner) is None
 
 
+@pytest.mark.quick
 def test_wrong_code_is_spent_and_three_end_the_joiner(world: World) -> None:
     (founder,) = start_run(world, [0])
     joiner, codes = knock(world, founder), list[str | None]([None])

@@ -84,6 +84,7 @@ def test_blocked_peer_is_invited_and_then_banned(world: World) -> None:
     world.until_training(founder)
 
 
+@pytest.mark.quick
 def test_member_brings_a_delegate(world: World) -> None:
     (founder,) = start_run(world, [0])
     world.until_round(0)

@@ -178,6 +178,7 @@ def test_founder_cannot_get_a_joiners_files(world: World) -> None:
     assert not (joiner.options.home / "runs").exists()
 
 
+@pytest.mark.quick
 def test_too_little_memory(world: World) -> None:
     wide = ("model.intermediate_size=65536", "model.num_layers=4", "model.max_tier=7")
     (founder,) = start_run(

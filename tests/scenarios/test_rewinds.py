@@ -24,7 +24,6 @@ def delete_snapshot(machine: Machine, rounds: int) -> None:
     BlobStore.open(folder.store, 0).remove(offer.blob_hash)
 
 
-@pytest.mark.slow
 def test_a_rewind_restores_the_state_and_the_budget_also_for_peers_that_were_away(
     world: World, optimizer: tuple[str, ...]
 ) -> None:
@@ -42,6 +41,7 @@ def test_a_rewind_restores_the_state_and_the_budget_also_for_peers_that_were_awa
     assert world.until_exit(founder).tokens == 48 * ROUND_TOKENS
 
 
+@pytest.mark.quick
 def test_a_peer_without_the_snapshot_gets_the_rewound_weights_from_the_other(world: World) -> None:
     founder, second = start_run(world, (0, 1))
     world.until_round(2)
@@ -53,7 +53,6 @@ def test_a_peer_without_the_snapshot_gets_the_rewound_weights_from_the_other(wor
     world.expect_one_root()
 
 
-@pytest.mark.slow
 def test_if_no_peer_has_the_snapshot_the_run_goes_back_to_an_older_one(world: World) -> None:
     machines = start_run(world, (0, 0))
     world.until_round(34)

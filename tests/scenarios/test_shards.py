@@ -29,7 +29,6 @@ from psyche_p2p.training.ipc.rounds import list_shards
 from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.messages import ShardSum
 
-pytestmark = pytest.mark.slow
 _SHARDED = "committee.group_size=2"
 
 
@@ -73,6 +72,7 @@ def test_trainer_killed_in_mid_scatter_catches_up_from_sums(
     require_equal_sums(world)
 
 
+@pytest.mark.quick
 def test_false_sums_are_never_settled_and_cost_the_seat(world: World) -> None:
     forged, settled = set[ShardSum](), set[ShardSum]()
 

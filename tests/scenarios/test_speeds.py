@@ -18,6 +18,7 @@ def count_samples(machine: Machine, index: int) -> int:
     return sum(e.batch_end - e.batch_start for e in machine.seen(events.Trained, round=index))
 
 
+@pytest.mark.quick
 def test_shares_follow_speed_and_a_machine_that_is_too_slow_is_told_why(world: World) -> None:
     fast, slow, laptop = start_run(world, (0, 0, 0))
     fast.device.tokens_per_s, slow.device.tokens_per_s, laptop.device.tokens_per_s = 300, 100, 8
@@ -36,7 +37,6 @@ def test_trainer_that_slows_down_gets_fewer_samples_and_stays(world: World) -> N
     assert not list_dropped(world)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("optimizer", "bits"), [("adamw", 1), ("muloco", 2)])
 def test_rounds_adapt_to_a_saturated_link_and_its_peer_stays(
     world: World, optimizer: str, bits: int

@@ -76,6 +76,7 @@ def test_long_round_is_no_stall(world: World) -> None:
     )
 
 
+@pytest.mark.quick
 def test_machine_without_the_whole_model_names_one_that_has_it(world: World) -> None:
     *lost, whole, small = start_run(world, (0, 0, 0, 1))
     world.until_round(1)

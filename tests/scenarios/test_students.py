@@ -13,7 +13,6 @@ from psyche_p2p import events
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.member.distillation import MAX_UNTAUGHT_ROUNDS
 
-pytestmark = pytest.mark.slow
 _TAUGHT = ("distillation.enabled=true", "distillation.start_round=0", "rounds.max_round_train_s=20")
 _SERVER_WAIT = "distillation.targets_wait_s=10"
 
@@ -32,6 +31,7 @@ def test_student_skips_the_rounds_of_a_bad_teacher_and_learns_from_the_other(wor
     assert student not in list_dropped(world)
 
 
+@pytest.mark.quick
 def test_student_stops_loudly_if_its_only_teacher_keeps_sending_invalid_targets(
     world: World,
 ) -> None:

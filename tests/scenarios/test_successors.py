@@ -31,7 +31,6 @@ def find_last_loss(machine: Machine) -> float:
     return machine.seen(events.Evaluated, tier=0)[-1].loss
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 4])
 def test_survivor_goes_on_and_ends_like_an_undisturbed_run(
     world: World, optimizer: tuple[str, ...], count: int
@@ -208,6 +207,7 @@ def test_machine_without_the_whole_model_names_one_that_has_it(world: World) -> 
         continue_on(world, small)
 
 
+@pytest.mark.quick
 def test_wrong_key_and_a_damaged_update_leave_no_successor(world: World) -> None:
     (founder,) = start_run(world, [0])
     world.until_round(3)

@@ -100,6 +100,7 @@ def test_laptop_takes_over_from_a_founder_that_leaves_and_hands_back(world: Worl
     world.pass_rounds(3)
 
 
+@pytest.mark.quick
 def test_laptop_decides_nothing_alone_and_names_the_machine_it_waits_for(world: World) -> None:
     founder, laptop = start_run(world, (0, 0), *SHORT_EPOCHS)
     world.until_round(1)
@@ -111,7 +112,6 @@ def test_laptop_decides_nothing_alone_and_names_the_machine_it_waits_for(world: 
     world.expect_one_root()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("first", [0, 1], ids=["founder", "friend"])
 def test_three_voters_become_two_and_three_again(world: World, first: int) -> None:
     machines = start_run(world, (0, 0, 0), *SHORT_EPOCHS)

@@ -61,14 +61,13 @@ def test_each_sample_is_trained_once_by_a_teacher_or_its_student(
     assert samples == list(range(12 * _ROUNDS))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shape", _SHAPES)
 def test_run_finishes(world: World, shape: str) -> None:
     tiers, changes = _SHAPES[shape]
     finish(world, start_run(world, tiers, lasting(_ROUNDS), *changes))
 
 
-@pytest.mark.slow
+@pytest.mark.quick
 def test_named_teacher_scores_its_students_rollouts(world: World) -> None:
     with open_world(world.seed) as earlier:
         (trained,) = finish(earlier, start_run(earlier, [0], lasting(_ROUNDS)))
@@ -83,7 +82,6 @@ def test_named_teacher_scores_its_students_rollouts(world: World) -> None:
     assert all(student.has_logged("distillation stats") for student in students)
 
 
-@pytest.mark.slow
 def test_lora_on_differently_quantized_bases(world: World) -> None:
     template = make_pretrained_run(world.folder, "llama", lora=4)
     files: dict[str, Any] = {
@@ -95,7 +93,6 @@ def test_lora_on_differently_quantized_bases(world: World) -> None:
     finish(world, trainers)
 
 
-@pytest.mark.slow
 def test_joiner_ends_with_a_pretrained_model_that_transformers_loads(world: World) -> None:
     from transformers import AutoModelForCausalLM
 

@@ -178,6 +178,7 @@ headers = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(headers, st.binary(max_size=64), st.booleans())
 def test_any_header_before_any_bytes_raises_nothing(
     header: BlobHeader, payload: bytes, fitting: bool

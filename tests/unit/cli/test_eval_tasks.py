@@ -67,6 +67,7 @@ def training(
     return made
 
 
+@pytest.mark.slow
 def test_latest_agreed_checkpoint_is_scored_unless_the_result_is_newer(training: Training) -> None:
     folder, checkpoints = training.run.folder, training.checkpoints
     base = training.write(folder / "checkpoint")

@@ -58,6 +58,7 @@ def test_exit_skips_the_final_garbage_collection() -> None:
     subprocess.run([sys.executable, "-c", code], capture_output=True, check=True)
 
 
+@pytest.mark.slow
 def test_keys_new_and_show_print_the_same_peer_id(tmp_path: Path) -> None:
     path = tmp_path / "peer.key"
     made = peer_process("inspect", "key", "--new", path)
@@ -81,6 +82,7 @@ def test_bad_keys_are_one_line_and_exit_code_4(tmp_path: Path) -> None:
     assert "cut short: 67 of 68 bytes" in refused("inspect", "key", path)[1]
 
 
+@pytest.mark.slow
 def test_log_json_also_formats_errors(tmp_path: Path) -> None:
     result = peer_process("--log-json", "inspect", "key", tmp_path / "peer.key")
     record = json.loads(result.stderr)
@@ -211,6 +213,7 @@ def _help(root: click.Command, path: tuple[str, ...]) -> str:
     return CliRunner().invoke(root, [*path, "--help"]).output
 
 
+@pytest.mark.slow
 def test_help_does_not_import_torch() -> None:
     code = (
         "import sys; from psyche_p2p.cli.main import main\n"

@@ -6,6 +6,7 @@ import json
 from dataclasses import replace
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -53,6 +54,7 @@ def test_invalid_messages_are_counted_by_reason_and_not_shown() -> None:
     assert not observed.kinds
 
 
+@pytest.mark.slow
 @given(our.enveloped, our.identities)
 def test_every_message_has_a_line_and_a_json_object(message: Any, identity: Identity) -> None:
     seen = ObservedRun(RUN).on_message(wire.seal(message, RUN, identity))

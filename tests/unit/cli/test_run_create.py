@@ -28,6 +28,7 @@ def create(*arguments: str) -> Result:
     return CliRunner().invoke(run, ["create", NANO, *arguments])
 
 
+@pytest.mark.slow
 def test_run_file_pins_the_data_and_checkpoint_holds_the_initial_weights(tmp_path: Path) -> None:
     result = create("--out", str(tmp_path / "run"), "--json", "--sequence-length", "8")
     assert result.exit_code == 0, result.output
@@ -137,6 +138,7 @@ def test_blob_limit_leaves_room_for_an_update(tmp_path: Path) -> None:
     assert limit_bytes > made["update_bytes"] > 65536
 
 
+@pytest.mark.slow
 def test_run_file_explains_its_keys_and_omits_defaults(tmp_path: Path) -> None:
     assert create("--out", str(tmp_path / "run"), "--no-checkpoint", *SMALL).exit_code == 0
     text = (tmp_path / "run" / "run.toml").read_text()

@@ -145,6 +145,7 @@ def test_one_vote_cannot_jump_to_the_maximum_view(size: int) -> None:
     assert peer.core.state.view == 0
 
 
+@pytest.mark.slow
 def test_one_voter_fills_only_its_own_few_views() -> None:
     peer = _peer()
     for view in range(1000, 1, -1):

@@ -187,6 +187,7 @@ def test_signers_are_a_quorum_and_more_than_a_third(count: int, seats: int, need
     assert count_needed(genesis_state(config, make_genesis(config, joins))) == needed
 
 
+@pytest.mark.slow
 def test_sampled_committees_confirm_over_several_blocks() -> None:
     joins = {index: make_join() for index in range(1, 14)}
     run = Epochs(make_short_epochs(seats=4), joins).play(1, blocks=6)

@@ -107,6 +107,7 @@ def test_two_colluders_among_six_voters_eject_no_honest_peer(tiers: list[int]) -
     assert (account_of(world, CHEAT).failed_round, world.state.rewind_target) == (None, None)
 
 
+@pytest.mark.slow
 def test_a_member_with_128_delegates_signs_once() -> None:
     delegates = [identity(100 + number) for number in range(128)]
     world = with_delegates(start_invited(), delegates)

@@ -37,6 +37,7 @@ def close_epochs(world: World, count: int, history: VestingHistory | None = None
     return world.state
 
 
+@pytest.mark.slow
 def test_points_vest_after_two_more_epochs_and_a_ban_takes_the_rest() -> None:
     world, peer = World.start(CONFIG), MEMBER.peer_id
     accounts = [close_epochs(world, 1).find_account(peer) for _ in range(3)]
@@ -49,6 +50,7 @@ def test_points_vest_after_two_more_epochs_and_a_ban_takes_the_rest() -> None:
     assert total_points(close_epochs(world, 99))["pending"] == 0
 
 
+@pytest.mark.slow
 def test_statements_follow_one_another_without_overlap() -> None:
     def pay(payout: Payout) -> None:
         marked = OwnerOrder(OwnerAction.MARK_PAID, world.state.owner_nonce + 1, payout=payout)

@@ -30,6 +30,7 @@ def is_active(world: World) -> bool:
     return any(member.peer == GUEST.peer_id for member in world.state.active_members)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("roles", [BOTH, (Role.WITNESS,)], ids=["trainer", "witness"])
 def test_invitee_votes_after_its_first_round(roles: tuple[Role, ...]) -> None:
     world = start_invited()
@@ -78,6 +79,7 @@ def test_no_epoch_ends_for_an_invitee_whose_delegate_votes() -> None:
     assert world.state.epoch == 1
 
 
+@pytest.mark.slow
 def test_wait_doubles_for_an_invitee_that_misses_every_warm_up() -> None:
     world = start_invited()
     ends = []

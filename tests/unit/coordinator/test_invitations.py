@@ -44,6 +44,7 @@ def test_owners_invitation_makes_a_full_member_that_votes_from_the_next_epoch() 
     assert GUEST.peer_id in committee_at(world.state)
 
 
+@pytest.mark.slow
 def test_100_keys_without_an_invitation_change_nothing() -> None:
     calm, flooded = start_invited(), start_invited()
     offer_joins(flooded, [identity(100 + n) for n in range(100)], None)

@@ -94,6 +94,7 @@ def test_work_on_probation_can_pass_after_its_epoch_has_ended() -> None:
     assert NEWCOMER in committee_at(world.state)
 
 
+@pytest.mark.slow
 def test_keys_take_turns_of_16_rounds_each() -> None:
     world = start(keys=3)
     world.cheats = {identity(index).peer_id for index in range(100, 103)}

@@ -127,6 +127,7 @@ def test_equivocation_and_a_plain_ban_rewind_nothing() -> None:
 # Rewind points
 
 
+@pytest.mark.slow
 def test_a_point_gets_the_roots_of_its_round_once_they_are_agreed() -> None:
     states = _train()[1]
     assert states[32].rewind_points[-1].param_roots == ()
@@ -153,6 +154,7 @@ def test_points_thin_out_with_age_and_keep_the_first_and_the_last_four() -> None
 # The rewind
 
 
+@pytest.mark.slow
 def test_a_conviction_restores_weights_data_budget_and_schedule(world: World) -> None:
     then = _train()[1][32]
     assert then.trained_samples < 32 * SAMPLES, "a batch was returned, and two rounds are open"

@@ -177,6 +177,7 @@ def test_witnesses_without_a_model_count_for_blobs_and_for_no_root() -> None:
     assert all(points[peer(index)] >= 19 for index in (2, 3, 4))
 
 
+@pytest.mark.slow
 def test_witnesses_without_a_model_are_seated_first() -> None:
     members = {"min_members": 4, "init_min_members": 4}
     config = make_config(members=members, committee={"witness_nodes": 4})
@@ -306,6 +307,7 @@ def test_voters_recount_a_root_that_two_holders_dispute() -> None:
     assert world.state.param_roots == param_roots(2)
 
 
+@pytest.mark.slow
 def test_an_epoch_ends_soon_after_its_roots_are_disputed() -> None:
     """Otherwise the updates that a recount needs would be pruned."""
     world = mixed(0, 0, 1, 1, run={"total_rounds": 200})

@@ -18,6 +18,7 @@ OWN_MODEL = {"enabled": True, "targets_wait_s": 30.0}
 NAMED = make_config(distillation=OWN_MODEL | {"teachers": (TEACHER.peer_id,)})
 
 
+@pytest.mark.slow
 def test_students_of_a_bad_teacher_miss_no_round_and_the_run_goes_on() -> None:
     joins = {number: make_join(tier=int(number > 1)) for number in range(1, 5)}
     world = World.start(make_config(distillation=OWN_MODEL), joins)
@@ -40,6 +41,7 @@ def test_targets_are_work_in_the_weights_even_without_an_update() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_named_teacher_is_dropped_if_none_of_its_students_delivers() -> None:
     world = World.start(NAMED, 4)
     world.busy = {identity(2).peer_id, identity(3).peer_id}

@@ -112,6 +112,7 @@ def test_joining_peer_votes_once_its_work_is_accepted() -> None:
     assert newcomer in begin_next_epoch(world)
 
 
+@pytest.mark.slow
 def test_single_founder_gains_one_voter_per_epoch() -> None:
     world = World.start(LONG, 1)
     join(world, [2, 3, 4, 5])
@@ -148,6 +149,7 @@ def test_joining_peers_enter_soon_after_a_join_flood() -> None:
     assert {member.peer for member in world.state.active_members} == newcomers | before
 
 
+@pytest.mark.slow
 def test_member_with_the_most_points_gets_voting_rights_first() -> None:
     world = World.start(LONG, 4)
     join(world, range(5, 9), tier=2)
@@ -259,6 +261,7 @@ def test_joiner_without_work_neither_attests_roots_nor_blocks_the_epoch() -> Non
     assert world.state.param_roots == (*kept, UNHELD)
 
 
+@pytest.mark.slow
 def test_a_lost_part_of_the_model_comes_back_only_with_an_invited_trainer() -> None:
     """No voter can audit a trainer of a larger model, so an uninvited one stays on probation."""
     world = founded_without_the_full_model(6)

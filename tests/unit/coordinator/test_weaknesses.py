@@ -240,6 +240,7 @@ def test_weakness_12_the_learning_rate_stays_at_its_end(kind: str) -> None:
     assert rates == {learning_rate_to_bits(1e-4)}
 
 
+@pytest.mark.slow
 def test_weakness_13_a_batch_is_never_empty_and_never_given_twice() -> None:
     """Fewer samples than trainers leave some without a batch; none is invented."""
     world = training(7, rounds={"global_batch_size": 3})

@@ -228,6 +228,7 @@ def test_a_recount_from_before_a_rewind_is_void_and_made_anew() -> None:
     assert [recount.param_round for recount in published(Recount, peer.handle(new))] == [6]
 
 
+@pytest.mark.slow
 def test_after_a_rewind_a_leavers_last_surviving_rounds_are_audited() -> None:
     config = make_config(run={"total_rounds": 100, "owner": OWNER.peer_id})
     world = World.start(config, 3)

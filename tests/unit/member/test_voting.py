@@ -67,6 +67,7 @@ def test_restarted_proposer_repeats_its_proposal_and_signs_no_other(world: World
     assert {m for m in sent if isinstance(m, Proposal)} == {*published(Proposal, before)}
 
 
+@pytest.mark.slow
 def test_proposer_closes_the_epoch_as_soon_as_the_cooldown_is_over(world: World) -> None:
     twin = in_training(CONFIG, TIERS)
     twin.run_until(Phase.COOLDOWN)

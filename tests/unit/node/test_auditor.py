@@ -154,6 +154,7 @@ def work_of(peer: PeerId, index: int = 4) -> Verdict:
 # Routine audits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("share", [0.0, 0.05, 0.25])
 async def test_routine_audits_take_their_share_of_the_time(share: float) -> None:
     harness, rounds = Harness(share=share), 80
@@ -186,6 +187,7 @@ async def test_draws_skip_the_own_delegates_and_larger_tiers() -> None:
     assert {audit.peer for audit in harness.audits} == {FOURTH}
 
 
+@pytest.mark.slow
 async def test_draw_covers_all_rounds_since_the_last_one() -> None:
     """Otherwise a cheater would know in which rounds it is safe."""
     harness = Harness(closed=0)
@@ -294,6 +296,7 @@ async def test_accusation_of_work_that_the_log_lacks_costs_no_replay(work: Verdi
 # Failures
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("age", "ages"), [(2, [2]), (AUDIT_ROUNDS - 4, [AUDIT_ROUNDS - 4, 1])])
 async def test_failure_is_accused_and_a_stale_one_leads_to_the_newest_round(
     age: int, ages: list[int]

@@ -53,6 +53,7 @@ def test_block_is_synced_on_a_system_without_fdatasync(
     assert sizes == [store.path.stat().st_size]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("filler", [b"", b"\0"], ids=["cut", "zeroed"])
 def test_entry_torn_at_any_byte_is_dropped_and_can_be_rewritten(
     tmp_path: Path, filler: bytes, monkeypatch: pytest.MonkeyPatch

@@ -97,6 +97,7 @@ def unreachable(_first: Height, _count: int) -> Sequence[DecidedBlock]:
     raise Unavailable("a stranger")
 
 
+@pytest.mark.slow
 def test_all_missing_blocks_are_pulled(run: Recorded) -> None:
     blocks = run.decided
     endpoint = Endpoint(unreachable, lambda first, count: blocks[first - 1 : first - 1 + count])
@@ -112,6 +113,7 @@ def test_pull_stops_when_blocks_bring_no_progress(run: Recorded) -> None:
     assert endpoint.client.requested == [1]
 
 
+@pytest.mark.slow
 def test_local_log_is_replayed_in_order(run: Recorded, tmp_path: Path) -> None:
     log = BlockLog.create(tmp_path / "log", run.head)
     for decided in run.decided:

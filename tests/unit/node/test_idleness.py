@@ -36,6 +36,7 @@ def watch(me: PeerId, epochs: int) -> tuple[list[events.Event], list[int], State
     return told, measured, world.state
 
 
+@pytest.mark.slow
 def test_slow_trainer_is_told_once_and_benchmarked_ever_more_rarely() -> None:
     """An epoch has some 20 rounds, and a benchmark in the 1st, 4th and 16th."""
     (told,), measured, state = watch(SLOW, epochs=2)

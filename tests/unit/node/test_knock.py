@@ -143,6 +143,7 @@ def test_malformed_knock_spends_the_code_and_nothing_else(tmp_path: Path, pake: 
     assert door.inviter.doorman.on_knock(THIEF.peer_id, knock).granted is None
 
 
+@pytest.mark.slow
 def test_flood_of_knocks_neither_floods_the_owner_nor_keeps_a_friend_out(tmp_path: Path) -> None:
     door, questions = Door.open(tmp_path), list[str]()
 

@@ -86,6 +86,7 @@ def sync(folder: Path, bookmarks: Path, head: LogHead, log: Log, blocks: int) ->
     return asyncio.run(play())
 
 
+@pytest.mark.slow
 def test_verified_blocks_are_not_fetched_again(tmp_path: Path) -> None:
     store, bookmarks = tmp_path / "store", tmp_path / "home" / "bookmarks"
     state, first = look(store, bookmarks, RECORDED, half())
@@ -96,6 +97,7 @@ def test_verified_blocks_are_not_fetched_again(tmp_path: Path) -> None:
     assert look(store, bookmarks, RECORDED, half())[0] == state, "what was decided stays decided"
 
 
+@pytest.mark.slow
 def test_departed_member_keeps_its_name(tmp_path: Path) -> None:
     joins = {index: replace(join, name=f"peer {index}") for index, join in JOINS.items()}
     run = Recorded(CONFIG, joins)
@@ -109,6 +111,7 @@ def test_departed_member_keeps_its_name(tmp_path: Path) -> None:
     assert {row["name"] for row in rows} == {join.name for join in joins.values()}
 
 
+@pytest.mark.slow
 def test_another_run_has_its_own_bookmark(tmp_path: Path) -> None:
     look(tmp_path / "store", tmp_path, RECORDED, half())
     state, first = look(tmp_path / "store", tmp_path, OTHER, half())
@@ -131,6 +134,7 @@ def test_a_damaged_bookmark_is_not_used(tmp_path: Path, corrupt: Callable[[bytes
     assert (state.height, first) == (half(), 1)
 
 
+@pytest.mark.slow
 def test_forged_bookmark_is_not_extended(tmp_path: Path) -> None:
     """The local disk is trusted, but no block that does not follow the state is applied."""
     forged = Recorded(make_config(run={"total_rounds": 20}, members={"max_members": 9}))
@@ -150,6 +154,7 @@ def test_unwritable_bookmark_directory_is_tolerated(tmp_path: Path) -> None:
         assert (state.height, first) == (half(), 1)
 
 
+@pytest.mark.slow
 def test_peer_with_another_log_causes_a_warning(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -165,6 +170,7 @@ def test_peer_with_another_log_causes_a_warning(
     assert "another log" in caplog.text
 
 
+@pytest.mark.slow
 def test_pruned_epochs_are_verified_by_their_anchors(tmp_path: Path) -> None:
     """The bookmark lies within an epoch whose later blocks are gone."""
     run = Epochs(make_short_epochs()).play(4)

@@ -47,6 +47,7 @@ def parse(text: str) -> PeerOptions:
     return read_peer_options(start.make_context("start", text.split()).params)
 
 
+@pytest.mark.slow
 def test_a_declaration_alone_makes_a_flag_that_reaches_its_process(tmp_path: Path) -> None:
     for package, before in (("node", "    home: "), ("training", "    device: ")):
         field = f"    new_in_{package}: Annotated[Path | None, Flag()] = None\n"

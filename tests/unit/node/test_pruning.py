@@ -65,6 +65,7 @@ def mark(state: State) -> TrustedBlock:
     return TrustedBlock(state.height, state.block_hash)
 
 
+@pytest.mark.slow
 def test_restart_replays_only_the_last_epochs(tmp_path: Path) -> None:
     run, states = play(), list[State]()
     run.write(tmp_path / "log").close()
@@ -199,6 +200,7 @@ def test_source_of_invalid_anchors_is_dropped(
     assert verify_log(log.path)[1] == run.states[-1]
 
 
+@pytest.mark.slow
 def test_epoch_that_loses_too_many_voters_keeps_its_blocks(tmp_path: Path) -> None:
     run = Epochs(make_short_epochs()).play(1)
     world, start = run.world, run.start_of(1)
@@ -216,6 +218,7 @@ def test_epoch_that_loses_too_many_voters_keeps_its_blocks(tmp_path: Path) -> No
         assert verify_log(stored.path)[1] == run.states[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("until_epoch", [2, EPOCHS, EPOCHS + 4])
 @pytest.mark.parametrize("is_fooled", [False, True])
 def test_fork_is_found_behind_pruned_blocks(

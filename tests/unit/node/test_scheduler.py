@@ -592,6 +592,7 @@ def test_requested_snapshots_are_limited_to_a_share_of_the_time(
     assert sorted(made) == [(1, 0), (1, 1)], "of both tiers at once, and then no more"
 
 
+@pytest.mark.slow
 def test_every_rewind_point_gets_a_snapshot_however_slow_that_is(tmp_path: Path) -> None:
     harness = Harness(tmp_path, closed=POINT_ROUNDS)
     harness.snapshot_s, harness.has_initial = 3600.0, False

@@ -56,6 +56,7 @@ def trainer_with(folder: Path, fates: Sequence[str]) -> TrainerClient:
     return TrainerClient(partial(TrainerProcess, command), setup_in(folder))
 
 
+@pytest.mark.slow
 async def test_trainer_process_starts_before_its_setup_is_known(tmp_path: Path) -> None:
     fates = tmp_path / "fates"
     fates.write_text("lives\nhas loaded")
@@ -71,6 +72,7 @@ async def test_trainer_process_starts_before_its_setup_is_known(tmp_path: Path) 
         assert (await trainer.started()).device == "cpu"
 
 
+@pytest.mark.slow
 def test_a_trainer_that_dies_while_it_starts_is_replaced_again(tmp_path: Path) -> None:
     async def play() -> None:
         fates = ["dies when asked", "dies before it is ready", "lives"]
@@ -84,6 +86,7 @@ def test_a_trainer_that_dies_while_it_starts_is_replaced_again(tmp_path: Path) -
     asyncio.run(play())
 
 
+@pytest.mark.slow
 def test_loading_and_commands_are_shown_as_activities(tmp_path: Path) -> None:
     async def shown_during(work: Awaitable[object]) -> str:
         task = asyncio.ensure_future(work)
@@ -129,6 +132,7 @@ def test_trainers_that_keep_dying_end_the_peer_even_after_a_long_uptime(tmp_path
     asyncio.run(play())
 
 
+@pytest.mark.slow
 def test_trainer_that_never_starts_is_a_resource_error(tmp_path: Path) -> None:
     async def play() -> None:
         async with trainer_with(tmp_path, ["dies before it is ready"]) as trainer:
@@ -138,6 +142,7 @@ def test_trainer_that_never_starts_is_a_resource_error(tmp_path: Path) -> None:
     asyncio.run(play())
 
 
+@pytest.mark.slow
 def test_setup_failure_keeps_the_trainers_message_and_exit_code(tmp_path: Path) -> None:
     async def play() -> None:
         async with trainer_with(tmp_path, ["has too little memory"]) as trainer:

@@ -43,6 +43,7 @@ def follow_torch(replica: Replica, optimizer: Any, step: Step, scale: float = 1)
         np.testing.assert_allclose(replica.weights[name], weight, atol=1e-6)
 
 
+@pytest.mark.slow
 def test_adamw_is_torchs_without_decay_of_norms() -> None:
     named = [(name, torch.from_numpy(values)) for name, values in draw_values(0).items()]
     groups = [

@@ -28,6 +28,7 @@ FIGURES = {
 }
 
 
+@pytest.mark.slow
 def test_json_figures() -> None:
     arguments = ["--peers", "7", "--byzantine", "2", "--loss", "0.05", "--rounds", "3", "--json"]
     result = CliRunner().invoke(command.simulate, arguments)

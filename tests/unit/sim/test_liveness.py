@@ -47,6 +47,7 @@ def test_a_decision_takes_less_than_four_delays(peers: int) -> None:
     assert statistics.median(result.decide_latencies_ms) < 4 * LATENCY_MS
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dead", range(4))
 def test_a_dead_member_costs_at_most_one_view_and_no_deadline(dead: int) -> None:
     """It dies in training; the others go on and drop it, waiting for no round's deadline."""

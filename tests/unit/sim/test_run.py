@@ -53,6 +53,7 @@ def _run_with_a_dead_member(*, has_real_signatures: bool = False) -> World:
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_real_signatures", [False, True])
 def test_a_light_peer_follows_the_log_through_a_drop(has_real_signatures: bool) -> None:
     world = _run_with_a_dead_member(has_real_signatures=has_real_signatures)
@@ -65,6 +66,7 @@ def test_a_light_peer_follows_the_log_through_a_drop(has_real_signatures: bool) 
     assert encode_state(observer.state) == encode_state(disk.state)
 
 
+@pytest.mark.slow
 def test_a_light_peer_names_the_block_that_was_tampered_with() -> None:
     world = _run_with_a_dead_member()
     blocks = list(world.peers[0].disk.decided)
@@ -148,6 +150,7 @@ def test_two_votes_make_an_ejection_and_two_proposals_do_not() -> None:
     assert make_ejection(proposal, proposal) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "attack", [Attack.DOUBLE_VOTER, Attack.EQUIVOCATING_TRAINER, Attack.EQUIVOCATING_PROPOSER]
 )
@@ -161,6 +164,7 @@ def test_equivocating_peer_is_ejected_and_forfeits_its_points(attack: Attack) ->
     assert account.epoch_points == 0
 
 
+@pytest.mark.slow
 def test_false_size_costs_only_the_attacker_its_round() -> None:
     world = World(Schedule(seed=5, peers=5, rounds=6, byzantine=((1, (Attack.FALSE_SIZE,)),)))
     result = world.run(120_000)

@@ -33,6 +33,7 @@ def require_no_violation(
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", range(BATCHES))
 def test_invariants_hold_in_small_networks(batch: int) -> None:
     """1 to 13 peers: up to f Byzantine ones from 4 peers on, and only crashes below that."""
@@ -40,6 +41,7 @@ def test_invariants_hold_in_small_networks(batch: int) -> None:
         require_no_violation(seed, None, None, LIMIT_MS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rounds", "count"), [(4, max(6, COUNT // 10)), (40, max(1, COUNT // 25))])
 def test_runs_keep_the_invariants_and_finish_through_rewinds(rounds: int, count: int) -> None:
     worlds = [World(conviction_schedule(seed, rounds)) for seed in range(count)]

@@ -79,6 +79,7 @@ def test_pure_witnesses_are_seated_and_paid_but_get_no_batch() -> None:
     assert all(points[peer] >= ROUNDS for peer in witnesses)
 
 
+@pytest.mark.slow
 def test_without_its_witnesses_a_trainer_has_no_quorum() -> None:
     """Three that only witness are a quorum's worth of four: one may be gone, two may not."""
     gone = [Fault(FaultKind.CRASH, 1500, 10 * LIMIT_MS, (index,)) for index in (2, 3)]
@@ -108,6 +109,7 @@ def test_attackers_within_each_tiers_fault_bound_change_no_root(
     assert states[-1].param_round == ROUNDS
 
 
+@pytest.mark.slow
 def test_false_root_of_the_only_tier_0_holder_blocks_the_epoch_and_changes_no_root() -> None:
     states = states_of(run((0, 1, 1, 1), (0,), limit_ms=40_000), index=1)
     assert states[-1].phase is Phase.COOLDOWN

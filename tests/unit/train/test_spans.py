@@ -20,6 +20,7 @@ TOKENS_BT = torch.tensor([[~5, 1, 2, 3, 4, 6, 9, 7], [~5, ~8, 1, 9, 2, ~0, ~0, ~
 SPANS_BT = torch.tensor([[1, 1, 1, 1, 1, 2, 2], [0, 1, 2, 2, 0, 0, 0]])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_student", [False, True])
 def test_each_span_has_its_own_mean(tmp_path: Path, is_student: bool) -> None:
     config = config_with(data={"answer_token_id": 9, "answer_weight": 0.7})
