@@ -28,6 +28,7 @@ from psyche_p2p.consensus.anchors import AnchorBuilder, find_first_needed_round
 from psyche_p2p.coordinator import State, compute_block_hash, decode_state, genesis_hash
 from psyche_p2p.coordinator.log_format import (
     MAX_LOG_FRAME_BYTES,
+    BrokenLog,
     LogHead,
     begin_log,
     decode_log_entries,
@@ -263,7 +264,12 @@ def copied_log(path: Path) -> Iterator[BlockLog]:
     with TemporaryDirectory() as temporary:
         with suppress(FileNotFoundError):  # first, so that it is not ahead of an intact log
             shutil.copy(locate_backup(path), temporary)
-        with closing(BlockLog.open(Path(shutil.copy(path, temporary)))) as log:
+        try:
+            log = BlockLog.open(Path(shutil.copy(path, temporary)))
+        except BrokenLog as error:  # a fault of this disk, and not of a peer
+            cause = f"{str(path)!r} is not the log of a run"
+            raise StorageError(cause, "start the peer, which fetches it again") from error
+        with closing(log):
             yield log
 
 
