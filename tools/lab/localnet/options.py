@@ -50,8 +50,11 @@ def parse_tiers(_ctx: click.Context, _param: click.Parameter, text: str) -> tupl
 
 def parse_fractions(ctx: click.Context, param: click.Parameter, text: str) -> tuple[float, ...]:
     """Parse a comma-separated list of numbers from 0 to 1."""
-    parts = text.split(",") if text else []
-    return tuple(float(click.FloatRange(0, 1).convert(part, param, ctx)) for part in parts)
+    try:
+        numbers = [float(part) for part in text.split(",")] if text else []
+    except ValueError:
+        raise click.BadParameter(f"{text!r} is not a list like 0,0.5,0.5") from None
+    return tuple(click.FloatRange(0, 1).convert(number, param, ctx) for number in numbers)
 
 
 def _parse_program(
