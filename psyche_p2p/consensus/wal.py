@@ -9,10 +9,11 @@ signs nothing below that record, and replays the records of each later height as
 
 A peer that lost its WAL must not vote yet: it may have voted at the height being decided when it
 stopped. It asks the committee members for their heights, each over an authenticated channel to rule
-out replays. Any `recovery_quorum` of responses includes an honest voter of the last block that this
-peer can have seen decided. So this peer voted at most one height above the highest of them, and
-resumes two above. Of more responses the lowest are used: the highest may be false, and never be
-reached. A member that is recovering itself gives no response, as it may have voted above its log.
+out replays. Any `recovery_quorum` of a block's committee includes an honest voter of it. So if
+that many respond with a lower height, the block was not decided when this peer stopped: the peer
+voted at most at its height, and resumes at the next. Higher responses are not waited for, since
+they may be false. A member that is recovering itself gives none, as it may have voted above its
+log.
 """
 
 from __future__ import annotations
@@ -66,20 +67,21 @@ class HeightBound:
     def record(self, peer: PeerId, height: Height) -> None:
         """Record the height that a peer is deciding; `settle` keeps only committee members'."""
         if self.height is None:
-            self._reported[peer] = max(height, self._reported.get(peer, Height(0)))
+            self._reported.setdefault(peer, height)  # the first since this start is the tightest
 
     def settle(self, height: Height, committee: Committee) -> None:
-        """Fix the bound once enough members have reported, and we have caught up with them."""
+        """Fix the bound once enough of this height's committee have reported lower heights.
+
+        Only a block's own committee can show that it was undecided. An earlier or a later one may
+        lag by any number of blocks.
+        """
         if self.height is not None:
             return
         reported = {peer: h for peer, h in self._reported.items() if peer in committee.voters}
         self._reported = reported
-        enough = committee.recovery_quorum
-        if len(reported) < enough:
-            return
-        highest = sorted(reported.values())[enough - 1]
-        if height >= highest:
-            self.height = highest
+        below = [peer for peer, theirs in reported.items() if theirs < height]
+        if len(below) >= committee.recovery_quorum:
+            self.height = Height(height - 1)
 
 
 class WalState:

@@ -453,7 +453,7 @@ class Member:
         if not self.wal_state.is_recovering_at(deciding):
             bound.record(self.peer, deciding)
         bound.settle(deciding, self._run.committee())
-        if bound.height is not None and deciding > bound.height:
+        if bound.height is not None:
             self._rounds.may_have_committed = False
 
     def _repeat_later(self, progress: tuple[object, ...]) -> None:

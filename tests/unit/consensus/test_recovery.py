@@ -184,11 +184,27 @@ class TestWithoutWal:
         wal_state = WalState(is_complete=False)
         wal_state.record_height(byzantine, Height(1 << 62))
         for peer in honest:
-            wal_state.settle(Height(4), committee)
+            wal_state.settle(Height(5), committee)
             assert not wal_state.may_vote_at(Height(6))
             wal_state.record_height(peer, Height(4))
-        wal_state.settle(Height(4), committee)
+        wal_state.settle(Height(5), committee)
         assert [wal_state.may_vote_at(Height(height)) for height in (5, 6)] == [False, True]
+
+    def test_lagging_members_of_a_new_committee_allow_no_vote_at_the_open_height(self) -> None:
+        """They did not vote for the last block, so none of them need have seen it."""
+        wal_state = WalState(is_complete=False)
+        for peer in MEMBERS[:3]:
+            wal_state.record_height(peer, Height(2))
+        wal_state.settle(Height(9), Committee(tuple(MEMBERS), quorum=3))
+        assert [wal_state.may_vote_at(Height(height)) for height in (9, 10)] == [False, True]
+
+    def test_outgoing_committee_says_nothing_about_the_blocks_of_the_next(self) -> None:
+        wal_state = WalState(is_complete=False)
+        for peer in MEMBERS[:3]:
+            wal_state.record_height(peer, Height(4))
+        wal_state.settle(Height(4), Committee(tuple(MEMBERS), quorum=3))
+        wal_state.settle(Height(5), Committee((MEMBERS[3],), quorum=1))
+        assert not wal_state.may_vote_at(Height(6))
 
     def test_height_reports_alone_do_not_restore_voting(self) -> None:
         self.report_heights(*MEMBERS[:3])
