@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from lab.virtual.machine import Machine
+from lab.virtual.promises import require_final_model
 from lab.virtual.scenes import SHORT_EPOCHS, lasting, read_saved_root, start_run, tiny_run
 from lab.virtual.world import World
 
@@ -42,6 +43,17 @@ def test_friend_that_is_started_again_serves_the_owner_until_ctrl_c(world: World
     expect_same_model(world.until_exit(owner), final)
     friend.interrupt()
     expect_same_model(world.until_exit(friend), final)
+
+
+def test_owner_rebuilds_the_whole_model_from_the_updates_of_a_smaller_tier(world: World) -> None:
+    owner, friend = start_run(world, (0, 1), lasting(6))
+    leave_early(world, owner)
+    world.until_exit(friend)
+    friend.start(serves_result=True)
+    world.until(lambda: friend.has_logged(_SERVING))
+    owner.start()
+    require_final_model(world, world.until_exit(owner))
+    assert owner.has_logged("no member held this tier")
 
 
 @pytest.mark.parametrize("rounds", [12, 50], ids=["from updates", "from a snapshot"])

@@ -287,6 +287,8 @@ class Checkpoints:
         theirs = decision.agreed.roots[self._config.model.max_tier - self._tier]
         if ours == theirs:
             return None
+        if not any(theirs):
+            return "no member held this tier then, so the log cannot confirm it"
         return f"its root is {ours.hex()[:16]}, the log says {theirs.hex()[:16]}"
 
     def _publish(self, decision: Decision) -> Path:

@@ -15,6 +15,8 @@ from psyche_p2p import events
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
 from psyche_p2p.ids import BatchInterval
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.sync.catch_up import replay_own
@@ -137,7 +139,22 @@ def require_final_model(world: World, result: TrainedModel | None) -> None:
     final = max(agreed, key=lambda event: event.param_round)
     assert result is not None, "the owner has no model"
     assert result.is_finished, f"the owner has the model of round {result.rounds}"
-    assert read_saved_root(result.newest).hex() == final.roots[-1], "the owner has another model"
+    if int(final.roots[-1], 16):
+        saved = read_saved_root(result.newest)
+        assert saved.hex() == final.roots[-1], "the owner has another model"
+    else:
+        _require_replayed_model(world.machines[0], result, final)
+
+
+def _require_replayed_model(owner: Machine, result: TrainedModel, final: events.RootAgreed) -> None:
+    """Check a whole model of which the log confirms only the smaller tiers, which saw the end."""
+    roots, optimizer_roots = owner.replica.compute_roots()
+    for ours, agreed in zip(roots, final.roots, strict=True):
+        assert ours.hex() == agreed or not int(agreed, 16), "the owner has another sub-model"
+    manifest = open_checkpoint(result.newest).manifest
+    assert manifest is not None, "a peer wrote it"
+    (saved,) = bind_roots([manifest.param_root], optimizer_roots[-1:])
+    assert saved == roots[-1], "the owner has saved another model"
 
 
 def require_each_sample_once(world: World, config: RunConfig) -> None:
