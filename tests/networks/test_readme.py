@@ -54,7 +54,8 @@ def test_synergy_flags_alone_make_the_smaller_tier_distill(tmp_path: Path) -> No
     run_localnet(tmp_path, "--synergy-phase-a-rounds=1", "--synergy-ramp-rounds=2")
     assert load_run_config(tmp_path / "network" / "run.toml").distillation.suffix_gate.enabled
     events = [line.event for line in read_events(tmp_path / "network" / "peer1" / "events.jsonl")]
-    assert any(isinstance(event, Metrics) and "kd_raw" in event.values for event in events)
+    names = {name for event in events if isinstance(event, Metrics) for name in event.values}
+    assert "distillation/term=kd_raw" in names
 
 
 def test_localnet_trains_its_budget_with_equal_roots(tmp_path: Path) -> None:

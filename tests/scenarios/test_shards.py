@@ -37,12 +37,14 @@ def until_sharded(world: World) -> None:
 
 
 def require_equal_sums(world: World) -> None:
-    """Assert that the reducers of each of two shards agree, and that their sums move the model."""
+    """Assert that the reducers of each shard agree, and that their sums move the model."""
     sizes = defaultdict[tuple[int, int], set[int]](set)
     for machine in world.machines:
         for reduced in machine.seen(events.Reduced):
             sizes[reduced.round, reduced.shard].add(reduced.size_bytes)
-    assert {shard for _, shard in sizes} == {0, 1}
+    most = max(closed.shards for closed in world.rounds.values())  # a joiner's vote can add one
+    assert most > 1
+    assert {shard for index, shard in sizes if index in world.rounds} == set(range(most))
     assert {len(found) for found in sizes.values()} == {1}
     roots = {event.param_round: event.roots for event in world.machines[0].seen(events.Applied)}
     assert any(roots[i] != roots[i + 1] for i, _ in sizes if {i, i + 1} <= roots.keys())

@@ -81,7 +81,7 @@ def test_event_names_are_stable() -> None:
         "peer_fault", "phase", "received", "reduced", "restarted", "resynced",
         "rewound", "root_agreed",
         "round_closed", "round_resized", "run_found", "sampled", "stalled", "started", "stopped",
-        "traffic", "trained", "weights_download_progress",
+        "traffic", "trained", "waiting", "weights_download_progress",
     ]  # fmt: skip
 
 
