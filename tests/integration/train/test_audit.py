@@ -58,7 +58,9 @@ def test_student_is_reexecuted_with_its_teacher_targets(tmp_path: Path, name: st
 
 @each_optimizer
 def test_moe_whose_routing_flips_under_bf16(tmp_path: Path, name: str) -> None:
-    check(AuditedRun(tmp_path, make_config(name, model=MOE), (BF16, FP32)), (BF16, FP32))
+    """With some seeds, a route flips in the auditor's own replay of the cheat, and it abstains."""
+    config = make_config(name, model=MOE, run={"seed": 2})
+    check(AuditedRun(tmp_path, config, (BF16, FP32)), (BF16, FP32))
 
 
 def test_auditor_abstains_on_moe_work_that_flipped_routes_may_explain(tmp_path: Path) -> None:
