@@ -31,7 +31,7 @@ from psyche_p2p.coordinator.state.committee import (
     select_committee,
     select_deciding,
 )
-from psyche_p2p.coordinator.state.quorum import compute_quorum
+from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import State, new_member
 from psyche_p2p.coordinator.state.require import (
     is_last_voter,
@@ -290,7 +290,9 @@ def _grant_allowance(state: State, peer: PeerId) -> Allowance | None:
     last = before.allowance
     if before.tokens_per_s:  # it has delivered since
         return Allowance(state.next_round, max(state.patience_ms, last.grace_ms), state.time_ms)
-    if state.time_ms < last.renewal_ms:
+    # A run that tolerates a faulty trainer gives no extra time, so another wait would end alike.
+    trainers = 1 + sum(Role.TRAINER in member.join.roles for member in state.active_voters)
+    if state.time_ms < last.renewal_ms or max_faulty(trainers):
         return None
     grace_ms = min(2 * last.grace_ms, state.rules.max_round_ms)
     return Allowance(state.next_round, grace_ms, state.time_ms + _ALLOWANCE_SHARE * grace_ms)
