@@ -28,8 +28,8 @@ from psyche_p2p.text import round_off, show_duration
 
 _HELPFUL = 1.15
 """A speedup below this is within the error of the prediction."""
-_SHARP_STEPS, _CALM_STEPS = 32, 128
-"""The most local steps that audits can follow; the latter if rate times width is at most 1."""
+_SHARP_STEPS = 32
+"""The most local steps at which audits have convicted. At 128 the default rate hid a cheat."""
 _FASTER_LINK, _LARGER = 10, 4
 _LORA_SAMPLE_COST = 2 / 3  # the frozen weights get no gradient
 _SHORTER_MINUTES = (60, 10)
@@ -142,13 +142,14 @@ def _list_remedies(config: RunConfig, planner: Planner) -> Iterator[tuple[str, P
 
 def _describe_audits(config: RunConfig) -> Iterator[tuple[str, str]]:
     """Warn if local steps amplify rounding until honest replays diverge."""
-    rules, width = rules_of(config), config.model.hidden_size
+    rules = rules_of(config)
     most = rules.local_steps * find_max_growth(rules) if rules.has_local_steps else 1
-    sharp = _CALM_STEPS if config.schedule.learning_rate * width <= 1 else _SHARP_STEPS
-    if rules.audit_permille and most > sharp:
-        when = "" if rules.local_steps > sharp else " if a slow link makes rounds grow so far"
-        remedy = f"--set optimizer.max_local_steps={sharp} keeps them sharp"
-        yield "audits", f"blind beyond about {sharp} local steps{when}; {remedy}"
+    if rules.audit_permille and most > _SHARP_STEPS:
+        when = (
+            "" if rules.local_steps > _SHARP_STEPS else " if a slow link makes rounds grow so far"
+        )
+        remedy = f"--set optimizer.max_local_steps={_SHARP_STEPS} keeps them sharp"
+        yield "audits", f"blind beyond about {_SHARP_STEPS} local steps{when}; {remedy}"
 
 
 def _describe_memory(config: RunConfig) -> Iterator[tuple[str, str]]:

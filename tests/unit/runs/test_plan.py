@@ -123,7 +123,7 @@ def test_summary_suggests_lora_only_where_it_is_supported() -> None:
     ("steps", "most", "rate", "line"),
     [
         (8, 32, 0.02, ""),
-        (8, 128, 0.001, ""),
+        (8, 128, 0.001, "blind beyond about 32 local steps if a slow link"),
         (8, 128, 0.02, "blind beyond about 32 local steps if a slow link"),
         (64, 64, 0.02, "blind beyond about 32 local steps;"),
     ],

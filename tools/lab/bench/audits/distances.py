@@ -53,7 +53,9 @@ MAX_HONEST, MIN_REPLACED = 0.08, 0.3
 _BITS, _LENGTH, _RANK, _ADAPTER_STD = (1, 2, 4), 128, 8, 0.005
 _FP32, _BF16 = Participant(), Participant(Precision.BFLOAT16, noise=2e-4)
 _LOCAL_STEPS = ((16, 0.012), (32, 0.012), (128, 0.005))
-"""Local steps and learning rates at which audits must be sharp; 0.005 is this width's default."""
+"""Local steps and learning rates; 0.005 is this width's default."""
+_SHARP_STEPS = 32
+"""Beyond these, `run create` warns that audits are blind, and the figures have no bound."""
 _TWO_LAYERS = {"num_layers": 2}
 _EXPERTS = {"num_experts": 16, "experts_per_token": 2, "intermediate_size": 64}
 _DISTILLATION = {"enabled": True, "start_round": 0, "warmup_rounds": 1, "top_k": 9}
@@ -195,7 +197,8 @@ def _list_figures(folder: Path, seed: int, quick: bool) -> Iterator[Figure]:
         result = measure(f"steps-{steps}-{rate}", _measure_local_steps, steps=steps, rate=rate)
         for name, value in result.items():
             figure = Figure(f"local_steps.{steps}.{name}", float(value))
-            yield replace(figure, least=1) if name.endswith(("passes", "fails")) else figure
+            is_bound = steps <= _SHARP_STEPS and name.endswith(("passes", "fails"))
+            yield replace(figure, least=1) if is_bound else figure
     rounds, results = 8 if quick else 40, []
     for (kind, fleet), optimizer in product(_FLEETS.items(), ("adamw", "muloco")):
         settings = {"fleet": fleet, "optimizer": optimizer, "rounds": rounds}
@@ -217,7 +220,7 @@ def distances(seed: int, quick: bool, keep: Path | None, as_json: bool, check: b
     """Check that honest work is close to its replay, and work on other samples is not.
 
     SmolLM2-135M trains on eight samples in bf16, with LoRA and in full, at 1, 2 and 4 bits. A model
-    of 4.3M parameters takes 16 and 32 local steps. Then about 1,200 honest rounds of tiny models
+    of 4.3M parameters takes 16 to 128 local steps. Then about 1,200 honest rounds of tiny models
     are audited. With --quick: LoRA, 16 steps and 240 rounds.
     """
     torch.set_num_threads(1)
