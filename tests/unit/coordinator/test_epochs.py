@@ -205,9 +205,12 @@ def test_mid_epoch_sybils_delay_no_round() -> None:
     assert world.clock_ms == before_ms
 
 
-def test_returning_trainer_is_awaited_until_it_has_failed_twice() -> None:
+@pytest.mark.parametrize(("trainers", "has_second_chance"), [(3, True), (4, False)])
+def test_returning_trainer_is_awaited_until_it_has_failed(
+    trainers: int, has_second_chance: bool
+) -> None:
     """Otherwise its updates would always be late in short rounds. Rejoining alone is no work."""
-    world = World.start(make_config(rounds={"epoch_s": 1000.0}), 4)
+    world = World.start(make_config(rounds={"epoch_s": 1000.0}), trainers)
     world.run_until(Phase.TRAIN, rounds=3)
     gone = next(member for member in world.state.members if member.tokens_per_s > 1).peer
 
@@ -229,7 +232,7 @@ def test_returning_trainer_is_awaited_until_it_has_failed_twice() -> None:
         return member.silent_rounds == 0
 
     assert is_waited_for_when_back()
-    assert is_waited_for_when_back(), "a granted trainer gets a second chance"
+    assert is_waited_for_when_back() == has_second_chance
     assert not is_waited_for_when_back(), "it did nothing since"
 
 
