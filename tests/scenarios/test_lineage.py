@@ -59,7 +59,6 @@ def list_lines(machine: Machine, text: str) -> list[str]:
     return [line for line in machine.log if text in line]
 
 
-@pytest.mark.quick
 def test_friend_that_missed_two_successors_returns_unasked(world: World) -> None:
     founder, friend = start_group(world, 2)
     friend.kill()
@@ -176,6 +175,7 @@ def test_members_own_successor_is_told_once_with_a_command_that_joins_it(world: 
     assert founder.has_logged("Join this run?")
 
 
+@pytest.mark.quick
 def test_strangers_successor_is_not_advertised(world: World) -> None:
     (founder,) = start_run(world, [0], "members.open=true")
     stranger = world.join(world.add(), world.code)

@@ -26,7 +26,6 @@ def expect_same_model(result: TrainedModel, final: TrainedModel) -> None:
     assert read_saved_root(result.newest) == read_saved_root(final.newest)
 
 
-@pytest.mark.quick
 def test_friend_that_is_started_again_serves_the_owner_until_ctrl_c(world: World) -> None:
     owner, friend = start_run(world, (0, 0), lasting(8))
     leave_early(world, owner)
@@ -107,6 +106,7 @@ def test_follower_serves_the_result_while_it_waits(world: World, is_restarted: b
     expect_same_model(world.until_exit(owner), final)
 
 
+@pytest.mark.quick
 def test_machine_that_never_took_part_gets_no_result_and_does_not_wait(world: World) -> None:
     owner, friend = start_run(world, (0, 0), lasting(4), "members.open=true")
     world.until_exit(friend)

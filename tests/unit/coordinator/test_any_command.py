@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import Phase as Effort
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -230,7 +231,7 @@ class AnyCommandInAnyPhase(RuleBasedStateMachine):
         assert state.trained_samples + len(samples) <= state.rules.total_samples
 
 
-TestAnyCommandInAnyPhase = AnyCommandInAnyPhase.TestCase
+TestAnyCommandInAnyPhase = pytest.mark.slow(AnyCommandInAnyPhase.TestCase)
 # Every step signs and hashes: shrinking would take minutes. The failing steps are printed anyway.
 TestAnyCommandInAnyPhase.settings = settings(
     stateful_step_count=40, phases=[Effort.explicit, Effort.reuse, Effort.generate]

@@ -64,6 +64,7 @@ def failure(peer: PeerId = CHEAT, index: int = 2, tier: int = 0) -> Verdict:
 # Convictions
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tiers", "needed"),
     [

@@ -35,6 +35,7 @@ def keep_joining(run: Run, rounds: int, joiner: str = "invitee") -> list[tuple[i
     return sizes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [1, 2])
 def test_bits_fall_then_rounds_grow_and_both_return_once_the_joiner_is_gone(peers: int) -> None:
     run = start_run(peers, max_batch_growth=4)
@@ -55,6 +56,7 @@ def test_stranger_changes_nothing() -> None:
     assert set(keep_joining(start_run(), 12, "stranger")) == {(4, 1)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("joiner", "batches", "most"),
     [

@@ -132,6 +132,7 @@ def test_delegate_cannot_invite() -> None:
         join_with(world, SERVER, make_code(world.run_id, LAPTOP, salt=1))
 
 
+@pytest.mark.slow
 def test_delegates_of_a_member_are_bounded() -> None:
     world = with_delegates(start_invited(), [identity(100 + n) for n in range(MAX_DELEGATES)])
     with pytest.raises(Rejected, match=f"has {MAX_DELEGATES} delegates already"):

@@ -41,6 +41,7 @@ def test_invitee_votes_after_its_first_round(roles: tuple[Role, ...]) -> None:
     assert world.state.epoch == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", ["stranger", "delegate", "authorities"])
 def test_no_epoch_ends_for_other_joiners(case: str) -> None:
     authorities = [MEMBER.peer_id] if case == "authorities" else []

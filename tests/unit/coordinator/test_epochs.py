@@ -59,6 +59,7 @@ def test_a_run_finishes_with_every_round_settled(depth: int, peers: int) -> None
     assert not world.step()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [0, 1])
 def test_the_pipeline_keeps_its_depth(depth: int) -> None:
     world = World.start(make_config(optimizer={"overlap": bool(depth)}))
@@ -156,6 +157,7 @@ def test_entrants_not_warm_in_time_get_no_work_but_voters_keep_voting() -> None:
     assert sleeper not in {slot.trainer for slot in world.state.open_rounds[0].slots}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", [4, 7, 10, 13])
 def test_censoring_one_warm_voter_gives_byzantine_voters_no_veto(peers: int) -> None:
     """A proposer may omit a warm voter; the honest voters must still form a quorum."""
@@ -205,6 +207,7 @@ def test_mid_epoch_sybils_delay_no_round() -> None:
     assert world.clock_ms == before_ms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("trainers", "has_second_chance"), [(3, True), (4, False)])
 def test_returning_trainer_is_awaited_until_it_has_failed(
     trainers: int, has_second_chance: bool
@@ -360,6 +363,7 @@ def by_nearly_all_leaving(world: World) -> None:
         leave(world, member.peer)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [0, 1])
 @pytest.mark.parametrize("end", [by_time, by_pause, by_too_few_members, by_nearly_all_leaving])
 def test_every_end_of_an_epoch_drains(depth: int, end: Callable[[World], None]) -> None:

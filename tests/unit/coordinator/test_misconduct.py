@@ -81,6 +81,7 @@ def proofs(world: World, peer: PeerId) -> list[AnyCommand]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("index", range(3))
 def test_each_proof_ejects_for_good(index: int) -> None:
     world = training()

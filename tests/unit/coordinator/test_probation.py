@@ -141,6 +141,7 @@ def test_untrusted_updates_do_not_make_a_round_closable() -> None:
     assert not world.step(), "one trusted update of three is not half"
 
 
+@pytest.mark.slow
 def test_waiting_keys_do_not_keep_an_invited_trainer_out_of_the_epoch() -> None:
     world = start(
         keys=100, members={"open": True, "allowlist": [identity(n).peer_id for n in range(1, 6)]}

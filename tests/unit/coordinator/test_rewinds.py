@@ -135,6 +135,7 @@ def test_a_point_gets_the_roots_of_its_round_once_they_are_agreed() -> None:
     assert points == [(index, param_roots(index)) for index in (0, 32, 64, 96)]
 
 
+@pytest.mark.slow
 def test_a_point_whose_roots_the_log_skipped_is_replaced() -> None:
     state = _train()[1][32]
     later = replace(state, next_round=RoundIndex(state.next_round + 1), param_round=RoundIndex(33))

@@ -348,6 +348,7 @@ def test_tier_without_holders_becomes_unheld_at_the_epochs_end() -> None:
     assert world.state.param_roots == (*param_roots(rounds, 2), UNHELD)
 
 
+@pytest.mark.slow
 def test_the_last_holder_of_the_full_model_is_not_dropped() -> None:
     """It is waited for at the end of the epoch; others that were as silent are gone."""
     world = mixed(0, 1, 1, 1, 1, 1, 1, run={"total_rounds": 12})

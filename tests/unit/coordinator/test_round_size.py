@@ -64,6 +64,7 @@ def start(
     return Run(world, bit_ms, fixed_ms)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("bit_ms", "growth", "expected"),
     [
@@ -95,6 +96,7 @@ def test_muloco_keeps_two_bits_and_trains_three_times_as_long_as_it_waits() -> N
     assert head(run.world).local_steps == 5 * 8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sections", "expected"),
     [
@@ -164,6 +166,7 @@ def test_lone_trainer_keeps_the_configured_size() -> None:
     assert start("muloco", bit_ms=1000, peers=1).list_changes(8) == [(4, 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("bit_ms", "expected"), [(0, (4, 1)), (300, (2, 1))])
 @pytest.mark.parametrize("false_ms", [0, 1, FOREVER_MS])
 def test_f_byzantine_witnesses_cannot_change_the_round_size(

@@ -112,6 +112,7 @@ def _change_first(command: SettleRound, **changes: Any) -> SettleRound:
     return replace(command, witnessings=(replace(first, **changes), *rest))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [

@@ -75,6 +75,7 @@ def test_reading_resumes_after_any_piece(tmp_path: Path) -> None:
     assert places > 30
 
 
+@pytest.mark.slow
 def test_dataset_readme_and_evaluation_splits_are_skipped(
     tmp_path: Path,
 ) -> None:

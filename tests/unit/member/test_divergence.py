@@ -50,6 +50,7 @@ def diverge(streak: DivergenceStreak, loaded: int, wrong: int, place: int = SMAL
     streak.on_diverged(own | {RoundIndex(wrong): tuple(roots)})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "attempts",
     [
@@ -85,6 +86,7 @@ def test_stale_requests_to_reload_do_not_count(equal_voters: RoundHistory) -> No
         streak.on_diverged({RoundIndex(3): param_roots(3)})
 
 
+@pytest.mark.slow
 def test_sole_holder_of_a_tier_cannot_stop_a_peer(sole_holder: RoundHistory) -> None:
     streak = DivergenceStreak(sole_holder)
     for loaded in range(1, 10):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from psyche_p2p.coordinator import UNHELD, recount_statement
 from psyche_p2p.coordinator.state.rules import JOIN_AHEAD_MS
 from psyche_p2p.errors import Rejected
@@ -191,6 +193,7 @@ def test_holder_of_an_unheld_tier_warms_up_with_it() -> None:
     assert len(published(WarmupDone, member.have(0, first))) == 1
 
 
+@pytest.mark.slow
 def test_closer_attests_the_epochs_final_roots() -> None:
     member = training()
     member.start()

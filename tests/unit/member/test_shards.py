@@ -92,6 +92,7 @@ def test_piece_needs_two_receipts_of_others_or_the_witness_fetches_it(
     assert any(attestation.blobs for attestation in published(Attestation, witness.effects))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("signed", "faulty", "reduces", "waits"),
     [
@@ -176,6 +177,7 @@ def test_starved_reducer_abstains_before_the_witnesses_stop_waiting() -> None:
     assert [said.sum for said in published(Reduction, reducer.effects)] == [None, TRUE]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("dissenters", "uploads"), [(0, [1, 1, 1, 2]), (1, [1, 2, 2])])
 def test_seats_share_the_uploads_of_a_sum_that_two_have_signed(
     dissenters: int, uploads: list[int]

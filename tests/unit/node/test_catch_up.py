@@ -106,6 +106,7 @@ def test_all_missing_blocks_are_pulled(run: Recorded) -> None:
     assert endpoint.joiner_client.requested == [1, 65]
 
 
+@pytest.mark.slow
 def test_pull_stops_when_blocks_bring_no_progress(run: Recorded) -> None:
     """A Byzantine peer never runs out of blocks."""
     endpoint = Endpoint(lambda _, count: run.decided[1 : 1 + count], unreachable)
@@ -172,11 +173,13 @@ FOUNDER = {1: make_join()}
 TRUE = history(20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [0, 3, 19, 20, 30])
 def test_shorter_or_longer_log_is_not_a_fork(length: int, tmp_path: Path) -> None:
     compare(tmp_path, history(length))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("height", "length"), [(1, 30), (7, 30), (20, 20), (7, 12)])
 def test_two_certified_logs_are_a_fork(height: int, length: int, tmp_path: Path) -> None:
     with pytest.raises(ForkedLog, match=f"quorum decided both: block {height} is"):

@@ -125,6 +125,7 @@ def test_contradicted_or_skipped_checkpoint_is_deleted(
     assert list(checkpoints.unproven_place(RoundIndex(0)).parent.iterdir()) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rounds", "kept"),
     [((4, 8, 12, 16), (12, 16)), ((4, 8, 9, 11), (8, 11)), ((5, 6, 7), (6, 7))],
@@ -157,6 +158,7 @@ def test_checkpoint_with_the_lowest_heldout_loss_is_kept_beside_the_last(
     assert bests == [None, None, best, best]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "claimed",
     [(1.0, 0.1, 0.1, 3.0), (9.0, 2.0, 2.5, 3.0), (None, 2.0, 2.5, 3.0)],

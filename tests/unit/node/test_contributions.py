@@ -224,6 +224,7 @@ BAD_TARGETS: dict[str, tuple[Callable[[Harness], SealedBlob], str]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BAD_TARGETS)
 def test_invalid_targets_are_refused_with_the_reason(tmp_path: Path, name: str) -> None:
     make, expected = BAD_TARGETS[name]
@@ -457,6 +458,7 @@ BAD_UPDATES: dict[str, tuple[Callable[[Harness], SealedBlob], str]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BAD_UPDATES)
 def test_invalid_update_is_refused_with_the_reason(tmp_path: Path, name: str) -> None:
     make, expected = BAD_UPDATES[name]

@@ -47,6 +47,7 @@ def test_slow_trainer_is_told_once_and_benchmarked_ever_more_rarely() -> None:
     assert SLOW in {member.peer for member in state.active_members}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("me", [FAST, WITNESS])
 def test_working_trainer_and_witness_are_told_nothing(me: PeerId) -> None:
     assert watch(me, epochs=1)[:2] == ([], [])

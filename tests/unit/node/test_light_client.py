@@ -119,6 +119,7 @@ def test_another_run_has_its_own_bookmark(tmp_path: Path) -> None:
     assert (state.run_id, first) == (run_id(OTHER.head.config), 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "corrupt",
     [lambda data: data[:-1], lambda data: data[:-1] + bytes([data[-1] ^ 1]), lambda data: data[:0]],

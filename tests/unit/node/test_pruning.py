@@ -75,6 +75,7 @@ def test_restart_replays_only_the_last_epochs(tmp_path: Path) -> None:
     assert states[0].closed_count < find_first_needed_round(head)
 
 
+@pytest.mark.slow
 def test_pruned_log_restarts_and_verifies(tmp_path: Path) -> None:
     run, path = play(), tmp_path / "log"
     log = run.write(path, kept_blocks=1)
@@ -103,6 +104,7 @@ def test_pruned_log_gives_the_same_payout_statements(tmp_path: Path) -> None:
     assert statements[0] == statements[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kept", [0, 1])
 @pytest.mark.parametrize("place", [0, 3, EPOCHS - 1])
 def test_verify_checks_every_anchor(kept: int, place: int, tmp_path: Path) -> None:
@@ -130,6 +132,7 @@ class Killed(BaseException):
     """Stands for the death of the process."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [Killed(), OSError(28, "No space left on device")])
 @pytest.mark.parametrize("syncs", [0, 1])
 def test_failure_while_pruning_loses_nothing(
@@ -187,6 +190,7 @@ TAMPERINGS: dict[str, Callable[[Anchor], Anchor]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reason", TAMPERINGS)
 def test_source_of_invalid_anchors_is_dropped(
     reason: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -234,6 +238,7 @@ def test_peer_that_is_far_behind_is_no_fork(height: int, tmp_path: Path) -> None
     sync(play().write(tmp_path / "a", 1), Source(play().write(tmp_path / "b", 1, height)))
 
 
+@pytest.mark.slow
 def test_old_invite_code_selects_the_log_after_pruning(tmp_path: Path) -> None:
     run, false = play(), Source(play_fork(1, EPOCHS + 4).write(tmp_path / "false", 1), 1)
     true, log = Source(run.write(tmp_path / "a", 1)), run.write(tmp_path / "b", height=0)

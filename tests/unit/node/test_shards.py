@@ -260,6 +260,7 @@ def a_round_late(piece: SealedBlob) -> SealedBlob:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "fault"),
     [
@@ -287,6 +288,7 @@ def test_invalid_piece_is_refused_and_not_pinned(
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "claim", "fault"),
     [
@@ -314,6 +316,7 @@ def test_withheld_piece_is_no_fault(published: Round) -> None:
     assert answer == PieceFetched(ROUND, blob, 1, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "origin", "fault"),
     [

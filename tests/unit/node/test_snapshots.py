@@ -143,6 +143,7 @@ def _not_a_number(arrays: Arrays) -> Arrays:
     return {**arrays, _first(arrays): arrays[_first(arrays)] * np.float32("nan")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tamper", "fault"),
     [

@@ -68,6 +68,7 @@ def test_run_finishes_when_one_of_two_tier_0_holders_reports_false_roots(seed: i
     assert result.is_finished
 
 
+@pytest.mark.slow
 def test_no_first_voter_but_the_founder_convicts_alone() -> None:
     """The founder withdraws, which leaves a false accuser as a trainer's only judge."""
     assert World(random_schedule(411)).run(LIMIT_MS).violations == ()

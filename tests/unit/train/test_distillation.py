@@ -138,6 +138,7 @@ def test_student_trains_on_teacher_targets(tmp_path: Path, config: RunConfig) ->
     assert made.commitment.size_bytes > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_distillation_changes_the_update(tmp_path: Path, optimizer: str) -> None:
     config = config_with(optimizer={"name": optimizer})
@@ -152,6 +153,7 @@ def test_distillation_changes_the_update(tmp_path: Path, optimizer: str) -> None
     assert 3 * SAME_UPDATE < measure_difference(student, distilled, plain) < 1
 
 
+@pytest.mark.slow
 def test_statistics_do_not_depend_on_micro_batch_size(
     tmp_path: Path, config: RunConfig, teacher: Trainer
 ) -> None:
@@ -302,6 +304,7 @@ def test_the_gate_follows_the_round_in_training_evaluation_and_checkpoints(tmp_p
         assert stored.loss == pytest.approx(full, rel=1e-6), round_index
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 def test_closed_gate_leaves_the_suffix_unchanged(tmp_path: Path, optimizer: str) -> None:
     trainer = trainer_in(tmp_path, 0, gated_config(optimizer))

@@ -87,6 +87,7 @@ def test_function_that_cannot_be_copied_is_refused(function: Any) -> None:
         read_source(function)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "message"),
     [

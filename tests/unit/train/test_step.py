@@ -62,6 +62,7 @@ def make_command(config: RunConfig, index: int, place: int = 0, **fields: Any) -
     return make_train(index, start, start + 4, BITS, local_steps=steps, **fields)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("optimizer", "looks_ahead"), [("muloco", False), ("adamw", False), ("adamw", True)]
 )
@@ -85,6 +86,7 @@ def test_joiner_makes_the_update_of_a_trainer_that_trained_all_rounds(
     assert joiner.apply(closed).roots == veteran.apply(closed).roots
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tier", "helper", "shards"), [(0, None, 1), (1, None, 3), (0, Helper(Tier(1), 50), 1)]
 )
@@ -172,6 +174,7 @@ def test_batches_without_a_predicted_token_give_distinct_zero_updates(
     torch.testing.assert_close(trainer._state.masters[GATE], before, rtol=0, atol=1e-10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["missing", "cut", "flipped"])
 def test_failed_apply_leaves_the_state_unchanged(tmp_path: Path, damage: str) -> None:
     """The damage is in the last stripe of the last update."""
@@ -190,6 +193,7 @@ def test_failed_apply_leaves_the_state_unchanged(tmp_path: Path, damage: str) ->
     assert trainer.train(command).commitment == updates[0].commitment
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("value", [math.nan, math.inf])
 def test_non_finite_gradient_never_reaches_an_update(

@@ -54,6 +54,7 @@ def test_a_changed_byte_anywhere_is_refused(message: Any, data: st.DataObject) -
     code_of(bytes(sealed))
 
 
+@pytest.mark.slow
 def test_every_single_bit_flip_of_a_vote_is_refused() -> None:
     sealed = wire.seal(VOTE, RUN, ALICE)
     for position in range(len(sealed) * 8):

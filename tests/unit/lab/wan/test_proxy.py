@@ -82,6 +82,7 @@ async def test_proxy_cuts_after_the_byte_limit() -> None:
             await round_trip(proxy, bytes(1_000_000))
 
 
+@pytest.mark.slow
 async def test_a_reader_that_does_not_read_stops_the_writer() -> None:
     opened = asyncio.Event()
 
