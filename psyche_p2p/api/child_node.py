@@ -30,8 +30,6 @@ from psyche_p2p.child import module_command
 from psyche_p2p.config import decode_run_config
 from psyche_p2p.errors import ExitCode, LocalError, PsycheError, local_error
 from psyche_p2p.log import CONFIGURATION_LOGGER, FINISHED, PROGRESS_LOGGER
-from psyche_p2p.optim.aggregation import list_stripes
-from psyche_p2p.optim.working import compute_clip_scale
 from psyche_p2p.training.devices.awake import keep_awake
 from psyche_p2p.training.dispatcher import respond
 from psyche_p2p.training.ipc.messages import Failed, Measure, Measured, Setup, Train, Trained
@@ -39,7 +37,7 @@ from psyche_p2p.training.ipc.pipe import MessagePipe
 from psyche_p2p.training.ipc.rounds import make_commitment
 from psyche_p2p.training.replicator import Replicator
 from psyche_p2p.training.state import ReplicaState, open_replica_state
-from psyche_p2p.training.step import find_start, quantize_update
+from psyche_p2p.training.step import clip_and_quantize, find_start
 
 _LEAVE_S = 60.0
 _NOT_FIELDS = ("time", "level", "logger", "event")
@@ -60,11 +58,7 @@ class Turn:
     def answer(self, gradient: Mapping[str, Tensor], weight: int, loss: float) -> None:
         """Publish a gradient, which is overwritten. It is the mean over `weight` of something."""
         state, command = self.state, self.command
-        bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
-        scale = compute_clip_scale(gradient, bound)
-        update = {name: tensor.mul_(scale) for name, tensor in gradient.items()}
-        stripes = list_stripes(state.config.model, command.shard_count)
-        parts = quantize_update(update, stripes, state.tier, command.bits, bound)
+        parts = clip_and_quantize(state, command, gradient)
 
         def store(command: Train) -> Trained:
             sealed = self.replicator.store_update(command, parts, weight, loss, self.param_round)

@@ -24,7 +24,7 @@ from psyche_p2p.coordinator import learning_rate_from_bits
 from psyche_p2p.errors import LossDiverged
 from psyche_p2p.ids import Tier
 from psyche_p2p.objectives.objective import Batch
-from psyche_p2p.optim.aggregation import ROUNDING
+from psyche_p2p.optim.aggregation import ROUNDING, list_stripes
 from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors
 from psyche_p2p.optim.working import compute_clip_scale
 from psyche_p2p.threads import map_in_threads
@@ -68,9 +68,28 @@ def compute_update(
     work = LocalWork(
         len(batch), backpropagate, lambda: state.token_counts_v, rate, command.local_steps
     )
-    update = state.working.complete(optimizer.local(state.working, work))
-    scale = compute_clip_scale(update, optimizer.compute_norm_bound(command.local_steps))
+    return clip(state, command, state.working.complete(optimizer.local(state.working, work)))
+
+
+def clip_and_quantize(state: ReplicaState, command: Train, gradient: Tensors) -> list[Quantized]:
+    """Finish the step for a gradient that a script has computed, which is overwritten."""
+    return quantize_for_round(state, command, clip(state, command, gradient))
+
+
+def clip(state: ReplicaState, command: Train, update: Tensors) -> Tensors:
+    """Scale an update in place to the round's public norm, which limits one trainer's sway."""
+    bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
+    scale = compute_clip_scale(update, bound)
     return {name: tensor.mul_(scale) for name, tensor in update.items()}
+
+
+def quantize_for_round(state: ReplicaState, command: Train, update: Tensors) -> list[Quantized]:
+    """Round a clipped update to the round's bits, stripe by stripe. It may shrink in place."""
+    stripes = list_stripes(state.config.model, command.shard_count)
+    bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
+    parts = quantize_update(update, stripes, state.tier, command.bits, bound)
+    require_finite(parts)
+    return parts
 
 
 def quantize_update(

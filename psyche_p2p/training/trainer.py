@@ -28,7 +28,6 @@ from psyche_p2p.model.nn.moe import measure_loads
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.objective import Batch
-from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import split_samples
 from psyche_p2p.training.audits.precision import MAX_ROUNDING, TEST_ROUNDS, measure_rounding
 from psyche_p2p.training.devices.health import require_sound_device
@@ -73,8 +72,7 @@ from psyche_p2p.training.state import TrainingState
 from psyche_p2p.training.step import (
     compute_update,
     load_start,
-    quantize_update,
-    require_finite,
+    quantize_for_round,
 )
 from psyche_p2p.training.targets_io import (
     annotate,
@@ -177,10 +175,7 @@ class Trainer(Replicator):
         batch = make_batch(state, groups) if groups else batch
         self._milestones = _list_milestones(command, len(batch), gradients.micro_batch)
         update = compute_update(state, command, gradients, batch)
-        stripes = list_stripes(state.config.model, command.shard_count)
-        bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
-        parts = quantize_update(update, stripes, state.tier, command.bits, bound)
-        require_finite(parts)
+        parts = quantize_for_round(state, command, update)
         count = batch.count()
         means = {name: total / max(1, count) for name, total in gradients.terms.items()}
         loss, metrics = batch.objective.report(means)
