@@ -367,7 +367,7 @@ def _objective(config: RunConfig) -> Iterator[Problem]:
         yield Problem("objective.reward_hash", None, "must be set if and only if a reward is own")
     if objective.name != "grpo":
         return
-    if config.optimizer.name != "adamw" or has_teacher or model.max_tier:
+    if config.optimizer.traits.has_local_steps or has_teacher or model.max_tier:
         yield Problem("objective.name", "grpo", "needs adamw, no teacher, and model.max_tier = 0")
     if objective.beta != ObjectiveConfig().beta:
         yield Problem("objective.beta", objective.beta, "is for dpo; grpo has no KL term")

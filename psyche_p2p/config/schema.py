@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 from pydantic_core import PydanticCustomError
 
+from psyche_p2p.config.optimizers import TRAITS, OptimizerName, OptimizerTraits
 from psyche_p2p.ids import MAX_TIER, PeerId, public_key_from_peer_id
 from psyche_p2p.text import is_printable
 from psyche_p2p.version import MAX_PROTOCOL_VERSION, PROTOCOL_VERSION
@@ -452,7 +453,7 @@ class ObjectiveConfig(Section):
 class OptimizerConfig(Section):
     """The optimizer, whose state all peers replicate, and the size of the updates that it takes."""
 
-    name: Literal["adamw", "muloco"] = "muloco"
+    name: OptimizerName = "muloco"
     """`adamw`, for fine-tuning: trainers send gradients, and every peer takes the same AdamW step.
     `muloco`, for pre-training: trainers take local Muon steps, and every peer a Nesterov step.
     """
@@ -486,14 +487,19 @@ class OptimizerConfig(Section):
     """
 
     @property
+    def traits(self) -> OptimizerTraits:
+        """What other code may decide by, in place of the name."""
+        return TRAITS[self.name]
+
+    @property
     def steps_per_round(self) -> int:
         """The steps of a trainer in a round of the configured size; a gradient counts as one."""
-        return self.local_steps if self.name == "muloco" else 1
+        return self.local_steps if self.traits.has_local_steps else 1
 
     @property
     def pipeline_depth(self) -> int:
         """The rounds that may be open beside the oldest. Local steps lose too much if stale."""
-        return int(self.name == "adamw" and self.overlap)
+        return 1 if self.overlap and not self.traits.has_local_steps else 0
 
 
 class ScheduleConfig(Section):

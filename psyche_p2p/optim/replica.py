@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from psyche_p2p.codec import Stripe, VectorLayout, take_corner
 from psyche_p2p.config import ModelConfig, OptimizerConfig
+from psyche_p2p.config.optimizers import ReplicatedStep
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import BlobHash, ParamRoot, Tier
 from psyche_p2p.model.spec.param_root import ParamTree, bind_roots
@@ -32,7 +33,11 @@ STEP_COUNT = f"{STATE_PREFIX}step"
 
 def make_optimizer(config: OptimizerConfig, model: ModelConfig) -> Optimizer:
     """Build the optimizer that a run names."""
-    return AdamW(config) if config.name == "adamw" else MuLoCo(model)
+    match config.traits.replicated_step:
+        case ReplicatedStep.ADAMW:
+            return AdamW(config)
+        case ReplicatedStep.NESTEROV:
+            return MuLoCo(model)
 
 
 class Replica:

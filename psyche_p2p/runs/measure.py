@@ -212,7 +212,7 @@ def _measure(state: TrainingState, whole: ModelConfig, load_s: float, scratch: P
     while len(rounds) < _MAX_ROUNDS and sum(map(sum, rounds)) < _ENOUGH_S:
         rounds.append(_time_round(trainer, state, len(rounds)))
     evaluate_s, sample_s, rest_s, apply_s, decode_s = map(min, zip(*rounds, strict=True))
-    step_s = trainer.measure().step_s if state.config.optimizer.name == "muloco" else 0.0
+    step_s = trainer.measure().step_s if state.config.optimizer.traits.has_local_steps else 0.0
     _, save_s = _time(lambda: trainer.save(Save(str(scratch / "checkpoint"))))
     threads = torch.get_num_threads()
     measured = Measurement(

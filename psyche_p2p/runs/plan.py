@@ -105,7 +105,7 @@ class Planner:
         if not self.choices.budget_count:
             rounds = max(_MIN_ROUNDS, rounds)
         config = self._finish(batch, rounds, is_tuned=True)
-        if is_chosen or config.optimizer.name != "adamw":
+        if is_chosen or config.optimizer.traits.has_local_steps:
             return config
         growth = {"rounds.max_batch_growth": _MAX_GROWTH, **self.choices.changes}
         return with_changes(config, growth)

@@ -73,7 +73,7 @@ def estimate_work_s(
     The first of the relative `speeds` is that of the measured machine.
     """
     samples, count = batch * growth, len(speeds)
-    steps = config.optimizer.steps_per_round * (growth if config.optimizer.name == "muloco" else 1)
+    steps = config.optimizer.local_steps * growth if config.optimizer.traits.has_local_steps else 1
     fixed_s = min(steps, math.ceil(samples / count)) * measured.step_s + measured.encode_s
     relative_m = np.array(speeds) / speeds[0]
     low_s, high_s = 0.0, (samples * measured.sample_s + fixed_s) / max(speeds) * speeds[0]

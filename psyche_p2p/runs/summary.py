@@ -99,7 +99,7 @@ def _describe_time(config: RunConfig, measured: Measurement, duration_s: float) 
 def _describe_speedup(
     config: RunConfig, planner: Planner, predicted: Prediction
 ) -> Iterator[tuple[str, str]]:
-    speeds, is_muloco = predicted.speeds, config.optimizer.name == "muloco"
+    speeds = predicted.speeds
     ratios = f" of speeds {':'.join(f'{speed:g}' for speed in speeds)}" * (len(set(speeds)) > 1)
     setting = f"{len(speeds)} machines{ratios} at {predicted.link_mbit:g} Mbit/s"
     gain = f"about {predicted.speedup:.1f} times the fastest machine alone"
@@ -112,8 +112,8 @@ def _describe_speedup(
     for how, other in _list_remedies(config, planner):
         if other.speedup >= _HELPFUL * max(1, predicted.speedup):
             yield "", f"{other.speedup:.1f} times with {how}"
-    if is_muloco and count_rounds(config) < MIN_ROUNDS:
-        cause = f"muloco needs {MIN_ROUNDS} rounds to gain from more machines"
+    if config.optimizer.traits.has_local_steps and count_rounds(config) < MIN_ROUNDS:
+        cause = f"{config.optimizer.name} needs {MIN_ROUNDS} rounds to gain from more machines"
         yield "warning", f"{cause}, and this run has {count_rounds(config)}: raise its budget"
 
 

@@ -123,7 +123,6 @@ class Rules:
 def rules_of(config: RunConfig) -> Rules:
     """Derive the rules from a run configuration."""
     members, rounds, optimizer = config.members, config.rounds, config.optimizer
-    has_local_steps = optimizer.name == "muloco"
     return Rules(
         run_id=run_id(config),
         total_samples=-(-config.run.total_tokens // config.data.sequence_length),
@@ -152,9 +151,9 @@ def rules_of(config: RunConfig) -> Rules:
         batch_size=rounds.global_batch_size,
         has_equal_batches=rounds.equal_batches,
         max_bits=optimizer.bits or _MAX_CHOSEN_BITS,
-        min_bits=optimizer.bits or (2 if has_local_steps else 1),  # local steps suffer from signs
+        min_bits=optimizer.bits or optimizer.traits.min_bits,
         max_growth=_max_growth(config),
-        has_local_steps=has_local_steps,
+        has_local_steps=optimizer.traits.has_local_steps,
         local_steps=optimizer.steps_per_round,
         sequence_length=config.data.sequence_length,
         witness_nodes=config.committee.witness_nodes,
@@ -189,7 +188,7 @@ def _max_growth(config: RunConfig) -> int:
     optimizer = config.optimizer
     if config.distillation.enabled:
         return 1
-    if optimizer.name == "muloco":
+    if optimizer.traits.has_local_steps:
         return max(1, optimizer.max_local_steps // optimizer.local_steps)
     return config.rounds.max_batch_growth
 

@@ -33,8 +33,6 @@ CPU_TOKENS = 512
 """A CPU's micro-batch fills those bytes, and has at least these tokens: with fewer, it reads the
 weights too often, and more is no faster."""
 FLOAT_BYTES, BF16_BYTES = 4, 2
-_DEVICE_COPIES = {"adamw": 2, "muloco": 4}
-"""Working weights and gradients; for local steps also Muon's momentum and the summed descent."""
 _TABLE_COPIES = 1.5  # three in bf16: an iteration's input, its product, and the scaled result
 _GRAM_COPIES = 6  # the Gram matrix, its square, the factors and their product
 _FSDP_COPIES = 2  # FSDP's weights and gradients, beside the whole tensors at their owners
@@ -65,13 +63,13 @@ CPU = Device("cpu")
 
 def count_state_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
     """Count the replicated state, which a snapshot holds: weights and optimizer moments."""
-    moments = 2 if config.optimizer.name == "adamw" else 1
+    moments = config.optimizer.traits.moments
     return count_parameters(config.model, tier) * (1 + moments) * FLOAT_BYTES
 
 
 def count_working_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
     """Count the tensors with which a trainer computes an update on its device."""
-    copies = _DEVICE_COPIES[config.optimizer.name]
+    copies = config.optimizer.traits.device_copies
     return count_parameters(config.model, tier) * copies * FLOAT_BYTES
 
 
@@ -119,7 +117,7 @@ def estimate_bytes(
 
 def estimate_table_step_bytes(config: RunConfig) -> int:
     """Estimate the temporaries with which Muon orthogonalizes the largest embedding or LM head."""
-    if config.optimizer.name != "muloco":
+    if not config.optimizer.traits.orthogonalizes:
         return 0
     shapes = parameter_shapes(config.model)
     tables = [shape for name, shape in shapes.items() if is_token_table(name) and len(shape) == 2]
@@ -154,7 +152,7 @@ def _count_rank_bytes(config: RunConfig, tier: Tier, ranks: int) -> int:
     layer = sum(size for name, size in sizes.items() if name.startswith(_FIRST_LAYER))
     rest = sum(size for name, size in sizes.items() if not name.startswith("model.layers."))
     owned = max(sum(sizes.values()) // ranks, *sizes.values())
-    copies = _DEVICE_COPIES[config.optimizer.name] + _FSDP_COPIES
+    copies = config.optimizer.traits.device_copies + _FSDP_COPIES
     return (owned * copies + 2 * (rest + 2 * layer)) * FLOAT_BYTES
 
 

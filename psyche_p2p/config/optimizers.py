@@ -1,0 +1,61 @@
+"""The traits of each optimizer: what the rest of the package may know about it.
+
+Rules, memory estimates and planners ask `config.optimizer.traits`, and never compare the name. The
+arithmetic is in `optim/`, and the default learning rates are in `runs/defaults.py`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Literal
+
+OptimizerName = Literal["adamw", "muloco"]
+
+
+class ReplicatedStep(Enum):
+    """The step that every peer takes with the mean of a round's updates."""
+
+    ADAMW = auto()
+    NESTEROV = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class OptimizerTraits:
+    """What sets one optimizer apart."""
+
+    replicated_step: ReplicatedStep
+    has_local_steps: bool
+    """Trainers take several steps in a round, and send their sum. If false, they send a gradient.
+
+    Only gradients may be a round stale, since local steps lose too much by that. A round grows by
+    more local steps, or else by a larger batch.
+    """
+    orthogonalizes: bool
+    """Its local steps are Muon's, which need temporaries in the size of the largest matrix."""
+    moments: int
+    """The vectors in the model's size that peers replicate beside the weights."""
+    device_copies: int
+    """The vectors in the model's size that a trainer keeps on its device."""
+    min_bits: int
+    """The fewest bits per parameter that a run chooses for an update by itself."""
+
+
+TRAITS: dict[OptimizerName, OptimizerTraits] = {
+    "adamw": OptimizerTraits(
+        replicated_step=ReplicatedStep.ADAMW,
+        has_local_steps=False,
+        orthogonalizes=False,
+        moments=2,
+        device_copies=2,  # working weights and gradients
+        min_bits=1,
+    ),
+    "muloco": OptimizerTraits(
+        replicated_step=ReplicatedStep.NESTEROV,
+        has_local_steps=True,
+        orthogonalizes=True,
+        moments=1,
+        device_copies=4,  # also Muon's momentum and the sum of its steps
+        min_bits=2,  # the sum of local steps suffers from plain signs
+    ),
+}
