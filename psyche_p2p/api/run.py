@@ -28,8 +28,9 @@ from psyche_p2p.node.options import RUN_FILE, TrustedBlock
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS, OWNER_KEY, Home, RunFolder
 from psyche_p2p.node.storage.issued import Issued, IssuedInvitation
-from psyche_p2p.node.sync import light_client
-from psyche_p2p.node.sync.light_client import Bookmarks, DecidedOrder, LightClient
+from psyche_p2p.node.sync import light_client, orders
+from psyche_p2p.node.sync.light_client import LightClient
+from psyche_p2p.node.sync.orders import DecidedOrder
 from psyche_p2p.node.sync.stopped_run import advise_lengthening, find_original, read_local_state
 from psyche_p2p.runs.resume import count_pass_tokens
 from psyche_p2p.wire import Phase
@@ -189,23 +190,18 @@ class Run:
 
         async def give(client: LightClient) -> DecidedOrder:
             order = make(client.config, await light_client.require_begun(client))
-            return await light_client.give_order(client, key, order, self.wait_s)
+            return await orders.give_order(client, key, order, self.wait_s)
 
         return self.ask(give)
 
     def ask(
-        self,
-        ask: Callable[[LightClient], Awaitable[ResultT]],
-        target: Target | None = None,
-        *,
-        from_genesis: bool = False,
+        self, ask: Callable[[LightClient], Awaitable[ResultT]], target: Target | None = None
     ) -> ResultT:
-        """Call `ask` with a light client, which verifies from the home's bookmark on."""
-        bookmarks = None if from_genesis else Bookmarks(self._home.bookmarks)
+        """Call `ask` with a light client of the run."""
         addresses, run = target or self._find_live()
 
         async def connect() -> ResultT:
-            async with light_client.visit(addresses, run, SystemHost(), bookmarks) as client:
+            async with light_client.visit(addresses, run, SystemHost()) as client:
                 return await ask(client)
 
         return run_blocking(connect())
@@ -283,7 +279,7 @@ async def _locate(
 ) -> InviteCode:
     """Check that the run would honour this key's invitations, and return its public code."""
     if not is_member:
-        light_client.require_owner(client.config, key)
+        orders.require_owner(client.config, key)
     state = await client.look()
     if is_member and (state is None or not state.roster.is_full_member(key.peer_id)):
         raise Rejected(

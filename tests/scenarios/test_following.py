@@ -20,7 +20,7 @@ from psyche_p2p.node.network.invite_code import open_voucher
 from psyche_p2p.node.options import Limits
 from psyche_p2p.node.storage.home import OWNER_KEY
 from psyche_p2p.node.storage.issued import Issued, IssuedInvitation
-from psyche_p2p.node.sync.light_client import revoke_invitation
+from psyche_p2p.node.sync.orders import revoke_invitation
 from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire.messages import Amendment, Denial, InviteCode, OwnerAction
 

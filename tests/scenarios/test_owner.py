@@ -22,9 +22,7 @@ from psyche_p2p.errors import (
 from psyche_p2p.node.network.invite_code import (
     make_voucher,
 )
-from psyche_p2p.node.sync.light_client import (
-    require_begun,
-)
+from psyche_p2p.node.sync.light_client import require_begun
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE
 from psyche_p2p.wire.messages import Amendment, OwnerAction
 

@@ -36,9 +36,7 @@ from psyche_p2p.node.network.invite_code import (
     parse_invite_code,
     trusted_block_of,
 )
-from psyche_p2p.node.sync.light_client import (
-    revoke_invitation,
-)
+from psyche_p2p.node.sync.orders import revoke_invitation
 
 
 def test_bad_invitations_are_refused_and_nothing_is_written(world: World) -> None:

@@ -20,14 +20,11 @@ from psyche_p2p.cli.options import PATH, with_options
 from psyche_p2p.cli.run.report import run_sheets
 from psyche_p2p.cli.terminal import print_sheets
 from psyche_p2p.ids import PeerId, RoundIndex, public_key_from_peer_id
-from psyche_p2p.node.sync.light_client import (
-    DecidedOrder,
-)
+from psyche_p2p.node.sync.orders import DecidedOrder
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 run_home_option = home_option(
-    "The home directory of this machine's peer. Its run is the default without --bootstrap, and "
-    "it caches the last verified block."
+    "The home directory of this machine's peer. Its run is the default without --bootstrap."
 )
 key_option = click.option(
     "--key",
@@ -60,8 +57,8 @@ def status(bootstrap: tuple[str, ...], run: str | None, home: Path, as_json: boo
     """Show a run's progress and members, without joining it.
 
     The default is the run of this machine's peer. The block log is fetched from the run's peers and
-    verified from genesis, or from the last verified block, so the report does not depend on
-    trusting them. If no peer is left, the report comes from this machine's copy of the log.
+    verified from genesis, so the report does not depend on trusting them. If no peer is left, the
+    report comes from this machine's copy of the log.
 
     Exit codes: 6: no such network or run.
     """

@@ -32,7 +32,7 @@ from psyche_p2p.node.network.invite_code import (
 from psyche_p2p.node.network.knock import FOLLOW, parse_knock_code
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.storage.issued import SHORT_ID_DIGITS, Issued, IssuedInvitation
-from psyche_p2p.node.sync.light_client import revoke_invitation
+from psyche_p2p.node.sync.orders import revoke_invitation
 from psyche_p2p.node.sync.stopped_run import read_local_state
 from psyche_p2p.wire.messages import InviteCode, OwnerAction
 

@@ -25,7 +25,8 @@ from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.ids import EpochIndex
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.sync.catch_up import OnState
-from psyche_p2p.node.sync.light_client import LightClient, require_begun, require_owner, sign_order
+from psyche_p2p.node.sync.light_client import LightClient, require_begun
+from psyche_p2p.node.sync.orders import require_owner, sign_order
 from psyche_p2p.node.sync.stopped_run import apply_receipts, keep_receipt, open_receipt
 from psyche_p2p.wire import Envelope
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
@@ -116,7 +117,7 @@ def _replay(target: Run, log: Path | None, on_state: OnState) -> State:
     if log is not None:
         return verify_log(log, on_state)[1]
     if (folder := target.find_folder()) is None:
-        return target.ask(fetch, from_genesis=True)
+        return target.ask(fetch)
     with copied_log(folder.log) as copy:
         return apply_receipts(folder, verify_log(copy.path, on_state)[1])
 

@@ -16,7 +16,6 @@ events.jsonl      the event log
 page-port         the dashboard's last port
 port              the libp2p daemon's last port
 met-peers         cached addresses of peers that it was connected to
-bookmarks/        the last state of each run that `run status` has verified
 """
 
 from __future__ import annotations
@@ -257,11 +256,6 @@ class Home:
     def newest_run(self) -> RunFolder | None:
         """Return the run whose block log was written last."""
         return max(self.known_runs(), key=lambda run: run.log.stat().st_mtime, default=None)
-
-    @property
-    def bookmarks(self) -> Path:
-        """The directory of the light client's verified states."""
-        return self._root / "bookmarks"
 
     @property
     def page_port(self) -> Path:

@@ -51,7 +51,7 @@ from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.capacity import choose_store_bytes
 from psyche_p2p.node.storage.home import OWNER_KEY, Home, RunFolder
 from psyche_p2p.node.sync.catch_up import replay_own
-from psyche_p2p.node.sync.light_client import require_owner
+from psyche_p2p.node.sync.orders import require_owner
 from psyche_p2p.node.sync.stopped_run import apply_receipts
 from psyche_p2p.node.training.snapshots import find_parameters_fault, read_offers
 from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLink

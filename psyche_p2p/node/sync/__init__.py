@@ -1,1 +1,1 @@
-"""Obtaining the block log: genesis, catch-up and the light client."""
+"""Obtaining the block log: genesis, catch-up, and the light client with the owner's orders."""
