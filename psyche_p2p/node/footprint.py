@@ -30,8 +30,10 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_update_bytes
 
 _FLOAT_BYTES = 4
-_NODE_BYTES, _UPDATE_COPIES = 200 << 20, 8
-"""The node and its libp2p daemon, and the updates that they validate and serve at one time."""
+_NODE_BYTES = 200 << 20
+"""The memory of the node and its libp2p daemon, apart from updates."""
+_UPDATE_COPIES = 8
+"""The updates that the node validates and serves at one time."""
 _FURTHER_COPIES = 3
 """Of the tokenizer: in a checkpoint that is being written, in the result, and in the best one."""
 _LOCAL_PROVIDERS = ("tokens", "parquet")
@@ -52,8 +54,8 @@ class Footprint:
     data_from_peers: bool = False
     base_bytes: int = 0
     """The LoRA base model to download."""
-    base_url: str = ""
-    """The directory of the base model on the hub; empty if the hub is not contacted."""
+    base_url: str | None = None
+    """The directory of the base model on the hub; None if the hub is not contacted."""
     base_from_peers: bool = False
     weights_bytes: int = 0
     """The weights and optimizer moments, which a joining peer downloads from other peers."""
@@ -79,7 +81,8 @@ def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
         ConfigError: The run does not pin its data.
         ModelError: The run needs a base model, and there is no source for it.
     """
-    model, data = config.model, config.data
+    model = config.model
+    data = config.data
     store_bytes = options.store_bytes or choose_store_bytes(config)
     if options.tier is None:
         return Footprint(store_bytes, HostPolicy((), ()))
@@ -88,16 +91,23 @@ def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
     data_from_peers = data.serve_to_peers and options.data_dir is None
     downloaded = [place for place in places if place.provider == "http" or data_from_peers]
     local = [place for place in places if place.provider in _LOCAL_PROVIDERS and options.data_dir]
-    needs_base = bool(model.lora.rank) and not options.base
+    has_lora = bool(model.lora.rank)
+    needs_base = has_lora and not options.base
     name = model.pretrained.name.rstrip("/")
-    base_url = f"{options.hub}/{name}/resolve/main/" if needs_base and name and options.hub else ""
+    base_url = None
+    if needs_base and name and options.hub:
+        base_url = f"{options.hub}/{name}/resolve/main/"
     if needs_base and not (base_url or data.serve_to_peers):
         raise ModelError(
             "this run trains LoRA adapters, and neither its peers nor a hub provide the base model",
             "give the model's directory with --base",
         )
-    urls = [url for place in places for url in place.mirrors] + [base_url] * bool(base_url)
-    weights_bytes = _FLOAT_BYTES * count_parameters(model, options.tier)
+    urls = [url for place in places for url in place.mirrors]
+    if base_url is not None:
+        urls.append(base_url)
+    kept = config.checkpoint.keep
+    kept_weights_bytes = kept * _FLOAT_BYTES * count_parameters(model, options.tier)
+    tokenizers_bytes = (kept + _FURTHER_COPIES) * _sum_sizes(bundled_files(model))
     return Footprint(
         store_bytes=store_bytes,
         hosts=HostPolicy.for_urls(urls, options.allowed_hosts),
@@ -108,13 +118,11 @@ def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
         base_url=base_url,
         base_from_peers=needs_base and data.serve_to_peers,
         weights_bytes=count_state_bytes(config, options.tier),
-        checkpoint_bytes=config.checkpoint.keep * weights_bytes
-        + (config.checkpoint.keep + _FURTHER_COPIES) * _sum_sizes(bundled_files(model)),
+        checkpoint_bytes=kept_weights_bytes + tokenizers_bytes,
         memory_bytes=_estimate_memory(config, options, options.tier),
+        # No run can have the operator's own files served: that takes --share-data or --share-base.
         serves_data=data.serve_to_peers and (data_from_peers or options.share_data),
-        serves_base=data.serve_to_peers
-        and bool(model.lora.rank)
-        and (needs_base or options.share_base),
+        serves_base=data.serve_to_peers and has_lora and (needs_base or options.share_base),
     )
 
 
@@ -135,6 +143,7 @@ def _require_pinned(config: RunConfig) -> None:
 
 
 def _sum_sizes(file_lines: Iterable[str]) -> int:
+    """Add up the sizes in a configuration's pins, which read "NAME SIZE HASH"."""
     return sum(int(line.split()[1]) for line in file_lines)
 
 

@@ -174,13 +174,18 @@ def explain_difference(ours: RunConfig, theirs: RunConfig) -> LocalError:
 
 
 def make_join(
-    options: PeerOptions, ready: Ready | None, speed: Speed, fingerprint: bytes, schema: SchemaHash
+    options: PeerOptions,
+    ready: Ready | None,
+    speed: Speed | None,
+    fingerprint: bytes,
+    schema: SchemaHash,
 ) -> Join:
     """Build a join request from the options and the trainer's `Ready` (None on a witness).
 
     The sender must set a nonce that is newer than all of its earlier ones.
     """
     environment = "" if ready is None else make_printable(ready.environment)
+    speed = speed or Speed(tokens_per_s=0, step_ms=0)  # how the wire format says "unknown"
     return Join(
         roles=roles_of(options),
         tier=options.tier or Tier(0),

@@ -41,8 +41,10 @@ _CONFIRMING_ROUNDS = 16
 _TURN_PERMILLE = 200
 """The part of a round that a routine audit takes when it is due: at 5%, in every fourth."""
 _LEAST_TURN_S = 0.1
-_MOST_OWED = 4  # longest turns
+_MOST_OWED = 4
+"""The most that one turn is charged, in longest turns."""
 _UNABLE = (TrainerFailed, Unavailable, StorageError, BlobError)
+"""The failures on which the auditor abstains: they say nothing about the audited work."""
 _log = get_logger(__name__)
 
 
@@ -62,7 +64,8 @@ def make_work(
 ) -> Work:
     """Describe a trainer's round for a replay, from a snapshot for which `is_start` holds."""
     *earlier, closed = (_get_round(history, i) for i in range(snapshot.param_round, index + 1))
-    epoch, update = history.epoch_of(index), _find_update(closed, peer)
+    epoch = history.epoch_of(index)
+    update = _find_update(closed, peer)
     if epoch is None or update is None:
         raise StorageError(f"the local history has no work of {short_id(peer)} in round {index}")
     return Work(epoch, closed, update, snapshot.blob_hash, tuple(earlier))
@@ -128,12 +131,19 @@ class Auditor:
         """Held by whichever computes: one of the peer's rounds, or a turn of an audit."""
         self.suspicion = Suspicion()
         self._unconvicted: Verdict | None = None
+        """A failure that too few judges could confirm. It ends this peer's part in the run."""
         self._urgent: deque[AuditAtOnce] = deque()
         self._is_confirming = False
+        """True while a replay that was too far off is repeated in both precisions."""
         self._turn = asyncio.Event()
-        self._credit_s = self._credited_s = 0.0
+        self._credit_s = 0.0
+        """The time that routine audits have earned and not used; negative after a long turn."""
+        self._credited_s = 0.0
+        """The loop's time up to which credit has been added."""
         self._drawn: Verdict | None = None
+        """The routine audit's work, as the verdict that would pass it; kept if it is displaced."""
         self._drawn_until = RoundIndex(0)
+        """The first round that no draw has covered."""
 
     @property
     def is_hurried(self) -> bool:
@@ -148,17 +158,23 @@ class Auditor:
     def on_round(self, index: RoundIndex) -> None:
         """Give routine audits a turn after this round's own work, if one is due."""
         permille = self._member.state.rules.audit_permille
-        if permille and index % max(1, _TURN_PERMILLE // permille) == 0:
+        if not permille:
+            return
+        rounds_per_turn = max(1, _TURN_PERMILLE // permille)
+        if index % rounds_per_turn == 0:
             self._turn.set()
 
     async def watch(self, closed: ClosedRound) -> None:
         """Look for a suspect in a round that was just applied."""
-        inputs, state = self._inputs, self._member.state
-        if not state.rules.audit_permille or closed.round + 1 < state.closed_count - 1:
+        inputs = self._inputs
+        state = self._member.state
+        is_catching_up = closed.round + 1 < state.closed_count - 1
+        if not state.rules.audit_permille or is_catching_up:
             return
         try:
-            arguments = inputs.config, inputs.store, closed, self._member.peer
-            cosines = await asyncio.to_thread(measure_cosines, *arguments)
+            cosines = await asyncio.to_thread(
+                measure_cosines, inputs.config, inputs.store, closed, self._member.peer
+            )
         except (StorageError, BlobError):  # a reducer may lack a piece
             return
         able = {work.peer for work, _ in self._list_work(closed.round, closed.round + 1)}
@@ -189,8 +205,11 @@ class Auditor:
             return
         closed_count = self._history.closed_count
         if self._drawn is None:
-            first = max(min(self._drawn_until, closed_count - 1), closed_count - DRAWN_ROUNDS)
-            first = max(first, self._history.find_branch_start(closed_count))
+            first = max(
+                min(self._drawn_until, closed_count - 1),  # since the last draw, or the newest
+                closed_count - DRAWN_ROUNDS,
+                self._history.find_branch_start(closed_count),  # a rewind has undone the rest
+            )
             self._drawn = self._draw(self._list_work(first, closed_count))
             self._drawn_until = closed_count
         if self._drawn is None:
@@ -207,7 +226,9 @@ class Auditor:
     def _draw(self, works: Iterable[tuple[Verdict, int]]) -> Verdict | None:
         """Draw one piece of work, weighted by its samples."""
         samples = dict(works)
-        return self._inputs.entropy.choices([*samples], [*samples.values()])[0] if samples else None
+        if not samples:
+            return None
+        return self._inputs.entropy.choices(list(samples), weights=list(samples.values()))[0]
 
     async def _draw_last(self, request: AuditAtOnce) -> Verdict | None:
         """Draw from a trainer's last rounds. A peer that joined late can replay only the newer."""
@@ -218,6 +239,7 @@ class Auditor:
             if work.peer == request.peer and work.round in request.last_rounds
         ]
         while work := self._draw(works):
+            # No snapshot reaches the rounds before one that has none, so a retry draws later ones.
             works = [(later, samples) for later, samples in works if later.round > work.round]
             if not works or await self._find_snapshot(work.round) is not None:
                 _log.info("auditing one of a trainer's last rounds", peer=short_id(work.peer))
@@ -225,6 +247,7 @@ class Auditor:
         return None
 
     def _add_newest(self, peer: PeerId) -> None:
+        """Queue an urgent audit of a trainer's newest update, if it has a recent one."""
         closed_count = self._history.closed_count
         recent = self._list_work(closed_count - _CONFIRMING_ROUNDS, closed_count)
         if works := [work for work, _ in recent if work.peer == peer and work.student is None]:
@@ -232,22 +255,25 @@ class Auditor:
 
     def _list_work(self, first: int, end: int) -> Iterator[tuple[Verdict, int]]:
         """Yield the work of these rounds that this peer may audit, with its samples."""
-        state, distillation = self._member.state, self._inputs.config.distillation
+        state = self._member.state
+        distillation = self._inputs.config.distillation
+        # A member and its delegates do not judge each other.
+        our_principal = state.principal_of(self._member.peer)
         for index in map(RoundIndex, range(max(0, first), end)):
             closed = self._history.round(index)
             delivered = {blob.trainer for blob in closed.work} if closed else set()
+            # Only targets of the run's own model can be replayed; named teachers are trusted.
             has_own_targets = not distillation.teachers and needs_targets(distillation, index)
-            for slot in (s for s in self._history.slots_of(index) if s.trainer in delivered):
+            for slot in self._history.slots_of(index):
+                if slot.trainer not in delivered:
+                    continue
                 works = [Verdict(slot.trainer, index, slot.tier)]
                 if slot.teacher and has_own_targets:
                     works.append(Verdict(slot.teacher, index, UNIVERSAL, slot.trainer))
                 for work in works:
-                    is_ours = state.principal_of(work.peer) == state.principal_of(self._member.peer)
-                    if (
-                        work.tier >= self._tier
-                        and not is_ours
-                        and not is_convicted(state, work.peer)
-                    ):
+                    is_ours = state.principal_of(work.peer) == our_principal
+                    holds_tier = work.tier >= self._tier  # a higher tier is a part of ours
+                    if holds_tier and not is_ours and not is_convicted(state, work.peer):
                         yield work, slot.batch.size
 
     def _is_needless(self, work: Verdict, request: AuditAtOnce | None) -> bool:
@@ -271,14 +297,14 @@ class Auditor:
             result = await self._replay(work, await self._prepare(work), request)
         except _UNABLE as error:
             _log.warning("could not audit", peer=short_id(work.peer), cause=str(error))
-            self._report(work, Reexecuted(work.round, 0.0, 0.0), "abstain")
+            self._report(work, result=None)
             self._turn.clear()
             return None
         finally:
             self._is_confirming = False
         if result is None:
             return None
-        self._report(work, result, result.outcome)
+        self._report(work, result)
         if result.outcome == "fail":
             return self._on_failure(replace(work, is_failed=True))
         if result.outcome == "differ":
@@ -294,12 +320,15 @@ class Auditor:
         if state.rules.has_ejections and not can_convict(state, verdict):
             self._unconvicted = verdict
         elif verdict.round < state.closed_count - AUDIT_ROUNDS + _CONFIRMING_ROUNDS:
+            # The judges would lose that round before they are done, so find them a newer one.
             self._add_newest(verdict.peer)
         return verdict
 
     async def _prepare(self, verdict: Verdict) -> Work:
         """Get a replay's inputs into the store."""
-        trainer, index = verdict.student or verdict.peer, verdict.round
+        # A teacher's targets are found through the student's update.
+        trainer = verdict.student or verdict.peer
+        index = verdict.round
         if (snapshot := await self._find_snapshot(index)) is None:
             raise StorageError(f"no snapshot for round {index} is left")
         work = make_work(self._history, trainer, index, snapshot)
@@ -318,9 +347,11 @@ class Auditor:
     ) -> Reexecuted | None:
         """Replay turn by turn, anew if the trainer restarts; None if it has become needless."""
         slots = self._history.slots_of(work.round)
-        own = sum(slot.batch.size for slot in slots if slot.trainer == self._member.peer)
-        micro_batch = max(1, own * _TURN_PERMILLE // WHOLE_PERMILLE)
-        suspended_in, seconds = None, 0.0
+        own_samples = sum(slot.batch.size for slot in slots if slot.trainer == self._member.peer)
+        # About what this machine computes in a turn: a replay is suspended between micro-batches.
+        micro_batch = max(1, own_samples * _TURN_PERMILLE // WHOLE_PERMILLE)
+        suspended_in = None  # the life of the trainer process that holds the unfinished replay
+        seconds = 0.0
         while not self._is_needless(verdict, request):
             is_hurried = request is not None or self._is_confirming
             turn_s = self._find_longest_turn_s() if is_hurried else await self._wait_for_turn()
@@ -344,8 +375,9 @@ class Auditor:
                 raise _Displaced
             await self._turn.wait()
             self._turn.clear()
-            now_s, rules = asyncio.get_running_loop().time(), self._member.state.rules
-            earned_s = (now_s - self._credited_s) * rules.audit_permille / WHOLE_PERMILLE
+            now_s = asyncio.get_running_loop().time()
+            permille = self._member.state.rules.audit_permille
+            earned_s = (now_s - self._credited_s) * permille / WHOLE_PERMILLE
             self._credit_s = min(self._credit_s + earned_s, self._find_longest_turn_s())
             self._credited_s = now_s
             if self._credit_s > 0 and not self._urgent:
@@ -355,7 +387,10 @@ class Auditor:
         """Return half a round, which leaves this peer's next update within the grace period."""
         return max(_LEAST_TURN_S, self._member.state.usual_round_ms / 2000)
 
-    def _report(self, work: Verdict, result: Reexecuted, outcome: events.AuditOutcome) -> None:
+    def _report(self, work: Verdict, result: Reexecuted | None) -> None:
+        """Emit an audit's event. Without a result, the work could not be replayed."""
+        outcome = "abstain" if result is None else result.outcome
+        result = result or Reexecuted(work.round, distance=0.0, limit=0.0)
         self._dispatch(
             events.Audited(
                 peer=work.peer,

@@ -13,12 +13,14 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 import re
 import shutil
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
 from psyche_p2p.config import RunConfig
 from psyche_p2p.errors import PsycheError, StorageError, TrainingSpoiled
@@ -38,14 +40,19 @@ from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.wire.records import RewindRound
 
 _PUBLISHED = re.compile(r"round-(\d{8,})")
-_UNPROVEN, _STOPPED = ".unproven-", ".stopped"
-_EVAL_FILE, _EVAL_KEY, _MAX_EVAL_BYTES = "eval_results.json", "eval_loss", 4096
+_UNPROVEN = ".unproven-"
+_STOPPED = ".stopped"
+_MAX_EVAL_BYTES = 4096
+_EVAL_FILE = "eval_results.json"
+_EVAL_KEY = "eval_loss"
 """The held-out loss of a checkpoint, under the names that transformers uses."""
 _OWN_KEY = "own_sample_losses"
-_MIN_EVAL_SAMPLES, _MAX_EVAL_SAMPLES = 4, 64
+_MIN_EVAL_SAMPLES = 4
+_MAX_EVAL_SAMPLES = 64
 _TRAINED_PER_EVAL_SAMPLE = 24
 """Evaluating takes at most 2% of the time, if a forward pass costs up to half of a gradient."""
-MAX_LAG_ROUNDS = 2  # rounds; a peer that lags more catches up first
+MAX_LAG_ROUNDS = 2
+"""A peer that is further behind the log writes no checkpoint: it catches up first."""
 _log = get_logger(__name__)
 
 
@@ -70,12 +77,22 @@ class _Losses:
 
     def is_beaten_by(self, other: _Losses) -> bool:
         """Return True if the other is lower on the samples that this peer measured of both."""
-        return sum(other.own[k] - self.own[k] for k in self.own.keys() & other.own.keys()) < 0
+        common = self.own.keys() & other.own.keys()
+        return sum(other.own[sample] - self.own[sample] for sample in common) < 0
+
+
+class _Rank(NamedTuple):
+    """How much a checkpoint is worth keeping. This peer's own evidence outranks others' claims."""
+
+    is_unbeaten: bool = False
+    """No other checkpoint is better on the samples that this peer measured itself."""
+    is_lowest: bool = False
+    """It has the lowest loss over all trainers' shares."""
 
 
 def count_shortest_interval(batch_size: int) -> int:
     """Return the fewest rounds between evaluations for which the smallest one takes 2%."""
-    return -(-_MIN_EVAL_SAMPLES * _TRAINED_PER_EVAL_SAMPLE // batch_size)
+    return math.ceil(_MIN_EVAL_SAMPLES * _TRAINED_PER_EVAL_SAMPLE / batch_size)
 
 
 def count_eval_samples(config: RunConfig) -> int:
@@ -185,7 +202,8 @@ class Checkpoints:
 
     def find_newest(self) -> tuple[RoundIndex, Path] | None:
         """Return the newest verified checkpoint and its number of rounds."""
-        return next(((_round_of(path), path) for path in reversed(self.published())), None)
+        published = self.published()
+        return (_round_of(published[-1]), published[-1]) if published else None
 
     def record_losses(
         self, applied: RoundIndex, own: Mapping[int, float], shared: float | None = None
@@ -206,10 +224,11 @@ class Checkpoints:
 
     def find_best(self) -> Path | None:
         """Return the verified checkpoint with the lowest held-out loss, unless it is the last."""
-        known = reversed(self._read_losses().items())
-        losses = {path: found.shared for path, found in known if found.shared is not None}
+        newest_first = reversed(self._read_losses().items())  # so the newer wins a tie
+        losses = {path: found.shared for path, found in newest_first if found.shared is not None}
         best = min(losses, key=losses.__getitem__, default=None)
-        return None if best == next(iter(losses), None) else best
+        last = next(iter(losses), None)
+        return None if best == last else best
 
     def find_safest(self) -> tuple[RoundIndex, Path] | None:
         """Return the best verified checkpoint that this peer's own measurements confirm."""
@@ -274,26 +293,28 @@ class Checkpoints:
         return [path for path in self._list_all() if not self._history.is_undone(_round_of(path))]
 
     def _list_all(self) -> list[Path]:
-        matches = ((_PUBLISHED.fullmatch(path.name), path) for path in self._folder.iterdir())
-        return [path for _, path in sorted((int(name[1]), path) for name, path in matches if name)]
+        paths = [path for path in self._folder.iterdir() if _PUBLISHED.fullmatch(path.name)]
+        return sorted(paths, key=_round_of)
 
     def _find_fault(self, decision: Decision) -> str | None:
         if decision.agreed is None:
             return "the members agreed on a later one instead"
         if self._history.is_undone(decision.param_round):
             return "the run was rewound"
+        # A checkpoint holds only weights, but the log's root also covers the optimizer's state.
         weights_root = _require_manifest(decision.folder).param_root
         (ours,) = bind_roots([weights_root], decision.optimizer_roots[-1:])
         theirs = decision.agreed.roots[self._config.model.max_tier - self._tier]
         if ours == theirs:
             return None
-        if not any(theirs):
+        if not any(theirs):  # a root of zeros
             return "no member held this tier then, so the log cannot confirm it"
         return f"its root is {ours.hex()[:16]}, the log says {theirs.hex()[:16]}"
 
     def _publish(self, decision: Decision) -> Path:
         """Record the checkpoint's origin in its manifest, rename it, and prune old ones."""
-        agreed, place = decision.agreed, self._place(decision.param_round)
+        agreed = decision.agreed
+        place = self._place(decision.param_round)
         assert agreed is not None, "checked by `_find_fault`"
         origin = CheckpointOrigin(
             config=self._config,
@@ -321,24 +342,30 @@ class Checkpoints:
 
     def _list_surplus(self) -> list[Path]:
         """List the checkpoints to prune: never the newest, and periodic ones and the best last."""
-        every, ranks = self._config.checkpoint.every_rounds or 1, _rank(self._read_losses())
-        older = self.published()[:-1]
-        older.sort(key=lambda path: (ranks.get(path, (False, False)), _round_of(path) % every == 0))
+        every = self._config.checkpoint.every_rounds or 1
+        ranks = _rank(self._read_losses())
+
+        def worth(path: Path) -> tuple[_Rank, bool]:
+            is_periodic = _round_of(path) % every == 0
+            return ranks.get(path, _Rank()), is_periodic
+
+        older = sorted(self.published()[:-1], key=worth)  # among equals, the oldest goes first
+        surplus = max(0, len(older) + 1 - self._config.checkpoint.keep)
         undone = [path for path in self._list_all() if self._history.is_undone(_round_of(path))]
-        return undone + older[: max(0, len(older) + 1 - self._config.checkpoint.keep)]
+        return undone + older[:surplus]
 
     def _place(self, applied: RoundIndex) -> Path:
         return self._folder / f"round-{applied:08}"
 
 
-def _rank(losses: Mapping[Path, _Losses]) -> dict[Path, tuple[bool, bool]]:
+def _rank(losses: Mapping[Path, _Losses]) -> dict[Path, _Rank]:
     """Rank checkpoints: unbeaten on this peer's own samples, then lowest by all peers' claims."""
     claimed = (found.shared for found in losses.values() if found.shared is not None)
     lowest = min(claimed, default=None)
     return {
-        path: (
-            not any(map(found.is_beaten_by, losses.values())),
-            lowest is not None and found.shared == lowest,
+        path: _Rank(
+            is_unbeaten=not any(map(found.is_beaten_by, losses.values())),
+            is_lowest=lowest is not None and found.shared == lowest,
         )
         for path, found in losses.items()
     }

@@ -2,6 +2,10 @@
 
 Each blob that the member asks for is checked once, in its own task, and the result is dispatched to
 the member.
+
+The store may evict any blob that is not pinned. A blob that a commitment merely names is pinned
+only once it has proved valid, and one that the log has accepted before it is fetched. Pins are
+released by round.
 """
 
 from __future__ import annotations
@@ -108,11 +112,14 @@ class Contributions:
         self.genesis = BlockHash(bytes(DIGEST_BYTES))
         """The hash of the log's genesis, which every member's signature covers."""
         self._kept: set[tuple[BlobHash, RoundIndex]] = set()
+        """The pins that this process has set."""
         self._intact: set[BlobHash] = set()
         """The blobs that were fetched, made or hashed since the last `distrust_disk`."""
         self._reported: set[tuple[BlobHash, RoundIndex]] = set()
+        """The sharded updates that have had their `Received` event."""
         self._entries: dict[Tier, tuple[TensorEntry, ...]] = {}
         self._checks: dict[asyncio.Task[None], tuple[RoundIndex, BlobHash | None]] = {}
+        """The running tasks, each with its round and the blob that it fetches, if any."""
         self._prefetches: dict[RoundIndex, asyncio.Task[None]] = {}
         self._targets_lock = asyncio.Lock()  # decoding targets takes many times a blob's bytes
 
@@ -145,7 +152,8 @@ class Contributions:
         await end_tasks((*self._checks, *self._prefetches.values()))
 
     async def _fetch_and_check(self, request: FetchUpdate | FetchTargets) -> None:
-        signed, clock = request.signed, asyncio.get_running_loop().time
+        signed = request.signed
+        clock = asyncio.get_running_loop().time
         commitment: Commitment = signed.message
         began_s = clock()
         try:
@@ -167,9 +175,11 @@ class Contributions:
         except BlobError as error:  # no source can have a valid blob with this hash
             self._dispatch(BlobRefused(signed, str(error)))
         else:
-            times = fetched_s - began_s, clock() - fetched_s
-            held = BlobHeld(signed, *times)
-            self._dispatch(BlobRefused(signed, str(reasons[0])) if reasons else held)
+            if reasons:
+                self._dispatch(BlobRefused(signed, str(reasons[0])))
+            else:
+                check_s = clock() - fetched_s
+                self._dispatch(BlobHeld(signed, fetch_s=fetched_s - began_s, check_s=check_s))
             if received is not None:
                 self._dispatch(received)
 
@@ -199,7 +209,9 @@ class Contributions:
 
     async def fetch_index(self, request: FetchPiece) -> None:
         """Fetch and validate a sharded update's index."""
-        blob, index, commitment = request.blob, request.opened.round, request.commitment
+        blob = request.blob
+        index = request.opened.round
+        commitment = request.commitment
         size_bytes = None if commitment is None else commitment.size_bytes
         expected = self._expect_update(request, request.epoch, blob.payload_hash, size_bytes)
         if commitment is not None:
@@ -209,7 +221,8 @@ class Contributions:
             if reasons := self._check_update(request, data, expected):
                 raise BlobError(str(reasons[0]))
 
-        is_new = (key := (blob.blob_hash, index)) not in self._kept
+        key = blob.blob_hash, index
+        is_new = key not in self._kept
         await self.fetch_valid(blob.blob_hash, size_bytes, index, request.holders, check)
         view = read_layout(self.store.read(blob.blob_hash))
         if is_new and key not in self._reported:  # its pieces may be fetched side by side
@@ -225,7 +238,8 @@ class Contributions:
     ) -> None:
         """Fetch, validate and pin one piece of an update whose valid index is here."""
         view = read_layout(self.store.read(index))
-        header, entry = view.header, read_index(view)[shard_index]
+        header = view.header
+        entry = read_index(view)[shard_index]
         shard = list_shards(self.config.model, header.shard_count)[shard_index]
         origin = Origin(self._run_id, header.epoch, header.round, header.tier, self._schema_hash)
 
@@ -237,8 +251,12 @@ class Contributions:
 
     async def fetch_accepted(self, closed: ClosedRound) -> None:
         """Fetch the updates or sums that applying a closed round takes."""
-        holders = {s.blob_hash: self._shuffle(closed.groups[s.shard].seats) for s in closed.sums}
-        if not closed.groups:
+        if closed.groups:
+            holders = {
+                summed.blob_hash: self._shuffle(closed.groups[summed.shard].seats)
+                for summed in closed.sums
+            }
+        else:
             holders = {blob.blob_hash: [blob.trainer] for blob in closed.accepted}
         await asyncio.gather(*(self.fetch(blob, closed.round, holders[blob]) for blob in holders))
 
@@ -257,6 +275,7 @@ class Contributions:
     async def fetch_work(self, closed: ClosedRound, blob: AttestedBlob) -> None:
         """Fetch all of an update and the teacher targets that it was trained on, for an audit."""
         await self.fetch(blob.blob_hash, closed.round, (blob.trainer,))
+        # In a sharded round that was only the index, which names a piece for each group.
         holders = [(*self._shuffle(group.seats), blob.trainer) for group in closed.groups]
         await asyncio.gather(
             *(self.fetch_piece(blob.blob_hash, i, closed, peers) for i, peers in enumerate(holders))
@@ -279,6 +298,7 @@ class Contributions:
             ]
 
         if blob not in self._intact and self.store.has(blob):
+            # This takes a damaged blob out of the store, so that the swarm fetches it again.
             await asyncio.to_thread(check_blob, self.store, blob)
         await self._swarm.fetch(blob, find_sources, size_bytes=size_bytes)
         self._intact.add(blob)
@@ -302,16 +322,18 @@ class Contributions:
             return [Reason(Flaw.SIZE, cause)], None
         if isinstance(request, FetchUpdate):
             reasons = await asyncio.to_thread(self._check_update, request, data, expected)
-            header = None if reasons else read_layout(data).header
-            return reasons, None if header is None else self._describe_received(
-                header, request.slot
-            )
+            if reasons:
+                return reasons, None
+            return [], self._describe_received(read_layout(data).header, request.slot)
         async with self._targets_lock:
             reasons = await asyncio.to_thread(validate_blob, data, expected)
-        lag = 0 if reasons else commitment.round - read_layout(data).header.param_round
+        if reasons:
+            return reasons, None
+        # A teacher's weights may be as stale as a trainer's, and no more.
+        lag = commitment.round - read_layout(data).header.param_round
         if not 0 <= lag <= self.config.optimizer.pipeline_depth:
-            reasons = [Reason(Flaw.UNEXPECTED, "param_round: not the weights of its round")]
-        return reasons, None
+            return [Reason(Flaw.UNEXPECTED, "param_round: not the weights of its round")], None
+        return [], None
 
     async def _keep_valid(self, blob: BlobHash, round_index: RoundIndex) -> None:
         """Pin a validated blob. Pinning before validation would let commitments fill the store."""
@@ -348,6 +370,7 @@ class Contributions:
     def _check_update(
         self, request: FetchUpdate | FetchPiece, data: memoryview, expected: Expectation
     ) -> list[Reason]:
+        """Return the reasons to refuse an update or its index. Runs in a thread."""
         if reasons := validate_blob(data, expected):
             return reasons
         view = read_layout(data)
@@ -355,6 +378,7 @@ class Contributions:
         commitment = (
             request.commitment if isinstance(request, FetchPiece) else request.signed.message
         )
+        # The log sees only the commitment, and by it omits an update whose predecessor it omitted.
         if commitment is not None and commitment.needs_previous != (header.previous is not None):
             return [Reason(Flaw.UNEXPECTED, "previous: it contradicts the commitment")]
         try:
@@ -371,17 +395,15 @@ class Contributions:
 
         Without that reference a student's update could not be audited.
         """
-        targets_commitment, slot = header.targets_commitment, request.slot
+        targets_commitment = header.targets_commitment
+        slot = request.slot
         if not is_student(self.config.distillation, request.opened, slot):
             return None if targets_commitment is None else "this trainer has no teacher"
         if targets_commitment is None or slot.teacher is None:
             return "a student's update names its teacher's targets"
         targets = targets_commitment.commitment
-        if (targets.epoch, targets.round, targets.batch) != (
-            header.epoch,
-            header.round,
-            header.batch,
-        ):
+        is_same_round = targets.epoch == header.epoch and targets.round == header.round
+        if not is_same_round or targets.batch != header.batch:
             return "these targets are for another batch"
         try:
             require_signed(
@@ -394,8 +416,9 @@ class Contributions:
     def _expect(self, request: FetchUpdate | FetchTargets) -> Expectation:
         commitment: Commitment = request.signed.message
         if isinstance(request, FetchUpdate):
-            epoch, size_bytes = commitment.epoch, commitment.size_bytes
-            return self._expect_update(request, epoch, commitment.payload_hash, size_bytes)
+            return self._expect_update(
+                request, commitment.epoch, commitment.payload_hash, commitment.size_bytes
+            )
         return self._expect_targets(commitment, request.signed.sender)
 
     def _expect_targets(self, commitment: Commitment, teacher: PeerId) -> Expectation:
@@ -422,7 +445,8 @@ class Contributions:
         payload_hash: BlobHash,
         size_bytes: int | None,
     ) -> Expectation:
-        opened, slot = request.opened, request.slot
+        opened = request.opened
+        slot = request.slot
         return Expectation(
             max_bytes=MAX_BLOB_BYTES if size_bytes is None else size_bytes,
             kind=BlobKind.UPDATE,
@@ -449,13 +473,17 @@ class Contributions:
     def _bound_bytes(
         self, request: FetchUpdate | FetchTargets | FetchPiece, expected: Expectation
     ) -> int:
+        """Return the most that an honest blob can take, so that a false size costs no download."""
         if isinstance(request, FetchTargets):
             return expected.most_bytes
-        bits, samples = request.opened.bits, request.slot.batch.size
-        return expected.most_header_bytes + bound_payload_bytes(self.config, bits, samples)
+        payload_bytes = bound_payload_bytes(
+            self.config, request.opened.bits, request.slot.batch.size
+        )
+        return expected.most_header_bytes + payload_bytes
 
     def _describe_received(self, header: BlobHeader, slot: Slot) -> Received:
-        batch, tokens = slot.batch, slot.batch.size * self.config.data.sequence_length
+        batch = slot.batch
+        tokens = batch.size * self.config.data.sequence_length
         return Received(header.round, slot.trainer, batch.start, batch.end, header.loss, tokens)
 
 

@@ -42,10 +42,15 @@ Measure: TypeAlias = Callable[[messages.Evaluate], Awaitable[messages.Evaluated]
 def divide_heldout(slots: Iterable[Slot], tier: Tier, samples: int) -> dict[PeerId, BatchInterval]:
     """Divide the first held-out samples among the trainers that can run a tier, by batch size."""
     sizes = sorted((slot.trainer, slot.batch.size) for slot in slots if slot.paid_tier <= tier)
-    shares, done, total = {}, 0, sum(size for _, size in sizes)
+    total = sum(size for _, size in sizes)
+    shares = {}
+    done = 0
     for trainer, size in sizes:
-        start, done = samples * done // total, done + size
-        if start < (end := samples * done // total):
+        # Rounding the running total makes the shares meet without a gap or an overlap.
+        start = samples * done // total
+        done += size
+        end = samples * done // total
+        if start < end:
             shares[trainer] = BatchInterval(start, end)
     return shares
 
@@ -92,13 +97,18 @@ class Evaluator:
         self._dispatch = dispatch
         self._latest: _Evaluation | None = None
         self._claims: dict[RoundIndex, dict[tuple[Tier, PeerId], HeldoutLoss]] = {}
+        """The other trainers' shares, by round. They may come before this peer has the weights."""
         self._is_complete = asyncio.Event()
         self.has_jumped = False
         """Set if the loss has risen since the evaluation before; the caller resets it."""
-        self._lowest = self._last = math.inf
+        self._lowest = math.inf
+        self._last = math.inf
         self._own_lowest: dict[int, float] = {}
-        self._high_streak = self._non_finite_streak = 0
-        self._divergence = ""
+        """The lowest loss that this peer has measured itself, by sample."""
+        self._high_streak = 0
+        self._non_finite_streak = 0
+        self._divergence: str | None = None
+        """The evidence that training has diverged, if there is any."""
 
     async def evaluate(self, measure: Measure, applied: RoundIndex, *, is_last: bool) -> None:
         """Compute and publish this peer's shares; only the last evaluation waits for the others'.
@@ -109,7 +119,8 @@ class Evaluator:
         is_repeated = self._latest is not None and self._latest.param_round == applied
         if not self._samples or (is_repeated and not is_last):
             return
-        is_full, slots = is_last or applied == self._history.start_round, self._list_slots(applied)
+        is_full = is_last or applied == self._history.start_round
+        slots = self._list_slots(applied)
         trained = {self._tier, *(slot.paid_tier for slot in slots)}
         tiers = map(Tier, range(self._tier, self._config.model.max_tier + 1))
         alone = {self._me: BatchInterval(0, self._samples)}
@@ -119,7 +130,8 @@ class Evaluator:
             if is_full or tier in trained
         }
         clock = asyncio.get_running_loop().time
-        evaluation, began_s = _Evaluation(applied, divided), clock()
+        evaluation = _Evaluation(applied, divided)
+        began_s = clock()
         for tier in divided:
             await self._measure_own(measure, evaluation, tier, is_full=is_full)
         self._checkpoints.record_losses(applied, evaluation.own_losses)
@@ -131,11 +143,15 @@ class Evaluator:
     async def _measure_own(
         self, measure: Measure, evaluation: _Evaluation, tier: Tier, *, is_full: bool
     ) -> None:
-        share, is_own_tier = evaluation.open_tiers[tier].get(self._me), tier == self._tier
+        share = evaluation.open_tiers[tier].get(self._me)
+        is_own_tier = tier == self._tier
         if share is None and not is_own_tier:
             return
+        # Without a share it measures one sample, so that it never depends on claims alone.
         samples = share or BatchInterval(0, 1)
-        command = messages.Evaluate(samples.size, samples.start, (tier,), is_full and is_own_tier)
+        command = messages.Evaluate(
+            samples.size, samples.start, (tier,), has_general_text=is_full and is_own_tier
+        )
         evaluated = await measure(command)
         if is_own_tier:
             evaluation.own_losses = dict(enumerate(evaluated.sample_losses, samples.start))
@@ -143,8 +159,9 @@ class Evaluator:
             if evaluated.metrics:
                 self._dispatch(events.Metrics(evaluation.param_round, evaluated.metrics))
         if share is not None:
-            loss, tokens = evaluated.losses[0], evaluated.tokens
-            statement = HeldoutLoss(evaluation.param_round, tier, share, loss, tokens)
+            statement = HeldoutLoss(
+                evaluation.param_round, tier, share, evaluated.losses[0], evaluated.tokens
+            )
             evaluation.measured[tier, self._me] = statement
             self._dispatch(HeldoutMeasured(statement))
 
@@ -167,8 +184,14 @@ class Evaluator:
         most_tokens = claim.samples.size * self._config.data.sequence_length
         is_possible = 0 <= claim.loss <= _MAX_LOSS and claim.tokens <= most_tokens
         if is_entitled and is_possible and claim.tier <= self._config.model.max_tier:
-            self._claims = {k: v for k, v in self._claims.items() if self._list_slots(k)}
-            self._claims.setdefault(claim.param_round, {}).setdefault((claim.tier, peer), claim)
+            # The history forgets the slots of old rounds, which bounds the claims kept here.
+            self._claims = {
+                applied: claims
+                for applied, claims in self._claims.items()
+                if self._list_slots(applied)
+            }
+            claims = self._claims.setdefault(claim.param_round, {})
+            claims.setdefault((claim.tier, peer), claim)  # a trainer's first claim stands
             self._tally()
 
     def _list_slots(self, applied: RoundIndex) -> list[Slot]:
@@ -186,6 +209,7 @@ class Evaluator:
     def _find_share(
         self, evaluation: _Evaluation, tier: Tier, peer: PeerId, samples: BatchInterval
     ) -> HeldoutLoss | None:
+        """Return the loss of exactly these samples: our own measurement, else the peer's claim."""
         claims = self._claims.get(evaluation.param_round, {})
         share = evaluation.measured.get((tier, peer)) or claims.get((tier, peer))
         return share if share is not None and share.samples == samples else None
@@ -208,9 +232,11 @@ class Evaluator:
             self._is_complete.set()
 
     def _report(self, evaluation: _Evaluation, tier: Tier, loss: float) -> None:
-        applied, is_own_tier = evaluation.param_round, tier == self._tier
-        tokens, general_loss = self._history.tokens_after(applied), evaluation.general_loss
-        self._dispatch(events.Evaluated(applied, tier, loss, tokens, general_loss * is_own_tier))
+        applied = evaluation.param_round
+        is_own_tier = tier == self._tier
+        tokens = self._history.tokens_after(applied)
+        general_loss = evaluation.general_loss if is_own_tier else 0.0
+        self._dispatch(events.Evaluated(applied, tier, loss, tokens, general_loss))
         if is_own_tier:
             self._checkpoints.record_losses(applied, evaluation.own_losses, loss)
             self._watch_heldout(loss, evaluation.own_losses)
@@ -218,6 +244,7 @@ class Evaluator:
     # Divergence
 
     def _watch_heldout(self, loss: float, own: Mapping[int, float]) -> None:
+        """Look for a divergence in the shared loss, which our own samples must confirm."""
         lowest = self._own_lowest
         known = [sample for sample in own if sample in lowest]
         is_confirmed = bool(known) and is_far_above(
@@ -227,15 +254,22 @@ class Evaluator:
         self._high_streak = self._high_streak + 1 if is_high else 0
         if self._high_streak >= _DIVERGED_STREAK:
             self._divergence = f"the held-out loss has risen from {self._lowest:.3f} to {loss:.3f}"
-        self.has_jumped |= loss > self._last + _JUMP
-        self._lowest, self._last = min(self._lowest, loss), loss
-        lowest |= {sample: min(value, lowest.get(sample, value)) for sample, value in own.items()}
+        if loss > self._last + _JUMP:
+            self.has_jumped = True
+        self._lowest = min(self._lowest, loss)
+        self._last = loss
+        for sample, value in own.items():
+            lowest[sample] = min(value, lowest.get(sample, value))
 
     def on_rewound(self) -> None:
         """Forget the losses so far: earlier weights may be far worse, or no longer diverged."""
-        self._lowest = self._last = math.inf
-        self._own_lowest, self._latest, self._divergence = {}, None, ""
-        self._high_streak = self._non_finite_streak = 0
+        self._latest = None
+        self._lowest = math.inf
+        self._last = math.inf
+        self._own_lowest = {}
+        self._high_streak = 0
+        self._non_finite_streak = 0
+        self._divergence = None
 
     def on_trained(self) -> None:
         """Record that a batch had a finite loss."""
@@ -249,7 +283,7 @@ class Evaluator:
 
     def require_converging(self, learning_rate: float) -> None:
         """Raise LossDiverged if this peer's own measurements show that training has diverged."""
-        if self._divergence:
+        if self._divergence is not None:
             raise LossDiverged(
                 f"training has diverged: {self._divergence}",
                 f"create the run again with a learning rate below {learning_rate:g}: "

@@ -53,8 +53,11 @@ from psyche_p2p.training.ipc.messages import Ready, Setup
 from psyche_p2p.training.options import get_training_options
 
 ModelWork: TypeAlias = ParameterWork | RecountParameters
-_MB, _DOWNLOAD_POLL_S = 1_000_000, 0.5
+_MB = 1_000_000
+_DOWNLOAD_POLL_S = 0.5
 _LAST_SAVE_S = 60.0
+"""How long a stopping peer waits for its newest weights before it settles for older ones."""
+_MAX_CONFIG_BYTES = 1 << 20
 _log = get_logger(__name__)
 
 
@@ -95,8 +98,11 @@ class LocalModel:
     async def _show_download(self) -> None:
         """Follow the trainer's download of the base model on the disk, whatever its source."""
         size_bytes = self.footprint.base_bytes
-        while size_bytes:
+        if not size_bytes:
+            return
+        while True:
             await asyncio.sleep(_DOWNLOAD_POLL_S)
+            # Only a base that is partly here is being downloaded.
             if 0 < count_missing(size_bytes, self.folder.base) < size_bytes:
                 with activity("downloading the base model", size_bytes // _MB, "MB") as download:
                     while missing_bytes := count_missing(size_bytes, self.folder.base):
@@ -105,7 +111,8 @@ class LocalModel:
 
     def _serve_files(self, served: ServedRun, ready: Ready) -> None:
         """Serve the files that the footprint permits. The trainer matched them with the pins."""
-        model, footprint = self.config.model, self.footprint
+        model = self.config.model
+        footprint = self.footprint
         served.manifest = ready.data_files.encode()
         if footprint.serves_data:
             manifest = decode_manifest(served.manifest, "the trainer's manifest")
@@ -129,8 +136,9 @@ async def load_model(
     trainer: TrainerClient | None,
 ) -> LocalModel:
     """Ask the trainer to load the model, without waiting for it."""
-    footprint, mirror = compute_footprint(config, options), None
+    footprint = compute_footprint(config, options)
     require_room(config, options.tier, options.store_bytes, folder.store)
+    mirror = None
     if footprint.data_from_peers or footprint.base_from_peers:
         files = (line.split() for line in config.model.lora.files)
         sizes = {name: int(size) for name, size, _ in files}
@@ -154,6 +162,7 @@ def make_setup(
 ) -> Setup:
     """Return the trainer's first command, with all of the operator's training options."""
     if options.max_memory_bytes:
+        # The limit is for all of the peer's processes. At least 1 is left, as 0 means no limit.
         left_bytes = max(1, options.max_memory_bytes - estimate_node_bytes(config))
         options = replace(options, max_memory_bytes=left_bytes)
     if options.follows and not config.objective.reward_hash:  # the file is for other runs
@@ -169,7 +178,7 @@ def make_setup(
         download_dir=str(folder.data),
         mirrors=mirror.addresses if mirror and footprint.data_from_peers else (),
         base_dir=str(folder.base),
-        base_url=footprint.base_url,
+        base_url=footprint.base_url or "",
         base_peers=mirror.address if mirror and footprint.base_from_peers else "",
     )
 
@@ -219,7 +228,8 @@ class ModelWorker:
         self._directory = directory
         self._contributions = contributions
         self._dispatch = dispatch
-        self._uploader = Uploader(model.options.upload, dispatch) if model.options.upload else None
+        repository = model.options.upload
+        self._uploader = Uploader(repository, dispatch) if repository else None
         self._checkpoints = self._make_checkpoints()
         self._scheduler = self._make_scheduler()
         self._scheduling: asyncio.Task[None] | None = None
@@ -227,22 +237,32 @@ class ModelWorker:
             make_trainer,
             model.setup,
             served.offers.current,
-            lambda tier: self._open_source(tier, lambda _: None),
+            # without events: this download does not resync the peer's own weights
+            lambda tier: self._open_source(tier, emit=lambda _: None),
             member.history,
             contributions,
             dispatch,
         )
 
     def _make_checkpoints(self) -> Checkpoints | None:
-        model, head, history = self._model, self._served.head, self._member.history
+        model = self._model
+        head = self._served.head
         if (tier := model.options.tier) is None:
             return None
         assert head is not None, "the log is synced"
-        folder, manifest = model.folder.checkpoints, head.genesis.data_manifest
-        return Checkpoints(folder, model.config, tier, history, manifest, self._on_checkpoint)
+        return Checkpoints(
+            model.folder.checkpoints,
+            model.config,
+            tier,
+            self._member.history,
+            head.genesis.data_manifest,
+            self._on_checkpoint,
+        )
 
     def _make_scheduler(self) -> TrainerScheduler | WitnessedRounds:
-        model, member, served = self._model, self._member, self._served
+        model = self._model
+        member = self._member
+        served = self._served
         tier = model.options.tier
         if model.trainer is None or tier is None or self._checkpoints is None:
             return WitnessedRounds(member.history, self._contributions)
@@ -306,8 +326,9 @@ class ModelWorker:
             self._scheduler.request_sample()
 
     def _on_checkpoint(self, folder: Path, param_round: RoundIndex) -> None:
-        history, seen = self._member.history, self._served.history
-        write_model_card(folder, self._model.config, history, param_round, seen)
+        write_model_card(
+            folder, self._model.config, self._member.history, param_round, self._served.history
+        )
         self._dispatch(events.CheckpointWritten(param_round, str(folder)))
         if self._uploader is not None:
             self._uploader.offer(folder, param_round)
@@ -334,16 +355,20 @@ class ModelWorker:
 
     async def save_result(self) -> TrainedModel | None:
         """Save the newest weights and describe them; None if this peer has trained nothing."""
-        scheduler, checkpoints, model = self._scheduler, self._checkpoints, self._model
+        scheduler = self._scheduler
+        checkpoints = self._checkpoints
         if not isinstance(scheduler, TrainerScheduler) or checkpoints is None:
             return None
-        history, saved = self._member.history, None
+        saved = None
         try:
             saved = await asyncio.wait_for(scheduler.results.save_now(), _LAST_SAVE_S)
         except asyncio.TimeoutError:
             _log.warning("the newest weights were not saved", cause="the trainer is busy")
         if saved is not None:
-            write_model_card(saved[1], model.config, history, saved[0], self._served.history)
+            rounds, folder = saved
+            write_model_card(
+                folder, self._model.config, self._member.history, rounds, self._served.history
+            )
         found = saved or checkpoints.find_newest()
         return None if found is None else self._describe(*found, checkpoints.find_best())
 
@@ -352,12 +377,15 @@ class ModelWorker:
         assert self._checkpoints is not None, "only a trainer measures losses"
         assert isinstance(self._scheduler, TrainerScheduler), "or audits"
         self._checkpoints.write_losses()
-        clean = self._scheduler.results.clean_weights
-        found = self._checkpoints.find_safest() if isinstance(failure, LossDiverged) else clean
+        if isinstance(failure, LossDiverged):
+            found = self._checkpoints.find_safest()
+        else:
+            found = self._scheduler.results.clean_weights
         return None if found is None else replace(self._describe(*found), failure=failure)
 
     def _describe(self, rounds: RoundIndex, folder: Path, best: Path | None = None) -> TrainedModel:
-        model, history = self._model, self._member.history
+        model = self._model
+        history = self._member.history
         ready = None if model.trainer is None else model.trainer.ready
         trainers = (a.peer for a in self._member.state.accounts if a.first_round is not None)
         return TrainedModel(
@@ -388,7 +416,9 @@ def settle_helper(config: RunConfig, options: PeerOptions) -> PeerOptions:
     """Fall back from helper mode to its plain tier, with a warning, where it cannot work."""
     if options.helper is None:
         return options
-    tier, model, distillation = options.helper.tier, config.model, config.distillation
+    tier = options.helper.tier
+    model = config.model
+    distillation = config.distillation
     tier_width(model, tier)  # raises for a tier that the run lacks
     if (
         options.checkpoint is not None
@@ -405,21 +435,24 @@ def settle_helper(config: RunConfig, options: PeerOptions) -> PeerOptions:
 
 
 def _is_sliced(checkpoint: Path, model: ModelConfig) -> bool:
-    values = read_json_object(checkpoint / "config.json", 1 << 20)
+    values = read_json_object(checkpoint / "config.json", _MAX_CONFIG_BYTES)
     return values.get("intermediate_size") not in (None, model.intermediate_size)
 
 
 def require_checkpoint(config: RunConfig, ready: Ready) -> None:
     """Raise an error if this peer's --checkpoint does not match the run."""
-    wanted, roots = config.resume.param_root, ready.first_roots
-    if not roots:
+    wanted = config.resume.param_root
+    roots = ready.first_roots
+    if not roots:  # no checkpoint was given
         return
     if not wanted:
         raise ConfigError(
             f"run {config.run.name} initializes its weights from its seed, not from a checkpoint",
             "create a run that starts from it: psyche-peer run create --from CHECKPOINT",
         )
-    if len(roots) > config.model.max_tier and roots[-1].hex() != wanted:
+    # The run names only the full model's root. A slice is compared with the genesis later.
+    is_full_model = len(roots) > config.model.max_tier
+    if is_full_model and roots[-1].hex() != wanted:
         raise ModelError(
             f"the checkpoint's param root is {roots[-1].hex()}, run {config.run.name} begins with "
             f"{wanted}",

@@ -24,6 +24,7 @@ from psyche_p2p.node.training.snapshots import find_parameters_fault
 from psyche_p2p.training.ipc.formats import expect_parameters
 from psyche_p2p.wire.requests import ParameterOffer
 
+REPORT_INTERVAL_S = 1.0
 _log = get_logger(__name__)
 
 
@@ -60,7 +61,7 @@ class ParameterSource:
         """Fetch the newest snapshot that has an agreed root and whose later rounds are known."""
         if not self._directory.members():
             raise Unavailable("no member of the run has been found yet", "wait a moment")
-        rounds: dict[BlobHash, RoundIndex] = {}
+        rounds: dict[BlobHash, RoundIndex] = {}  # as their peers claim; for progress events only
 
         async def ask() -> list[Description]:
             contacts = list(self._directory.members().values())
@@ -74,7 +75,8 @@ class ParameterSource:
         reporter = ProgressReporter(rounds, self._emit)
 
         def on_progress(progress: FetchProgress) -> None:
-            download.done, download.total = progress.chunks_here, progress.chunks_total
+            download.done = progress.chunks_here
+            download.total = progress.chunks_total
             reporter.on_progress(progress)
 
         with activity("downloading the weights", unit="MiB") as download:
@@ -98,8 +100,9 @@ class ParameterSource:
 
     def _find_wanted(self) -> Wanted:
         history = self._history
+        # Older weights cannot be brought up to date: their next rounds are pruned or rewound.
         first = max(history.first_round, history.find_branch_start(history.closed_count))
-        agreed = frozenset(index for index in self._history.agreed_roots if index >= first)
+        agreed = frozenset(index for index in history.agreed_roots if index >= first)
         expected = expect_parameters(self._config, self._tier, param_round=None, size_bytes=0)
         return Wanted(self._tier, agreed, expected.most_bytes)
 
@@ -107,9 +110,6 @@ class ParameterSource:
         """Verify a stored snapshot against the log; return the fault or None."""
         roots = self._history.agreed_roots
         return find_parameters_fault(self._store, self._config, offer, roots)
-
-
-REPORT_INTERVAL_S = 1.0
 
 
 class ProgressReporter:

@@ -38,6 +38,7 @@ class Recounter:
         contributions: Contributions,
         dispatch: Callable[[Input], None],
     ) -> None:
+        # Applying rounds is exact on any device, so this trainer leaves the GPU to the peer's own.
         self._setup = replace(
             setup, device="cpu", checkpoint=None, helper=None, only_applies=True, compile=False
         )
@@ -86,10 +87,9 @@ class Recounter:
 
     async def _find_parameters(self, request: RecountParameters) -> ParameterOffer:
         """Return the newest snapshot with an agreed root: a local one, else a peer's."""
-        source, first = (
-            self._open_source(request.tier),
-            self._history.find_branch_start(request.rounds),
-        )
+        source = self._open_source(request.tier)
+        # A snapshot from before a rewind does not lead to the present weights.
+        first = self._history.find_branch_start(request.rounds)
         for offer in self._list_own():
             is_usable = offer.tier == request.tier and offer.param_round >= first
             if is_usable and await asyncio.to_thread(source.find_fault, offer) is None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
 
@@ -51,6 +52,15 @@ ParameterWork: TypeAlias = (
 )
 
 
+@dataclass(frozen=True, slots=True)
+class _Training:
+    """The job that is training beside the queue."""
+
+    job: Job
+    task: asyncio.Task[bool]
+    """Its result is that of `JobQueue._try_job`."""
+
+
 class JobQueue:
     """Runs jobs in order on weights that are in sync, and retries an interrupted job once."""
 
@@ -61,7 +71,7 @@ class JobQueue:
         self._restore = restore
         self._on_trainer_failed = on_trainer_failed
         self._jobs: asyncio.Queue[Job] = asyncio.Queue()
-        self._training: tuple[Job, asyncio.Task[bool]] | None = None
+        self._training: _Training | None = None
 
     @property
     def is_training(self) -> bool:
@@ -98,27 +108,28 @@ class JobQueue:
                 after_job()
         finally:
             if self._training is not None:
-                self._training[1].cancel()
+                self._training.task.cancel()
 
     async def _begin_training(self, job: Job) -> None:
         await self._finish_training()
         if not self._weights.in_sync:
             await self._restore()
         task = asyncio.create_task(self._try_job(job), name="training")
+        # Without this, an interrupted job would be retried only when the next training begins.
         task.add_done_callback(lambda _: self.add(self._settle_training))
-        self._training = job, task
+        self._training = _Training(job, task)
         await asyncio.sleep(0)  # so that the trainer gets this before what comes next
 
     async def _settle_training(self) -> None:
-        if self._training is not None and self._training[1].done():
+        if self._training is not None and self._training.task.done():
             await self._finish_training()
 
     async def _finish_training(self) -> None:
         """Wait for the running training job, and retry it if it was interrupted."""
         if self._training is None:
             return
-        job, task = self._training
-        is_over = await task
+        job = self._training.job
+        is_over = await self._training.task
         self._training = None
         if not is_over:
             await self._try_again(job)
@@ -191,6 +202,7 @@ class TrainerScheduler:
 
     def perform(self, effect: ParameterWork) -> None:
         """Queue the jobs for an effect."""
+        # No effect announces that the log has agreed on a checkpoint's root, so each one looks.
         if self.results.checkpoints.has_work:
             self._jobs.add(self.results.checkpoints.settle)
         match effect:
@@ -206,6 +218,7 @@ class TrainerScheduler:
             case ReplaceParameters():
                 self._sync.on_diverged()
             case StoreParameters(tiers):
+                # a lambda, because `applied` must be read when the job runs
                 self._jobs.add(lambda: self._snapshots.take_for(self._weights.applied, tiers))
             case Evaluate(is_last):
                 self._queue_epoch_end(is_last=is_last)
@@ -269,16 +282,18 @@ class TrainerScheduler:
     def _require_converging(self) -> None:
         """Raise LossDiverged for a divergence, unless a rewind may be about to cure it."""
         state = self._member.state
-        me, is_behind = state.principal_of(self._member.peer), self._sync.find_rewind() is not None
+        me = state.principal_of(self._member.peer)
+        is_rewinding = self._sync.find_rewind() is not None
         is_accusing = any(me in accusation.signers for accusation in state.accusations)
         may_rewind = self._auditor.is_hurried or is_accusing or state.rewind_target is not None
-        if not (self._member.is_finished or may_rewind or is_behind):
+        if not (self._member.is_finished or may_rewind or is_rewinding):
             self._evaluator.require_converging(state.rules.schedule.learning_rate)
 
     # Audits
 
     async def _run_audits(self) -> None:
-        self._jobs.add(partial(self.results.give_up, await self._auditor.run()))
+        unconvicted = await self._auditor.run()
+        self._jobs.add(partial(self.results.give_up, unconvicted))
 
     async def _queue_audit(self, request: AuditAtOnce) -> None:
         """Queue an audit once its round is applied, because then its inputs are here."""
@@ -289,11 +304,13 @@ class TrainerScheduler:
         """Let a peer without samples audit too; the others do so after their own rounds."""
         if self._member.is_behind:  # catching up needs the link and the device
             return
-        me, rounds = self._member.peer, self._member.state.open_rounds
+        me = self._member.peer
+        rounds = self._member.state.open_rounds
         if rounds and all(slot.trainer != me for opened in rounds for slot in opened.slots):
             self._auditor.on_round(rounds[-1].round)
 
     async def _find_past(self, index: RoundIndex) -> ParameterOffer | None:
         """Return the newest valid local snapshot from which a round can be replayed."""
-        history, depth = self._member.history, self._member.state.rules.pipeline_depth
+        history = self._member.history
+        depth = self._member.state.rules.pipeline_depth
         return await self._snapshots.find_own(lambda offer: is_start(history, offer, index, depth))

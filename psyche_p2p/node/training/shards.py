@@ -80,6 +80,7 @@ class ShardWorker:
         self._dispatch = dispatch
         self._excerpt_calls = asyncio.Semaphore(_EXCERPTS_AT_ONCE)
         self._secret = contributions.entropy
+        """Draws the stripes to check. A reducer that foresaw them could falsify the others."""
 
     def perform(self, effect: ShardWork) -> None:
         """Start the work for an effect; it is cancelled when its round is forgotten."""
@@ -95,7 +96,8 @@ class ShardWorker:
                 start(self._check_sums(effect), effect.closed.round)
 
     async def _fetch_piece(self, request: FetchPiece) -> None:
-        index, blob, shard = request.opened.round, request.blob, request.shard
+        blob = request.blob
+        shard = request.shard
 
         async def fetch() -> None:
             await self._contributions.fetch_index(request)
@@ -103,12 +105,15 @@ class ShardWorker:
                 blob.blob_hash, shard, request.opened, request.holders
             )
 
-        self._dispatch(PieceFetched(index, blob, shard, *await _attempt(fetch())))
+        is_held, fault = await _attempt(fetch())
+        self._dispatch(PieceFetched(request.opened.round, blob, shard, is_held, fault))
 
     async def _fetch_sum(self, request: FetchSum) -> None:
-        closed, named = request.closed, request.sum
+        closed = request.closed
+        named = request.sum
         shard = self._find_shard(closed, named.shard)
         bits = choose_sum_bits(closed.bits)
+        # A mean of valid updates is no longer than their bound, but for its own rounding.
         max_norm = SUM_ROUNDING * compute_norm_bound(self._config, closed.local_steps)
 
         def check(data: memoryview) -> None:
@@ -121,36 +126,48 @@ class ShardWorker:
                 named.blob_hash, named.size_bytes, closed.round, request.holders, check
             )
 
-        self._dispatch(SumFetched(closed.round, named, *await _attempt(fetch())))
+        is_held, fault = await _attempt(fetch())
+        self._dispatch(SumFetched(closed.round, named, is_held, fault))
 
     async def _reduce_shard(self, request: ReduceShard) -> None:
-        closed, clock = request.closed, asyncio.get_running_loop().time
-        began_s, made = clock(), None
+        closed = request.closed
+        clock = asyncio.get_running_loop().time
+        began_s = clock()
+        made = None
         try:
             made = await self._make_sum(request)
         except (StorageError, Unavailable, BlobError) as error:
             _log.warning("shard not reduced", round=closed.round, cause=str(error))
         else:
-            counts = len(closed.accepted), made.size_bytes
-            self._dispatch(events.Reduced(closed.round, request.shard, *counts, clock() - began_s))
+            seconds = clock() - began_s
+            updates = len(closed.accepted)
+            self._dispatch(
+                events.Reduced(closed.round, request.shard, updates, made.size_bytes, seconds)
+            )
         self._dispatch(ShardReduced(closed.round, request.shard, made))
 
     async def _make_sum(self, request: ReduceShard) -> ShardSum:
-        closed, shard = request.closed, self._find_shard(request.closed, request.shard)
+        closed = request.closed
+        shard = self._find_shard(closed, request.shard)
         updates = await asyncio.to_thread(self._open, closed, (shard.index,))
         mean = await asyncio.to_thread(WeightedMean, self._config.model, updates)
         # a stripe at a time, so that a cancellation does not wait for the whole shard
         stripes = [await asyncio.to_thread(_reduce, mean, part, closed) for part in shard.stripes]
         origin = self._origin(request.epoch, closed.round)
         sealed = await asyncio.to_thread(seal_sum, origin, shard, stripes)
+        # Pinned before it is added, so that the store cannot evict it in between.
         await self._contributions.keep_in_thread(sealed.blob_hash, closed.round)
         await asyncio.to_thread(self._store.add, sealed)
         return ShardSum(shard.index, sealed.blob_hash, sealed.manifest.size_bytes)
 
     async def _check_sums(self, request: CheckSums) -> None:
-        closed, stripe, refuted = request.closed, None, tuple[ShardSum, ...]()
+        """Recompute one stripe, and report the sums that state another hash for it."""
+        closed = request.closed
         shard = self._find_shard(closed, request.shard)
+        stripe = None
+        refuted: tuple[ShardSum, ...] = ()
         try:
+            # The hashes that each sum states for its stripes.
             tables = [
                 [claimed for claimed, _ in split_stripes(self._read(named.blob_hash))]
                 for named in request.sums
@@ -170,6 +187,7 @@ class ShardWorker:
         """Return the place in its shard of the given stripe, a disputed one or a random one."""
         places = range(len(shard.stripes))
         if stripe is not None:
+            # Stripes are dealt to the shards in turn.
             place, owner = divmod(stripe, shard.count)
             return place if owner == shard.index and place in places else None
         disputed = (place for place in places if len({table[place] for table in tables}) > 1)
@@ -205,6 +223,7 @@ class ShardWorker:
         holders = (*self._secret.sample(seats, len(seats)), blob.trainer)
         await self._contributions.fetch(blob.blob_hash, closed.round, holders)
         entry = read_index(self._read(blob.blob_hash))[shard.index]
+        # `read_excerpt` checks a stripe against the update's index, so any source will do.
         with suppress(StorageError):
             excerpt = make_excerpt(self._read(entry.blob_hash), place)
             return read_excerpt(excerpt, entry, shard, place)

@@ -39,6 +39,7 @@ from psyche_p2p.wire.requests import ParameterOffer
 
 MAX_REPLAYED_ROUNDS = 2 * SNAPSHOT_ROUNDS  # from genesis, by a peer without a snapshot
 _DEMAND_ROUNDS = 4
+"""Requested snapshots are taken at multiples of this round number."""
 _SNAPSHOT_SHARE = 50  # at most 1/N of the time goes into periodic snapshots
 _DEMAND_SHARE = 20  # at most 1/N into requested ones, however many peers ask
 _POINTS_SHARE = 2
@@ -75,6 +76,7 @@ class Snapshots:
             for offer in read_offers(path)
             if offer.tier == tier and store.has(offer.blob_hash)
         ]
+        """The snapshots of this peer's tier, newest first."""
         for offer in self._own:
             offers.offer(offer)
 
@@ -106,14 +108,19 @@ class Snapshots:
         self._store.pin(offer.blob_hash, offer.param_round)
         replaced = list(self._offers.offer(offer))
         if offer.tier == self.tier:
+            # Newest first, and of two for one round the new one.
             known = sorted({offer, *self._own}, key=lambda own: (-own.param_round, own != offer))
             lasting = self._choose_lasting(known, points)
             self._own = [old for old in known if old in lasting or old in known[:KEPT_SNAPSHOTS]]
             replaced += [old for old in known if old not in self._own]
             _write(self._path, self._own)
             for old in known:
-                (self._store.pin if old in lasting else self._store.unpin)(old.blob_hash, ALWAYS)
+                if old in lasting:
+                    self._store.pin(old.blob_hash, ALWAYS)
+                else:
+                    self._store.unpin(old.blob_hash, ALWAYS)
         for old in replaced:
+            # A snapshot that is still offered stays: a joining peer may be downloading it.
             if old not in self._own and not self._offers.is_public(old.blob_hash):
                 self._store.unpin(old.blob_hash, old.param_round)
 
@@ -125,9 +132,10 @@ class Snapshots:
         The oldest point comes first, because every rewind can end there.
         """
         newest, *older = newest_first
-        kept = [old for old in older if old.param_round in points]
+        at_points = [old for old in older if old.param_round in points]
+        by_priority = at_points[-1:] + at_points[:-1]
         room = self._store.max_bytes // _POINTS_SHARE // newest.size_bytes
-        return [newest, *(*kept[-1:], *kept[:-1])[: max(0, room - 1)]]
+        return [newest, *by_priority[: max(0, room - 1)]]
 
     def check(self, offer: ParameterOffer) -> bool:
         """Hash a snapshot, and return whether it is still stored and intact."""
@@ -164,7 +172,8 @@ class SnapshotPolicy:
         self._history = history
         self._contributions = contributions
         self._ask = ask
-        self._next_periodic_at = self._next_demand_at = 0.0
+        self._next_periodic_at = 0.0
+        self._next_demand_at = 0.0
 
     async def find_own(self, fits: Callable[[ParameterOffer], bool]) -> ParameterOffer | None:
         """Return the newest local snapshot that fits and matches the log."""
@@ -194,10 +203,12 @@ class SnapshotPolicy:
 
     async def take_if_due(self, applied: RoundIndex) -> None:
         """Take the requested and the periodic snapshots, each within its share of the time."""
-        now, own = asyncio.get_running_loop().time(), self._snapshots.tier
+        now = asyncio.get_running_loop().time()
+        own = self._snapshots.tier
         if now >= self._next_demand_at:
             # at the same rounds all peers offer one blob, but a tier's first offer cannot wait
-            is_turn, seconds = applied % _DEMAND_ROUNDS == 0, 0.0
+            is_turn = applied % _DEMAND_ROUNDS == 0
+            seconds = 0.0
             for tier in self._snapshots.wanted_tiers():
                 if tier >= own and (is_turn or not self._is_offered(applied, tier)):
                     seconds += await self._take(applied, tier)
@@ -217,7 +228,9 @@ class SnapshotPolicy:
         self._snapshots.add(made.offer, points)
         self._next_periodic_at = asyncio.get_running_loop().time() + _SNAPSHOT_SHARE * made.seconds
         if (oldest := self._snapshots.oldest_round) is not None:
-            self._contributions.forget_before(self._history.forget_before(oldest))
+            # A restart replays from that snapshot. The history may keep more rounds, for audits.
+            first_kept = self._history.forget_before(oldest)
+            self._contributions.forget_before(first_kept)
         return made.seconds
 
     def _list_points(self) -> list[RoundIndex]:
@@ -233,7 +246,8 @@ class SnapshotPolicy:
 
         Until then the previous snapshot is needed: a recount starts from it if holders disagree.
         """
-        last, history = self._snapshots.find_last(tier), self._history
+        last = self._snapshots.find_last(tier)
+        history = self._history
         if last is None or history.agreement(last.param_round) or history.agreement(applied):
             return True
         if last.param_round > history.agreed_through:
@@ -256,7 +270,8 @@ def find_parameters_fault(
     roots = agreed.get(offer.param_round)
     if roots is None:
         return f"the log names no parameters of round {offer.param_round}"
-    tree, tokenizer_files = ParamTree(config.model, offer.tier), dict[str, bytes]()
+    tree = ParamTree(config.model, offer.tier)
+    tokenizer_files: dict[str, bytes] = {}
     optimizer_state: dict[str, NDArray[np.generic]] = {}
 
     def on_tensor(name: str, tensor: NDArray[np.generic]) -> None:
@@ -273,6 +288,7 @@ def find_parameters_fault(
         return str(reasons[0])
     if describe_tokenizer_files(tokenizer_files) != bundled_files(config.model):
         return "the tokenizer's files in it are not those of the run"
+    # The log's root covers the optimizer's state too, and lists the smallest tier's first.
     optimizer_roots = compute_optimizer_roots(config.model, offer.tier, optimizer_state)
     root = bind_roots(tree.list_roots(), optimizer_roots)[-1]
     expected = roots[config.model.max_tier - offer.tier]

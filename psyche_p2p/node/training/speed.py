@@ -18,6 +18,7 @@ from psyche_p2p.training.ipc.messages import Measure, Measured, Ready, Setup
 _WINDOW = 3
 """The speed is a median of this many rounds, so that one disturbed round costs no samples."""
 _LARGEST = (1 << 32) - 1
+"""A join states the step time in 32 bits."""
 _log = get_logger(__name__)
 
 
@@ -26,15 +27,17 @@ class SpeedRecord:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._key = ""
+        self._key: str | None = None
+        """The setup's entry in the file; None until the trainer is ready."""
         self._stored: dict[str, Speed] = {}
         self._recent: deque[Measured] = deque(maxlen=_WINDOW)
-        self.current = Speed(0, 0)
-        """All zeros while the speed is unknown."""
+        self.current: Speed | None = None
+        """None while the speed is unknown."""
 
     async def recall_or_measure(self, trainer: TrainerClient, setup: Setup, ready: Ready) -> None:
         """Take this setup's speed from the file, or benchmark the trainer if it is not there."""
-        self._key, self._stored = _describe_setup(setup, ready), _read_speeds(self._path)
+        self._key = _describe_setup(setup, ready)
+        self._stored = _read_speeds(self._path)
         if self._key in self._stored:
             self.current = self._stored[self._key]
             return
@@ -44,13 +47,15 @@ class SpeedRecord:
             _log.warning("the trainer's speed is unknown", cause=str(error))
             return
         assert isinstance(measured, Measured), f"{measured} to Measure"
-        _log.debug("speed measured", **asdict(self.on_benchmark(measured)))
+        speed = self.on_benchmark(measured)
+        _log.debug("speed measured", **asdict(speed))
 
     def on_round(self, measured: Measured) -> Speed:
         """Add the timing of a real round, and return the new estimate."""
         self._recent.append(measured)
         tokens_per_s = median(recent.tokens_per_s for recent in self._recent)
-        return self._adopt(Measured(tokens_per_s, median(recent.step_s for recent in self._recent)))
+        step_s = median(recent.step_s for recent in self._recent)
+        return self._adopt(Measured(tokens_per_s, step_s))
 
     def on_benchmark(self, measured: Measured) -> Speed:
         """Replace the estimate by the result of a benchmark, and return it."""
@@ -58,12 +63,16 @@ class SpeedRecord:
         return self._adopt(measured)
 
     def _adopt(self, measured: Measured) -> Speed:
-        speed = self.current = Speed(
-            min(max(1, round(measured.tokens_per_s)), _LARGEST),
-            min(round(1000 * measured.step_s), _LARGEST),
+        speed = Speed(
+            # at least 1, because the log takes 0 for unknown
+            tokens_per_s=min(max(1, round(measured.tokens_per_s)), _LARGEST),
+            step_ms=min(round(1000 * measured.step_s), _LARGEST),
         )
+        self.current = speed
+        if self._key is None:
+            return speed
         stored = self._stored.get(self._key)
-        if stored is None or not speed.is_near(stored):
+        if stored is None or not speed.is_near(stored):  # noise is not worth a write each round
             self._stored[self._key] = speed
             self._write()
         return speed
@@ -85,6 +94,7 @@ def _describe_setup(setup: Setup, ready: Ready) -> str:
 
 
 def _read_speeds(path: Path) -> dict[str, Speed]:
+    """Read the file, less what is damaged: a missing speed is only measured again."""
     try:
         speeds = {key: Speed(*entry) for key, entry in json.loads(path.read_bytes()).items()}
     except (OSError, ValueError, TypeError, AttributeError):

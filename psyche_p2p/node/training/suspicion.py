@@ -24,18 +24,23 @@ from psyche_p2p.training.ipc.rounds import open_contributions
 from psyche_p2p.wire.records import ClosedRound
 
 _STREAK = 5
-_FIRST_REST_ROUNDS, _MAX_REST_ROUNDS = 8, 256
+"""Rounds in a row in which an update must point against the others'."""
+_FIRST_REST_ROUNDS = 8
+_MAX_REST_ROUNDS = 256
 _MAX_VALUES = 1 << 16
+"""Of each update, about so many evenly spaced values are compared at most."""
 
 
 def measure_cosines(
     config: RunConfig, store: BlobStore, closed: ClosedRound, me: PeerId
 ) -> dict[PeerId, float]:
     """Return each accepted update's cosine with the sum of the others, on one of our stripes."""
-    ours = (
-        [i for i, group in enumerate(closed.groups) if me in group.seats] if closed.groups else [0]
-    )
+    if closed.groups:  # a reducer has only its own shard's pieces
+        ours = [shard for shard, group in enumerate(closed.groups) if me in group.seats]
+    else:
+        ours = [0]
     stripes = list_stripes(config.model, closed.shard_count)
+    # Stripes are dealt to the shards in turn.
     held = stripes[ours[0] :: closed.shard_count] if ours else ()
     if len(closed.accepted) < 2 or not held:
         return {}
@@ -44,12 +49,13 @@ def measure_cosines(
     rows = []
     for update in open_contributions(config, store, closed, ours):
         values_n = update.decode(stripe).expand()[:blocks].ravel()
-        rows.append(values_n[:: 1 + len(values_n) // _MAX_VALUES].astype(np.float64))
+        stride = 1 + len(values_n) // _MAX_VALUES
+        rows.append(values_n[::stride].astype(np.float64))
     units_pn = _normalize(np.stack(rows))
-    cosines_p = (units_pn * _normalize(units_pn.sum(0) - units_pn)).sum(1)
-    return {
-        b.trainer: cosine for b, cosine in zip(closed.accepted, cosines_p.tolist(), strict=True)
-    }
+    others_pn = _normalize(units_pn.sum(0) - units_pn)
+    cosines_p = (units_pn * others_pn).sum(1)
+    trainers = [blob.trainer for blob in closed.accepted]
+    return dict(zip(trainers, cosines_p.tolist(), strict=True))
 
 
 def _normalize(rows_pn: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -64,13 +70,16 @@ class Suspicion:
     def __init__(self) -> None:
         self._cosines: dict[PeerId, deque[float]] = {}
         self._has_loss_jumped = False
-        self._rest_rounds, self._rests_until = _FIRST_REST_ROUNDS, 0
+        self._rest_rounds = _FIRST_REST_ROUNDS
+        """For how long alarms are ignored after the next one."""
+        self._rests_until = 0
 
     def on_loss_jump(self) -> None:
         self._has_loss_jumped = True
 
     def on_round(self, index: RoundIndex, cosines: Mapping[PeerId, float]) -> PeerId | None:
         """Add the cosines of the trainers that this peer can audit; return a suspect, if any."""
+        # A trainer that is absent from a round is forgotten, which ends its streak.
         self._cosines = {peer: self._cosines.get(peer, deque(maxlen=_STREAK)) for peer in cosines}
         for peer, cosine in cosines.items():
             self._cosines[peer].append(cosine)
@@ -81,7 +90,8 @@ class Suspicion:
         ]
         if not suspects or index < self._rests_until:
             return None
-        self._has_loss_jumped, self._rests_until = False, index + self._rest_rounds
+        self._has_loss_jumped = False
+        self._rests_until = index + self._rest_rounds
         self._rest_rounds = min(2 * self._rest_rounds, _MAX_REST_ROUNDS)
         return min(suspects, key=lambda peer: fmean(self._cosines[peer]))
 

@@ -39,7 +39,7 @@ TRAINER = module_command("psyche_p2p.training")
 """The trainer's command line; its input and output file descriptors are appended."""
 _GRACE_S = 1.5  # for the trainer to notice that its pipe is closed
 _MAX_DEATHS = 5
-_WAIT_S = 60.0
+_WAIT_S = 60.0  # for memory to become free, before another attempt to restart
 _STEADY_S = 300.0  # a death after this much uptime resets the crash count
 _ACTIVITIES = {
     "Train": "training",
@@ -107,6 +107,7 @@ class TrainerProcess:
         return self._started().pid
 
     async def __aenter__(self) -> Self:
+        # Pipes of their own, so that a library's `print` cannot corrupt a message.
         command_read, command_write = os.pipe()
         event_read, event_write = os.pipe()
         try:
@@ -160,7 +161,7 @@ class TrainerProcess:
         """Read the next event; raise TrainerFailed for a failed command, Unavailable at EOF."""
         assert self._events is not None, "used outside its context"
         line = await self._events.readline()
-        if not line.endswith(b"\n"):
+        if not line.endswith(b"\n"):  # the pipe was closed, perhaps within a message
             await self._started().wait()
             raise self._gone()
         event: Any = decode_message(line)
@@ -212,11 +213,13 @@ class TrainerClient:
         self._loss: BaseException | None = None
         """A crash that no caller has seen yet, or an error that prevents a restart."""
         self._training: Activity | None = None
+        """The terminal's line for the last `Train`, to which `Progress` events belong."""
         self._deaths = 0
         self._started_at = 0.0
         self.ready: Ready | None = None
         """The trainer's report after loading the model and data."""
         self.restarts = 0
+        """The crashes so far. A caller that sees it change knows that the weights are gone."""
 
     async def __aenter__(self) -> Self:
         """Start the trainer; it loads while the peer enters the network."""
@@ -240,7 +243,11 @@ class TrainerClient:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        process, self._process = self._process, None
+        await self._end_process()
+
+    async def _end_process(self) -> None:
+        process = self._process
+        self._process = None  # first, so that no command is sent to it meanwhile
         if process is not None:
             await process.__aexit__(None, None, None)
 
@@ -280,7 +287,7 @@ class TrainerClient:
         """
         if (loss := self._loss) is not None:
             if isinstance(loss, TrainerLost):
-                self._loss = None
+                self._loss = None  # a crash is reported once, and a failed restart for ever
             raise loss
         response: asyncio.Future[Event] = asyncio.get_running_loop().create_future()
         name = type(command).__name__
@@ -290,7 +297,8 @@ class TrainerClient:
                 await self._process.send(command)
         with activity(_ACTIVITIES.get(name, "computing"), unit="samples") as running:
             if isinstance(command, Train):
-                running.total, self._training = command.batch.size, running
+                running.total = command.batch.size
+                self._training = running
             return await response
 
     async def _listen(self) -> None:
@@ -306,13 +314,15 @@ class TrainerClient:
                 self._fail_pending(TrainerLost(str(death)))
 
     def _on_no_trainer(self, listening: asyncio.Task[None]) -> None:
+        """Pass on the error that ended `_listen`, or all callers would wait for ever."""
         if not listening.cancelled() and (error := listening.exception()) is not None:
             self._fail_pending(error)
 
     def _on_event(self, event: Event) -> None:
         if isinstance(event, Progress):
             if self._training is not None:
-                self._training.done, self._training.total = event.done, event.total
+                self._training.done = event.done
+                self._training.total = event.total
         elif isinstance(event, Warned):
             _log.warning(event.text)
         else:
@@ -333,7 +343,8 @@ class TrainerClient:
         is_delivered = False
         for command, waiting in self._pending.items():
             while waiting:
-                is_delivered |= not waiting[0].done()
+                if not waiting[0].done():  # else its caller was cancelled
+                    is_delivered = True
                 self._resolve(command, loss)
         if not is_delivered or not isinstance(loss, TrainerLost):
             self._loss = loss
@@ -358,9 +369,7 @@ class TrainerClient:
 
     async def _replace(self, cause: str) -> None:
         """Restart the trainer, or raise ResourceError if it keeps dying."""
-        process, self._process = self._process, None
-        if process is not None:
-            await process.__aexit__(None, None, None)
+        await self._end_process()
         self.restarts += 1
         while True:
             self._count_death(cause)

@@ -19,12 +19,14 @@ from psyche_p2p.ids import RoundIndex
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 
-FIRST_BACKOFF_S, LAST_BACKOFF_S = 5.0, 600.0
+FIRST_BACKOFF_S = 5.0
+LAST_BACKOFF_S = 600.0
 DRAIN_TIMEOUT_S = 600.0
 """Time that a peer waits for the last upload after its run has finished."""
 UPLOAD_TIMEOUT_S = 24 * 3600.0
 """huggingface_hub hangs on a dead connection. A retry skips the files already uploaded."""
 _QUIET = {"HF_HUB_DISABLE_PROGRESS_BARS": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+_MAX_REASON_CHARACTERS = 300
 _log = get_logger(__name__)
 
 
@@ -47,6 +49,7 @@ class Uploader:
         self._emit = emit
         self._first_backoff_s = first_backoff_s
         self._next: _Work | None = None
+        """The checkpoint that waits for its upload. Its folder is our own copy."""
         self._offered = asyncio.Event()
         self._idle = asyncio.Event()
         self._idle.set()
@@ -81,7 +84,8 @@ class Uploader:
         while True:
             await self._offered.wait()
             self._offered.clear()
-            work, self._next = self._next, None
+            work = self._next
+            self._next = None
             if work is not None:
                 try:
                     await self._upload_with_retries(work)
@@ -120,7 +124,9 @@ class Uploader:
         if process.returncode != 0:
             lines = stderr.decode(errors="replace").split("\n")
             messages = [line.strip() for line in lines if line.strip()]
-            reason = messages[-1][:300] if messages else f"exit code {process.returncode}"
+            # the last line of the child's traceback
+            reason = messages[-1] if messages else f"exit code {process.returncode}"
+            reason = reason[:_MAX_REASON_CHARACTERS]
             raise Unavailable(f"the hub refused the upload: {reason}", "it will be retried")
         return out.decode().strip()
 

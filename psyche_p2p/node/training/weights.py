@@ -47,13 +47,16 @@ class Weights:
         self._history = history
         self._dispatch = dispatch
         self.applied = history.start_round
+        """The number of rounds that the weights include, which is the next round to apply."""
         self.roots: dict[RoundIndex, Roots] = {}
+        """The roots after each of the recent rounds. The log may agree on them much later."""
         self.in_sync = False
         """True if the weights are loaded and, as far as this peer knows, match the log."""
         self._is_fresh = True  # the trainer has the run's initial parameters
-        self._restarts = self._reported_restarts = 0
-        """The trainer's restart count at the last restore, and at the last `Restarted` event."""
-        self._last_logged_error = ""
+        self._restarts = 0
+        """The trainer's restart count when the last restore began."""
+        self._reported_restarts = 0
+        self._last_logged_error: str | None = None
 
     async def ask(self, command: messages.Command, expected: type[EventT]) -> EventT:
         """Run a command, unless the trainer has been restarted since the last restore began."""
@@ -68,21 +71,27 @@ class Weights:
         self._restarts = self._trainer.restarts
 
     def end_restore(self) -> None:
-        self.in_sync, self._last_logged_error = True, ""
+        self.in_sync = True
+        self._last_logged_error = None
 
     def keep_initial(self) -> bool:
         """Go on from the initial weights; False if they are gone or the log contradicts them."""
         if not self._is_fresh or self._trainer.ready is None:
             return False
-        first, roots = self._history.start_round, self._trainer.ready.roots
-        self.roots, self.applied = {first: roots}, first
-        return self._history.agreed_roots.get(first, roots)[: len(roots)] == roots
+        first = self._history.start_round
+        roots = self._trainer.ready.roots
+        self.roots = {first: roots}
+        self.applied = first
+        agreed = self._history.agreed_roots.get(first)
+        # Roots begin with the smallest tier's, so a sub-model's are a prefix of the log's.
+        return agreed is None or agreed[: len(roots)] == roots
 
     async def load(self, offer: ParameterOffer, rounds: RoundIndex | None) -> None:
         """Load a snapshot; after a rewind it counts as so many `rounds`."""
         self._is_fresh = False
         loaded = await self.ask(messages.Load(offer.blob_hash, rounds), messages.Loaded)
-        self.applied, self.roots = loaded.param_round, {loaded.param_round: loaded.roots}
+        self.applied = loaded.param_round
+        self.roots = {loaded.param_round: loaded.roots}
 
     async def apply(self, closed: ClosedRound) -> None:
         """Apply a round, whose accepted updates are in the store."""
@@ -93,7 +102,8 @@ class Weights:
         self.applied = RoundIndex(closed.round + 1)
         self.roots[self.applied] = applied.roots
         while len(self.roots) > _KEPT_ROOTS:
-            del self.roots[next(iter(self.roots))]
+            oldest = next(iter(self.roots))
+            del self.roots[oldest]
         self.report_applied(applied.seconds)
 
     def report_applied(self, seconds: float) -> None:
@@ -151,14 +161,16 @@ class WeightSync:
 
     def on_diverged(self) -> None:
         """Have the weights replaced before the next job, from peers if possible."""
-        self._weights.in_sync, self._has_diverged = False, True
+        self._weights.in_sync = False
+        self._has_diverged = True
 
     async def restore(self) -> None:
         """Load parameters that the log vouches for, and apply every round settled since.
 
         Retries until a source is available; raises DivergenceError if reloading does not help.
         """
-        weights, has_diverged = self._weights, self._has_diverged
+        weights = self._weights
+        has_diverged = self._has_diverged
         attempts = [self._restore_locally, self._restore_from_peers]
         if has_diverged:
             self._divergences.on_diverged(weights.roots)
@@ -177,7 +189,7 @@ class WeightSync:
                         break
                 except (*RECOVERABLE, TrainerFailed) as error:
                     weights.on_failure(error)
-            else:
+            else:  # neither source has worked
                 self._dispatch(ParametersMissing(self._history.closed_count))
                 await asyncio.sleep(_RETRY_S)
         weights.report_roots()
@@ -185,6 +197,7 @@ class WeightSync:
     async def _restore_locally(self) -> bool:
         """Load the newest valid snapshot or keep the initial weights; False if neither works."""
         first = self._history.find_branch_start(self._history.closed_count)
+        # Of the snapshots from before the last rewind, only that of its target is of use.
         rewound_to = [rewind.to_round for rewind in self._history.rewinds[-1:]]
         offer = await self._snapshots.find_own(
             lambda offer: offer.param_round >= first or offer.param_round in rewound_to
@@ -203,7 +216,8 @@ class WeightSync:
 
     async def _restore_from_peers(self) -> bool:
         await self._wait_while_resting()
-        await self._load(offer := await self._snapshots.source.fetch())
+        offer = await self._snapshots.source.fetch()
+        await self._load(offer)
         self._snapshots.keep(offer)  # the others may not be back
         return True
 
@@ -238,20 +252,24 @@ class WeightSync:
                 self._contributions.prefetch_accepted(closed)
 
     async def _wait_while_resting(self) -> None:
+        """Hold back all downloads of a joiner that has given up catching up, for this epoch."""
         while self._member.is_resting:  # noqa: ASYNC110 (the sans-IO member has no event)
             await asyncio.sleep(_RETRY_S)
 
     def find_rewind(self) -> RewindRound | None:
         """Return the last rewind, unless the weights have it; it skips all rounds before it."""
-        last = self._history.rewinds[-1:]
-        return next((rewind for rewind in last if rewind.round >= self._weights.applied), None)
+        rewinds = self._history.rewinds
+        if rewinds and rewinds[-1].round >= self._weights.applied:
+            return rewinds[-1]
+        return None
 
     async def _rewind(self, rewind: RewindRound) -> None:
         """Load a rewind point's snapshot, and offer it to the members that lack theirs."""
         offer = await self._snapshots.find_own(lambda offer: offer.param_round == rewind.to_round)
         if offer is None:
             raise Unavailable(f"the run is rewound to round {rewind.to_round}, which is not here")
+        # Round numbers go on, so the old weights count as those after the rewind's own round.
         await self._load(offer, RoundIndex(rewind.round + 1))
-        self._weights.report_applied(0.0)
+        self._weights.report_applied(seconds=0.0)
         tiers = frozenset(member.join.tier for member in self._member.state.active_members)
         await self._snapshots.take_for(self._weights.applied, tiers)

@@ -58,7 +58,8 @@ class RoundWork:
         """Train a batch and commit to its update, if the round is still open."""
         if not self._member.is_open(train.opened.round):
             return
-        batch, opened = train.slot.batch, train.opened
+        batch = train.slot.batch
+        opened = train.opened
         command = messages.Train(
             epoch=train.epoch,
             round=opened.round,
@@ -84,6 +85,7 @@ class RoundWork:
         self._dispatch(speed)
         commitment = replace(made.commitment, tokens_per_s=speed.tokens_per_s)
         self._contributions.keep_own(commitment)
+        # With overlap, the next update looks ahead by this one, and names it for its auditors.
         self._last_update = commitment, opened.learning_rate_bits
         self._dispatch(UpdateTrained(commitment))
 
@@ -95,10 +97,11 @@ class RoundWork:
         if self._last_update is None:
             return None
         last, rate_bits = self._last_update
-        is_usable = last.round == train.opened.round - 1 and self._member.history.may_hold(
-            last, train.slot.trainer
-        )
-        return messages.Previous(last.blob_hash, rate_bits) if is_usable else None
+        if last.round != train.opened.round - 1:
+            return None
+        if not self._member.history.may_hold(last, train.slot.trainer):
+            return None
+        return messages.Previous(last.blob_hash, rate_bits)
 
     async def make_targets(self, request: MakeTargets) -> None:
         """Compute a student's targets, if the round is still open and we have its weights."""
@@ -152,12 +155,14 @@ class Results:
     async def on_applied(self) -> None:
         """Save and evaluate the weights, if a periodic checkpoint is due."""
         applied = self._weights.applied
+        # The last weights are saved and evaluated by the epoch's end, more fully.
         is_last = is_spent(self._member.state) and applied == self._member.history.closed_count
         if self.checkpoints.is_scheduled(applied) and not is_last:
             await self.save_checkpoint()  # first: evaluating waits for the round in training
             await self.evaluate()
 
     async def evaluate_initial(self) -> None:
+        """Measure the loss before training, if the weights are still the run's first."""
         if self._weights.applied == self._member.history.start_round:
             await self.evaluate()
 
@@ -209,7 +214,9 @@ class Results:
 
     async def give_up(self, verdict: Verdict) -> NoReturn:
         """Save the weights to which a conviction would have rewound, and raise AuditFailed."""
-        state, history = self._member.state, self._member.history
+        state = self._member.state
+        history = self._member.history
+        # Before the load below, so that the old weights are not taken for the current ones.
         self._weights.lose()
         clean = find_clean_round(state, state.principal_of(verdict.peer), verdict.round) or 0
         rounds = find_point(state, clean).round

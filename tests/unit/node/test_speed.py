@@ -80,4 +80,4 @@ def test_one_disturbed_round_does_not_change_the_speed(tmp_path: Path) -> None:
 
 
 def test_failed_benchmark_leaves_the_speed_unknown(tmp_path: Path) -> None:
-    assert start(tmp_path / "speed", TrainerLost("killed")).current == Speed(0, 0)
+    assert start(tmp_path / "speed", TrainerLost("killed")).current is None
