@@ -30,7 +30,8 @@ async def watch_clocks(
     """
     differing: set[PeerId] = set()
     while True:
-        await asyncio.sleep(_WATCH_S * compute_slowdown(len(directory.members())) ** 2)
+        slowdown = compute_slowdown(len(directory.members()))
+        await asyncio.sleep(_WATCH_S * slowdown**2)
         names = {
             contact: account.name or short_id(peer)
             for peer, contact in directory.join_endpoints().items()
@@ -55,5 +56,6 @@ async def _measure_lead_s(client: BulkClient, contact: Contact, clock: Clock) ->
     asked_ms = clock.time_ms()
     theirs_ms = await client.time_ms(contact)
     answered_ms = clock.time_ms()
+    # The peer read its clock between these two. If the clocks agree, its time lies between them.
     nearest_ms = min(max(theirs_ms, asked_ms), answered_ms)
     return (theirs_ms - nearest_ms) / 1000

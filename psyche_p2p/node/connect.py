@@ -126,7 +126,8 @@ async def connect(stack: AsyncExitStack, local: LocalPeer, options: PeerOptions)
 
     If the config is available locally, the trainer loads the model while the network is entered.
     """
-    trainer, run_file = None, options.run_file
+    run_file = options.run_file
+    trainer = None
     if options.tier is not None:  # start it early: its imports take seconds, whatever the run is
         client = TrainerClient(partial(local.host.make_trainer, options.trainer_command))
         trainer = await stack.enter_async_context(client)
@@ -134,7 +135,8 @@ async def connect(stack: AsyncExitStack, local: LocalPeer, options: PeerOptions)
         config = find_own_config(options)
     else:
         config = await asyncio.to_thread(_open_run_file, local, options, run_file)
-    emit, trust = local.dispatcher.emit, MemberTrust(local.clock)
+    emit = local.dispatcher.emit
+    trust = MemberTrust(local.clock)
     if config is None:
         network = await local.host.enter_network(stack, options, local.identity, emit)
         # A recorded successor is not looked for: all may have left it for the next.
@@ -200,6 +202,7 @@ def _open_run_file(local: LocalPeer, options: PeerOptions, run_file: Path) -> Ru
     config = resolve_run_file(load_run_config(run_file), run_file, home)
     if config.is_template:
         config = found_run(config, run_file, home, local.host.entropy, local.clock.time_ms())
+        # A successor inherits its predecessor's peers. A run's directory is its id, shortened.
         if (last := home.newest_run()) and config.resume.run.startswith(last.root.name):
             home.pass_on_peer_cache(run_id(config).hex(), options.bootstrap)
     require_asked_for(config, options.run)
@@ -223,17 +226,14 @@ def _make_lookup(
 
 def _load_admission(local: LocalPeer, options: PeerOptions, config: RunConfig) -> Admission:
     """Find this peer's ticket. A founder has no peers to ask: the rules alone must admit it."""
-    rules, now_ms = rules_of(config), local.clock.time_ms()
+    rules = rules_of(config)
+    now_ms = local.clock.time_ms()
     if (successor := read_successor(local.home.locate_run(rules.run_id))) is not None:
         raise Superseded(config, successor)
     if (config.resume.run or options.follows) and not is_announced(config):
+        why = "and claims to be a successor" if config.resume.run else "so it has none to follow"
         raise Rejected(
-            f"run {config.run.name} is not signed by an owner"
-            + (
-                ", and claims to be a successor"
-                if config.resume.run
-                else ", so it has none to follow"
-            ),
+            f"run {config.run.name} is not signed by an owner, {why}",
             "ask the owner for an invite code",
         )
     key = find_owner_key(config, local.home, options.run_file)
@@ -254,15 +254,21 @@ async def _seek_admission(
     admission: Admission,
 ) -> Admission:
     """Ask the run's peers for admission, unless the owner's key or a local log decides it."""
-    rules, ticket, now_ms = admission.rules, admission.ticket, local.clock.time_ms()
+    rules = admission.rules
+    ticket = admission.ticket
+    now_ms = local.clock.time_ms()
     will_follow = _must_knock_to_follow(local, options, admission)
+    # In these cases the knock proves the owner to this peer, so even an open run needs one.
     must_knock = will_follow or _is_unknown_on_lan(local.home, options, config)
     is_free = ticket is None and Roster(rules).find_denial(local.peer_id, None, now_ms) is None
-    if admission.inviter or (not must_knock and (is_free or local.home.knows(rules.run_id))):
+    is_decided_here = not must_knock and (is_free or local.home.knows(rules.run_id))
+    if admission.inviter or is_decided_here:
         return admission
     knocker = None
     if rules.owner is not None and (must_knock or ticket is None):
-        knocker = Knocker(local.identity, rules, options.name, will_follow, local.host.entropy)
+        knocker = Knocker(
+            local.identity, rules, options.name, local.host.entropy, follows=will_follow
+        )
     named = frozenset({PeerId(config.run.founder), *(peer.peer for peer in options.bootstrap)})
     joiner = Joiner(local.identity, rules, named, ticket, knocker, must_knock)
     directory = _make_lookup(local, network, trust, rules.run_id)
@@ -274,6 +280,7 @@ def _is_unknown_on_lan(home: Home, options: PeerOptions, config: RunConfig) -> b
     found = run_id(config)
     if options.lan_run != found or home.knows(found):
         return False
+    # An owner that has invited this home before is known, if it has really signed this run.
     tickets = (read_record(Ticket, folder.ticket) for folder in home.list_runs())
     inviters = {ticket.signed.invitation.inviter for ticket in tickets if ticket is not None}
     return not (config.run.owner in inviters and is_announced(config))
@@ -284,7 +291,8 @@ def _must_knock_to_follow(local: LocalPeer, options: PeerOptions, admission: Adm
 
     The operator's own code does so, if it also admits to later runs.
     """
-    following, code = read_following(local.home), options.invite_code
+    following = read_following(local.home)
+    code = options.invite_code
     if not options.follows or (following and following.owner == admission.rules.owner):
         return False
     return not (code and (admission.rules.is_open or (code.voucher and code.voucher.is_standing)))
@@ -303,15 +311,17 @@ async def _prepare_run(
     folder = local.home.run_folder(run_id(config))
     write_options(folder, options)
     await asyncio.to_thread(inherit_downloads, local.home, config)
-    if options.follows and not folder.consent.exists():
+    if options.follows and not folder.consent.exists():  # joined unasked, so within the limits
         await asyncio.to_thread(release_unasked_runs, local.home, folder)
         following = read_following(local.home)
         assert following is not None, "no other run is joined unasked"
         most = following.limits.memory_bytes
         options = replace(options, max_memory_bytes=min(most, options.max_memory_bytes or most))
     if not options.store_bytes:
-        wanted, reserved = footprint.store_bytes, count_pending_bytes(footprint, folder)
-        store_bytes = await asyncio.to_thread(limit_to_disk, wanted, folder.store, reserved)
+        reserved_bytes = count_pending_bytes(footprint, folder)
+        store_bytes = await asyncio.to_thread(
+            limit_to_disk, footprint.store_bytes, folder.store, reserved_bytes
+        )
         options = replace(options, store_bytes=store_bytes)
     model = await load_model(stack, config, options, folder, local.peer_id, trainer)
     return LocalRun(config, options, folder, model)
@@ -319,7 +329,9 @@ async def _prepare_run(
 
 def _record_admission(local: LocalPeer, run: LocalRun, admission: Admission) -> None:
     """Keep the ticket for a restart. A follower also notes its owner, and how far it has come."""
-    config, options, ticket = run.config, run.options, admission.ticket
+    config = run.config
+    options = run.options
+    ticket = admission.ticket
     if ticket is not None and admission.inviter is None:
         write_record(run.folder.ticket, ticket)
     if not options.follows:
@@ -327,13 +339,17 @@ def _record_admission(local: LocalPeer, run: LocalRun, admission: Admission) -> 
     following = read_following(local.home)
     if following is None or following.owner != config.run.owner:
         terms = tuple(sorted(list_terms(options, run.model.footprint)))
-        following = Following(config.run.owner, options.limits or Limits(), terms, None, ())
+        limits = options.limits or Limits()
+        following = Following(config.run.owner, limits, terms, ticket=None, addresses=())
     if ticket is not None and ticket.signed.invitation.run_id == ANY_RUN:
         following = replace(following, ticket=ticket)
     if following.run != run_id(config).hex() and following.is_next(config):
-        number, now_ms = get_number(config), local.clock.time_ms()
         following = replace(
-            following, run=run_id(config).hex(), number=number, since_ms=now_ms, is_finished=False
+            following,
+            run=run_id(config).hex(),
+            number=get_number(config),
+            since_ms=local.clock.time_ms(),
+            is_finished=False,
         )
     known = dict.fromkeys((*map(str, options.bootstrap), *following.addresses))
     write_following(local.home, replace(following, addresses=tuple(known)[:_KEPT_ADDRESSES]))

@@ -14,7 +14,7 @@ from psyche_p2p.data.load import list_places
 from psyche_p2p.errors import ConfigError, LocalError, StorageError
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.node.following import Following, read_following
+from psyche_p2p.node.following import DOWNLOAD_BASE, DOWNLOAD_DATA, Following, read_following
 from psyche_p2p.node.footprint import Footprint, compute_footprint
 from psyche_p2p.node.founding import Lineage, is_announced, locate_owner_key
 from psyche_p2p.node.options import Limits, PeerOptions
@@ -27,7 +27,7 @@ Prompt: TypeAlias = Callable[[str], Coroutine[Any, Any, str]]
 """Asks the operator a question, and returns the line that was typed."""
 _SHOWN_PATTERNS = 4
 _SHOWN_EXCESS = 8
-_STAT_BLOCK_BYTES = 512
+_STAT_BLOCK_BYTES = 512  # the unit of `st_blocks`, whatever the file system's block size
 _log = get_logger(__name__)
 
 
@@ -90,7 +90,8 @@ async def obtain_consent(
         ConfigError: The operator declined, or cannot be asked and did not give --yes.
         StorageError: The downloads do not fit on the disk.
     """
-    footprint, home = compute_footprint(config, options), Home(options.home)
+    footprint = compute_footprint(config, options)
+    home = Home(options.home)
     folder = home.locate_run(run_id(config))
     _require_free_space(config, options, footprint, folder)
     needed = Consent.of(config, options, footprint)
@@ -104,6 +105,7 @@ async def obtain_consent(
     is_own = options.run_file is not None or is_signed_here
     must_ask = not is_own or options.follows or bool(footprint.hosts.public)
     other_way = "raise --limits" if options.follows else "add --yes"
+    # The first case that applies decides: a new following, or else an earlier agreement.
     if options.follows and (following is None or following.owner != config.run.owner):
         limits = options.limits or Limits()
         summary.append(f"follows:  this owner into later runs, unasked within {limits} (--limits)")
@@ -111,6 +113,7 @@ async def obtain_consent(
         must_ask = False
     elif following is not None and following.is_next(config):
         if not (excess := following.list_excess(config, footprint, needed.terms, now_ms)):
+            # No consent is recorded: its absence marks a run as joined unasked, within the limits.
             home.run_folder(run_id(config))
             return footprint
         summary.append(f"exceeds:  what you agreed to follow with: {', '.join(excess)}")
@@ -120,6 +123,7 @@ async def obtain_consent(
         must_ask = must_ask and bool(excess)
         summary.append(f"exceeds:  the run that it continues: {show_some(excess, _SHOWN_EXCESS)}")
         if not _is_named(config, options):
+            # --yes was given for the run that the operator named, and not for a larger one.
             options = replace(options, assume_yes=False)
             other_way = "give this successor's own invite code with --yes"
     if must_ask:
@@ -194,7 +198,11 @@ def describe_footprint(
             f"reads:    {shown} in {options.data_dir}, if they have the run's hash; "
             "this peer's updates can reveal their content"
         )
-    served = ["the data"] * footprint.serves_data + ["the base model"] * footprint.serves_base
+    served = []
+    if footprint.serves_data:
+        served.append("the data")
+    if footprint.serves_base:
+        served.append("the base model")
     if served:
         yield f"serves:   {' and '.join(served)}, to every machine that may join the run"
 
@@ -223,9 +231,12 @@ async def _ask(
 def list_terms(options: PeerOptions, footprint: Footprint) -> frozenset[str]:
     """List what accepting the footprint permits. The run id fixes all sizes."""
     terms = ["join", *(f"contact {host}" for host in footprint.hosts.public)]
-    terms += ["train"] * (not options.is_witness)
-    terms += ["download data"] * bool(footprint.data_bytes)
-    terms += ["download base model"] * bool(footprint.base_bytes)
+    if not options.is_witness:
+        terms.append("train")
+    if footprint.data_bytes:
+        terms.append(DOWNLOAD_DATA)
+    if footprint.base_bytes:
+        terms.append(DOWNLOAD_BASE)
     if footprint.local_patterns and options.data_dir is not None:
         terms.append(f"read {str(options.data_dir.resolve())!r}")
     return frozenset(terms)
@@ -279,9 +290,9 @@ def _describe_hosts(footprint: Footprint) -> str:
     text = ", ".join(["the run's peers", *hosts.public])
     cdn = [f"*.{domain}" for domain in hosts.cdn_domains]
     targets = [*cdn, *(host for host in hosts.allowed if host not in hosts.public)]
-    return (
-        f"{text}; redirects may lead to {', '.join(targets)}" if hosts.public and targets else text
-    )
+    if hosts.public and targets:
+        return f"{text}; redirects may lead to {', '.join(targets)}"
+    return text
 
 
 def _describe_downloads(footprint: Footprint) -> str:

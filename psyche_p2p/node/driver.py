@@ -1,4 +1,9 @@
-"""Last stage of a peer: the loop that feeds inputs to `member.Member` and performs its effects."""
+"""Last stage of a peer: the loop that feeds inputs to `member.Member` and performs its effects.
+
+The order of effects is the safety argument. The member returns a vote, a commitment or a block for
+storage before the effect that sends it. So the effects of one input are performed in order, with
+blocking writes and without yielding, and a write that fails keeps all later ones from happening.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +71,8 @@ LINGER_S = 3.0
 """Time that a peer stays after the run's end, so that others can fetch the last block."""
 _FLUSH_S = 0.2  # for the gossip of this peer's share of the last evaluation
 _RESULT_PATIENCE_S = 15.0  # a holder that is online finds this peer within 10 s
-_LEAVE_ATTEMPTS, _LEAVE_INTERVAL_S = 4, 0.5
+_LEAVE_ATTEMPTS = 4
+_LEAVE_INTERVAL_S = 0.5
 _WAL_PRUNE_INTERVAL = 32  # heights
 _CLOCK_STEP_MS = 50  # less may be the time between reading the two clocks
 _log = get_logger(__name__)
@@ -74,7 +80,10 @@ _log = get_logger(__name__)
 
 def restore_member(services: RunServices, synced: SyncedLog) -> Member:
     """Build the member's state machine from the synced log, the WAL and stored commitments."""
-    state, wal, config, clock = synced.state, synced.wal, services.run.config, services.local.clock
+    state = synced.state
+    wal = synced.wal
+    config = services.run.config
+    # A new WAL is marked as incomplete. But a key that is new to the run has no votes to lose.
     if not synced.is_returning:
         wal.note_whole()
     if not wal.is_whole:
@@ -89,7 +98,7 @@ def restore_member(services: RunServices, synced: SyncedLog) -> Member:
         services.make_join(synced.ready),
         config.distillation,
         SignatureChecker(state.genesis),
-        _read_offset_ms(clock),
+        _read_offset_ms(services.local.clock),
     )
     persisted = PersistedState(wal.load(), commitments, wal.is_whole)
     return Member(member_config, state, synced.history, persisted)
@@ -108,7 +117,8 @@ class Driver:
         self._me = services.local.peer_id
         self._clock = services.local.clock
         self._dispatcher = services.local.dispatcher
-        endpoint, directory = services.endpoint, services.directory
+        endpoint = services.endpoint
+        directory = services.directory
         self._model = ModelWorker(
             services.run.model,
             services.local.host.make_trainer,
@@ -144,7 +154,9 @@ class Driver:
 
     def start(self) -> None:
         """Start the tasks that produce the member's inputs, and deliver the early envelopes."""
-        services, tree, state = self._services, self._tree, self._member.state
+        services = self._services
+        tree = self._tree
+        state = self._member.state
         services.contributions.genesis = state.genesis
         self._model.start(tree)
         self._serve(state, View(0))
@@ -156,7 +168,8 @@ class Driver:
             self._dispatcher.emit(event)
         tree.start("anti-entropy", self._run_anti_entropy())
         tree.start("log-watch", self._puller.watch())
-        client, home = services.endpoint.joiner_client, services.run.options.home
+        client = services.endpoint.joiner_client
+        home = services.run.options.home
         stalls = watch_stalls(self._member, client, services.directory, home, self._dispatch)
         tree.start("stall-watch", stalls)
         tree.start(
@@ -173,7 +186,8 @@ class Driver:
             await self._handle_inputs(finished)
 
     async def _handle_inputs(self, finished: asyncio.Event) -> None:
-        member, inputs = self._member, self._dispatcher.inputs
+        member = self._member
+        inputs = self._dispatcher.inputs
         try:
             await self._perform_all(member.start(self._now_ms()))
             while True:
@@ -182,12 +196,14 @@ class Driver:
                 event = await inputs.get()
                 await self._follow_clock()
                 await self._perform_all(member.handle(event, self._now_ms()))
-                inputs.task_done()
+                inputs.task_done()  # `BlockPuller` waits for this before it fetches more
         except DiskFull as error:
+            # Not raised: this task must live on to send the withdrawal with which the peer leaves.
             self._tree.fail(error)
         await self._send_only_withdrawals()
 
     async def _follow_clock(self) -> None:
+        """Tell the member if the wall clock has stepped against the uptime, as after a sleep."""
         offset_ms = _read_offset_ms(self._clock)
         if abs(offset_ms - self._member.clock_offset_ms) > _CLOCK_STEP_MS:
             await self._perform_all(self._member.handle(ClockStepped(offset_ms), self._now_ms()))
@@ -245,34 +261,44 @@ class Driver:
 
     def _append(self, step: AppendBlock) -> None:
         """Store a decided block and pass the new state to the services."""
-        services, height, state = self._services, step.decided.block.height, step.after
+        services = self._services
+        height = step.decided.block.height
+        state = step.after
+        is_new_epoch = state.epoch != step.before.epoch
         self._synced.log.append(step.decided)
         self._synced.log.on_state(state)
-        if state.epoch != step.before.epoch and (kept := services.run.options.kept_blocks):
+        if is_new_epoch and (kept := services.run.options.kept_blocks):
             self._synced.log.prune(kept)  # between epochs, where no round waits
         if height % _WAL_PRUNE_INTERVAL == 0:
             # with the rest, a sole voter can decide again the blocks that its partner lacks
             self._synced.wal.forget_through(Height(height - _WAL_PRUNE_INTERVAL))
-        if state.epoch != step.before.epoch or state.rewind_points != step.before.rewind_points:
+        if is_new_epoch or state.rewind_points != step.before.rewind_points:
             self._synced.log.back_up(state)  # it has the root of a snapshot that peers keep
         for event in report_step(step.before, state, step.decided.block):
             self._dispatch(event)
         self._idle.on_block(step.before, state)
         services.follow(state)
-        block, inviter = self._get_trusted_block(), services.admission.inviter
-        if state.phase is Phase.TRAIN and step.before.phase is not Phase.TRAIN:
-            _log.debug("joining peers can verify the run with this block", trusted_block=str(block))
-            services.advertiser.publish_invite_code(block)
-        elif inviter is not None and (
-            inviter.is_voucher_spent(state.roster)
-            or _count_awaited(state) > _count_awaited(step.before)  # an invitee has left
-        ):
-            services.advertiser.publish_invite_code(block, _count_awaited(state))
+        self._renew_invite_code(step.before, state)
         self._serve(state, self._member.view)
         if not self._is_active(state):
             self._released.set()
 
+    def _renew_invite_code(self, before: State, state: State) -> None:
+        """Publish a new code when an epoch begins to train, or the last admits too few machines."""
+        advertiser = self._services.advertiser
+        inviter = self._services.admission.inviter
+        block = self._get_trusted_block()
+        if state.phase is Phase.TRAIN and before.phase is not Phase.TRAIN:
+            _log.debug("joining peers can verify the run with this block", trusted_block=str(block))
+            advertiser.publish_invite_code(block)
+        elif inviter is not None and (
+            inviter.is_voucher_spent(state.roster)
+            or _count_awaited(state) > _count_awaited(before)  # an invitee has left
+        ):
+            advertiser.publish_invite_code(block, _count_awaited(state))
+
     def _serve(self, state: State, view: View) -> None:
+        """Show other peers this one's height, and whether they can recover a lost WAL by it."""
         is_recovering = self._member.wal_state.is_recovering_at(Height(state.height + 1))
         self._services.served.follow(state, view, is_recovering=is_recovering)
 
@@ -282,6 +308,7 @@ class Driver:
         return TrustedBlock(start.height, start.block_hash)
 
     def _set_timer(self, time_ms: int) -> None:
+        """Replace the member's one timer. `time_ms` is uptime."""
         if self._timer is not None:
             self._timer.cancel()
         # fire slightly late: consensus compares whole milliseconds
@@ -291,7 +318,8 @@ class Driver:
 
     async def _run_anti_entropy(self) -> None:
         """Reconcile statements with one member after another, until cancelled."""
-        services, statements = self._services, self._services.served.statements
+        services = self._services
+        statements = services.served.statements
         interval_s = services.run.config.network.anti_entropy_s
         core = AntiEntropy(statements, interval_s, services.local.host.entropy.choice)
         services.directory.on_moved.append(core.forgive)
@@ -374,9 +402,8 @@ class Driver:
         if not self._model.is_behind:
             return
         others = {member.peer for member in self.state.active_members} - {self._me}
-        holders = name_peers(
-            self.state, others.intersection(list_whole_holders(self.state)) or others
-        )
+        whole_holders = others.intersection(list_whole_holders(self.state))
+        holders = name_peers(self.state, whole_holders or others)
         wait = f"waiting for the final weights from {holders or 'a member'}"
         _log.warning(wait, cure="if the peer there has exited, start it again: it serves them")
         with activity(wait):
@@ -402,10 +429,12 @@ class Driver:
         return any(member.peer == self._me for member in state.active_members)
 
     def _now_ms(self) -> int:
+        """Return the uptime: timers must not jump with the wall clock."""
         return int(self._clock.monotonic_s() * 1000)
 
 
 def _read_offset_ms(clock: Clock) -> int:
+    """Return what turns the uptime into the wall time."""
     return clock.time_ms() - int(clock.monotonic_s() * 1000)
 
 

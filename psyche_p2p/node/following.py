@@ -17,7 +17,11 @@ from psyche_p2p.node.storage.records import read_record, write_record
 from psyche_p2p.text import show_bytes
 from psyche_p2p.wire.messages import Ticket
 
-_HOUR_MS, _POLL_S = 3_600_000, 60.0
+DOWNLOAD_DATA = "download data"
+DOWNLOAD_BASE = "download base model"
+"""Two of the terms of a consent. A follower agrees to a size of downloads in their place."""
+_HOUR_MS = 3_600_000
+_POLL_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,10 +64,8 @@ class Following:
         self, config: RunConfig, footprint: Footprint, terms: frozenset[str], now_ms: int
     ) -> list[str]:
         """List what a run needs beyond the agreement."""
-        limits, excess = (
-            self.limits,
-            sorted(t for t in terms.difference(self.terms) if not t.startswith("download")),
-        )
+        limits = self.limits
+        excess = sorted(terms.difference(self.terms, (DOWNLOAD_DATA, DOWNLOAD_BASE)))
         for name, need, limit in (
             ("memory", footprint.memory_bytes, limits.memory_bytes),
             ("disk", footprint.disk_bytes, limits.disk_bytes),

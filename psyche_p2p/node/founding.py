@@ -34,7 +34,7 @@ from psyche_p2p.node.storage.issued import Issued
 BEGIN_ANEW = "delete run.founder and run.nonce from the run file to begin another run"
 _JOIN_INSTEAD = "to join a run that has begun, use: psyche-peer join"
 _FOUNDING_KEYS = ("revoked", "signature", "nonce", "founder", "owner")
-_NUMBER_BYTES = 6
+_NUMBER_BYTES = 6  # big-endian, so that nonces in hex sort as their numbers do
 _RANDOM_BYTES = 10
 _ANNOUNCEMENT_CONTEXT = "run-announcement"
 _RUN_HEADER = re.compile(r"^[ \t]*\[[ \t]*run[ \t]*\].*\n", re.MULTILINE)
@@ -48,7 +48,8 @@ def found_run(
     Without an owner in the template, the run gets this home's, unless it names all its voters. A
     founding that was interrupted before its genesis is taken up again: joiners may be waiting.
     """
-    founder, members = home.identity().peer_id, template.members
+    founder = home.identity().peer_id
+    members = template.members
     is_listed = founder in members.allowlist and len(members.allowlist) >= members.init_min_members
     if not (template.run.owner or template.committee.authorities or is_listed):
         template = _with_run(template, owner=home.owner_key(entropy).peer_id)
@@ -59,8 +60,10 @@ def found_run(
         values = {"founder": founder, "nonce": nonce, "revoked": tuple(sorted(revoked))}
         return sign_run(_with_run(template, **values), key)
 
+    # A permit that is still here and fits this template is of an interrupted founding.
     for folder in home.list_runs():
-        if (nonce := folder.read_permit()) and home.locate_run(run_id(fill(nonce))) == folder:
+        nonce = folder.read_permit()
+        if nonce is not None and home.locate_run(run_id(fill(nonce))) == folder:
             return fill(nonce)
     number = max(now_ms, _find_last_number(template, home) + 1)
     config = fill((number.to_bytes(_NUMBER_BYTES, "big") + entropy.randbytes(_RANDOM_BYTES)).hex())
@@ -90,7 +93,8 @@ def sign_run(config: RunConfig, owner: Identity | None) -> RunConfig:
 
 def is_announced(config: RunConfig) -> bool:
     """Return True if the owner that a run names has signed it."""
-    signed, signature = canonical_bytes(sign_run(config, None)), bytes.fromhex(config.run.signature)
+    signed = canonical_bytes(sign_run(config, owner=None))
+    signature = bytes.fromhex(config.run.signature)
     return verify(PeerId(config.run.owner), _ANNOUNCEMENT_CONTEXT, signed, signature)
 
 
@@ -154,7 +158,8 @@ def find_owner_key(config: RunConfig, home: Home, run_file: Path | None) -> Iden
 def copy_founding(founded: RunConfig, config: RunConfig) -> RunConfig:
     """Return `config` with what the founding of another run has filled in, to compare the two."""
     values = {key: getattr(founded.run, key) for key in _FOUNDING_KEYS}
-    return _with_run(config, **values | {"owner": config.run.owner or founded.run.owner})
+    values["owner"] = config.run.owner or founded.run.owner
+    return _with_run(config, **values)
 
 
 def require_can_found(config: RunConfig, options: PeerOptions) -> None:
@@ -190,6 +195,7 @@ def record_founding(run_file: Path, config: RunConfig) -> None:
         raise storage_error("cannot read", run_file, error) from error
     for key in _FOUNDING_KEYS:
         if (value := getattr(config.run, key)) != getattr(stated, key):
+            # Remove the key's line, or its lines if it is a list, and write it anew below [run].
             text = re.sub(rf"(?m)^[ \t]*{key}[ \t]*=\s*(\[[^]]*\])?.*\n?", "", text)
             text, headers = _RUN_HEADER.subn(rf"\g<0>{key} = {json.dumps(value)}\n", text, count=1)
             if not headers:

@@ -84,7 +84,8 @@ class SystemHost:
         keep_freed_memory()
         allow_open_files()
         home = Home(options.home)
-        listen, former = options.listen, replace(options.listen, port=home.read_port())
+        listen = options.listen
+        former = replace(listen, port=home.read_port())
         if not listen.port and can_listen(former.multiaddrs):
             listen = former  # invite codes, peer caches and routers name this port
         config = DaemonConfig(
@@ -94,11 +95,13 @@ class SystemHost:
         )
         daemon = await stack.enter_async_context(Daemon(config, on_died))
         home.write_port(daemon.listen[0].port)
+        # A name may mean another run in another network, so the cache is tied to the bootstrap too.
         is_exact = parse_run_id(options.run) is not None
         cache_key = " ".join(
             map(str, (options.run,) if is_exact else (options.run, *options.bootstrap))
         )
-        met, on_met = home.read_peer_cache(cache_key), partial(home.write_peer_cache, cache_key)
+        met = home.read_peer_cache(cache_key)
+        on_met = partial(home.write_peer_cache, cache_key)
         discovery = await stack.enter_async_context(
             Discovery(daemon, options.bootstrap, met_before=met, on_met=on_met)
         )

@@ -12,6 +12,7 @@ from psyche_p2p.wire import Phase, Role
 from psyche_p2p.wire.records import Member, OpenRound
 
 _BACKOFF = 4
+"""An idle trainer is benchmarked in an epoch's 1st, 4th, 16th, ... idle round."""
 
 
 class IdleWatch:
@@ -43,12 +44,8 @@ class IdleWatch:
         """Check the newest round, if this block opened one that could have had a slot for us."""
         me = _find_trainer(after, self._me)
         was_there = before.phase is Phase.WARMUP or _find_trainer(before, self._me) is not None
-        if (
-            me is None
-            or not was_there
-            or after.next_round <= before.next_round
-            or not after.open_rounds
-        ):
+        has_opened_round = after.next_round > before.next_round and bool(after.open_rounds)
+        if me is None or not was_there or not has_opened_round:
             return
         opened = after.open_rounds[-1]
         if any(self._me in (slot.trainer, slot.teacher) for slot in opened.slots):
@@ -57,8 +54,10 @@ class IdleWatch:
         if self._idle_epoch != after.epoch:
             if self._has_trained:
                 self._told.clear()
-            self._idle_epoch, self._has_trained = after.epoch, False
-            self._idle_rounds = self._next_benchmark = 0
+            self._idle_epoch = after.epoch
+            self._has_trained = False
+            self._idle_rounds = 0
+            self._next_benchmark = 0
         idle = explain_idleness(after, opened, me, self._config)
         self._idle_rounds += 1
         if self._idle_rounds >= self._next_benchmark:

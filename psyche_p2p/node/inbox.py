@@ -95,4 +95,5 @@ class Inbox:
         if self._member is not None:
             return self._member.is_member(peer)
         rules = self._rules
+        # A peer's own invitation shows only in the log, so with an owner anyone could be a member.
         return rules.is_open or rules.owner is not None or rules.names(peer)

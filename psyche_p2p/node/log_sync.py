@@ -70,26 +70,27 @@ def has_taken_part(peer: PeerId, state: State) -> bool:
 
 async def sync_log(services: RunServices) -> SyncedLog:
     """Wait for the model to load, then bring the local block log to the run's head."""
-    config, folder, served = services.run.config, services.run.folder, services.served
-    client, directory = services.endpoint.joiner_client, services.directory
-    others, replay = OtherPeers(served, client, directory), Replay()
+    config = services.run.config
+    folder = services.run.folder
+    served = services.served
+    client = services.endpoint.joiner_client
+    directory = services.directory
+    others = OtherPeers(served, client, directory)
+    replay = Replay()
     ready = await services.run.model.wait_until_loaded(served)
     commitments = CommitmentFile(folder.commitments)
     wal = open_wal(folder.wal, run_id(config))
     if folder.read_permit():
         await _use_permit(services, ready, wal)
-    if folder.log.exists():
-        log = BlockLog.open(folder.log)
-    elif (backup := read_backup(folder.log)) is not None:
-        log = BlockLog.create(folder.log, backup.head)
-    else:
-        log = BlockLog.create(folder.log, await _wait_for_genesis(services, others))
-    served.head, served.log = log.head, log
+    log = await _open_log(services, others)
+    served.head = log.head
+    served.log = log
     state = replay_own(log, replay.on_state)
     state = await _fetch_lost_blocks(services, state, log, wal, replay)
     if not config.run.owner:  # with an owner, a later block may admit or pardon this peer
         _require_welcome(services, state)
     await require_matching_genesis(log.head, config, ready, services.schema, others)
+    # The directory trusts the members of the last state that it was shown.
     services.follow(state)
     await directory.refresh_with_retries()
     if not others.silent:  # else the search for the genesis has just waited for them
@@ -104,11 +105,22 @@ async def sync_log(services: RunServices) -> SyncedLog:
     services.follow(state)
     services.endpoint.gatekeeper.is_synced = True
     _require_welcome(services, state)
+    # If in doubt, a peer counts as returning: one that is taken for new votes without a WAL.
     is_founder = config.run.founder == services.local.peer_id
     has_run_here = folder.commitments.exists()  # a log that has lost blocks may not show it
     is_returning = is_founder or has_run_here or has_taken_part(services.local.peer_id, state)
     is_compared = bool(contacts) and not others.silent
     return SyncedLog(state, replay.history, log, wal, commitments, ready, is_returning, is_compared)
+
+
+async def _open_log(services: RunServices, others: OtherPeers) -> BlockLog:
+    """Open the local log, or begin one with the genesis of its backup or of the run's peers."""
+    path = services.run.folder.log
+    if path.exists():
+        return BlockLog.open(path)
+    if (backup := read_backup(path)) is not None:
+        return BlockLog.create(path, backup.head)
+    return BlockLog.create(path, await _wait_for_genesis(services, others))
 
 
 async def _fetch_lost_blocks(
@@ -148,13 +160,15 @@ def _require_welcome(services: RunServices, state: State) -> None:
 
 async def _use_permit(services: RunServices, ready: Ready | None, wal: FileWal) -> None:
     """Sign and store the genesis. It is served only afterwards, so a crash may repeat any step."""
-    run, local = services.run, services.local
+    run = services.run
+    local = services.local
     if not run.folder.log.exists():
         assert ready is not None, "a founder is a trainer"
         join = replace(services.make_join(ready), nonce=local.clock.time_ms())
         genesis = await make_genesis(run.config, ready, local.identity, join)
         head = sign_genesis(run.config, genesis, local.identity)
         begin_log(head)  # validate first: never write a log that cannot be opened again
+        # Nothing can have been signed before the genesis, so both empty files are complete.
         wal.note_whole()
         CommitmentFile(run.folder.commitments).write(())
         BlockLog.create(run.folder.log, head).close()

@@ -27,11 +27,16 @@ from psyche_p2p.text import is_printable, make_printable
 from psyche_p2p.training.options import Flag, TrainingOptions
 from psyche_p2p.wire.messages import InviteCode
 
-CHECKPOINT_FOLDER, SNAPSHOT_FILE, TOKENS_FOLDER = "checkpoint", "snapshot.blob", "tokens"
-BASE_FOLDER, RUN_FILE = "base", "run.toml"
-"""Names of the files in a new run directory, where `start` finds them."""
-MODEL_FOLDER, ADAPTER_FOLDER = "model", "adapter"
-"""Names of the result that a peer leaves in a run's directory."""
+# The files in a new run directory, where `start` finds them.
+RUN_FILE = "run.toml"
+CHECKPOINT_FOLDER = "checkpoint"
+SNAPSHOT_FILE = "snapshot.blob"
+TOKENS_FOLDER = "tokens"
+BASE_FOLDER = "base"
+# The result that a peer leaves there.
+MODEL_FOLDER = "model"
+ADAPTER_FOLDER = "adapter"
+
 _GB = 10**9
 _OF_ONE_START = (
     "run",
@@ -42,9 +47,12 @@ _OF_ONE_START = (
     "follows",
     "serves_result",
 )
+"""The options that `write_options` omits: they must not carry over to a successor."""
 _DNS_NAME = re.compile(r"([\w-]+\.)*[a-z][\w-]*\.?", re.ASCII | re.IGNORECASE)
 """Its last label begins with a letter, so that a mistyped IP address is no name."""
-_TRAINERS, _WITHOUT_CODE = ("start", "join"), ("start", "witness")
+# The commands that take some of the options.
+_TRAINERS = ("start", "join")
+_WITHOUT_CODE = ("start", "witness")
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,13 +106,17 @@ class Limits:
 def parse_limits(text: str) -> Limits:
     """Parse limits such as memory=12,hours=8, with sizes in GB, or raise ConfigError."""
     values: dict[str, Any] = {}
-    for name, _, number in (part.partition("=") for part in text.split(",")):
-        value = 0.0
+    for part in text.split(","):
+        name, _, number = part.partition("=")
+        value = math.nan  # which is in no range
         with suppress(ValueError):
             value = float(number)
         if name not in ("memory", "disk", "download", "hours") or not 0 < value < 1e9:
             raise ConfigError(f"--limits {text!r} is not understood", f"write it like {Limits()}")
-        values |= {name: value} if name == "hours" else {f"{name}_bytes": round(value * _GB)}
+        if name == "hours":
+            values[name] = value
+        else:
+            values[f"{name}_bytes"] = round(value * _GB)
     return Limits(**values)
 
 
@@ -143,7 +155,7 @@ def _split_port(text: str) -> tuple[str, str | None]:
     for form in (r"\[([^/\]]+)\](?::(\d+))?", r"([^/:]+)(?::(\d+))?"):
         if parts := re.fullmatch(form, text):
             return parts[1], parts[2]
-    return str(IPv6Address(text)), None
+    return str(IPv6Address(text)), None  # without brackets, it cannot have a port
 
 
 def parse_name(text: str) -> str:
@@ -183,7 +195,8 @@ def _split_command(text: str) -> tuple[str, ...]:
     return tuple(shlex.split(text))
 
 
-_EVERY_ADDRESS, _FULL_MODEL = Listen("0.0.0.0", 0), Tier(0)
+_EVERY_ADDRESS = Listen("0.0.0.0", 0)
+_FULL_MODEL = Tier(0)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -311,15 +324,16 @@ class PeerOptions(TrainingOptions):
 
 def write_options(folder: RunFolder, options: PeerOptions) -> None:
     """Remember how a peer takes part in a run, for the run's successor."""
+    # The next command may run in another working directory.
     paths = {
         name: path.absolute()
         for name in ("run_file", "data_dir", "result_dir", "canary", "reward")
         if (path := getattr(options, name)) is not None
     }
-    base = (
-        str(Path(options.base).absolute()) if options.base and Path(options.base).is_dir() else ""
-    )
-    lasting = replace(options, **paths, base=base or options.base)
+    base = options.base
+    if base and Path(base).is_dir():  # else it is a name on the hub
+        base = str(Path(base).absolute())
+    lasting = replace(options, **paths, base=base)
     write_record(folder.options, lasting, omitted=_OF_ONE_START)
 
 

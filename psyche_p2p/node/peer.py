@@ -143,6 +143,7 @@ class Peer:
             return await self._take_part_in_runs(stop)
 
     async def _take_part_in_runs(self, stop: asyncio.Event) -> TrainedModel | None:
+        """Start the stages again after each change of run, and each fault that a start cures."""
         while not stop.is_set():
             is_waiting = self._options.follows and self._options.run is None
             if is_waiting and await finish_unless(stop, self._await_next_run()) is None:
@@ -188,13 +189,13 @@ class Peer:
             self._origin = self._origin or (self._options, change.earlier)
             moved = move_options(*self._origin, change.later)
             self._options = replace(moved, bootstrap=change.addresses or self._options.bootstrap)
-        elif self._run is None:
+        elif self._run is None:  # the remaining cures need a run
             raise change
         elif isinstance(change, DiskFull):
             _log.warning("this peer has left the run until there is room", cause=str(change))
             with activity("waiting for free disk space"):
                 await wait_for_room(self._options.home, count_spare_bytes(self._run.config))
-        else:
+        else:  # _Abandoned
             with activity("rebuilding the last state"):
                 earlier = await asyncio.to_thread(Predecessor.read, self._run.folder)
                 made = await make_successor(earlier, self._options, self._host)
@@ -210,7 +211,7 @@ class Peer:
         if following is None or self._is_first_join:
             raise error
         _log.warning("this run is passed over", run=self._options.run, cause=str(error))
-        if not isinstance(error, Unavailable):
+        if not isinstance(error, Unavailable):  # a run that is only out of reach gets another try
             self._refused.add(self._options.run)
         failed = self._options.run
         if self._origin is not None:
@@ -261,13 +262,17 @@ class Peer:
     # Within a run
 
     async def _take_part_in_run(self, stop: asyncio.Event) -> TrainedModel | None:
-        self._driver, self._dispatcher.inputs = None, asyncio.Queue()
+        self._driver = None
+        # An earlier member's inputs mean nothing to the next.
+        self._dispatcher.inputs = asyncio.Queue()
         async with AsyncExitStack() as stack:
             services = await finish_unless(stop, self._start(stack))
             return None if services is None else await self._serve(stack, services, stop)
 
     async def _start(self, stack: AsyncExitStack) -> RunServices:
-        home, host = self._home, self._host
+        """Run the first two stages. All that they open lives on `stack`."""
+        home = self._home
+        host = self._host
         identity = home.identity()
         certificate = home.certificate(identity, host.clock)
         local = LocalPeer(home, identity, certificate, host, self._dispatcher, self._prompt)
@@ -280,6 +285,7 @@ class Peer:
     async def _serve(
         self, stack: AsyncExitStack, services: RunServices, stop: asyncio.Event
     ) -> TrainedModel | None:
+        """Run the last two stages beside the watches that can end them, and then leave in order."""
         tree = await stack.enter_async_context(TaskTree())
         await _start_network_tasks(stack, services, tree)
         ended = asyncio.Event()
@@ -298,6 +304,7 @@ class Peer:
             assert self._driver is not None, "only a member trains"
             return await self._give_up(self._driver, failure)
         finally:
+            # They end here, so that none interrupts the saving of the result.
             await cancel_all(watches)
         if self._driver is None:
             return None
@@ -379,16 +386,18 @@ class Peer:
         self, services: RunServices
     ) -> Iterator[tuple[str, Coroutine[Any, Any, None]]]:
         """Yield the tasks that end this peer's part in a run that is not finished."""
-        run, following = services.run, self._read_following()
+        run = services.run
+        following = self._read_following()
         yield "disk", watch_disk(run.options.home, count_spare_bytes(run.config))
         if self._prompt is not None and run.options.tier == 0:
             yield "offer", self._offer_successor(self._prompt)
+        # The hours bound only a run that was joined unasked, which has no consent of its own.
         if following is not None and not following.is_finished and not run.folder.consent.exists():
             yield "hours", watch_hours(following, self._host.clock)
 
     async def _watch_later_runs(self, services: RunServices) -> None:
         """Raise Superseded for the owner's successor, or a later run that may be joined unasked."""
-        config, now_ms = services.run.config, self._host.clock.time_ms
+        config = services.run.config
 
         def wants(other: RunConfig) -> bool:
             if is_successor(other, config):
@@ -397,9 +406,8 @@ class Peer:
             if following is None or get_number(other) <= get_number(config):
                 return False
             options = choose_options(self._options, config, other)
-            return self._is_next(following, other) and is_agreed(
-                following, other, options, now_ms()
-            )
+            now_ms = self._host.clock.time_ms()
+            return self._is_next(following, other) and is_agreed(following, other, options, now_ms)
 
         search = RunSearch(
             services.network,
@@ -418,22 +426,26 @@ class Peer:
         """Ask once in each stall for lack of a quorum whether to go on; the stall may end first."""
         history = self._dispatcher.history
 
-        async def until(is_stalled: bool) -> str:
-            while True:
-                stall = history.run_history.stall
-                if bool(stall and stall.remedy) == is_stalled:
-                    return stall.cause if stall else ""
+        def find_lost_quorum() -> events.Stalled | None:
+            stall = history.run_history.stall
+            return stall if stall and stall.remedy else None  # one without a remedy is a mere wait
+
+        async def wait_for_quorum() -> None:
+            while find_lost_quorum() is not None:  # noqa: ASYNC110 (the history has no event)
                 await asyncio.sleep(_POLL_S)
 
         while True:
-            question = f"The run has {await until(True)}. Go on without, in a successor run?"
+            if (stall := find_lost_quorum()) is None:
+                await asyncio.sleep(_POLL_S)
+                continue
+            question = f"The run has {stall.cause}. Go on without, in a successor run?"
             asking = asyncio.create_task(confirm(prompt, question))
-            ending = asyncio.create_task(until(False))
+            ending = asyncio.create_task(wait_for_quorum())
             try:
                 await asyncio.wait((asking, ending), return_when=asyncio.FIRST_COMPLETED)
                 if asking.done() and asking.result():
                     raise _Abandoned("the operator goes on without a quorum")
-                await ending
+                await ending  # after a "no", ask again only in another stall
             finally:
                 await cancel_all([asking, ending])
 
@@ -453,7 +465,7 @@ def _is_owner_away(services: RunServices, state: State) -> bool:
 def _is_started_to_serve(services: RunServices, state: State) -> bool:
     """Return True if a peer that starts at this state stays once it has the result."""
     is_wanted = services.run.options.serves_result
-    if is_wanted is None:
+    if is_wanted is None:  # without --serve, scripts and the Python API must return
         is_wanted = services.local.prompt is not None
     is_member = services.local.peer_id in services.directory.participants()
     if not (is_wanted and is_member and state.phase is Phase.FINISHED):
@@ -467,12 +479,15 @@ async def _start_network_tasks(
     stack: AsyncExitStack, services: RunServices, tree: TaskTree
 ) -> None:
     """Subscribe to the run's gossip and start the tasks that do not need the block log."""
-    local, network, run, inbox = services.local, services.network, services.run, services.inbox
+    local = services.local
+    network = services.network
+    inbox = services.inbox
+    ours = run_id(services.run.config)
     gossip = await stack.enter_async_context(
         Gossip(
-            network.open_mesh(run_id(run.config)),
+            network.open_mesh(ours),
             local.peer_id,
-            run_id(run.config),
+            ours,
             inbox.validate,
             is_member=inbox.is_member,
         )

@@ -87,14 +87,17 @@ def _name_data(config: RunConfig) -> str:
     _, _, prepared = config.run.description.partition(", fine-tuned on ")  # by `run create`
     if data.provider == "custom":
         return "each machine's own, which is not audited"
-    builtin = "the source of Python's standard library" * (data.provider == "builtin")
-    name = builtin or ", ".join(part.name for part in data.parts) or prepared or "the owner's files"
+    if data.provider == "builtin":
+        name = "the source of Python's standard library"
+    else:
+        name = ", ".join(part.name for part in data.parts) or prepared or "the owner's files"
     return f"{name}, in samples of {data.sequence_length:,} tokens"
 
 
 def log_configuration(config: RunConfig, options: PeerOptions, *, is_returning: bool) -> None:
     """Log the configuration summary: what this peer loads, and which part of it."""
-    model, tier = config.model, options.tier
+    model = config.model
+    tier = options.tier
     fields = {"run": config.run.name, "model": name_model(config), "data": _name_data(config)}
     if tier is None:
         fields["role"] = "witness: verifies updates, loads no model"
@@ -105,7 +108,8 @@ def log_configuration(config: RunConfig, options: PeerOptions, *, is_returning: 
     if tier is not None and not model.lora.rank:
         fields["tier"] = f"{tier} ({'a MatFormer sub-model' if tier else 'the full model'})"
         if model.architecture != "custom":
-            width, full = model.intermediate_size >> tier, model.intermediate_size
+            full = model.intermediate_size
+            width = full >> tier  # each tier halves it
             if (helper := options.helper) is not None:
                 fields["tier"] = f"{helper.tier}, and as a helper {helper.percent}% of the suffix"
                 width = helper_width(model, helper)
@@ -158,11 +162,12 @@ def members_event(state: State) -> events.MembersListed:
 
 def report_former(before: State | None, after: State) -> Iterator[events.FormerPoints]:
     """Yield the points of peers that are no active members, if they are news since `before`."""
-    known, now = (_count_former(state) if state else {} for state in (before, after))
+    known = {} if before is None else _count_former(before)
+    now = _count_former(after)
     active = {member.peer for member in after.active_members}
-    left = {member.peer for member in before.active_members} if before else set()
-    for peer in sorted((left | known.keys() | now.keys()) - active):
-        if peer in left or known.get(peer) != now.get(peer):
+    was_active = {member.peer for member in before.active_members} if before else set()
+    for peer in sorted((was_active | known.keys() | now.keys()) - active):
+        if peer in was_active or known.get(peer) != now.get(peer):
             yield events.FormerPoints(peer, now.get(peer, 0))
 
 
@@ -187,6 +192,7 @@ def report_losses(history: RunHistory) -> tuple[LossReport, ...]:
 
 def _changes(before: State, after: State) -> Iterator[events.Event]:
     yield from _joiners_helped(before, after)
+    # A rewind also raises `closed_count`, but no round has closed.
     if after.rewinds != before.rewinds:
         rewind = after.rewinds[-1]
         yield events.Rewound(rewind.round, rewind.to_round, after.trained_tokens)
@@ -224,13 +230,15 @@ def _joiners_helped(before: State, after: State) -> Iterator[events.JoinerHelped
 
 def _resized(before: State, after: State) -> Iterator[events.RoundResized]:
     old = before.open_rounds[-1]
-    for new in (opened for opened in after.open_rounds if opened.round == old.round + 1):
-        if new.round == after.sizing.since_round or new.local_steps != old.local_steps:
+    for new in after.open_rounds:
+        is_resized = new.round == after.sizing.since_round or new.local_steps != old.local_steps
+        if new.round == old.round + 1 and is_resized:
             yield events.RoundResized(new.round, new.bits, new.samples, new.local_steps)
 
 
 def _round_closed(before: State, after: State) -> events.RoundClosed:
-    closed, opened = after.closed_rounds[-1], before.open_rounds[0]
+    closed = after.closed_rounds[-1]
+    opened = before.open_rounds[0]
     accepted = tuple(blob.trainer for blob in closed.accepted)
     delivered = {*accepted, *(update.trainer for update in closed.probation)}
     return events.RoundClosed(
@@ -256,12 +264,13 @@ def _membership(before: State, after: State) -> Iterator[events.MemberChanged]:
             yield events.MemberChanged(member.peer, "admitted", f"epoch {after.epoch}")
         elif member.status is not MemberStatus.ACTIVE and was not in (None, member.status):
             yield events.MemberChanged(member.peer, *_LEAVING[member.status])
-    if is_new_epoch:
+    if is_new_epoch:  # a member that has not entered it is simply no longer listed
         entered = {member.peer for member in after.members}
         for peer, was in known.items():
             if was is MemberStatus.ACTIVE and peer not in entered:
                 reason = f"was not ready when epoch {after.epoch} began"
                 yield events.MemberChanged(peer, "dropped", reason)
+    # A key can be banned without being a member.
     waiting = {entry.peer for entry in (*after.applicants, *after.entrants)}
     for peer in (account.peer for account in after.accounts if account.is_banned):
         earlier = before.find_account(peer)
@@ -366,7 +375,7 @@ def _log_audit(event: events.Audited, peer: str) -> None:
         _log.info("audit passed", **fields)
     elif event.verdict == "differ":
         _log.info("audit found a small difference", **fields)
-    elif event.limit:
+    elif event.limit:  # it abstained after a replay; one that could not replay has said so
         remedy = "a lower learning rate (`run amend`), or fewer local steps"
         _log.warning("an audit is blind: rounding would hide a cheat", **fields, remedy=remedy)
 
@@ -384,9 +393,7 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
             for warning in find_warnings(history, only_new=True):
                 _log.warning(warning)
         case events.Metrics():
-            parts = ((key.partition("/term="), value) for key, value in event.values.items())
-            if terms := {term: value for (name, _, term), value in parts if name == "distillation"}:
-                _progress_log.info("distillation stats", round=event.round, **terms)
+            _log_distillation(event)
         case events.CatchingUp() | events.JoinerHelped():
             _log_catching_up(event)
         case events.Waiting():
@@ -397,6 +404,16 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
             _log.debug("phase", phase=event.phase, epoch=event.epoch, height=event.height)
         case _:
             pass
+
+
+def _log_distillation(metrics: events.Metrics) -> None:
+    terms = {}
+    for key, value in metrics.values.items():
+        name, _, term = key.partition("/term=")  # a metric's name and its label
+        if name == "distillation":
+            terms[term] = value
+    if terms:
+        _progress_log.info("distillation stats", round=metrics.round, **terms)
 
 
 def _describe_round(closed: events.RoundClosed, history: RunHistory) -> dict[str, Any]:

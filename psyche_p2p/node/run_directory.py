@@ -60,7 +60,9 @@ def add_files_beside(options: PeerOptions, run_file: Path) -> PeerOptions:
     """
     config = load_run_config(run_file)
     weights = SNAPSHOT_FILE if config.resume.run else CHECKPOINT_FOLDER
-    checkpoint, tokens, base = map(run_file.with_name, (weights, TOKENS_FOLDER, BASE_FOLDER))
+    checkpoint = run_file.with_name(weights)
+    tokens = run_file.with_name(TOKENS_FOLDER)
+    base = run_file.with_name(BASE_FOLDER)
     if config.resume.param_root and options.checkpoint is None and checkpoint.exists():
         options = replace(options, checkpoint=checkpoint)
     if config.data.provider == "tokens" and options.data_dir is None and tokens.is_dir():

@@ -57,7 +57,9 @@ class Advertiser:
         self._record = record
         self._block: TrustedBlock | None = None
         self._awaited = 0
+        """With `_block`, the arguments of the last invite code, for when an address changes."""
         self._shown: object = None
+        """What the last code said, so that the operator does not get the same one again."""
         self._lan = AsyncExitStack()
         self._advertise_on_lan: Callable[[str], None] | None = None
 
@@ -75,7 +77,8 @@ class Advertiser:
         """Revise the record and the invite code whenever this peer's addresses change."""
         while True:
             await asyncio.sleep(_ADDRESS_CHECK_S)
-            former, self._record = self._record, locate(self._network, self._record)
+            former = self._record
+            self._record = locate(self._network, former)
             if self._record != former:
                 await self._network.discovery.revise(run_id(self._config), self._record)
             if self._record.addresses != former.addresses:
@@ -98,19 +101,23 @@ class Advertiser:
 
         It admits the `awaited` peers that round 0 still needs, and otherwise one.
         """
-        self._block, self._awaited = block, awaited
+        self._block = block
+        self._awaited = awaited
         location = self._network.locate()
         addresses = (*location.multiaddrs, *location.hubs)
         code = make_invite_code(run_id(self._config), addresses, block)
         if code is None:
             return
-        members, inviter, text = self._config.members, self._inviter, format_invite_code(code)
+        members = self._config.members
+        inviter = self._inviter
+        text = format_invite_code(code)  # without a secret, so events and the LAN may have it
         self._local.dispatcher.emit(events.Invited(text, "open" if members.open else "invitation"))
         voucher = None
         if inviter is not None and (awaited or not members.open):
             voucher = inviter.find_voucher(self._endpoint.gatekeeper.roster, max(1, awaited))
         shown = (voucher, addresses)  # a code with an older block still works
-        log, self._shown = _log.debug if shown == self._shown else _log.info, shown
+        log = _log.debug if shown == self._shown else _log.info
+        self._shown = shown
         if voucher is not None:
             secret = format_invite_code(replace(code, voucher=voucher))
             log(f"this code {describe_voucher(voucher)}: psyche-peer join {secret}")
@@ -145,7 +152,9 @@ class RunServices:
         self.directory.follow(state)
         admitted = None if state.rules.is_open else self.directory.participants()
         self.network.prefer(self.directory.established(), admitted)
-        gatekeeper, me = self.endpoint.gatekeeper, self.local.peer_id
+        gatekeeper = self.endpoint.gatekeeper
+        me = self.local.peer_id
+        # The gatekeeper still has the roster before this state, so this is said once.
         if state.is_delegate(me) and gatekeeper.roster.accounts.find(me) is None:
             _log.info(
                 "joined as a delegate: one machine of a member trains at a time, the rest stand by",
@@ -157,16 +166,23 @@ class RunServices:
 
     def make_join(self, ready: Ready | None) -> Join:
         """Build this peer's join request, with its current speed and its ticket."""
-        fingerprint, speed = self.local.certificate.fingerprint, self.run.model.speed.current
+        fingerprint = self.local.certificate.fingerprint
+        speed = self.run.model.speed.current
         join = make_join(self.run.options, ready, speed, fingerprint, self.schema)
         return replace(join, ticket=self.admission.ticket)
 
 
 async def open_run(stack: AsyncExitStack, local: LocalPeer, connection: Connection) -> RunServices:
     """Start serving the run. The servers live on `stack`."""
-    network, admission, run = connection.network, connection.admission, connection.run
-    config, options, dispatcher = run.config, run.options, local.dispatcher
-    ours, inbox, entropy = run_id(config), Inbox(config, dispatcher), local.host.entropy
+    network = connection.network
+    admission = connection.admission
+    run = connection.run
+    config = run.config
+    options = run.options
+    dispatcher = local.dispatcher
+    entropy = local.host.entropy
+    ours = run_id(config)
+    inbox = Inbox(config, dispatcher)
     store = BlobStore.open(run.folder.store, options.store_bytes)
     statements = StatementPool(ours, inbox.is_member, NO_FRONTIER, inbox.on_envelope)
     served = ServedRun(config, store, statements, local.clock)
@@ -187,6 +203,7 @@ async def open_run(stack: AsyncExitStack, local: LocalPeer, connection: Connecti
     directory = PeerDirectory(
         ours, local.peer_id, network.discovery, connection.trust, entropy, endpoint.members.renew
     )
+    # A peer that could not be reached at its old address gets another chance at its new one.
     directory.on_moved.append(book.forgive)
     network.watch_paths(directory.notify_moved)
     contributions = Contributions(

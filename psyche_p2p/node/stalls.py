@@ -22,7 +22,9 @@ from psyche_p2p.text import show_some
 from psyche_p2p.wire import Phase, Role
 
 MOVING = Stalled("", "")
-_WATCH_S, _ANSWER_S = 3.0, 5.0
+"""The event that takes a reported stall back."""
+_WATCH_S = 3.0
+_ANSWER_S = 5.0
 _MAX_NAMES = 5
 
 
@@ -38,17 +40,21 @@ async def watch_stalls(
     While no block comes, the voters are called: in a long round no vote would tell of a dead one.
     A cause counts once it has been seen twice in a row.
     """
-    reported = suspected = MOVING
+    reported = MOVING
+    suspected = MOVING
     while True:
-        height, found = member.state.height, MOVING
+        height = member.state.height
+        found = MOVING
         await asyncio.sleep(_WATCH_S * compute_slowdown(len(directory.members())))
         if member.state.height == height:
-            here = await _call_voters(member.state, client, directory) - set(member.awaited)
-            if member.state.height == height:
+            answering = await _call_voters(member.state, client, directory)
+            here = answering - set(member.awaited)  # a voter may answer, and yet not vote
+            if member.state.height == height:  # no block has come during the calls either
                 found = explain_stall(member.state, here | {member.peer}, member.peer, home)
                 found = _explain_lost_votes(member, here, home) or found
         if found in (suspected, MOVING) and found != reported:
-            emit(reported := found)
+            reported = found
+            emit(found)
         suspected = found
 
 
@@ -64,6 +70,7 @@ def _explain_lost_votes(member: Member, others: set[PeerId], home: Path) -> Stal
 
 
 async def _call_voters(state: State, client: BulkClient, directory: PeerDirectory) -> set[PeerId]:
+    """Return the voters that answer a cheap request: that for the block after our last."""
     contacts = directory.join_endpoints()
     answers = await ask_peers(
         (peer for peer in committee_at(state) if peer in contacts),
@@ -84,17 +91,20 @@ def explain_stall(
     """
     committee = committee_at(state)
     away = [peer for peer in committee if peer not in reachable]
-    if state.phase is Phase.FINISHED or len(committee) - len(away) >= compute_quorum(
-        len(committee)
-    ):
+    quorum = compute_quorum(len(committee))
+    if state.phase is Phase.FINISHED or len(committee) - len(away) >= quorum:
         return Stalled(_explain_wait(state), "")
-    remedy = f"to go on without {'it' if len(away) == 1 else 'them'}: {advise_continuing(home)}"
+    go_on = f"to go on without {'it' if len(away) == 1 else 'them'}"
+    # Only a machine with the whole model can make a successor.
     holders = [peer for peer in list_whole_holders(state) if peer not in away]
     if holders and me not in holders:
-        remedy = f"on {name_peers(state, holders[:1])}, {remedy.partition(' --home')[0]}"
+        # That machine's home is not known here.
+        remedy = f"on {name_peers(state, holders[:1])}, {go_on}: {advise_continuing(DEFAULT_HOME)}"
     elif not holders and me is not None:
         remedy = "only those hold the whole model"
-    if len(away) >= compute_quorum(len(committee)):  # they needed none of those that are here
+    else:
+        remedy = f"{go_on}: {advise_continuing(home)}"
+    if len(away) >= quorum:  # they needed none of those that are here
         absent = [peer for peer in list_whole_holders(state) if peer not in reachable]
         names = name_peers(state, absent or away)
         remedy = f"start {names} again, which may have trained on or hold the result; {remedy}"
@@ -103,9 +113,12 @@ def explain_stall(
 
 def advise_continuing(home: Path, directory: Path | None = None) -> str:
     """Return the command that makes a successor of a directory's run, or of a home's last."""
-    words = ["psyche-peer", "run", "continue", *([str(directory)] if directory else [])]
-    is_default = home.expanduser() == DEFAULT_HOME.expanduser()
-    return shlex.join(words if is_default else [*words, "--home", str(home)])
+    words = ["psyche-peer", "run", "continue"]
+    if directory is not None:
+        words.append(str(directory))
+    if home.expanduser() != DEFAULT_HOME.expanduser():
+        words += ["--home", str(home)]
+    return shlex.join(words)
 
 
 def list_whole_holders(state: State) -> list[PeerId]:
@@ -121,11 +134,13 @@ def name_peers(state: State, peers: Iterable[PeerId]) -> str:
 
 
 def _explain_wait(state: State) -> str:
+    """Return the `cause` of a `Stalled` for a run that has its quorum; empty if it is moving."""
     if state.phase is Phase.PAUSED:
         return "the owner has paused the run"
     if state.phase is not Phase.WAITING_FOR_MEMBERS or state.enough_since_ms is not None:
         return ""
-    ready, needed = state.count_ready(state.applicants), state.fewest_applicants
+    ready = state.count_ready(state.applicants)
+    needed = state.fewest_applicants
     if ready < needed:
         key = "min_members" if state.epoch else "init_min_members"
         who = "invited trainers" if state.is_gathering_voters else "peers"

@@ -39,14 +39,18 @@ class WaitWatch:
         self._trainer: PeerId | None = None
         """This peer, unless it is a witness."""
         self._is_stalled = False
+        """True while a `Stalled` event explains the wait, so that nothing is said twice."""
         self._told: Waiting | None = None
         self._since_s = 0.0
+        """The value of `_awake_s` at the last progress or report."""
         self._passed_rounds = 0
         """The rounds that have closed since then."""
         self._has_missed = False
         """True if one of those has asked for this peer's update in vain."""
         self._awake_s = 0.0
+        """The time for which this watch has been polling."""
         self._closed_s = deque[float](maxlen=_MEASURED_ROUNDS + 1)
+        """The values of `_awake_s` at which the last rounds closed."""
 
     @asynccontextmanager
     async def watching(self, emit: Callable[[Waiting], None]) -> AsyncIterator[None]:
@@ -77,7 +81,8 @@ class WaitWatch:
             case events.RoundClosed():
                 self._closed_s.append(self._awake_s)
                 self._passed_rounds += 1
-                self._has_missed |= self._trainer in event.missed
+                if self._trainer in event.missed:
+                    self._has_missed = True
                 if self._trainer is None or self._trainer in event.trainers:
                     self._wait_anew(told=None)
             case events.Stalled():
@@ -170,6 +175,7 @@ def _list_needs(
         done = _senders(s for s in statements.commitments if s.message.round == opened.round)
         yield "updates", f"{waits} the work of {{}}", trainers - done
         attested = (s for s in statements.attestations if s.message.round == opened.round)
+        # A witness may attest early to a part of the updates, and then still owes the rest.
         holders = _senders(s for s in attested if len(s.message.blobs) >= len(trainers))
         witnesses = active.intersection(opened.committee)
         yield "exchange", f"{waits} its updates to reach {{}}", witnesses - holders

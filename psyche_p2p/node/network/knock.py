@@ -102,7 +102,7 @@ class Knocker:
     """The joiner's side."""
 
     def __init__(
-        self, me: Identity, rules: Rules, name: str, follows: bool, entropy: Random
+        self, me: Identity, rules: Rules, name: str, entropy: Random, *, follows: bool = False
     ) -> None:
         self._me = me
         self._rules = rules

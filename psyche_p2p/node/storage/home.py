@@ -127,9 +127,9 @@ class RunFolder:
         """Permit this home's peer to sign the genesis of the run with this new nonce."""
         write_atomically(self.root / _PERMIT, nonce.encode(), mode=0o600)
 
-    def read_permit(self) -> str:
-        """Return the run's nonce if its genesis may be signed here, else ''."""
-        return _read_text(self.root / _PERMIT)
+    def read_permit(self) -> str | None:
+        """Return the run's nonce if its genesis may be signed here."""
+        return _read_text(self.root / _PERMIT) or None
 
     def delete_permit(self) -> None:
         """Delete the permit, so that it stays deleted after a power failure."""

@@ -123,7 +123,7 @@ async def test_one_typed_code_admits_one_machine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(admission, "_ASK_AGAIN_S", 0.01)
-    knocker = Knocker(GUEST, RULES, "laptop", False, SYSTEM_ENTROPY)
+    knocker = Knocker(GUEST, RULES, "laptop", SYSTEM_ENTROPY)
     typed = parse_knock_code(knocker.code, CLOCK.time_ms())
     assert typed is not None
     async with hosting(tmp_path, make_inviter(tmp_path)) as host, joiner_client() as client:

@@ -54,7 +54,7 @@ class Door:
 
 
 def make_knocker(key: Identity, seed: int = 1) -> Knocker:
-    return Knocker(key, RULES, "laptop", False, Random(seed))
+    return Knocker(key, RULES, "laptop", Random(seed))
 
 
 def test_typed_code_admits_its_machine_and_proves_the_owner(tmp_path: Path) -> None:
@@ -108,7 +108,7 @@ def test_key_that_is_no_point_of_the_group_has_no_tag(tmp_path: Path) -> None:
     doorman = Door.open(tmp_path).inviter.doorman
     assert doorman.on_knock(improper, make_knocker(FRIEND).knock).answer is None
     with pytest.raises(Rejected, match="no valid key"):
-        Knocker(FRIEND, replace(RULES, owner=improper), "laptop", False, Random(0))
+        Knocker(FRIEND, replace(RULES, owner=improper), "laptop", Random(0))
 
 
 def test_only_the_owner_can_spend_a_joiners_code(tmp_path: Path) -> None:
