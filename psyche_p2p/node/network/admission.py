@@ -46,7 +46,9 @@ def find_ticket(
     options: PeerOptions, rules: Rules, identity: Identity, owner: Identity | None, now_ms: int
 ) -> Ticket | None:
     """Return this peer's ticket: by the owner's key, an invite code, following or a knock."""
-    me, code, home = identity.peer_id, options.invite_code, Home(options.home)
+    me = identity.peer_id
+    code = options.invite_code
+    home = Home(options.home)
     if owner is not None:
         return make_ticket(invite_by_name(rules.run_id, owner, me, now_ms), identity, me)
     if code is not None and code.voucher is not None:
@@ -99,7 +101,8 @@ class Joiner:
         Raises:
             Rejected: every peer that answered refuses, or none answered and the rules refuse.
         """
-        me, shown = self.identity.peer_id, ""
+        me = self.identity.peer_id
+        shown_code = None
         ranked = sorted(contacts, key=lambda contact: contact.peer not in self.named)
         doing = "asking for admission"
         while True:
@@ -111,12 +114,15 @@ class Joiner:
             if not self.must_knock and any(map(_is_yes, replies.values())):
                 return self.ticket
             if self.knocker is None or not any(reply.is_pending for reply in replies.values()):
+                # No owner hears a knock. If no peer has answered at all, the rules decide.
                 is_welcome = Roster(self.rules).find_denial(me, self.ticket, now_ms) is None
                 if is_welcome and not replies and not self.must_knock:
                     return self.ticket
                 raise self._explain([reply.denial for reply in replies.values()], now_ms)
-            if shown != (code := self.knocker.code):
-                how, shown = f"at its prompt, or runs: psyche-peer run invite {code}", code
+            code = self.knocker.code
+            if code != shown_code:
+                shown_code = code
+                how = f"at its prompt, or runs: psyche-peer run invite {code}"
                 _log.info(f"to admit this machine, the run's owner types {code} {how}")
             doing = f"waiting for the run's owner to type {code}"
             with activity(doing):
@@ -147,6 +153,7 @@ class Joiner:
         for reply in replies:
             if reply.answer is not None:
                 knocker.on_answer(reply.answer)
+            # Any peer may answer, so the invitation must be the owner's, and for this very key.
             if (signed := reply.granted) and knocker.is_confirmed and is_authentic(signed):
                 parties = signed.invitation.inviter, signed.invitation.key
                 if parties == (self.rules.owner, self.identity.peer_id):
@@ -154,8 +161,12 @@ class Joiner:
         return None
 
     def _explain(self, denials: Sequence[Denial | None], now_ms: int) -> Rejected:
-        me, common = self.identity.peer_id, Counter(filter(None, denials)).most_common(1)
-        denial = common[0][0] if common else Roster(self.rules).find_denial(me, self.ticket, now_ms)
+        """Return the error for the reason that most peers give, or else for that of the rules."""
+        me = self.identity.peer_id
+        if common := Counter(filter(None, denials)).most_common(1):
+            denial: Denial | None = common[0][0]
+        else:
+            denial = Roster(self.rules).find_denial(me, self.ticket, now_ms)
         if denial is not None:
             return explain_denial(denial, me, self.rules)
         is_follower = self.knocker is not None and self.knocker.knock.is_follower
@@ -181,14 +192,17 @@ class Gatekeeper:
         self.is_synced = False
         """Until this peer has caught up with the log, its roster may lack revocations and bans."""
         self._signed = rules.run_id + public_key_from_peer_id(me)
+        """What a pass for this peer signs; see `make_pass`."""
         self._clock = clock
         self._doorman = doorman
 
     def require_invited(self, shown: JoinerPass | None) -> None:
         """Raise NotTrusted or Busy unless the caller may download the run's data and parameters."""
-        if not self.roster.rules.is_open and (shown is None or self._find_denial(shown)):
+        if self.roster.rules.is_open:
+            return
+        if shown is None or self._find_denial(shown):
             raise NotTrusted("this run serves only invited peers")
-        if not self.roster.rules.is_open and not self.is_synced:
+        if not self.is_synced:
             raise Busy("this peer has not caught up with the run yet")
 
     def answer(self, request: AdmissionRequest) -> AdmissionReply:
@@ -197,6 +211,7 @@ class Gatekeeper:
             raise UnknownRun(f"not in run {short_id(request.run_id)}")
         denial = self._find_denial(request.shown)
         knock = request.knock
+        # A caller that is welcome anyway may still want the owner to prove itself.
         is_needed = denial is Denial.NOT_INVITED or (denial is None and knock and knock.needs_proof)
         if is_needed and knock is not None and self._doorman is not None:
             return self._doorman.on_knock(request.shown.peer, knock)

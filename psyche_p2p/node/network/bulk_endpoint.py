@@ -1,4 +1,9 @@
-"""A peer's bulk transfer endpoint: gRPC servers and clients for members and for joining peers."""
+"""A peer's bulk transfer endpoint: gRPC servers and clients for members and for joining peers.
+
+The members' server needs mutual TLS with a certificate that the log names. The joiners' server
+answers anyone with what is public: the run's description, its log and the time. It serves data and
+offered snapshots only against a pass (`admission.py`).
+"""
 
 from __future__ import annotations
 
@@ -74,8 +79,8 @@ class ServedRun:
         self.height = Height(0)
         self.history = RunHistory()
         """The run's history as this peer has observed it."""
-        self.manifest = b""
-        """The encoded manifest of the local training data; empty if there is none."""
+        self.manifest: bytes | None = None
+        """The encoded manifest of the local training data; None until a trainer has loaded it."""
         self.data: DataServer | None = None
         """The token files that this peer serves, if any."""
         self.base: BaseModelServer | None = None
@@ -98,7 +103,7 @@ class ServedRun:
         self.statements.move_to(frontier)
 
     def data_files(self) -> bytes:
-        return self.manifest
+        return self.manifest or b""
 
     def read_data(self, name: str, start: int) -> bytes:
         server = self.base if self.base is not None and name in self.base else self.data
@@ -111,6 +116,7 @@ class ServedRun:
         return encode_schema(self.model_schema)
 
     def describe(self, wanted: Tier | None) -> RunDescription:
+        """Describe the run. A caller that names a tier thereby asks for a snapshot of it."""
         if wanted is not None:
             self.offers.note_wanted(wanted)
         head = self.head
@@ -154,19 +160,24 @@ class BulkEndpoint:
         parameters_bytes_per_s: float = math.inf,
         doorman: Doorman | None = None,
     ) -> None:
-        own, trust, offers = credentials.certificate, credentials.trust, served.offers
+        identity = credentials.identity
+        own = credentials.certificate
+        trust = credentials.trust
+        offers = served.offers
         reader = ChunkReader(served.store)
         pace = BlobRateLimiter(parameters_bytes_per_s, offers.was_made)
         cache = ChunkCache(CACHED_BYTES)  # shared: members may fetch all that joining peers may
-        member_calls = CallWrapper(MemberGate(trust), CallLimiter(CallLimits()), clock)
-        identity, limiter = credentials.identity, CallLimiter(JOINER_LIMITS)
         self.gatekeeper = Gatekeeper(rules_of(served.config), identity.peer_id, clock, doorman)
-        joiner_calls = CallWrapper(AddressGate(), limiter, clock)
-        invited_calls = CallWrapper(PassGate(self.gatekeeper.require_invited), limiter, clock)
+
+        member_calls = CallWrapper(MemberGate(trust), CallLimiter(CallLimits()), clock)
         members = member_service(
             member_calls, reader, served, served.statements, served, cache, pace
         )
         self.members = rpc.make_server(members, own, trust, ServerLimits())
+
+        limiter = CallLimiter(JOINER_LIMITS)  # one budget, with a pass or without
+        joiner_calls = CallWrapper(AddressGate(), limiter, clock)
+        invited_calls = CallWrapper(PassGate(self.gatekeeper.require_invited), limiter, clock)
         joiners = JoinedServices(
             joiner_service(joiner_calls, served, served),
             admission_service(joiner_calls, self.gatekeeper.answer),
@@ -178,6 +189,7 @@ class BulkEndpoint:
         # unauthenticated: a few idle connections must not lock out joining peers
         joiner_limits = ServerLimits(JOINER_STREAMS, max_calls=128, idle_s=20.0)
         self.joiners = rpc.make_server(joiners, own, None, joiner_limits)
+
         self.client = rpc.make_client(own)
         own_pass = partial(make_pass, identity, served.run_id, credentials.ticket)
         self.joiner_client = rpc.make_client(None, own_pass)

@@ -107,27 +107,32 @@ class DataMirror:
         if secret != self._secret:
             raise Unavailable("wrong secret in the URL")
         await self._opened.wait()
-        starts = range(start, self._sizes.get(name, 0), PIECE_BYTES)[: self._read_ahead] or (start,)
+        # A file of unknown size gets no read-ahead.
+        remaining = range(start, self._sizes.get(name, 0), PIECE_BYTES)
+        starts = remaining[: self._read_ahead] or (start,)
         parts = [_Part(number, name, offset) for offset in starts]
         for part in parts:
             if part not in self._prefetched:
                 self._prefetched[part] = asyncio.create_task(self._fetch_part(part))
         data = await self._prefetched.pop(parts[0])
         if isinstance(data, PsycheError):
+            # The later parts of this file were asked of the same peer, so they fail as well.
             others = [
                 other for other in self._prefetched if (other.number, other.name) == (number, name)
             ]
-            await cancel_all(
-                [self._prefetched.pop(other) for other in others]
-            )  # they failed as well
+            await cancel_all([self._prefetched.pop(other) for other in others])
             raise data
         return data
 
     async def _fetch_part(self, part: _Part) -> bytes | PsycheError:
-        """Fetch a part from its mirror's peer, and widen the read-ahead while that is fast."""
+        """Fetch a part from its mirror's peer, and widen the read-ahead while that is fast.
+
+        An error is returned and not raised, because a prefetched part may never be awaited.
+        """
         assert self._upstream is not None, "`_fetch` waits for `open`"
         client, find_contacts = self._upstream
-        contacts, clock = await find_contacts(), asyncio.get_running_loop().time
+        contacts = await find_contacts()
+        clock = asyncio.get_running_loop().time
         source = self._sources.setdefault(part.number, contacts[int(part.number) % len(contacts)])
         began_s = clock()
         try:

@@ -49,7 +49,6 @@ async def find_run(discovery: Registry, wanted: str | None) -> RunId:
 
 async def fetch_config(client: BulkClient, directory: PeerDirectory, run_id: RunId) -> RunConfig:
     """Fetch the run's config from any of its peers."""
-
     refused: dict[PeerId, str] = {}
 
     async def look() -> RunConfig | None:
@@ -58,9 +57,8 @@ async def fetch_config(client: BulkClient, directory: PeerDirectory, run_id: Run
         descriptions = await describe(
             client, contacts, run_id, refused=refused, straggler_s=STRAGGLER_S
         )
-        for description in descriptions:
-            return description.config
-        return None
+        # Any one will do: a description is valid only if its config hashes to the run id.
+        return descriptions[0].config if descriptions else None
 
     def explain() -> str:
         reasons = f": {'; '.join(refused.values())}" if refused else ""
@@ -113,7 +111,8 @@ async def _retry(
 ) -> FoundT:
     """Retry `attempt` until it returns a value; raise Unavailable at the timeout."""
     clock = asyncio.get_running_loop().time
-    deadline, is_logged = clock() + TIMEOUT_S, False
+    deadline = clock() + TIMEOUT_S
+    is_logged = False
     while True:
         try:
             result = await attempt()

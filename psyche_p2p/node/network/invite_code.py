@@ -1,4 +1,11 @@
-"""Invite codes: the `psyche:...` text that says where a run is, and may carry an invitation."""
+"""Invite codes: the `psyche:...` text that says where a run is, and may carry an invitation.
+
+    code = "psyche:" protocol version ":" base58(checksum, `InviteCode`)
+
+An invitation travels as a voucher: its terms, its signature, and a secret from which the key that
+it names is derived. The holder signs its own peer id with that key, which makes its ticket. So the
+inviter need not know the joiner, and the public log holds nothing that could be used again.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +31,9 @@ from psyche_p2p.wire.messages import Endpoint, Invitation, InviteCode, SignedInv
 SCHEME = "psyche:"
 _PREFIX = re.compile(rf"{SCHEME}({VERSION_PATTERN}):")
 """The start of an invite code in every protocol version; the rest may change with the version."""
-DEFAULT_LIFE_MS, STANDING_LIFE_MS = 7 * 86_400_000, 365 * 86_400_000
+_DAY_MS = 86_400_000
+DEFAULT_LIFE_MS = 7 * _DAY_MS
+STANDING_LIFE_MS = 365 * _DAY_MS
 _SECRET_BYTES = 16
 _CHECK_BYTES = 4
 _MAX_CHARACTERS = 1500  # of a message of 1 KiB
@@ -49,8 +58,11 @@ def make_invite_code(
     ][:_MAX_ENDPOINTS]
     while sum(len(raw) for endpoint in endpoints[1:] for raw in endpoint.addresses) > _HUB_BYTES:
         endpoints.pop()
-    height, block_hash = (block.height, block.block_hash) if block else (None, None)
-    return InviteCode(run_id, tuple(endpoints), height, block_hash) if endpoints else None
+    if not endpoints:
+        return None
+    if block is None:
+        return InviteCode(run_id, tuple(endpoints), height=None, block_hash=None)
+    return InviteCode(run_id, tuple(endpoints), block.height, block.block_hash)
 
 
 def format_invite_code(code: InviteCode) -> str:
@@ -85,8 +97,9 @@ def invite_by_name(run_id: RunId, owner: Identity, peer: PeerId, now_ms: int) ->
 
 def open_voucher(run_id: RunId, voucher: Voucher) -> tuple[SignedInvitation, Identity]:
     """Return a voucher's invitation, unverified, and the key pair that redeems it."""
-    key, run_id = _derive_key(voucher.secret), ANY_RUN if voucher.is_standing else run_id
-    invitation = Invitation(run_id, voucher.inviter, key.peer_id, voucher.expires_ms, voucher.uses)
+    key = _derive_key(voucher.secret)
+    scope = ANY_RUN if voucher.is_standing else run_id
+    invitation = Invitation(scope, voucher.inviter, key.peer_id, voucher.expires_ms, voucher.uses)
     return SignedInvitation(invitation, voucher.signature), key
 
 
@@ -94,7 +107,8 @@ def describe_voucher(voucher: Voucher) -> str:
     """Say for how many machines and until when a voucher is valid."""
     until = datetime.fromtimestamp(voucher.expires_ms / 1000, timezone.utc)
     machines = "1 machine" if voucher.uses == 1 else f"{voucher.uses} machines"
-    machines += " to every run of this owner" * voucher.is_standing
+    if voucher.is_standing:
+        machines += " to every run of this owner"
     return f"admits {machines} until {until:%Y-%m-%d %H:%M} UTC"
 
 
@@ -108,10 +122,12 @@ def parse_invite_code(text: str) -> InviteCode:
     require_protocol_version(int(prefix[1]), "the invite code")
     code = text[prefix.end() :]
     try:
+        # Decoding base58 takes quadratic time. A text that is too long fails the checksum below.
         raw = base58_decode(code) if len(code) <= _MAX_CHARACTERS else b""
     except ValueError as error:
         raise ConfigError(f"this is no invitation: {error}", _CURE) from error
-    check, body = raw[:_CHECK_BYTES], raw[_CHECK_BYTES:]
+    check = raw[:_CHECK_BYTES]
+    body = raw[_CHECK_BYTES:]
     if check != _check(body):
         raise ConfigError("this invitation is damaged: characters are missing or wrong", _CURE)
     try:
@@ -169,8 +185,9 @@ def addresses_of(invitation: InviteCode) -> tuple[Multiaddr, ...]:
 
 def trusted_block_of(invitation: InviteCode) -> TrustedBlock | None:
     """Return an invite code's trusted block; None if it names none."""
-    height, block_hash = invitation.height, invitation.block_hash
-    return None if height is None or block_hash is None else TrustedBlock(height, block_hash)
+    if invitation.height is None or invitation.block_hash is None:
+        return None
+    return TrustedBlock(invitation.height, invitation.block_hash)
 
 
 def choose_addresses(
@@ -186,8 +203,10 @@ def choose_addresses(
         if address.ip is not None and address.ip.is_loopback:
             loopback.append(address)
         else:
-            kind = not address.is_public, address.parts[0][0] == "ip6"
-            kinds.setdefault(kind, []).append(address)
+            is_private = not address.is_public
+            is_ipv6 = address.parts[0][0] == "ip6"
+            kinds.setdefault((is_private, is_ipv6), []).append(address)
+    # The first address of each kind, then the second of each, and so on.
     turns = chain.from_iterable(zip_longest(*(kinds[kind] for kind in sorted(kinds))))
     chosen = [address for address in turns if address is not None] or loopback
     return sorted(chosen[:limit], key=lambda address: not address.is_public)

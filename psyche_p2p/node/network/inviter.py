@@ -34,7 +34,9 @@ class Inviter:
         self._clock = clock
         self._entropy = entropy
         self._printed: IssuedInvitation | None = None
-        self._verdicts: object = None
+        """The invitation in the code that this peer has printed last."""
+        self._verdicts: tuple[set[str], set[PeerId]] | None = None
+        """The revocations and bans that are recorded, so that not every block reads the files."""
         self.doorman = Doorman(owner, rules.run_id, home, clock, entropy, self._invite)
 
     def is_voucher_spent(self, roster: Roster) -> bool:
@@ -45,7 +47,8 @@ class Inviter:
         """Return the voucher to print: the last one, also after a restart, or a new one."""
         known = (e for e in self._issued if e.secret and self._is_usable(e, roster))
         if (printed := next(known, None)) is None:
-            run_id, expires_ms = self._rules.run_id, self._clock.time_ms() + DEFAULT_LIFE_MS
+            run_id = self._rules.run_id
+            expires_ms = self._clock.time_ms() + DEFAULT_LIFE_MS
             voucher = make_voucher(run_id, self._owner, expires_ms, uses, self._entropy)
             signed, _ = open_voucher(run_id, voucher)
             printed = IssuedInvitation(signed, "printed by the peer", voucher.secret)
@@ -69,10 +72,10 @@ class Inviter:
         invitation = entry.signed.invitation
         record = roster.find_record(invitation)
         is_left = not record.is_revoked and len(record.admitted) < invitation.uses
-        is_valid = invitation.run_id == self._rules.run_id
-        return is_left and is_valid and self._clock.time_ms() < invitation.expires_ms
+        is_for_this_run = invitation.run_id == self._rules.run_id
+        return is_left and is_for_this_run and self._clock.time_ms() < invitation.expires_ms
 
-    def _invite(self, peer: PeerId, name: str, is_standing: bool) -> SignedInvitation:
+    def _invite(self, peer: PeerId, name: str, *, is_standing: bool) -> SignedInvitation:
         run_id = ANY_RUN if is_standing else self._rules.run_id
         signed = invite_by_name(run_id, self._owner, peer, self._clock.time_ms())
         self._issued.add(IssuedInvitation(signed, f"to {name}"))

@@ -32,8 +32,9 @@ from psyche_p2p.training.ipc.messages import Ready
 from psyche_p2p.wire import Capabilities, Join, PeerRecord
 from psyche_p2p.wire.messages import Role, Ticket
 
-_log = get_logger(__name__)
 _RECORD_LIFE_S = 300.0
+_CURE = "join it with --run and without --run-file, or give yours another name (run.name)"
+_log = get_logger(__name__)
 
 
 async def require_own_run(
@@ -43,6 +44,7 @@ async def require_own_run(
     config: RunConfig,
 ) -> None:
     """Raise an error if the run file would start a second run under a name that is taken."""
+    # A successor has its predecessor's name, which may still be listed.
     is_chosen = options.run == run_id(config).hex() or bool(config.resume.run)
     if options.bootstrap and not is_chosen and not Home(options.home).knows(run_id(config)):
         await require_no_namesake(network, directory_of, config)
@@ -53,7 +55,8 @@ def find_own_config(options: PeerOptions) -> RunConfig | None:
 
     A returning peer thus needs no other peer, so a run can restart after all have gone offline.
     """
-    wanted, home = parse_run_id(options.run), Home(options.home)
+    wanted = parse_run_id(options.run)
+    home = Home(options.home)
     if wanted is None or not home.knows(wanted):
         return None
     return read_log_head(home.locate_run(wanted).log).config
@@ -103,7 +106,8 @@ async def announce(
     record = locate(network, record)
     await network.discovery.announce(run_id(config), record, _RECORD_LIFE_S, config.run.name)
     location = network.locate()
-    peer, addresses = location.peer, location.multiaddrs
+    peer = location.peer
+    addresses = location.multiaddrs
     role: Literal["trainer", "witness"] = "witness" if options.is_witness else "trainer"
     emit(events.Started(peer, record.tier, role, tuple(map(str, addresses))))
     _log.debug("listening", peer=peer)
@@ -122,9 +126,6 @@ def locate(network: Network, record: PeerRecord) -> PeerRecord:
 def roles_of(options: PeerOptions) -> tuple[Role, ...]:
     """Return a peer's roles: every peer is a witness, and one with a tier is also a trainer."""
     return (Role.WITNESS,) if options.is_witness else (Role.TRAINER, Role.WITNESS)
-
-
-_CURE = "join it with --run and without --run-file, or give yours another name (run.name)"
 
 
 def require_asked_for(config: RunConfig, wanted: str | None) -> None:
@@ -158,11 +159,13 @@ async def require_no_namesake(
 def explain_difference(ours: RunConfig, theirs: RunConfig) -> LocalError:
     """Build the error for two runs with one name; a schema mismatch takes precedence."""
     run = f"the run {theirs.run.name!r} of this network"
-    here, there = model_schema(ours.model), model_schema(theirs.model)
+    here = model_schema(ours.model)
+    there = model_schema(theirs.model)
     field = describe_schema_difference(here, there)
     if field:
-        hashes = schema_hash(there).hex(), schema_hash(here).hex()
-        cause = f"schema mismatch: {run} has {hashes[0]}, the run file {hashes[1]}"
+        their_hash = schema_hash(there).hex()
+        our_hash = schema_hash(here).hex()
+        cause = f"schema mismatch: {run} has {their_hash}, the run file {our_hash}"
         return ModelError(f"{cause}; {field}", _CURE)
     cause = f"{run} has been founded already, as {run_id(theirs).hex()}"
     differences = list_differences(theirs, copy_founding(theirs, ours))

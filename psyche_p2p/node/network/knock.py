@@ -17,11 +17,10 @@ from __future__ import annotations
 import asyncio
 import hmac
 import re
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from random import Random
-from typing import Any
+from typing import Any, Protocol
 
 from psyche_p2p.clock import Clock
 from psyche_p2p.coordinator import Rules
@@ -41,30 +40,38 @@ from psyche_p2p.wire.requests import AdmissionReply, Knock, KnockAnswer
 
 _ALPHABET = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"  # Crockford's base 32
 _LOOK_ALIKES = str.maketrans("OIL", "011")
-_HALF = 4
+_HALF = 4  # characters of 5 bits each, in the tag and in the password
 FOLLOW = "-FOLLOW"
 _CODE = re.compile(rf"([{_ALPHABET}]{{{_HALF}}})[- ]?([{_ALPHABET}]{{{_HALF}}})")
 _ANSWER_CONTEXT = "knock-answer"
 _MAX_CODES = 3
 """Codes that a joiner tries: each gives a false owner one guess."""
-_CODE_LIFE_S, _POLL_S = 30.0, 0.2
+_CODE_LIFE_S = 30.0
+_POLL_S = 0.2
 _PROMPT_S = 120.0
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 15.0, 3600.0
+_FIRST_PAUSE_S = 15.0
+_LONGEST_PAUSE_S = 3600.0
 _WAIT = AdmissionReply(Denial.NOT_INVITED, is_pending=True)
 _log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class TypedCode:
-    """A code that the owner has typed, which waits in the home for its knock."""
+    """A code that the owner has typed, which waits in the home for its knock.
+
+    The file is the channel between `run invite`, in any process, and the owner's peer.
+    """
 
     tag: str
-    password: str
+    password: str | None
+    """None once a knock has spent the code's one guess."""
     is_standing: bool
     """True if the machine is also invited to the owner's later runs."""
     expires_ms: int
     admitted: str | None = None
-    """The machine's name once it has proven the code; empty if the code was wrong."""
+    """The machine's name, once it has proven the code."""
+    is_wrong: bool = False
+    """True once the machine's proof has failed."""
 
 
 def parse_knock_code(text: str, now_ms: int) -> TypedCode | None:
@@ -74,7 +81,8 @@ def parse_knock_code(text: str, now_ms: int) -> TypedCode | None:
     if halves is None:
         return None
     expires_ms = now_ms + round(1000 * _CODE_LIFE_S)
-    return TypedCode(halves[1], halves[2], text.endswith(FOLLOW), expires_ms)
+    tag, password = halves.groups()
+    return TypedCode(tag, password, is_standing=text.endswith(FOLLOW), expires_ms=expires_ms)
 
 
 async def admit(home: Home, code: TypedCode, clock: Clock) -> str:
@@ -89,9 +97,11 @@ async def admit(home: Home, code: TypedCode, clock: Clock) -> str:
     try:
         while clock.time_ms() < code.expires_ms:
             await asyncio.sleep(_POLL_S)
-            if (found := read_record(TypedCode, path)) and found.admitted is not None:
-                if not found.admitted:
-                    raise Rejected("that code is wrong", "type the new one that the machine shows")
+            if (found := read_record(TypedCode, path)) is None:
+                continue
+            if found.is_wrong:
+                raise Rejected("that code is wrong", "type the new one that the machine shows")
+            if found.admitted is not None:
                 return found.admitted
     finally:
         path.unlink(missing_ok=True)
@@ -108,7 +118,7 @@ class Knocker:
         self._rules = rules
         self._entropy = entropy
         self._codes = 0
-        self.knock = Knock(name, b"", b"", follows)
+        self.knock = Knock(name, pake=b"", proof=b"", is_follower=follows)
         """The message to repeat."""
         self.code = ""
         self.is_confirmed = False
@@ -136,13 +146,15 @@ class Knocker:
 
     def on_answer(self, answer: KnockAnswer) -> None:
         """Use the first answer that the run's owner has signed: no other peer may spend a code."""
-        owner, signed = self._rules.owner, self.knock.pake + answer.pake + answer.proof
-        if self.knock.proof or not (
-            owner and verify(owner, _ANSWER_CONTEXT, signed, answer.signature)
-        ):
+        if self.knock.proof:  # this code has had its answer
+            return
+        owner = self._rules.owner
+        signed = self.knock.pake + answer.pake + answer.proof
+        if not owner or not verify(owner, _ANSWER_CONTEXT, signed, answer.signature):
             return
         key = _finish(self._pake, answer.pake, self._entropy)
         self.is_confirmed = hmac.compare_digest(answer.proof, _prove(key, "owner"))
+        # Sent even if the owner's proof was wrong, so that the owner learns of the mistake too.
         self.knock = replace(self.knock, proof=_prove(key, "joiner"))
 
 
@@ -156,6 +168,11 @@ class _Guess:
     reply: AdmissionReply
 
 
+class _Invite(Protocol):
+    def __call__(self, peer: PeerId, name: str, *, is_standing: bool) -> SignedInvitation:
+        """Sign an invitation for a key; a standing one holds for the owner's later runs too."""
+
+
 class Doorman:
     """The owner's side. It keeps nothing of a knock until the owner has typed its code."""
 
@@ -166,9 +183,8 @@ class Doorman:
         home: Home,
         clock: Clock,
         entropy: Random,
-        invite: Callable[[PeerId, str, bool], SignedInvitation],
+        invite: _Invite,
     ) -> None:
-        """`invite` signs an invitation for a key and its name, perhaps a standing one."""
         self._owner = owner
         self._run_id = run_id
         self._home = home
@@ -176,8 +192,10 @@ class Doorman:
         self._entropy = entropy
         self._invite = invite
         self._guesses: dict[str, _Guess] = {}
-        self._news = asyncio.Queue[tuple[str, PeerId, Knock]](1)
-        self._told = ""
+        """The exchanges that typed codes have begun, by tag."""
+        self._news = asyncio.Queue[tuple[str, PeerId, Knock]](maxsize=1)
+        """The next knock to tell the operator of. A flood of others is dropped."""
+        self._told: str | None = None
         """The tag of the last knock that the operator was told of."""
         self._has_code = asyncio.Event()
 
@@ -192,8 +210,10 @@ class Doorman:
                 if tag != self._told and not self._news.full():
                     self._news.put_nowait((tag, peer, knock))
                 return _WAIT
-            write_record(self._home.locate_code(tag), replace(code, password=""))
-            guess = self._guesses[tag] = self._begin_guess(code, peer, knock)
+            # The password is erased first, so that not even a restart allows a second guess.
+            write_record(self._home.locate_code(tag), replace(code, password=None))
+            guess = self._begin_guess(code, peer, knock)
+            self._guesses[tag] = guess
             self._has_code.set()
         if guess.peer == peer and guess.reply.answer is not None and knock.proof:
             self._end_guess(guess, knock)
@@ -206,13 +226,15 @@ class Doorman:
             self._told, peer, knock = await self._news.get()
             self._has_code.clear()
             who = f"{_name(peer, knock)} asks to join"
-            who += f" (with a code that ends in {FOLLOW}, your later runs too)" * knock.is_follower
+            if knock.is_follower:
+                who += f" (with a code that ends in {FOLLOW}, your later runs too)"
             _log.info(f"{who}; admit it with the code that it shows: psyche-peer run invite CODE")
             with suppress(asyncio.TimeoutError):
                 if prompt is not None:
                     asking = finish_unless(self._has_code, prompt(f"{who}. Its code, or Enter: "))
                     typed = await asyncio.wait_for(asking, _PROMPT_S)
-                    await self._use_typed(typed or "")
+                    if typed:  # else Enter, or the code came by `run invite`
+                        await self._use_typed(typed)
             with suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._has_code.wait(), pause_s)
             is_heeded = self._has_code.is_set()
@@ -221,21 +243,23 @@ class Doorman:
                 self._news.get_nowait()
 
     async def _use_typed(self, text: str) -> None:
-        cause = "that is no code; it looks like 7KQ2-M9XD" if text else ""
-        if (code := parse_knock_code(text, self._clock.time_ms())) is not None:
-            try:
-                await admit(self._home, code, self._clock)
-                cause = ""
-            except (Rejected, Unavailable) as error:
-                cause = str(error)
-        if cause:
-            _log.warning("no machine was admitted", cause=cause)
-            self._told = ""  # ask again
-            self._has_code.set()
+        if (code := parse_knock_code(text, self._clock.time_ms())) is None:
+            self._ask_again("that is no code; it looks like 7KQ2-M9XD")
+            return
+        try:
+            await admit(self._home, code, self._clock)
+        except (Rejected, Unavailable) as error:
+            self._ask_again(str(error))
+
+    def _ask_again(self, cause: str) -> None:
+        _log.warning("no machine was admitted", cause=cause)
+        self._told = None
+        self._has_code.set()  # the operator is there, so the pause ends
 
     def _begin_guess(self, code: TypedCode, peer: PeerId, knock: Knock) -> _Guess:
         from spake2 import SPAKE2_B
 
+        assert code.password is not None, "the code is not spent"
         pake = _begin(SPAKE2_B, code.password, peer, self._run_id, self._entropy)
         ours: bytes = pake.start()
         key = _finish(pake, knock.pake, self._entropy)
@@ -246,12 +270,17 @@ class Doorman:
         return _Guess(code, peer, key, replace(_WAIT, answer=answer))
 
     def _end_guess(self, guess: _Guess, knock: Knock) -> None:
-        code, name, guess.reply = guess.code, "", _WAIT
+        code = guess.code
+        guess.reply = _WAIT  # without an answer, so no second proof is ever checked
         if hmac.compare_digest(knock.proof, _prove(guess.key, "joiner")):
             name = _name(guess.peer, knock)
-            guess.reply = AdmissionReply(granted=self._invite(guess.peer, name, code.is_standing))
+            invitation = self._invite(guess.peer, name, is_standing=code.is_standing)
+            guess.reply = AdmissionReply(granted=invitation)
             _log.info("machine admitted", name=name, to_later_runs=code.is_standing)
-        write_record(self._home.locate_code(code.tag), replace(code, password="", admitted=name))
+            spent = replace(code, password=None, admitted=name)
+        else:
+            spent = replace(code, password=None, is_wrong=True)
+        write_record(self._home.locate_code(code.tag), spent)
 
 
 def _name(peer: PeerId, knock: Knock) -> str:
@@ -271,6 +300,7 @@ def _finish(pake: Any, theirs: bytes, entropy: Random) -> bytes:
 
 
 def _prove(key: bytes, side: str) -> bytes:
+    """Prove knowledge of the key. Each side has its own proof, so none can be echoed."""
     return hash_parts("knock-proof", key, side.encode())
 
 

@@ -57,7 +57,9 @@ class PeerDirectory:
         """Called when a known peer changes its address or path, or starts to trust this peer."""
         self._records: dict[PeerId, FoundPeer] = {}
         self._pinned: dict[PeerId, PinnedCertificate] = {}
+        """The certificate of each record, which its peer's key has signed."""
         self._wanted: dict[PeerId, bytes] = {}
+        """The certificate fingerprint that each participant's join in the log names."""
         self._entitled: frozenset[PeerId] = frozenset()
         """The peers that may fetch a finished run's result without a join."""
         self._joined: dict[PeerId, int] = {}
@@ -67,9 +69,13 @@ class PeerDirectory:
         self._skipped: frozenset[PeerId] = frozenset()
         """Non-members that are not queried until the next refresh."""
         self._trusted: tuple[tuple[PeerId, bytes], ...] = ()
+        """The peers that may call the members' server, with their fingerprints."""
         self._is_trust_applied = True
+        """False until `on_trust` has succeeded since `_trusted` last changed."""
         self._is_stale = asyncio.Event()
+        """Set to refresh at once, because the log has news."""
         self._has_changed = asyncio.Event()
+        """Set by each new or moved record."""
 
     def follow(self, state: State) -> None:
         """Set the peers to trust from the state's membership."""
@@ -86,7 +92,7 @@ class PeerDirectory:
             return
         is_let_in = self._me in wanted and self._me not in self._wanted
         self._wanted = wanted
-        if is_let_in:
+        if is_let_in:  # the calls that they refused before are worth another try
             for peer in wanted:
                 self.notify_moved(peer)
 
@@ -163,6 +169,7 @@ class PeerDirectory:
                 del self._records[peer], self._pinned[peer]
         self._listed = frozenset(listed)
         non_members = [peer for peer in self._records if peer not in self._wanted]
+        # Shuffled before the stable sort, so that no flood of keys hides a listed peer for good.
         self._entropy.shuffle(non_members)
         non_members.sort(key=self._is_gone)
         self._skipped = frozenset(non_members[MAX_NON_MEMBERS:])
@@ -187,7 +194,8 @@ class PeerDirectory:
                 "peer record has an invalid certificate", peer=short_id(peer), cause=str(error)
             )
             return
-        self._records[peer], self._pinned[peer] = found, pinned
+        self._records[peer] = found
+        self._pinned[peer] = pinned
         self._has_changed.set()
 
     def notify_moved(self, peer: PeerId) -> None:

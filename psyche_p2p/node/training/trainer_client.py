@@ -172,7 +172,8 @@ class TrainerProcess:
 
     async def _connect(self, event_read: int, command_write: int) -> None:
         loop = asyncio.get_running_loop()
-        events = self._events = asyncio.StreamReader(limit=MAX_LINE_BYTES)
+        events = asyncio.StreamReader(limit=MAX_LINE_BYTES)
+        self._events = events
         self._read_transport, _ = await loop.connect_read_pipe(
             lambda: asyncio.StreamReaderProtocol(events), os.fdopen(event_read, "rb")
         )
