@@ -85,9 +85,10 @@ class SystemHost:
         allow_open_files()
         home = Home(options.home)
         listen = options.listen
-        former = replace(listen, port=home.read_port())
-        if not listen.port and can_listen(former.multiaddrs):
-            listen = former  # invite codes, peer caches and routers name this port
+        if not listen.port and (former_port := home.read_port()) is not None:
+            former = replace(listen, port=former_port)
+            if can_listen(former.multiaddrs):
+                listen = former  # invite codes, peer caches and routers name this port
         config = DaemonConfig(
             identity,
             listen=listen.multiaddrs,

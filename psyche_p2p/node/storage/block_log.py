@@ -21,6 +21,7 @@ from heapq import merge
 from itertools import chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 
 from typing_extensions import Self
 
@@ -58,16 +59,25 @@ class DamagedLog(StorageError):
         super().__init__(f"{str(path)!r} is damaged", "it is repaired when its peer starts")
 
 
+class _AnchorEntry(NamedTuple):
+    """An anchor in the file. It replaces the blocks after `start_height`, up to `height`."""
+
+    start_height: int
+    height: int
+    offset: int
+
+
 @dataclass(slots=True)
 class _Index:
     """The heights and file offsets of a log's entries: 16 bytes per block stay in memory."""
 
     end: int
+    """The offset after the last entry."""
     height: int = 0
+    """The highest that a block or an anchor has reached."""
     heights: array[int] = field(default_factory=partial(array, "Q"))
     offsets: array[int] = field(default_factory=partial(array, "Q"))
-    anchors: list[tuple[int, int, int]] = field(default_factory=list)
-    """The first and the last height, and the offset."""
+    anchors: list[_AnchorEntry] = field(default_factory=list)
     gap_anchors: int = 0
     """The number of anchors up to the last gap."""
 
@@ -78,9 +88,11 @@ class _Index:
             self.heights.append(self.height)
             self.offsets.append(self.end)
         else:
-            self.anchors.append((*span, self.end))
-            if span[1] > self.height:
-                self.height, self.gap_anchors = span[1], len(self.anchors)
+            anchor = _AnchorEntry(*span, offset=self.end)
+            self.anchors.append(anchor)
+            if anchor.height > self.height:  # its blocks are not here: it spans a gap
+                self.height = anchor.height
+                self.gap_anchors = len(self.anchors)
         self.end += size
 
 
@@ -107,10 +119,11 @@ class BlockLog:
 
     @classmethod
     def open(cls, path: Path) -> Self:
-        """Open a log and cut it after its intact entries; BrokenLog if no copy of its head is."""
+        """Open a log and cut it after its intact entries; BrokenLog without an intact head."""
         backup = read_backup(path)
         head = read_log_head(path) if backup is None else backup.head
-        return cls(path, head, *_open(path, head), None if backup is None else backup.state)
+        descriptor, index = _open(path, head)
+        return cls(path, head, descriptor, index, None if backup is None else backup.state)
 
     @property
     def height(self) -> Height:
@@ -124,8 +137,13 @@ class BlockLog:
 
     def append(self, entry: DecidedBlock | Anchor) -> None:
         """Append the next block, or an anchor, and sync it to disk."""
-        span = (entry.start_height, entry.block.height) if isinstance(entry, Anchor) else None
-        if entry.block.height != self.height + 1 if span is None else span[0] > self.height:
+        if isinstance(entry, Anchor):
+            span = entry.start_height, entry.block.height
+            follows = entry.start_height <= self.height
+        else:
+            span = None
+            follows = entry.block.height == self.height + 1
+        if not follows:
             raise StorageError(f"block {entry.block.height} does not follow {self.height}")
         frame = encode_log_entry(entry)
         try:
@@ -149,6 +167,7 @@ class BlockLog:
 
     def begin_replay(self) -> State:
         """Return the newest state from which the blocks give a member all that it needs."""
+        # Blocks cannot be replayed across a gap, and need not be before the rounds still needed.
         count = max(self._index.gap_anchors, self._count_old_anchors())
         start = self.read_state(self.anchor_heights[count - 1]) if count else begin_log(self.head)
         self._builder = AnchorBuilder(start)
@@ -166,29 +185,31 @@ class BlockLog:
 
     def blocks(self, first: Height, count: int) -> Sequence[DecidedBlock]:
         """Read up to `count` consecutive blocks, starting at height `first`."""
-        index, wanted = self._index, range(max(first, 1), first + count)
+        index = self._index
+        wanted = range(max(first, 1), first + count)  # height 0 is the genesis
         places = range(bisect_left(index.heights, wanted.start), len(index.heights))
         return [
             decode(DecidedBlock, self._read_entry(index.offsets[place]))
             for place, height in zip(places, wanted, strict=False)
-            if index.heights[place] == height
+            if index.heights[place] == height  # false from a gap on
         ]
 
     def anchors(self, first: Height) -> Iterator[bytes]:
         """Yield the encoded anchors from height `first` on."""
-        for _, _, offset in self._index.anchors[self._count_anchors(first) :]:
-            yield unwrap_anchor(self._read_entry(offset))
+        for anchor in self._index.anchors[self._count_anchors(first) :]:
+            yield unwrap_anchor(self._read_entry(anchor.offset))
 
     @property
     def anchor_heights(self) -> list[Height]:
         """The heights of the anchors' blocks."""
-        return [Height(height) for _, height, _ in self._index.anchors]
+        return [Height(anchor.height) for anchor in self._index.anchors]
 
     def find_hash(self, height: Height) -> BlockHash | None:
         """Return the hash of the block at a height; None if it is pruned or not decided yet."""
         if not height:
             return genesis_hash(self.head.genesis)
-        if self._count_anchors(height) < self._count_anchors(height + 1):
+        has_anchor = self._count_anchors(height) < self._count_anchors(height + 1)
+        if has_anchor:  # it holds its last block, which may be pruned otherwise
             return compute_block_hash(decode(Anchor, next(self.anchors(height))).block)
         return next((compute_block_hash(ours.block) for ours in self.blocks(height, 1)), None)
 
@@ -207,19 +228,18 @@ class BlockLog:
         Nothing happens before `kept_blocks` can go at once, because the file is rewritten.
         """
         index = self._index
-        old = index.anchors[: self._count_old_anchors()]
-        dropped = {
-            place
-            for start, end, _ in old
-            if end <= self.height - kept_blocks
-            for place in range(*(bisect_right(index.heights, height) for height in (start, end)))
-        }
+        dropped: set[int] = set()  # places in the index
+        for anchor in index.anchors[: self._count_old_anchors()]:
+            if anchor.height <= self.height - kept_blocks:
+                first = bisect_right(index.heights, anchor.start_height)
+                end = bisect_right(index.heights, anchor.height)
+                dropped.update(range(first, end))
         if len(dropped) < kept_blocks:
             return
         blocks = zip(index.heights, index.offsets, strict=True)
         kept = merge(  # on a tie, the block comes first
             (block for place, block in enumerate(blocks) if place not in dropped),
-            (anchor[1:] for anchor in index.anchors),
+            ((anchor.height, anchor.offset) for anchor in index.anchors),
             key=lambda entry: entry[0],
         )
         frames = (encode_frame(_read_frame(self._descriptor, offset)) for _, offset in kept)
@@ -232,7 +252,7 @@ class BlockLog:
         former = self._descriptor
         self._descriptor, self._index = _open(self.path, self.head)
         os.close(former)
-        if self.height < index.height:
+        if self.height < index.height:  # opening has cut it at a damaged entry
             raise DamagedLog(self.path)
 
     def close(self) -> None:
@@ -240,7 +260,7 @@ class BlockLog:
 
     def _count_anchors(self, height: int) -> int:
         """Return the number of anchors below a height."""
-        return bisect_left(self._index.anchors, height, key=lambda anchor: anchor[1])
+        return bisect_left(self._index.anchors, height, key=lambda anchor: anchor.height)
 
     def _count_old_anchors(self) -> int:
         """Return the number of anchors that precede every round that a member still needs."""
@@ -286,6 +306,7 @@ def read_log_head(path: Path) -> LogHead:
 
 
 def _open(path: Path, head: LogHead) -> tuple[int, _Index]:
+    """Open a log's file, mend its head, cut off what is not intact, and index the rest."""
     encoded_head = encode_log_head(head)
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)

@@ -23,13 +23,16 @@ SNAPSHOT_ROUNDS = 16
 """Rounds between two snapshots of the replicated state."""
 KEPT_SNAPSHOTS = 2
 _USUAL_BYTES = 16 << 30
+"""The smallest default budget of a store, however small the model."""
 _PEERS = 16
 """The store is sized for this many peers.
 
 That also holds a sharded round of any size: a peer's own update, its group's pieces and the sums.
 """
-_SPARE_BYTES, _DISK_POLL_S = 16 << 20, 2.0
-_FINEST_BITS, _COARSEST_SUM_BITS = 4, 2
+_SPARE_BYTES = 16 << 20
+_DISK_POLL_S = 2.0
+_FINEST_BITS = 4
+_COARSEST_SUM_BITS = 2
 _SCALE_BITS = 0.15  # per parameter: a block's scale, and what zstd leaves above the entropy
 
 
@@ -41,8 +44,9 @@ def estimate_update_bytes(config: RunConfig, bits: int = 0) -> int:
 
 def estimate_round_bytes(config: RunConfig, members: int, bits: int = 0) -> int:
     """Estimate what each of so many trainers sends in a round; it receives as much."""
-    group_size, update_bytes = rules_of(config).group_size, estimate_update_bytes(config, bits)
-    if members < 2 * group_size:
+    group_size = rules_of(config).group_size
+    update_bytes = estimate_update_bytes(config, bits)
+    if members < 2 * group_size:  # too few for shards, so each update goes to all others
         return (members - 1) * update_bytes
     sum_bytes = max(update_bytes, estimate_update_bytes(config, _COARSEST_SUM_BITS))
     return group_size * update_bytes + sum_bytes
@@ -56,10 +60,9 @@ def choose_store_bytes(config: RunConfig) -> int:
     larger groups, or snapshots further apart, the store evicts the earliest rounds.
     """
     per_round = min(_PEERS, config.members.max_members, 2 * rules_of(config).group_size + 1)
-    updates = KEPT_ROUNDS * per_round * estimate_update_bytes(config)
-    return max(
-        _USUAL_BYTES, (KEPT_SNAPSHOTS + MAX_POINTS + 2) * count_state_bytes(config) + updates
-    )
+    updates_bytes = KEPT_ROUNDS * per_round * estimate_update_bytes(config)
+    snapshots_bytes = (KEPT_SNAPSHOTS + MAX_POINTS + 2) * count_state_bytes(config)
+    return max(_USUAL_BYTES, snapshots_bytes + updates_bytes)
 
 
 def limit_to_disk(store_bytes: int, folder: Path, reserved_bytes: int = 0) -> int:
@@ -67,8 +70,10 @@ def limit_to_disk(store_bytes: int, folder: Path, reserved_bytes: int = 0) -> in
 
     `reserved_bytes` of the free space are left for downloads.
     """
-    held = BlobStore.open(folder, store_bytes).measure_bytes()
-    return min(store_bytes, max(0, held + shutil.disk_usage(folder).free - reserved_bytes) * 3 // 4)
+    # What the store holds already counts as available, or each restart would shrink it.
+    held_bytes = BlobStore.open(folder, store_bytes).measure_bytes()
+    available_bytes = max(0, held_bytes + shutil.disk_usage(folder).free - reserved_bytes)
+    return min(store_bytes, available_bytes * 3 // 4)
 
 
 def require_room(config: RunConfig, tier: Tier | None, store_bytes: int, folder: Path) -> None:

@@ -37,7 +37,8 @@ from psyche_p2p.ids import RunId
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 
 DEFAULT_HOME = Path("~/.psyche-p2p")
-EVENTS, OWNER_KEY = "events.jsonl", "owner.key"
+EVENTS = "events.jsonl"
+OWNER_KEY = "owner.key"
 _PERMIT = "founding"
 _DAY_S = 86400
 _PID_BYTES = 32
@@ -227,7 +228,8 @@ class Home:
 
     def certificate(self, identity: Identity, clock: Clock) -> TlsCertificate:
         """Return the TLS certificate, which stays the same across restarts until renewal."""
-        path, today = self._root / "certificate", clock.time_ms() // 1000 // _DAY_S
+        path = self._root / "certificate"
+        today = clock.time_ms() // 1000 // _DAY_S
         first_day = _read_day(path)
         if first_day is None or not first_day <= today < first_day + _RENEWED_AFTER_DAYS:
             first_day = today - 1  # allow for clock skew
@@ -262,15 +264,15 @@ class Home:
         """The file that records the dashboard's last port."""
         return self._root / "page-port"
 
-    def read_port(self) -> int:
-        """Return the daemon's last listen port, or 0 if it is unknown.
+    def read_port(self) -> int | None:
+        """Return the daemon's last listen port, or None if it is unknown.
 
-        A copy of the directory also gets 0: a second peer with the same key is only detected if it
+        A copy of the directory has none: a second peer with the same key is only detected if it
         listens elsewhere.
         """
         port, _, folder = _read_text(self._root / "port").strip().partition(" ")
         is_ours = folder == self._directory_id()
-        return int(port) if is_ours and port.isdigit() and int(port) < 1 << 16 else 0
+        return int(port) if is_ours and port.isdigit() and int(port) < 1 << 16 else None
 
     def write_port(self, port: int) -> None:
         if port != self.read_port():
@@ -282,10 +284,12 @@ class Home:
         return f"{self._root.stat().st_ino}-{machine}"
 
     def read_peer_cache(self, network: str | None) -> tuple[Multiaddr, ...]:
-        """Return the cached peer addresses, unless they were stored for another `network`."""
-        first, *lines = _read_text(self._root / "met-peers").splitlines() or [""]
+        """Return the peer addresses that were cached for a `network`; with None, for any."""
+        cached_for, *lines = _read_text(self._root / "met-peers").splitlines() or [""]
+        if network is not None and network != cached_for:
+            return ()
         addresses = []
-        for line in lines if network in (first, None) else ():
+        for line in lines:
             with suppress(ValueError):  # damaged
                 addresses.append(parse_multiaddr(line))
         return tuple(address for address in addresses if address.peer)

@@ -51,10 +51,9 @@ class Issued:
 
     def list_revoked(self, owner: str) -> list[str]:
         """List the ids of an owner's revoked standing invitations, which a new run must refuse."""
-        return [
-            entry.id
-            for entry in self
-            if entry.is_revoked
-            and (entry.signed.invitation.inviter, entry.signed.invitation.run_id)
-            == (owner, ANY_RUN)
-        ]
+        revoked = []
+        for entry in self:
+            invitation = entry.signed.invitation
+            if entry.is_revoked and invitation.inviter == owner and invitation.run_id == ANY_RUN:
+                revoked.append(entry.id)
+        return revoked

@@ -99,6 +99,7 @@ class FileWal:
             with self._path.open("r+b", buffering=0) as file:
                 file.truncate(end)  # also works on a full disk, a cause of torn writes
                 if records and not data.endswith(_END_MARK, 0, end):
+                    # The write was torn within the end mark. The body is whole, so it is kept.
                     os.pwrite(file.fileno(), _END_MARK, end - len(_END_MARK))
                 # a killed process may have left its last record unsynced, and that is sent now
                 sync_data(file.fileno())
@@ -120,7 +121,8 @@ class FileWal:
         """Return the records and the offset of their end; raise StorageError on corruption."""
         if not data.startswith(self._header):
             raise StorageError(f"{str(self._path)!r} is not this run's write-ahead log", _CURE)
-        records, offset = [], len(self._header)
+        records = []
+        offset = len(self._header)
         while (body := self._body_at(data, offset)) is not None:
             records.append(decode_record(body, self._run_id))
             offset += _PREFIX_BYTES + len(body) + len(_END_MARK)
@@ -147,11 +149,12 @@ class FileWal:
         body = data[offset + _PREFIX_BYTES : body_end]
         if prefix == _prefix(body):
             return body
+        # A torn write leaves a beginning of its record, and then nothing or zeros.
         written_end = len(data.rstrip(b"\0"))
-        if prefix.startswith(_length_prefix(length)):
+        if prefix.startswith(_length_prefix(length)):  # the length is intact
             # a longer file had a later record, so this one was synced
             is_torn = written_end < body_end and len(data) <= body_end + len(_END_MARK)
-        else:
+        else:  # torn only if the write has stopped within the length or its checksum
             is_torn = written_end < offset + _LENGTH_BYTES + _LENGTH_CHECK_BYTES
         if not is_torn:
             raise StorageError(f"{str(self._path)!r} is damaged at byte {offset}", _CURE)
@@ -183,6 +186,7 @@ def open_wal(path: Path, run_id: RunId) -> FileWal:
         aside = path.with_name(path.name + ".damaged")
         _log.error("corrupt write-ahead log moved aside", cause=str(damage), path=str(aside))
         path.replace(aside)
+    # The mark comes first, so that a crash cannot leave an empty WAL that passes for whole.
     wal.note_gap()
     wal.create()
     return wal
