@@ -27,7 +27,8 @@ async def retire_predecessors(home: Home, config: RunConfig, host: Host) -> None
             continue
         if not is_successor(config, newest):
             continue
-        if not folder.successor.exists():  # first, so that it is repeated after a crash
+        # The model is saved before the run is marked, so that a crash repeats the saving.
+        if not folder.successor.exists():
             await _keep_left_behind(folder, config, host)
         write_atomically(folder.successor, canonical_bytes(config))
 

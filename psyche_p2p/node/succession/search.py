@@ -31,9 +31,10 @@ from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.home import Home, RunFolder
 
 Wanted = Callable[[RunConfig], bool]
-_LOOK_S, _VISIT_S = 5.0, 60.0
+_LOOK_S = 5.0
+_VISIT_S = 60.0
 _EXAMINED_AT_ONCE = 8
-"""Listings are free to forge."""
+"""Runs in one look, and peers of one run. It is bounded because listings are free to forge."""
 _log = get_logger(__name__)
 
 
@@ -94,7 +95,7 @@ class RunSearch:
             runs = await self._network.discovery.find_runs()
             self._peer_count = sum(run.peers for run in runs)
             listed = {run.run_id for run in runs}
-            self._dismissed &= listed
+            self._dismissed &= listed  # so that forged listings cannot fill the memory
             new = sorted(listed - self._dismissed)
             for run in self._host.entropy.sample(new, min(len(new), _EXAMINED_AT_ONCE)):
                 if (described := await self._describe(run)) is None:
@@ -103,6 +104,7 @@ class RunSearch:
                     found.append(described.config)
                 elif await self._on_unwanted(described):
                     self._dismissed.add(run)
+        # A nonce begins with the run's number.
         return max(found, key=lambda config: config.run.nonce, default=None)
 
     async def _describe(self, run: RunId) -> Description | None:
@@ -140,8 +142,9 @@ async def look_for_next_run(
             if isinstance(error, VersionError):
                 on_unreadable(error)
             continue
-        addresses[:0] = addresses_of(code)
-    guest, known = Identity.generate(host.entropy), tuple(dict.fromkeys(addresses))
+        addresses = [*addresses_of(code), *addresses]
+    guest = Identity.generate(host.entropy)
+    known = tuple(dict.fromkeys(addresses))
     try:
         async with AsyncExitStack() as stack:
             network = await host.visit_network(stack, known, guest)
@@ -176,6 +179,7 @@ def choose_options(
     home = Home(options.home)
     has_same_data = earlier is not None and earlier.data.manifest == later.data.manifest
     has_same_base = earlier is not None and earlier.model.lora.files == later.model.lora.files
+    # A run that this home has been in keeps the files that it had then.
     files = read_options(home.locate_run(run_id(later))) or replace(
         options,
         data_dir=options.data_dir if has_same_data or not later.data.serve_to_peers else None,
@@ -190,7 +194,7 @@ def choose_options(
         trusted_block=None,
         invite_code=None,
         assume_yes=False,  # it was given for the run that the operator named
-        tier=options.tier and Tier(min(options.tier, later.model.max_tier)),
+        tier=None if options.tier is None else Tier(min(options.tier, later.model.max_tier)),
         data_dir=files.data_dir,
         share_data=files.share_data,
         base=files.base,

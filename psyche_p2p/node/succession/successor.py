@@ -71,15 +71,20 @@ class Predecessor:
     history: RoundHistory
     data_manifest: bytes
     credits: tuple[dict[str, Any], ...]
+    """Each peer's points and how many of them are paid, as the successor's `resume.credits`."""
 
     @classmethod
     def read(cls, folder: RunFolder) -> Predecessor:
-        history, vesting = RoundHistory(), VestingHistory()
+        """Replay a run's local log; its peer may still be running."""
+        history = RoundHistory()
+        vesting = VestingHistory()
         with copied_log(folder.log) as log:
-            state = intact = replay_own(log, history.on_state)
+            intact = replay_own(log, history.on_state)
+            # That replay may begin at an anchor, but vesting needs every epoch since genesis.
             for earlier in verify_entries(begin_log(log.head), log.entries()):
                 vesting.on_state(earlier)
-        if log.backup is not None and log.backup.height > intact.height:
+        state = intact
+        if log.backup is not None and log.backup.height > intact.height:  # the log has lost blocks
             state = log.backup
             history = RoundHistory()
             history.on_state(state)
@@ -114,7 +119,8 @@ class Successor:
     options: PeerOptions
 
     def describe(self, earlier: Predecessor) -> str:
-        start, run = self.config.resume, self.config.run
+        start = self.config.resume
+        run = self.config.run
         whose = "members that return move to it"
         if run.owner != earlier.config.run.owner:
             whose = "without the owner's key it is this machine's own, which others can join"
@@ -142,7 +148,8 @@ async def make_successor(
         at_most: The most rounds of the earlier run to keep.
         change: Edits the template, and may add files to the directory.
     """
-    home, out = Home(options.home), out or _choose_directory(earlier.config, options)
+    home = Home(options.home)
+    out = out or _choose_directory(earlier.config, options)
     earlier.require_whole_model()
     key_path = find_successors_key(earlier, home, key_path)
     owner = home.owner_key(host.entropy) if key_path is None else load_key(key_path)
@@ -204,7 +211,7 @@ async def _recover_state(
     assert isinstance(made, messages.Snapshotted), f"{made} is no snapshot"
     write_atomically(out / SNAPSHOT_FILE, iter([rebuilt.store.read(made.offer.blob_hash)]))
     position = earlier.history.find_position(rebuilt.rounds)
-    if position is None:
+    if position is None:  # older than the history, so these are the weights of a rewind point
         point = find_point(earlier.state, rebuilt.rounds)
         position = point.data_index, point.trained_samples * earlier.state.rules.sequence_length
     return _Recovered(rebuilt.rounds, rebuilt.root, *position)
@@ -219,10 +226,13 @@ async def _rebuild(
     Raises:
         ModelError: This machine has no such state, or its weights differ from the log's.
     """
-    config, state, history = earlier.config, earlier.state, earlier.history
+    config = earlier.config
+    state = earlier.state
+    history = earlier.history
     store_bytes = 2 * choose_store_bytes(config)  # so that nothing is evicted
-    store, last = BlobStore.open(earlier.folder.store, store_bytes), state.closed_count
-    if state.rewind_target is not None:
+    store = BlobStore.open(earlier.folder.store, store_bytes)
+    last = state.closed_count
+    if state.rewind_target is not None:  # the rounds that a pending rewind undoes are not kept
         last = find_point(state, state.rewind_target).round
     last = RoundIndex(last if at_most is None else min(last, at_most))
     offer = _find_snapshot(earlier, store, last)
@@ -252,14 +262,14 @@ async def _rebuild(
 
 
 def _find_snapshot(earlier: Predecessor, store: BlobStore, last: RoundIndex) -> ParameterOffer:
+    """Return the newest intact snapshot of the whole model, up to a round, that matches the log."""
     history = earlier.history
     for offer in read_offers(earlier.folder.snapshots):
-        is_usable = offer.tier == 0 and offer.param_round <= last
-        is_usable = is_usable and not history.is_undone(offer.param_round)
-        is_usable = is_usable and check_blob(store, offer.blob_hash)
-        if is_usable and not find_parameters_fault(
-            store, earlier.config, offer, history.agreed_roots
-        ):
+        if offer.tier != 0 or offer.param_round > last or history.is_undone(offer.param_round):
+            continue
+        if not check_blob(store, offer.blob_hash):
+            continue
+        if find_parameters_fault(store, earlier.config, offer, history.agreed_roots) is None:
             return offer
     raise ModelError(
         f"this machine has no snapshot of run {earlier.config.run.name} up to round {last}",
@@ -287,7 +297,9 @@ def _plan(earlier: Predecessor, recovered: _Recovered, me: PeerId, owner: PeerId
     It has the earlier run's amendments, members, bans and points. Its budget is what was left,
     or as much again as a finished run had.
     """
-    config, state, rules = earlier.config, earlier.state, earlier.state.rules
+    config = earlier.config
+    state = earlier.state
+    rules = state.rules
     values = config.as_template().model_dump()
     left = rules.total_tokens - recovered.tokens
     more = left if left > 0 else rules.total_tokens - config.resume.tokens
@@ -328,8 +340,9 @@ def _choose_directory(earlier: RunConfig, options: PeerOptions) -> Path:
     """Name a successor's directory: beside its predecessor's, or else in the home."""
     first = options.result_dir or options.home / "continued" / earlier.run.name
     stem, _, number = first.name.rpartition("-")
-    name = stem if earlier.resume.run and number.isdigit() else first.name
-    return next(path for n in count(2) if not (path := first.with_name(f"{name}-{n}")).exists())
+    name = stem if earlier.resume.run and number.isdigit() else first.name  # run-2 leads to run-3
+    candidates = (first.with_name(f"{name}-{suffix}") for suffix in count(2))
+    return next(path for path in candidates if not path.exists())
 
 
 def _settle_options(
@@ -339,8 +352,8 @@ def _settle_options(
 
     `start` shares what it finds in that directory, so files that were not shared are not linked.
     """
-    is_private = not config.data.serve_to_peers
-    if (out / TOKENS_FOLDER).exists():
+    is_private = not config.data.serve_to_peers  # then nothing is served, so a link does no harm
+    if (out / TOKENS_FOLDER).exists():  # the successor has data of its own
         options = replace(options, data_dir=None)
     elif options.data_dir is not None and (options.share_data or is_private):
         link_beside(out, TOKENS_FOLDER, options.data_dir)

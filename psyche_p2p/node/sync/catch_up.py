@@ -28,8 +28,8 @@ from psyche_p2p.wire import DecidedBlock
 _PULLED_BLOCKS = 64
 _WATCH_S = 3.0
 _ANCHOR_WATCH_S = 15.0
-_log = get_logger(__name__)
 _REPLAY_BATCH = 256
+_log = get_logger(__name__)
 OnState = Callable[[State], None]
 
 
@@ -93,7 +93,7 @@ async def follow_one_log(
         contacts = await select_sources(log, trusted, client, contacts)
     if contacts:
         await _skip_old_epochs(log, client, contacts, trusted.height if trusted else 0)
-        if log.height > state.height:
+        if log.height > state.height:  # it has skipped to an anchor
             state = replay_own(log, on_state)
         state = await catch_up(state, client, contacts, store)
         await require_one_log(log, client, contacts)
@@ -124,7 +124,9 @@ async def watch_anchors(log: BlockLog, client: BulkClient, directory: PeerDirect
         log.require_intact()
         height = log.height
         await asyncio.sleep(_ANCHOR_WATCH_S * compute_slowdown(len(directory.members())))
-        contacts = list(directory.join_endpoints().values()) if log.height == height else []
+        if log.height != height:
+            continue
+        contacts = list(directory.join_endpoints().values())
         async with aclosing(fetch_old_epochs(client, contacts, log.epoch_start)) as epochs:
             async for epoch in epochs:
                 if epoch.end.height > log.height:
@@ -172,7 +174,8 @@ class BlockPuller:
                 self.pull_from(self._endpoint.client.entropy.choice(contacts))
 
     async def _pull(self, peer: PeerId) -> None:
-        endpoint, directory = self._endpoint, self._directory
+        endpoint = self._endpoint
+        directory = self._directory
         routes = (
             (endpoint.client, directory.members().get(peer)),
             # the peer may not regard this one as a member
@@ -195,6 +198,7 @@ class BlockPuller:
                 first = Height(self._member.state.height + 1)
                 blocks = await client.log(contact, first, _PULLED_BLOCKS)
                 self._dispatch(BlocksReceived(blocks))
+                # The member verifies them. Its height then shows whether they were of any use.
                 await self._until_handled()
                 if len(blocks) < _PULLED_BLOCKS or self._member.state.height < first:
                     return True

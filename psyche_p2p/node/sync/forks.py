@@ -94,6 +94,7 @@ async def require_one_log(log: BlockLog, client: BulkClient, contacts: Sequence[
     """
 
     async def compare(contact: Contact) -> None:
+        # Only a peer that claims another log is verified, which takes long.
         if not await asyncio.wait_for(_is_prefix(log, client, contact), _COMPARE_S):
             await asyncio.wait_for(_verify_other(log, client, contact), _VERIFY_S)
 
@@ -128,29 +129,51 @@ async def _fetch_hash(client: BulkClient, contact: Contact, height: Height) -> B
 
 
 async def _is_prefix(log: BlockLog, client: BulkClient, contact: Contact) -> bool:
-    """Return True if a peer claims our head, or a log that ends in one of our blocks."""
+    """Return True if a peer claims our head, or a log that ends in one of our blocks.
+
+    Nothing is verified here: a peer that lies to seem in agreement only hides its own fork.
+    """
     head = log.height
-    missing, step = head + 1, 1
-    while (last := await _fetch_block(client, contact, probe := max(1, missing - step))) is None:
-        if probe == 1:
-            return False
-        missing, step = probe, 2 * step
-    while missing > last.height + 1:
-        found = await _fetch_block(client, contact, probe := (last.height + missing) // 2)
-        last, missing = (last, probe) if found is None else (found, missing)
-    if log.find_hash(last.height) != compute_block_hash(last):
+    last = await _find_last_block(client, contact, head)
+    if last is None or log.find_hash(last.height) != compute_block_hash(last):
         return False
+    # Its log may go on by anchors, in place of blocks that it has pruned.
     return last.height == head or not await client.anchors(contact, Height(last.height + 1), 1)
+
+
+async def _find_last_block(client: BulkClient, contact: Contact, head: int) -> Block | None:
+    """Find a peer's last block up to `head`: step back ever further, and then bisect."""
+    missing = head + 1  # the lowest height that the peer is taken to lack
+    step = 1
+    while True:
+        probe = max(1, missing - step)
+        if (last := await _fetch_block(client, contact, probe)) is not None:
+            break
+        if probe == 1:
+            return None
+        missing = probe
+        step *= 2
+    while missing > last.height + 1:
+        probe = (last.height + missing) // 2
+        if (found := await _fetch_block(client, contact, probe)) is None:
+            missing = probe
+        else:
+            last = found
+    return last
 
 
 async def _verify_other(log: BlockLog, client: BulkClient, contact: Contact) -> None:
     """Verify a peer's log from the last anchor in common; ForkedLog where it contradicts ours."""
     heights = log.anchor_heights
-    same, other = 0, len(heights)
+    # Bisect for the number of anchors in common. A hash covers all blocks before it.
+    same = 0
+    other = len(heights)
     while same < other:
-        height = heights[middle := (same + other) // 2]
-        is_same = await _fetch_hash(client, contact, height) == log.find_hash(height)
-        same, other = (middle + 1, other) if is_same else (same, middle)
+        middle = (same + other) // 2
+        if await _fetch_hash(client, contact, heights[middle]) == log.find_hash(heights[middle]):
+            same = middle + 1
+        else:
+            other = middle
     state = log.read_state(heights[same - 1]) if same else begin_log(log.head)
     async with aclosing(fetch_epochs(client, [contact], state)) as epochs:
         async for epoch in epochs:
@@ -165,6 +188,7 @@ async def _verify_other(log: BlockLog, client: BulkClient, contact: Contact) -> 
 def _require_same(log: BlockLog, contact: Contact, before: State, theirs: State) -> None:
     """Compare a peer's verified state with our log, which has the last block of every epoch."""
     ours = log.find_hash(theirs.height)
+    # A block that we lack proves nothing, unless it ends an epoch that has ended here too.
     must_be_here = before.epoch < theirs.epoch <= log.epoch_start.epoch
     if ours != theirs.block_hash and (ours is not None or must_be_here):
         raise ForkedLog(

@@ -38,6 +38,7 @@ _HEDGE_S = 2.0
 _FIRST_ANSWER_S = 8.0
 """Less than a call's own deadline, after which silence looks like any passing failure."""
 _POLLED = 4
+"""Peers that are asked whether a genesis exists, before all are asked which."""
 
 
 async def make_genesis(config: RunConfig, ready: Ready, founder: Identity, join: Join) -> Genesis:
@@ -67,24 +68,26 @@ async def require_matching_genesis(
     genesis = head.genesis
     if genesis.schema_hash != schema:
         field = await others.describe_schema(genesis.schema_hash)
+        detail = f": {field}" if field else ""
         raise ModelError(
             f"schema mismatch: the run has {genesis.schema_hash.hex()}, this software has "
-            f"{schema.hex()}" + (field and f": {field}"),
+            f"{schema.hex()}{detail}",
             "use the version of psyche-p2p that the run was begun with",
         )
     if ready is None:
         return
     if genesis.data_manifest != ready.data_manifest:
         file = await others.describe_data(genesis.data_manifest)
+        detail = f": {file}" if file else ""
         raise DataError(
             f"the training data here ({ready.data_manifest.hex()[:16]}) is not the run's "
-            f"({genesis.data_manifest.hex()[:16]})" + (file and f": {file}"),
+            f"({genesis.data_manifest.hex()[:16]}){detail}",
             _data_cure(config),
         )
     if config.resume.param_root and not ready.first_roots:
         return  # the weights are fetched from peers
     roots = ready.roots
-    if genesis.param_roots[: len(roots)] != roots:
+    if genesis.param_roots[: len(roots)] != roots:  # a sub-model has only the first ones
         raise ModelError(
             "this software's initial weights differ from the run's",
             "use the version of psyche-p2p that the run was begun with",
@@ -92,6 +95,7 @@ async def require_matching_genesis(
 
 
 async def _first_roots(config: RunConfig, ready: Ready) -> tuple[ParamRoot, ...]:
+    """Return the initial roots of every tier, also if the founder trains only a sub-model."""
     if not config.resume.param_root:
         roots = ready.roots
         if len(roots) > config.model.max_tier:
@@ -151,15 +155,17 @@ class OtherPeers:
         described = await describe(self._client, contacts, self._ours.run_id, refused=self._refused)
         return most_common_head(described)
 
-    async def describe_schema(self, theirs: SchemaHash) -> str:
-        """Name the first field that differs in the schema with this hash; '' if no peer has it."""
+    async def describe_schema(self, theirs: SchemaHash) -> str | None:
+        """Name the first field that differs in the schema with this hash, if a peer has that."""
         await self._directory.refresh_with_retries()
         contacts = self.list_contacts()
         schema = await self._first(contacts, self._ask_schema, lambda it: schema_hash(it) == theirs)
-        return "" if schema is None else describe_schema_difference(self._ours.model_schema, schema)
+        if schema is None:
+            return None
+        return describe_schema_difference(self._ours.model_schema, schema)
 
-    async def describe_data(self, theirs: bytes) -> str:
-        """Name the first file that differs in the manifest with this hash; '' if no peer has it."""
+    async def describe_data(self, theirs: bytes) -> str | None:
+        """Name the first file that differs in the manifest with this hash, if a peer has that."""
         await self._directory.refresh_with_retries()
 
         def matches(manifest: Manifest) -> bool:
@@ -167,7 +173,7 @@ class OtherPeers:
 
         matching = await self._first(self.list_contacts(), self._ask_manifest, matches)
         if matching is None or not self._ours.manifest:
-            return ""
+            return None
         return describe_difference(decode_manifest(self._ours.manifest, "our own"), matching)
 
     def list_contacts(self) -> Sequence[Contact]:

@@ -41,7 +41,9 @@ def read_local_state(folder: RunFolder) -> State:
 
 def keep_receipt(folder: RunFolder, signed: Envelope) -> None:
     """Store the owner's order that marks a statement of a finished run as paid."""
-    write_atomically(folder.root / f"{signed.message.payout.until_epoch:010}{_RECEIPT}", signed.raw)
+    # Padded with zeros, so that the names sort by epoch.
+    name = f"{signed.message.payout.until_epoch:010}{_RECEIPT}"
+    write_atomically(folder.root / name, signed.raw)
 
 
 def apply_receipts(folder: RunFolder, state: State) -> State:
@@ -59,7 +61,8 @@ def apply_receipts(folder: RunFolder, state: State) -> State:
 def open_receipt(receipt: bytes, state: State) -> Payout:
     """Return the payout that the run's owner has signed, or raise WireError or Rejected."""
     signed = open_envelope(receipt, state.run_id)
-    order, is_owners = signed.message, signed.sender == state.rules.owner
+    order = signed.message
+    is_owners = signed.sender == state.rules.owner
     if not (is_owners and signed.is_of(state.genesis) and isinstance(order, OwnerOrder)):
         raise Rejected("this is not an order of the run's owner")
     if order.payout is None:
@@ -74,16 +77,19 @@ def find_original(config: RunConfig, home: Home) -> RunConfig:
     name, predecessor and, if it names one, owner.
     """
 
-    def identify(of: RunConfig) -> tuple[str, str, str] | str:
+    def is_original(other: RunConfig) -> bool:
         if not config.is_template:
-            return of.run.nonce
-        return of.run.name, config.run.owner and of.run.owner, of.resume.run
+            return other.run.nonce == config.run.nonce
+        is_same_owner = not config.run.owner or other.run.owner == config.run.owner
+        is_same_name = other.run.name == config.run.name
+        return is_same_name and is_same_owner and other.resume.run == config.resume.run
 
-    folders = [] if home.knows(run_id(config)) else home.known_runs()
-    for folder in sorted(folders, key=lambda run: -run.log.stat().st_mtime):
+    if home.knows(run_id(config)):  # the file is not edited
+        return config
+    for folder in sorted(home.known_runs(), key=lambda run: -run.log.stat().st_mtime):
         with suppress(BrokenLog, VersionError):
             original = read_log_head(folder.log).config
-            if identify(original) == identify(config):
+            if is_original(original):
                 return original
     return config
 
@@ -104,6 +110,7 @@ def resolve_run_file(config: RunConfig, run_file: Path, home: Home) -> RunConfig
         return original
     state = read_local_state(home.locate_run(run_id(original)))
     if state.closed_count == state.rules.first_round or "run.name" in edits:
+        # No trained round would be lost, or the new name asks for a new run.
         template = config.as_template()
         return config if config.is_template else resolve_run_file(template, run_file, home)
     changes = (f"{key} from {old!r:.40} to {new!r:.40}" for key, (old, new) in edits.items())
@@ -117,7 +124,9 @@ def resolve_run_file(config: RunConfig, run_file: Path, home: Home) -> RunConfig
 def advise_lengthening(state: State, home: Home, total_tokens: int | None) -> str:
     """Return the remedy for a finished run that should have been longer."""
     more = max(0, (total_tokens or 0) - state.trained_tokens)
-    command = advise_continuing(home.path) + f" --tokens {more}" * bool(more)
+    command = advise_continuing(home.path)
+    if more:
+        command += f" --tokens {more}"
     return f"train on in its successor: {command}"
 
 
