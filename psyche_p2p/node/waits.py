@@ -111,7 +111,9 @@ class WaitWatch:
             return _PATIENCE_S
         # Stalls lengthen the rounds that were seen, and timeouts the log's estimate.
         seen_s = [later - earlier for earlier, later in pairwise(self._closed_s)]
-        round_s = min(median_low(seen_s or [0]), self._member.state.usual_round_ms / 1000)
+        # Rounds that this peer has not timed count as short, or one long round would pass as usual.
+        seen_s += [0.0] * (_MEASURED_ROUNDS - len(seen_s))
+        round_s = min(median_low(seen_s), self._member.state.usual_round_ms / 1000)
         return max(_PATIENCE_S, _PATIENCE_ROUNDS * round_s)
 
     def _explain(self, activity: Activity | None) -> Waiting:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import start_run
+from lab.virtual.scenes import ROUND_TOKENS, start_run
 from lab.virtual.world import World
 
 from psyche_p2p import events
@@ -66,3 +66,18 @@ def test_long_rounds_are_no_wait_once_their_length_is_known(world: World) -> Non
     told = founder.seen(events.Waiting)
     world.pass_rounds(3)
     assert founder.seen(events.Waiting) == told
+
+
+def test_newcomer_takes_one_long_round_for_no_usual_one(world: World) -> None:
+    """Rounds take 10 s, and the only one that it has timed took 24 s."""
+    (founder,) = start_run(world, [0])
+    world.until_round(0)
+    founder.device.tokens_per_s = ROUND_TOKENS / 10
+    world.until_round(8)
+    witness = world.join(world.add(None))
+    world.pass_rounds(1)
+    founder.device.tokens_per_s = ROUND_TOKENS / 24
+    world.pass_rounds(1)
+    founder.device.tokens_per_s = 0.1
+    assert not witness.seen(events.Waiting)
+    world.until(lambda: witness.seen(events.Waiting), 30)
