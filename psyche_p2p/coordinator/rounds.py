@@ -19,7 +19,7 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from itertools import chain
 
-from psyche_p2p.coordinator.assignment import open_rounds, trainers_of
+from psyche_p2p.coordinator.assignment import list_teachers, open_rounds, trainers_of
 from psyche_p2p.coordinator.audits import forget_accusations
 from psyche_p2p.coordinator.epochs import end_for_votes, enter_cooldown
 from psyche_p2p.coordinator.membership import (
@@ -716,9 +716,26 @@ def _must_end(state: State) -> bool:
         state.is_pause_pending
         or state.rewind_target is not None
         or not state.has_teacher(state.active_members)
+        or _does_teacher_need_vote(state)
         or len(state.active_members) < state.rules.min_members
         or not any(state.is_keeper(member.join) for member in state.active_members)
         or not any(state.is_trusted(member.peer) for member in trainers_of(state.active_members))
         or state.time_ms - state.epoch_since_ms >= state.rules.epoch_ms
         or state.closed_count - state.param_round >= MAX_UNSETTLED_ROUNDS
+    )
+
+
+def _does_teacher_need_vote(state: State) -> bool:
+    """Return True if the students are stuck until an untrusted trainer of tier 0 gets its vote.
+
+    Only trusted members teach, and one without an invitation loses its trust when it leaves.
+    """
+    if not state.rules.has_teachers or list_teachers(state):
+        return False
+    # before distillation begins, the students need no teacher
+    if any(state.is_trusted(blob.trainer) for blob in state.closed_rounds[-1].accepted):
+        return False
+    return any(
+        member.join.tier == 0 and not state.is_on_probation(member.peer)
+        for member in trainers_of(state.active_members)
     )

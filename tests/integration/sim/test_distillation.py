@@ -84,3 +84,11 @@ def test_random_schedules_distil_too() -> None:
         for attack in several
     ]
     assert attacks.count(Attack.BAD_TEACHER) > 5
+
+
+@pytest.mark.parametrize("seed", [1398, 1892])
+def test_only_teacher_teaches_again_after_it_has_left_and_returned(seed: int) -> None:
+    """It has no invitation, so it needs its vote back before it may teach."""
+    result = World(random_schedule(seed)).run(LIMIT_MS)
+    assert result.violations == ()
+    assert result.is_finished
