@@ -26,7 +26,10 @@ _SILENT_S = 30.0
 _SILENT_ROUNDS = 3
 _LEFT_OUT_S = 20.0
 _LEFT_OUT_ROUNDS = 6
-"""A machine has the longer of these two to start and deliver, and the time to get the weights."""
+"""A machine has the longer of these two to start and deliver, and the time to get the weights.
+
+The seconds are those of a run that moves: no machine can enter while another's fault halts it.
+"""
 
 
 @dataclass
@@ -62,12 +65,16 @@ class Promises:
         self._absences = {machine: self._begin_absence() for machine in world.machines}
         self._last_round = world.last_round
         self._closed_s = deque[float](maxlen=6)
+        self._has_had_fault = False
+        """True if a machine has been struck since the last round closed."""
         self._sources = world.machines[:1]
         """The trainers of the last updates. While all are away, no machine can catch up."""
         world.listeners.append(self._on_event)
 
     def check(self) -> None:
         """Raise AssertionError for a broken promise. Call it whenever time has passed."""
+        if self._struck:
+            self._has_had_fault = True
         for machine in self._waits:
             self._check_silence(machine)
             self._check_acceptance(machine)
@@ -86,12 +93,26 @@ class Promises:
                 self._waits[machine].is_explained = True
 
     def _on_new_round(self, closed: events.RoundClosed) -> None:
+        if self._has_had_fault and self._closed_s:
+            self._excuse_halt()
+        self._has_had_fault = False
         self._last_round = closed.round
         self._closed_s.append(self._world.now_s)
         trainers = [machine for machine in self._absences if machine.id in closed.trainers]
         self._sources = trainers or self._sources
         for machine in trainers:
             self._absences[machine] = self._begin_absence()
+
+    def _excuse_halt(self) -> None:
+        """Count the round that closes now, which a fault may have held up, as a usual one."""
+        now_s = self._world.now_s
+        due_s = self._closed_s[-1] + self._measure_round_s()
+        for absence in self._absences.values():
+            absence.since_s += max(0.0, now_s - max(due_s, absence.since_s))
+
+    def _measure_round_s(self) -> float:
+        rounds_s = [later - earlier for earlier, later in pairwise(self._closed_s)]
+        return median_low(rounds_s or [0])
 
     def _check_silence(self, machine: Machine) -> None:
         now_s = self._world.now_s
@@ -101,8 +122,7 @@ class Promises:
         elif not machine.is_running:
             wait.since_s = now_s
         elif not wait.is_explained and now_s - wait.since_s > _SILENT_S:
-            rounds_s = [later - earlier for earlier, later in pairwise(self._closed_s)]
-            is_short = now_s - wait.since_s <= _SILENT_ROUNDS * median_low(rounds_s or [0])
+            is_short = now_s - wait.since_s <= _SILENT_ROUNDS * self._measure_round_s()
             assert is_short, f"{machine} has waited silently since {wait.since_s:.0f} s"
 
     def _check_acceptance(self, machine: Machine) -> None:
@@ -112,13 +132,21 @@ class Promises:
         if not (self._is_up(machine) and has_source and are_clocks_right):
             self._absences[machine] = self._begin_absence()
         absence = self._absences[machine]
-        download_s = self._weights_mbit / min(other.link.mbit for other in self._absences)
         if (
-            self._last_round - absence.since_round > _LEFT_OUT_ROUNDS
-            and self._closed_s[-1] - absence.since_s > _LEFT_OUT_S + download_s
+            self._is_overdue(machine)
+            and self._closed_s[-1] - absence.since_s > _LEFT_OUT_S + self._compute_download_s()
             and self._can_keep_up(machine)
         ):
             raise AssertionError(f"{machine} is left out since round {absence.since_round}")
+
+    def _is_overdue(self, machine: Machine) -> bool:
+        return self._last_round - self._absences[machine].since_round > _LEFT_OUT_ROUNDS
+
+    def _compute_download_s(self) -> float:
+        """Return the time in which one uplink sends the weights to each trainer that is overdue."""
+        trainers = (machine for machine in self._absences if not machine.options.is_witness)
+        copies = sum(map(self._is_overdue, trainers))
+        return copies * self._weights_mbit / min(machine.link.mbit for machine in self._absences)
 
     def _is_up(self, machine: Machine) -> bool:
         return machine.is_running and machine not in self._struck
