@@ -91,3 +91,12 @@ def test_replay_command_names_only_a_size_that_was_given() -> None:
 def test_same_seed_gives_the_same_result() -> None:
     first, second = (World(random_schedule(7)).run(LIMIT_MS) for _ in range(2))
     assert first == second
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "is_lost"), [(1029, True), (1939, True), (1398, False)])
+def test_halt_for_a_lost_wal_is_told_from_other_waits(seed: int, is_lost: bool) -> None:
+    """A decider loses its disk; one of six does, and another is silent; a teacher leaves."""
+    world = World(random_schedule(seed))
+    assert not world.run(12_000).is_finished
+    assert world.is_quorum_lost() == is_lost

@@ -165,8 +165,9 @@ def _search(seeds: range, draw: Callable[[int], Schedule], kind: str) -> int:
             click.echo(describe(smallest))
             click.echo(f"again: {replay_command(smallest, schedule, kind)}")
             return ExitCode.INVALID
-        if not result.is_finished:  # may be right: a run halts if a voter it needs loses its WAL
-            click.echo(f"seed {seed} did not finish", err=True)
+        if not result.is_finished:
+            cause = "a voter that it needs has lost its WAL" if world.is_quorum_lost() else "stuck"
+            click.echo(f"seed {seed} did not finish: {cause}", err=True)
         if time.monotonic() - printed_s > PROGRESS_S:
             printed_s = time.monotonic()
             click.echo(f"{seed - seeds.start + 1} of {len(seeds)} schedules held", err=True)

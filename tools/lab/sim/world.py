@@ -25,8 +25,10 @@ from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import (
     State,
     apply,
+    compute_quorum,
     genesis_state,
 )
+from psyche_p2p.coordinator.state.committee import committee_at
 from psyche_p2p.coordinator.state.invitations import make_ticket, sign_invitation
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.hashing import hash_bytes
@@ -144,6 +146,23 @@ class World:
         for violation in self.monitor.violations:
             self.trace.add(violation.time_ms, 0, Mark.VIOLATION, violation.rule)
         return self._summarise()
+
+    def is_quorum_lost(self) -> bool:
+        """Return True if the next block needs an honest voter that has lost its votes' record.
+
+        Such a run has to halt, since that voter could contradict itself. Attackers are free to
+        withhold their votes.
+        """
+        state = max((peer.state for peer in self._honest()), key=lambda state: state.height)
+        committee = committee_at(state)
+        voters = [peer for peer in self._honest() if peer.keys.peer in committee]
+        height = Height(state.height + 1)
+        barred = [
+            voter
+            for voter in voters
+            if voter.member is not None and not voter.member.wal_state.may_vote_at(height)
+        ]
+        return bool(barred) and len(voters) - len(barred) < compute_quorum(len(committee))
 
     # Services for peers
 
