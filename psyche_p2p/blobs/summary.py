@@ -14,11 +14,10 @@ import numpy as np
 from psyche_p2p.blobs.dense import Tensor, read_dense
 from psyche_p2p.blobs.layout import BlobView
 from psyche_p2p.blobs.teacher_targets import read_teacher_targets
-from psyche_p2p.codec import index_bound_bits, take_corner
+from psyche_p2p.codec import take_corner
 
 _BITS_PER_BYTE = 8
 _STEP_ELEMENTS = 1 << 20
-_INDEX_SECTIONS = ("low", "unary")
 Strips = Iterable[tuple[str, Tensor]]
 """A decoded update: some rows of a tensor at a time, with its name."""
 
@@ -72,8 +71,6 @@ class TargetsSummary:
     vocab_size: int
     bytes_per_token: float
     bits_per_index: float
-    bound_bits_per_index: float
-    """The entropy bound for uniformly spread indices."""
     least_mass: float
     mean_mass: float
     """The probability mass of the top-k logits, averaged over tokens."""
@@ -86,7 +83,6 @@ def summarise_targets(view: BlobView) -> TargetsSummary:
     assert codec is not None, "targets without one are not read"
     samples, positions, top_k = top.indices.shape
     sizes = {section.name: section.size_bytes for section in view.header.sections}
-    index_bytes = sum(sizes[name] for name in _INDEX_SECTIONS)
     mass = np.exp(top.logits.astype(np.float64) - top.logsumexp[..., None]).sum(axis=2)
     return TargetsSummary(
         samples=samples,
@@ -94,8 +90,7 @@ def summarise_targets(view: BlobView) -> TargetsSummary:
         top_k=top_k,
         vocab_size=codec.chunk_size,
         bytes_per_token=sum(sizes.values()) / (samples * positions),
-        bits_per_index=_BITS_PER_BYTE * index_bytes / top.indices.size,
-        bound_bits_per_index=(index_bound_bits(top_k, codec.chunk_size) / top_k),
+        bits_per_index=_BITS_PER_BYTE * sizes["indices"] / top.indices.size,
         least_mass=float(mass.min()),
         mean_mass=float(mass.mean()),
         mean_logsumexp=float(top.logsumexp.mean()),

@@ -1,6 +1,6 @@
 """Teacher targets: the teacher's top-k logits and logsumexp for every token of a batch.
 
-    indices    [samples, tokens, k] sorted, so that the encoding is canonical
+    indices    [samples, tokens, k] sorted, so that only their gaps are sent
     logits     [samples, tokens, k] relative to each token's largest
     logsumexp  [samples, tokens]    of all logits, relative to the same
 
@@ -60,7 +60,7 @@ def seal_teacher_targets(
     flat = TopLogits(
         top.indices.reshape(-1, top_k), top.logits.reshape(-1, top_k), top.logsumexp.reshape(-1)
     )
-    sections = encode_top_logits(flat, vocab_size)
+    sections = encode_top_logits(flat)
     if answers is not None:
         sections[_ANSWERS] = answers.astype(_TOKEN_ID).tobytes()
     return seal_blob(header, list(sections.items()))
@@ -139,7 +139,7 @@ def _list_tensors(
     samples: int, positions: int, top_k: int, *, has_answers: bool
 ) -> tuple[TensorEntry, ...]:
     targets = (
-        TensorEntry("indices", (samples, positions, top_k), "rice"),
+        TensorEntry("indices", (samples, positions, top_k), "zstd"),
         TensorEntry(_LOGITS, (samples, positions, top_k), "uint8"),
         TensorEntry("logsumexp", (samples, positions), "uint16"),
     )

@@ -6,8 +6,6 @@ from psyche_p2p.codec.top_logits import (
     TopLogits,
     decode_top_logits,
     encode_top_logits,
-    index_bound_bits,
-    max_top_logits_bytes,
 )
 from psyche_p2p.codec.vector import VectorLayout, take_corner
 
@@ -22,6 +20,4 @@ __all__ = [
     "TopLogits",
     "encode_top_logits",
     "decode_top_logits",
-    "max_top_logits_bytes",
-    "index_bound_bits",
 ]

@@ -28,6 +28,7 @@ import numpy as np
 import zstandard
 from numpy.typing import NDArray
 
+from psyche_p2p.codec.compression import decompress_exactly
 from psyche_p2p.errors import WireCode, WireError
 
 BLOCK = 256
@@ -54,11 +55,10 @@ class Quantized:
     def decode(data: bytes | memoryview, blocks: int) -> Quantized:
         """Invert `encode` for so many blocks of untrusted data, or raise WireError."""
         if len(data) <= 1 + blocks or not 1 <= data[0] <= MAX_BITS:
-            raise _malformed(
-                f"not a bit width of 1 to {MAX_BITS} and the scales of {blocks} blocks"
-            )
+            cause = f"not a bit width of 1 to {MAX_BITS} and the scales of {blocks} blocks"
+            raise WireError(WireCode.MALFORMED, cause)
         bits, width = data[0], _choose_width(data[0])
-        packed = _decompress(data[1 + blocks :], blocks * BLOCK * width // 8)
+        packed = decompress_exactly(data[1 + blocks :], blocks * BLOCK * width // 8)
         packed_b1k = np.frombuffer(packed, np.int8).reshape(blocks, 1, BLOCK * width // 8)
         if width < 8:  # a product moves each field to the top, and the shift extends its sign
             lifts = np.array([1 << shift for shift in range(0, 8, width)], np.int8)
@@ -131,17 +131,3 @@ def _sum_rows(values_bk: Any) -> Any:
     while (half := values_bk.shape[1] // 2) > 0:
         values_bk = values_bk[:, :half] + values_bk[:, half:]
     return values_bk[:, 0]
-
-
-def _decompress(frame: bytes | memoryview, size_bytes: int) -> bytes:
-    """Decompress one frame; it is refused before any allocation unless it states this size."""
-    try:
-        if (stated := zstandard.frame_content_size(frame)) != size_bytes:
-            raise _malformed(f"a zstd frame of {stated} bytes, the integers take {size_bytes}")
-        return zstandard.ZstdDecompressor().decompress(frame, allow_extra_data=False)
-    except zstandard.ZstdError as error:
-        raise _malformed(f"zstd: {error}") from error
-
-
-def _malformed(cause: str) -> WireError:
-    return WireError(WireCode.MALFORMED, cause)

@@ -1,6 +1,6 @@
 """Compact encoding of a teacher's top-k logits: indices, 8-bit logits and the logsumexp.
 
-    low, unary  the gaps between a token's sorted indices, as Rice codes (`rice.py`)
+    indices     the gaps between a token's sorted indices, as one zstd frame
     logits      one byte each: sixteenths below the token's largest logit, 255 for all that is lower
     logsumexp   two bytes each: 2048ths above the token's largest logit
 
@@ -12,32 +12,25 @@ sent, not between them and all others.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 import numpy as np
+import zstandard
 from numpy.typing import NDArray
 
-from psyche_p2p.codec.rice import (
-    compute_gaps,
-    compute_rice_parameter,
-    decode_low_bits,
-    decode_unary,
-    encode_low_bits,
-    encode_unary,
-    low_bits_bytes,
-    require_length,
-    restore_values,
-)
+from psyche_p2p.codec.compression import decompress_exactly
 from psyche_p2p.errors import WireCode, WireError
 
 Buffer = bytes | bytearray | memoryview
 
 LOGIT_STEP = 1 / 16
 LOGSUMEXP_STEP = 1 / 2048
-SECTIONS = ("low", "unary", "logits", "logsumexp")
+SECTIONS = ("indices", "logits", "logsumexp")
 _LOWEST = 255
+_GAP = np.dtype("<u4")
+_ZSTD_LEVEL = 3
+"""A real teacher's top 64 of 49,152 ids take 9 to 10 bits an index; level 1 needs 1% more."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,33 +45,13 @@ class TopLogits:
     logsumexp: NDArray[np.float32]
 
 
-def max_top_logits_bytes(tokens: int, top_k: int, vocab_size: int) -> dict[str, int]:
-    """Return the maximum size of each section, to be checked before decoding."""
-    parameter, entries = compute_rice_parameter(vocab_size, top_k), tokens * top_k
-    return {
-        "low": low_bits_bytes(entries, parameter),
-        "unary": (entries + tokens * (vocab_size >> parameter) + 7) // 8,
-        "logits": entries,
-        "logsumexp": 2 * tokens,
-    }
-
-
-def index_bound_bits(top_k: int, vocab_size: int) -> float:
-    """Return the entropy bound, in bits, for one token's uniformly spread indices."""
-    return math.log2(math.comb(vocab_size, top_k))
-
-
-def encode_top_logits(top: TopLogits, vocab_size: int) -> dict[str, bytes]:
+def encode_top_logits(top: TopLogits) -> dict[str, bytes]:
     """Encode top-k logits as named, ordered sections."""
-    tokens, top_k = top.indices.shape
-    parameter = compute_rice_parameter(vocab_size, top_k)
-    gaps = compute_gaps(top.indices.reshape(-1), np.full(tokens, top_k))
     largest = top.logits.max(axis=1, keepdims=True)
     steps = np.rint((largest - top.logits).astype(np.float64) / LOGIT_STEP)
     codes = np.minimum(steps, _LOWEST).astype(np.uint8)
     return {
-        "low": encode_low_bits(gaps, parameter),
-        "unary": encode_unary(gaps >> parameter),
+        "indices": _encode_indices(top.indices),
         "logits": codes.tobytes(),
         "logsumexp": _encode_logsumexp(top, codes).astype("<u2").tobytes(),
     }
@@ -87,23 +60,45 @@ def encode_top_logits(top: TopLogits, vocab_size: int) -> dict[str, bytes]:
 def decode_top_logits(
     sections: Mapping[str, Buffer], tokens: int, top_k: int, vocab_size: int
 ) -> TopLogits:
-    """Invert `encode_top_logits`; raise WireError for anything that it cannot produce."""
-    views = _require_sections(sections, tokens, top_k, vocab_size)
-    entries, parameter = tokens * top_k, compute_rice_parameter(vocab_size, top_k)
-    require_length("logits", views["logits"], entries)
-    require_length("logsumexp", views["logsumexp"], 2 * tokens)
-    high = decode_unary(views["unary"], entries)
-    gaps = (high << parameter) | decode_low_bits(views["low"], entries, parameter)
-    indices = restore_values(gaps, np.full(tokens, top_k)).reshape(tokens, top_k)
+    """Invert `encode_top_logits` for untrusted sections, or raise WireError."""
+    if tuple(sections) != SECTIONS:
+        cause = f"sections {', '.join(sections)} where {', '.join(SECTIONS)} must be"
+        raise WireError(WireCode.MALFORMED, cause)
+    # The uncompressed sections come first. They prove that `tokens` and `top_k` fit the bytes that
+    # were sent, so the indices cannot expand to more than four times as many.
+    _require_length("logits", sections["logits"], tokens * top_k)
+    _require_length("logsumexp", sections["logsumexp"], 2 * tokens)
+    indices = _decode_indices(sections["indices"], tokens, top_k)
     if int(indices.max()) >= vocab_size:
         cause = f"index {indices.max()}, the vocabulary has {vocab_size}"
         raise WireError(WireCode.OUT_OF_RANGE, cause)
-    codes = np.frombuffer(views["logits"], np.uint8).reshape(tokens, top_k)
-    if codes.min(axis=1).any():
+    codes = np.frombuffer(sections["logits"], np.uint8).reshape(tokens, top_k)
+    if codes.min(axis=1).any():  # a token's largest logit has the code 0
         cause = "logits that are not relative to their token's largest"
         raise WireError(WireCode.NOT_CANONICAL, cause)
-    sums = np.frombuffer(views["logsumexp"], "<u2").astype(np.float64) * LOGSUMEXP_STEP
+    sums = np.frombuffer(sections["logsumexp"], "<u2").astype(np.float64) * LOGSUMEXP_STEP
     return TopLogits(indices, -(codes * np.float32(LOGIT_STEP)), np.asarray(sums, dtype=np.float32))
+
+
+def _encode_indices(indices: NDArray[np.int64]) -> bytes:
+    """Compress the gaps: the number of token ids that are skipped before each index.
+
+    All lowest bytes come first, then all second bytes, and so on. The higher bytes are mostly zero,
+    and zstd codes them better when they lie together.
+    """
+    gaps = np.diff(indices, axis=1, prepend=-1) - 1
+    planes = gaps.astype(_GAP).reshape(-1, 1).view(np.uint8).T
+    return zstandard.ZstdCompressor(level=_ZSTD_LEVEL).compress(planes.tobytes())
+
+
+def _decode_indices(frame: Buffer, tokens: int, top_k: int) -> NDArray[np.int64]:
+    """Invert `_encode_indices`. Any gaps give sorted, distinct indices, so those need no check."""
+    data = decompress_exactly(memoryview(frame), tokens * top_k * _GAP.itemsize)
+    planes = np.frombuffer(data, np.uint8).reshape(_GAP.itemsize, -1)
+    gaps = np.ascontiguousarray(planes.T).view(_GAP).reshape(tokens, top_k)
+    indices: NDArray[np.int64] = np.cumsum(gaps, axis=1, dtype=np.int64)
+    indices += np.arange(top_k)  # the earlier indices take one id each, beside the skipped ones
+    return indices
 
 
 def _encode_logsumexp(top: TopLogits, codes: NDArray[np.uint8]) -> NDArray[np.int64]:
@@ -115,15 +110,6 @@ def _encode_logsumexp(top: TopLogits, codes: NDArray[np.uint8]) -> NDArray[np.in
     return np.minimum(np.maximum(steps, 0), 0xFFFF)
 
 
-def _require_sections(
-    sections: Mapping[str, Buffer], tokens: int, top_k: int, vocab_size: int
-) -> dict[str, memoryview]:
-    if tuple(sections) != SECTIONS:
-        cause = f"sections {', '.join(sections)} where {', '.join(SECTIONS)} must be"
-        raise WireError(WireCode.MALFORMED, cause)
-    views = {name: memoryview(data) for name, data in sections.items()}
-    for name, largest in max_top_logits_bytes(tokens, top_k, vocab_size).items():
-        if len(views[name]) > largest:
-            cause = f"section {name} of {len(views[name])} bytes, at most {largest} are possible"
-            raise WireError(WireCode.TOO_LARGE, cause)
-    return views
+def _require_length(name: str, data: Buffer, expected: int) -> None:
+    if len(data) != expected:
+        raise WireError(WireCode.MALFORMED, f"{name}: {len(data)} bytes where {expected} must be")

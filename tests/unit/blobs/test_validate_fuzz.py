@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -143,8 +144,11 @@ def test_sections_of_targets_of_any_bytes_raise_nothing(data: st.DataObject) -> 
         flat = TopLogits(
             top.indices.reshape(-1, 5), top.logits.reshape(-1, 5), top.logsumexp.reshape(-1)
         )
-        again = encode_top_logits(flat, VOCAB_SIZE)
-        assert list(again.values()) == list(map(bytes, read_layout(blob).sections()))[:4]
+        again = encode_top_logits(flat)
+        indices, logits, logsumexp, *_ = map(bytes, read_layout(blob).sections())
+        assert zstandard.decompress(again["indices"]) == zstandard.decompress(indices)
+        assert (again["logits"], again["logsumexp"]) == (logits, logsumexp)
+        assert top.indices.max() < VOCAB_SIZE
 
 
 texts = st.text(max_size=8)
@@ -162,7 +166,7 @@ headers = st.builds(
     tensors=st.lists(entries, max_size=4).map(tuple),
     sections=st.lists(
         st.builds(
-            Section, st.sampled_from(["table", "stripes", "salt", "pieces", "low", "w"]), counts
+            Section, st.sampled_from(["table", "stripes", "salt", "pieces", "indices", "w"]), counts
         ),
         max_size=5,
     ).map(tuple),

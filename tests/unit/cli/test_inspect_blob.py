@@ -140,7 +140,7 @@ def test_targets_are_shown(tmp_path: Path, capsys: Output) -> None:
     # less than ten bits an index, one byte a logit, and two for their sum
     assert targets["bytes_per_token"] < 13
     assert 0 < targets["least_mass"] <= targets["mean_mass"] < 1
-    assert targets["bound_bits_per_index"] < targets["bits_per_index"]
+    assert targets["bytes_per_token"] == pytest.approx(5 * targets["bits_per_index"] / 8 + 5 + 2)
 
 
 def test_dense_tensors_are_shown(tmp_path: Path, capsys: Output) -> None:
