@@ -154,7 +154,8 @@ class Simulation:
                 updates.append(self._train(peer, index, _as_tensors(weights), tokens_bt, step))
             self.sent_bytes.append(max(sum(map(len, u.stripes.values())) for u in updates))
             pending.append((updates, step))
-            while len(pending) > optimizer.pipeline_depth * (index + 1 < setting.rounds):
+            is_last = index + 1 >= setting.rounds
+            while len(pending) > (0 if is_last else optimizer.pipeline_depth):
                 updates, step = pending.pop(0)
                 self._replica.step(self._average(updates, setting.groups), step)
             yield fmean(self._round_losses)

@@ -23,7 +23,7 @@ FORMS = {
     "conversational": PAIRS,
     "implicit": [{k: pair["prompt"] + pair[k] for k in ("chosen", "rejected")} for pair in PAIRS],
     "standard": [
-        {key: " " * (key != "prompt") + turns[0]["content"] for key, turns in pair.items()}
+        {key: ("" if key == "prompt" else " ") + turns[0]["content"] for key, turns in pair.items()}
         for pair in PAIRS
     ],
 }

@@ -51,8 +51,8 @@ def test_noise_depends_on_run_round_sample_rollout_and_position_alone() -> None:
 
 def open_model(kind: str, folder: Path) -> Transformer:
     if kind in ("dense", "moe"):
-        return initial_model(tiny_config(num_experts=8 * (kind == "moe"), max_seq_len=64), 0)
-    config = make_pretrained_run(folder, kind, lora=4 * (kind != "gpt2"))
+        return initial_model(tiny_config(num_experts=8 if kind == "moe" else 0, max_seq_len=64), 0)
+    config = make_pretrained_run(folder, kind, lora=0 if kind == "gpt2" else 4)
     places = {"base": str(folder / "known")} if config.model.lora.rank else {}
     return open_training_state(
         make_setup(folder, config, 0, data_dir=folder / "tokens", **places)

@@ -72,7 +72,8 @@ def serve_dataset(root: Path) -> Iterator[str]:  # noqa: C901 - the routes of a 
             for name, value in {"Content-Length": str(len(body)), **headers}.items():
                 self.send_header(name, value)
             self.end_headers()
-            self.wfile.write(body * (self.command != "HEAD"))
+            if self.command != "HEAD":
+                self.wfile.write(body)
 
         def log_message(self, *_: Any) -> None:
             pass

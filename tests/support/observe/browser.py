@@ -34,7 +34,7 @@ class Browser:
         (to_read, write), (read, to_write) = os.pipe(), os.pipe()
         # Chromium reads from descriptor 3 and writes to 4
         shell = f'exec "$@" 3<&{to_read} 4>&{to_write}'
-        root = ("--no-sandbox",) * (os.geteuid() == 0)
+        root = ("--no-sandbox",) if os.geteuid() == 0 else ()
         words = (PROGRAM, *_OPTIONS, *root, "--remote-debugging-pipe", "about:blank")
         self._process = subprocess.Popen(
             ["bash", "-c", shell, "bash", *words, f"--user-data-dir={self._profile}"],

@@ -185,7 +185,7 @@ def _message_layouts() -> list[str]:
                 (field.number, field.type, field.is_repeated) for field in message.fields
             )
             layouts.append(
-                " ".join(f"{number}:{kind}{'*' * many}" for number, kind, many in fields)
+                " ".join(f"{number}:{kind}{'*' if many else ''}" for number, kind, many in fields)
             )
     return sorted(layouts)
 

@@ -89,7 +89,8 @@ def test_a_shard_is_void_at_the_deadline_or_once_a_quorum_gives_it_up(is_given_u
         world.decide(make_settlement(world, 9, SUMS[:1], seats[:1]))
     assert world.state.sealed is not None
     world.clock_ms = world.clock_ms if is_given_up else world.state.sealed.deadline_ms
-    state = world.decide(make_settlement(world, QUORUM, SUMS[:1], seats[1:] * is_given_up))
+    giving_up = seats[1:] if is_given_up else []
+    state = world.decide(make_settlement(world, QUORUM, SUMS[:1], giving_up))
     assert state.closed_rounds[0].void_shards == (1,)
 
 
@@ -184,7 +185,7 @@ def test_settlement_of_256_voters_fits_a_block_whatever_witnesses_attest() -> No
     attestations = [
         signed
         for place, peer in enumerate(opened.committee)
-        for signed in attest_sums(world, [peer], sums[place * (place < 10)])
+        for signed in attest_sums(world, [peer], sums[place if place < 10 else 0])
     ]
     command = make_settle_round(world.state, attestations)
     assert len(command.witnessings) >= 23

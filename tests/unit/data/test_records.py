@@ -30,7 +30,10 @@ def show(folder: Path, rows: list[Any], template: str = PLAIN, length: int = 0) 
     text = ""
     for token in read_whole(folder / "out"):
         word = encoder._tokenizer.decode([to_ids(token)], skip_special_tokens=token < 0)
-        text += f"[{word}]" if token >= 0 else "|" * find_begins(token) + word
+        if token >= 0:
+            text += f"[{word}]"
+        else:
+            text += f"|{word}" if find_begins(token) else word
     return text.replace("][", "")
 
 

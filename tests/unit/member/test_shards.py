@@ -82,13 +82,14 @@ def test_piece_needs_two_receipts_of_others_or_the_witness_fetches_it(
     place = next(i for i, slot in enumerate(opened.slots) if slot.trainer == seats[0])
     witness.hear(seats[0], make_commitment(state, opened, opened.slots[place]))
     for seat in (*givers, 4, 5):
-        seen = make_commitment(state, opened, opened.slots[place], salt * (seat < 4))
+        seen = make_commitment(state, opened, opened.slots[place], salt if seat < 4 else b"")
         digest = BlobHash(hash_parts("receipt", seen.blob_hash))
         held = (1 << place).to_bytes(2, "little")
         witness.hear(seats[seat], Receipt(state.epoch, ROUND, held, digest, 1))
     for _ in range(2):
         witness.serve(witness.wait(20_000))
-    assert [fetch.shard for fetch in of_kind(FetchPiece, witness.effects)] == [0] * (not is_enough)
+    fetched = [fetch.shard for fetch in of_kind(FetchPiece, witness.effects)]
+    assert fetched == ([] if is_enough else [0])
     assert any(attestation.blobs for attestation in published(Attestation, witness.effects))
 
 

@@ -95,7 +95,7 @@ def test_variables_select_the_signals(
     with receiving() as sink:
         monkeypatch.setenv(ENDPOINT, sink.url)
         monkeypatch.setenv(name, value)
-        assert [warning in line for line in export(events)] == [True] * bool(warning)
+        assert [warning in line for line in export(events)] == ([True] if warning else [])
     assert (bool(sink.metrics), sink.logs) == (has_metrics, [])
 
 
@@ -129,4 +129,4 @@ def test_dead_collector_is_at_most_one_line_and_the_exit_does_not_wait(
             check=True,
         )
     warnings = [line for line in done.stderr.splitlines() if not line.endswith("training")]
-    assert [ENDPOINT in line for line in warnings] == [True] * (collector == "refuses")
+    assert [ENDPOINT in line for line in warnings] == ([True] if collector == "refuses" else [])

@@ -48,7 +48,8 @@ def predict(
 def test_gradients_scale_with_the_speeds_as_far_as_the_batch_divides(
     machines: str, speedup: float
 ) -> None:
-    assert predict(machines).speedup == pytest.approx(speedup, rel=0.05 * (":" in machines) + 1e-6)
+    tolerance = 0.05 if ":" in machines else 1e-6
+    assert predict(machines).speedup == pytest.approx(speedup, rel=tolerance)
 
 
 def test_audits_and_every_received_update_cost_time() -> None:

@@ -232,7 +232,9 @@ def test_the_micro_batch_shrinks_until_it_fits(
     monkeypatch.setattr(estimates, "CPU_ACTIVATION_BYTES", 1 << 50)
     single, five = (estimate_bytes(config, Tier(0), count, planned) for count in (1, 5))
     sample = (five - single) // 4
-    to_come = single - sample - estimates.estimate_process_bytes(config.model) * (kind == "cpu")
+    to_come = single - sample
+    if kind == "cpu":
+        to_come -= estimates.estimate_process_bytes(config.model)
     to_come -= 4 * count_parameters(config.model)
     with_memory(monkeypatch, int((to_come + 5.1 * sample) / share))
     assert largest_micro_batch(config, Tier(0), device, 32) == 4

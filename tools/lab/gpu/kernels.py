@@ -179,7 +179,8 @@ class Gpu:
             flops = 2 * outputs[0].numel() * inputs[-1].shape[-2]
         elif name in _ATTENTION_FLOPS:
             flops = _ATTENTION_FLOPS[name] * inputs[0].numel() * inputs[0].shape[2]
-        touched = inputs[name in _LOOKUPS :] + outputs * (name is not aten.scatter_add_)
+        read = inputs[1:] if name in _LOOKUPS else inputs
+        touched = read if name is aten.scatter_add_ else read + outputs
         is_bfloat16 = inputs[0].dtype == torch.bfloat16
         self.meter.launch(sum(map(_count_bytes, touched)), flops, is_bfloat16=is_bfloat16)
 

@@ -33,8 +33,10 @@ def plug_in(kind: str, capacity_bytes: int = 24 * 10**9, *, has_values: bool = T
 
     Without values its floating-point tensors have only shapes, so a model of any size is traced.
     """
-    if reason := why_unavailable() or ("torch is imported already" * ("torch" in sys.modules)):
+    if reason := why_unavailable():
         raise RuntimeError(reason)
+    if "torch" in sys.modules:
+        raise RuntimeError("torch is imported already")
     with TemporaryDirectory() as folder:  # the loader prefers a symbol that it has seen first
         source, library = Path(folder, "override.c"), Path(folder, "override.so")
         source.write_text(f"_Bool {_IS_ACCELERATOR}(signed char type) {{ return 0; }}")

@@ -62,7 +62,7 @@ def make_run(name: str, optimizer: str, rank: int = 0, **sizes: int) -> RunConfi
     values = {"model_type": "llama", "tie_word_embeddings": True, "max_position_embeddings": 131072}
     values |= dict(zip(_SIZES, _MODELS[name][0], strict=True)) | _MODELS[name][1] | sizes
     model = check_config(values, Path("no tokenizer")).model
-    adapters = LoRAConfig(rank=rank, files=(f"config.json 1 {'0' * 64}",) * bool(rank))
+    adapters = LoRAConfig(rank=rank, files=(f"config.json 1 {'0' * 64}",) if rank else ())
     model = model.model_copy(update={"lora": adapters, "max_tier": 0})
     config = make_config(optimizer).model_copy(update={"model": model})
     batch = {"rounds.global_batch_size": _BATCH}

@@ -73,9 +73,11 @@ class _Router:
             "add rule inet home inbound jump prerouting_miniupnpd",
             "add rule inet home outbound jump postrouting_miniupnpd",
             f"add rule inet home outbound oifname {outside} masquerade"
-            + " fully-random" * self.randomizes_ports,
-            f"add rule inet home own iifname {outside} ct state new drop" * self.has_firewall,
-            "add rule inet home through ip protocol udp drop" * (not self.forwards_udp),
+            + (" fully-random" if self.randomizes_ports else ""),
+            f"add rule inet home own iifname {outside} ct state new drop"
+            if self.has_firewall
+            else "",
+            "" if self.forwards_udp else "add rule inet home through ip protocol udp drop",
             f"add rule inet home through iifname {outside} ct state new ct status ! dnat drop",
         )
         return "\n".join(lines)

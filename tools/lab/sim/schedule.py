@@ -318,7 +318,7 @@ def sharded_schedule(seed: int, rounds: int = 4) -> Schedule:
         group_size=4,
         links=replace(drawn.links, loss=min(drawn.links.loss, 0.1 if has_outages else 0.02)),
         byzantine=tuple(byzantine),
-        faults=tuple(outages) if has_outages else (crash,) * (rng.random() >= _RARE),
+        faults=tuple(outages) if has_outages else ((crash,) if rng.random() >= _RARE else ()),
         checks_determinism=False,
     )
 

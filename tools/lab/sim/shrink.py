@@ -21,7 +21,7 @@ def describe(schedule: Schedule) -> str:
     lines.append(str(schedule.links))
     if schedule.tiers:
         tiers = ("none" if tier is None else str(tier) for tier in schedule.tiers)
-        lines.append(f"tiers: {', '.join(tiers)}{', distilling' * schedule.is_distilling}")
+        lines.append(f"tiers: {', '.join(tiers)}{', distilling' if schedule.is_distilling else ''}")
     if schedule.speeds:
         lines.append(f"tokens per second: {', '.join(map(str, schedule.speeds))}")
     lines += [

@@ -62,7 +62,9 @@ class Port:
 
     def draw_delay_s(self, other: Port, *, retransmits: bool = False) -> float:
         delay_s = (self.link.delay_s + other.link.delay_s) * (1 + self._rng.expovariate(1.0))
-        return delay_s + _RETRANSMIT_S * (retransmits and self.draw_loss(other))
+        if retransmits and self.draw_loss(other):
+            delay_s += _RETRANSMIT_S
+        return delay_s
 
     def deliver(self, at_s: float, action: Callable[[], object]) -> None:
         """Have this process perform an action at that time, if it is still online."""

@@ -191,7 +191,7 @@ class Machine:
         options, failure = self.choose_options(run, seed), None
         Path("/proc/self/clear_refs").write_text("5")  # resets the peak of resident memory
         resident = _read_status("VmRSS")
-        signal.setitimer(signal.ITIMER_PROF, _CPU_LIMIT_S * is_monitored)
+        signal.setitimer(signal.ITIMER_PROF, _CPU_LIMIT_S if is_monitored else 0)
         try:
             with self.monitor.enforcing(permitted) if is_monitored else nullcontext():
                 for stage in self.join(run, options, permitted):

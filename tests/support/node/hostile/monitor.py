@@ -90,12 +90,15 @@ def _find_violation(permitted: Permissions, event: str, arguments: tuple[Any, ..
     if event in ("exec", "import", "ctypes.dlopen"):
         source = getattr(arguments[0], "co_filename", arguments[-1 if event != "import" else 1])
         is_file = isinstance(source, str) and Path(source).exists()
-        return "code" * (is_file and not _is_below(os.path.realpath(source), *_INSTALLATION))
+        is_foreign = is_file and not _is_below(os.path.realpath(source), *_INSTALLATION)
+        return "code" if is_foreign else ""
     if event == "socket.getaddrinfo":
-        return "lookup" * (arguments[:2] != PEERS and not permitted.shows(*arguments[:2]))
+        return "" if arguments[:2] == PEERS or permitted.shows(*arguments[:2]) else "lookup"
     if event in ("socket.connect", "socket.sendto"):
-        return "connection" * (not _may_connect(permitted, arguments[1]))
-    return "lookup" * event.startswith("socket.gethostby") + "code" * (event in _RUNS_CODE)
+        return "" if _may_connect(permitted, arguments[1]) else "connection"
+    if event.startswith("socket.gethostby"):
+        return "lookup"
+    return "code" if event in _RUNS_CODE else ""
 
 
 def _may_connect(permitted: Permissions, address: Any) -> bool:
@@ -119,10 +122,11 @@ def _check_path(permitted: Permissions, path: Any, dir_fd: int | None, *, writes
     if _is_below(real, permitted.run_directory):
         return ""
     if writes:
-        return "write" * (real != str(Path(permitted.run_directory).parent))  # mkdir of `runs`
-    return "read" * (
-        not _is_below(real, permitted.data_directory, *_INSTALLATION, *_MEMORY_STATISTICS)
-    )
+        return (
+            "" if real == str(Path(permitted.run_directory).parent) else "write"
+        )  # mkdir of `runs`
+    is_readable = _is_below(real, permitted.data_directory, *_INSTALLATION, *_MEMORY_STATISTICS)
+    return "" if is_readable else "read"
 
 
 def _is_below(path: str, *roots: str) -> bool:

@@ -192,7 +192,7 @@ def fall_back_from_compiling(stage: Stage) -> None:
     peer.trainer.warm_up()
     assert Peer(stage, run, device="cpu").audit(_describe_work(peer)).outcome == "pass"
     lines = [re.fullmatch(r"torch.compile failed \(.+\): .*", text) for text in peer.warnings]
-    assert [bool(line) for line in lines] == [True] * (stage.kind == "cuda"), peer.warnings
+    assert [bool(line) for line in lines] == ([True] if stage.kind == "cuda" else []), peer.warnings
 
 
 def keep_the_bus_idle(stage: Stage) -> None:

@@ -89,7 +89,8 @@ def train(scene: Scene, seed: int, folder: Path) -> list[Peer]:
     data_dir = _write_words(folder / "data", base.model.vocab_size) if base.data.files else None
     plan = Plan((0,) * scene.peers, seed=seed, give_up_after_s=_PATIENCE_S, data_dir=data_dir)
     batch = f"rounds.global_batch_size={scene.peers}"
-    rounds = scene.rounds + 2 * scene.has_kill  # the survivors are stopped before the run's end
+    # After a kill, the survivors are stopped before the run's end.
+    rounds = scene.rounds + 2 if scene.has_kill else scene.rounds
     config = make_run_config(base, plan, rounds, (batch, *scene.changes))
     network = LocalNetwork(plan, config, folder, None)
     return _run_with_kill(network, scene.rounds) if scene.has_kill else train_to_end(network)

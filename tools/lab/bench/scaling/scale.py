@@ -54,7 +54,8 @@ class Scenario:
 
     def make_schedule(self) -> Schedule:
         slow = random.Random(self.seed).sample(range(self.peers), self.peers // 4)
-        uplinks = (self.slow_uplink * (peer in slow) or self.uplink for peer in range(self.peers))
+        slow_uplink = self.slow_uplink or self.uplink
+        uplinks = (slow_uplink if peer in slow else self.uplink for peer in range(self.peers))
         return Schedule(
             seed=self.seed,
             peers=self.peers,

@@ -221,7 +221,7 @@ def compare(base: Result, peers: Result, peft: Result, *, is_full: bool) -> Iter
         yield Figure(f"{name}.forgetting", side["other"] - base["other"], "nats")
     yield Figure("audits", peers["audits"])
     yield Figure("distinct_roots", peers["roots"], most=1)
-    yield Figure("speedup", peft["wall_s"] / peers["wall_s"], least=MIN_SPEEDUP * is_full)
+    yield Figure("speedup", peft["wall_s"] / peers["wall_s"], least=MIN_SPEEDUP if is_full else 0)
     gains = [base["heldout"] - side["heldout"] for side in (peers, peft)]
     yield Figure("share_of_gain", gains[0] / gains[1] if gains[1] > 0 else 0, least=MIN_SHARE)
     yield Figure(

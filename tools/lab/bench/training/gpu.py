@@ -102,7 +102,9 @@ def _plan(meter: Meter, folder: Path) -> Iterator[Figure]:
         size, steps = state.micro_batch, 1 + (optimizer == "muloco")
         peak = trace.trace_round(state, meter, 2 * size, steps).peak_bytes
         case = f"{name}.{state.base.form.precision.value if state.base else optimizer}"
-        how = f"GB (computed), micro-batch {size}" + ", checkpointed" * state.recomputes
+        how = f"GB (computed), micro-batch {size}"
+        if state.recomputes:
+            how += ", checkpointed"
         yield Figure(f"{case}.peak", peak / 1e9, how, most=_FREE_BYTES / 1e9)
         yield Figure(f"{case}.plan", state.estimate_memory(size) / peak, "times that", 1.0, 1.2)
         del state

@@ -61,7 +61,7 @@ def make_setting(arm: str, start: str, seed: int, rounds: int) -> Setting:
     tiers = tuple(map(int, mix.split(",")))
     changes = {
         "schedule.learning_rate": _LEARNING_RATES[start],
-        "model.learned_gate_tier": max(tiers) * ("scalar" in options),
+        "model.learned_gate_tier": max(tiers) if "scalar" in options else 0,
         "distillation.enabled": "kd" in options,
         "distillation.suffix_gate.enabled": "gate" in options,
         "distillation.suffix_gate.prefix_tier": max(1, *tiers),
