@@ -30,6 +30,7 @@ def run_blocking(work: Coroutine[Any, Any, T]) -> T:
     except RuntimeError:
         pass
     else:
+        # `asyncio.run` refuses a thread whose loop is running, so it gets a thread of its own.
         with ThreadPoolExecutor(1) as thread:
             return thread.submit(asyncio.run, work).result()
     return asyncio.run(work)
@@ -39,8 +40,10 @@ def parse_bootstrap(addresses: Sequence[str]) -> tuple[Multiaddr, ...]:
     """Parse multiaddrs and invite codes into peer addresses. Raise ConfigError on a bad one."""
     parsed: list[Multiaddr] = []
     for text in addresses:
-        is_code = text.startswith(SCHEME)
-        parsed += addresses_of(parse_invite_code(text)) if is_code else [require_peer_address(text)]
+        if text.startswith(SCHEME):
+            parsed.extend(addresses_of(parse_invite_code(text)))
+        else:
+            parsed.append(require_peer_address(text))
     return tuple(parsed)
 
 
@@ -55,6 +58,7 @@ def find_run(
     if bootstrap:
         return parse_bootstrap(bootstrap), run
     own = None if home.runner() is None else _read_invite_code(home)
+    # Any machine on the LAN can announce a run.
     if own is None and not trust_lan:
         raise ConfigError("no peer runs on this machine", "name one that you trust: --bootstrap")
     invited = choose_run([own] if own else _discover_lan_runs())
@@ -67,7 +71,10 @@ def find_lan_run(home: Home) -> InviteCode:
     If there is none, fall back to this home's last run: after an outage, one peer has to return
     first.
     """
-    return choose_run(_discover_lan_runs() or [_read_invite_code(home) or ""])
+    codes = _discover_lan_runs()
+    if not codes and (last := _read_invite_code(home)):
+        codes = [last]
+    return choose_run(codes)
 
 
 def _discover_lan_runs() -> list[str]:
@@ -86,5 +93,6 @@ def _read_invite_code(home: Home) -> str | None:
             if _INVITED in line:
                 with suppress(ValueError):  # a line truncated by a killed process
                     event = decode_event(line).event
-                    code = event.invitation if isinstance(event, Invited) else code
+                    if isinstance(event, Invited):
+                        code = event.invitation
     return code

@@ -37,19 +37,21 @@ class Finding:
 
     subject: str
     detail: str
-    remedy: str = ""
+    remedy: str | None = None
 
 
 def examine_machine(home: Path) -> Iterator[Finding]:
     """Check the software, the device, its memory, and the disk that holds `home`."""
     yield Finding("version", f"{__version__}, protocol {PROTOCOL_VERSION}")
     device = choose_device("auto")
-    yield Finding("device", describe_driver(device), find_device_problem("auto", device) or "")
+    yield Finding("device", describe_driver(device), find_device_problem("auto", device))
     memory = available_bytes(device)
-    remedy = "close other programs, or train with LoRA" if memory < _LOW_BYTES else ""
+    remedy = "close other programs, or train with LoRA" if memory < _LOW_BYTES else None
     yield Finding("memory", f"{memory / 1e9:.1f} GB free on {device}", remedy)
-    disk = shutil.disk_usage(next(path for path in (home, *home.parents) if path.exists())).free
-    remedy = "free some space, or choose another --home" * (disk < _LOW_BYTES)
+    # Before a peer's first start, its home does not exist.
+    nearest = next(path for path in (home, *home.parents) if path.exists())
+    disk = shutil.disk_usage(nearest).free
+    remedy = "free some space, or choose another --home" if disk < _LOW_BYTES else None
     yield Finding("disk", f"{disk / 1e9:.1f} GB free for {home}", remedy)
 
 
@@ -108,11 +110,16 @@ async def _examine_path(paths: Paths, peer: PeerId) -> Finding:
 
 
 async def _measure(paths: Paths, peer: PeerId) -> str:
-    kind, end = "direct", peer
+    """Describe the path to a peer. Of a relayed one, only the part up to the hub is measured."""
+    kind = "direct"
+    end = peer
     if not await paths.connect(peer):
+        # Opening any stream settles which hub relays to this peer.
         stream = await paths.open(peer, Service.JOINERS)
         hub = paths.describe()[peer].hub
         stream.close()
-        kind, end = (f"relayed; to its hub {short_id(hub)}", hub) if hub else (kind, end)
+        if hub:
+            kind = f"relayed; to its hub {short_id(hub)}"
+            end = hub
     round_trip_s, bytes_per_s = await paths.measure(end)
     return f"{kind}: {1000 * round_trip_s:.0f} ms, at least {8e-6 * bytes_per_s:.1f} Mbit/s"

@@ -55,7 +55,11 @@ _BASE: dict[str, Any] = {
 """A Qwen3 of 127M parameters, which a CPU can audit in seconds."""
 _PRETRAINED = {"model.hidden_size": 256, "model.intermediate_size": 1024}
 """The changes that make nano just large enough for bf16."""
-_LENGTH, _SAMPLES, _RANK, _LOCAL_STEPS, _TIMED_STEPS = 512, 4, 8, 4, 3
+_LENGTH = 512
+_SAMPLES = 4
+_RANK = 8
+_LOCAL_STEPS = 4
+_TIMED_STEPS = 3
 _RATE_BITS = learning_rate_to_bits(1e-3)
 _LEAST_SPEED = 0.8  # of peft's
 _REPORT = "please report this block; meanwhile try --no-compile, or --device cpu"
@@ -65,7 +69,8 @@ class _Peer:
     """A trainer in this process."""
 
     def __init__(self, config: RunConfig, folder: Path, device: torch.device, base: str) -> None:
-        text, peer = canonical_bytes(config).decode(), Identity.generate().peer_id
+        text = canonical_bytes(config).decode()
+        peer = Identity.generate().peer_id
         setup = Setup(
             text, str(folder / "store"), MAX_BLOB_BYTES, peer, 0, device=str(device), base=base
         )
@@ -94,7 +99,7 @@ def examine_gpu() -> Iterator[Finding]:
         if device.type == "cpu":
             yield Finding("device", describe_driver(device), problem or "there is no GPU to check")
             return
-        yield Finding("device", describe_driver(device), problem or "")
+        yield Finding("device", describe_driver(device), problem)
         require_sound_device(device)
         yield Finding("memory", f"{available_bytes(device) / 1e9:.1f} GB free on {device}")
         with TemporaryDirectory(prefix="psyche-doctor-") as folder:
@@ -107,6 +112,7 @@ def examine_gpu() -> Iterator[Finding]:
 
 
 def _examine_lora(folder: Path, device: torch.device) -> Iterator[Finding]:
+    """Train adapters on a random base: audits first, then memory, then speed against peft."""
     from transformers import AutoConfig, AutoModelForCausalLM
     from transformers.utils.logging import disable_progress_bar
 
@@ -124,13 +130,15 @@ def _examine_lora(folder: Path, device: torch.device) -> Iterator[Finding]:
             "data": config.data.model_copy(update={"sequence_length": _LENGTH}),
         }
     )
-    gpu, began_s = _Peer(config, folder, device, str(stored.folder)), time.monotonic()
+    gpu = _Peer(config, folder, device, str(stored.folder))
+    began_s = time.monotonic()
     gpu.trainer.warm_up()
     compiling_s = time.monotonic() - began_s
     yield _compare_devices("LoRA", gpu, folder, 1)
     gradients = gpu.trainer.gradients
     how = f"compiled in {compiling_s:.0f} s" if gradients.compiles else "eager"
-    precision, size = gradients.precision, gradients.micro_batch
+    precision = gradients.precision
+    size = gradients.micro_batch
     yield Finding("trainer", f"{precision.value}, {how}, micro-batch {size}")
     yield from _list_warnings(gpu)
     if device.type == "cuda":
@@ -140,10 +148,12 @@ def _examine_lora(folder: Path, device: torch.device) -> Iterator[Finding]:
     tokens_bt = gpu.state.read_batch(BatchInterval(0, size)).tokens_bt[:, :-1]
     peft_s = _time_step(_make_peft_step(base, tokens_bt, precision), device)
     detail = f"{tokens_bt.numel() / step_s:,.0f} tokens/s, {peft_s / step_s:.2f} times eager peft's"
-    yield Finding("speed", detail, "please report this block" * (peft_s < _LEAST_SPEED * step_s))
+    is_slow = peft_s < _LEAST_SPEED * step_s
+    yield Finding("speed", detail, "please report this block" if is_slow else None)
 
 
 def _examine_pretraining(folder: Path, device: torch.device) -> Iterator[Finding]:
+    # Free the models of the LoRA check first.
     gc.collect()
     return_freed_memory(device)
     gpu = _Peer(_change_nano(_PRETRAINED), folder, device, "")
@@ -177,16 +187,19 @@ def _compare_devices(subject: str, gpu: _Peer, folder: Path, steps: int) -> Find
     roots = "equal" if is_equal else "different"
     detail = f"audit by the CPU: {by_cpu}, of the CPU: {by_gpu}; {roots} roots"
     is_sound = is_equal and all(audit.outcome == "pass" for audit in audits)
-    return Finding(subject, detail, "" if is_sound else _REPORT)
+    return Finding(subject, detail, None if is_sound else _REPORT)
 
 
 def _compare_memory(device: torch.device, planned: int) -> Finding:
-    """Metal keeps no peak, but its cache has not been emptied since."""
-    is_cuda = device.type == "cuda"
-    peak = (
-        torch.cuda.max_memory_allocated(device) if is_cuda else torch.mps.driver_allocated_memory()
-    )
-    remedy = "please report this block; a lower --micro-batch avoids retries" * (peak > planned)
+    """Compare the peak memory of the timed steps with the trainer's estimate."""
+    if device.type == "cuda":
+        peak = torch.cuda.max_memory_allocated(device)
+    else:
+        # Metal records no peak, but its cache has not been emptied since those steps.
+        peak = torch.mps.driver_allocated_memory()
+    remedy = None
+    if peak > planned:
+        remedy = "please report this block; a lower --micro-batch avoids retries"
     return Finding("peak memory", f"{peak / 1e9:.2f} GB, planned {planned / 1e9:.2f}", remedy)
 
 

@@ -79,9 +79,10 @@ def train(
         PsycheError: The peer cannot take part; the message has the cause and the remedy.
     """
     if isinstance(run, Run):
-        options, run = options or PeerOptions(home=Path(run.home)), run.path or Path()
+        options = options or PeerOptions(home=Path(run.home))
+        run = run.path or Path()
     options = with_directory(options or PeerOptions(), Path(run))
-    return _take_part(options, reward, on_event, verbose, None)
+    return _take_part(options, reward, on_event, confirm=None, verbose=verbose)
 
 
 def join(
@@ -106,31 +107,35 @@ def join(
     Raises:
         PsycheError: The peer cannot take part; the message has the cause and the remedy.
     """
-    return _take_part(
-        with_invitation(options or PeerOptions(), code), reward, on_event, verbose, confirm
-    )
+    options = with_invitation(options or PeerOptions(), code)
+    return _take_part(options, reward, on_event, confirm=confirm, verbose=verbose)
 
 
 def _take_part(
     options: PeerOptions,
     reward: Reward | None,
     on_event: OnEvent | None,
-    verbose: bool,
+    *,
     confirm: Callable[[str], str] | None,
+    verbose: bool,
 ) -> Result:
     options = with_environment(options)
     if options.serves_result is None:  # `confirm` is no terminal: the caller waits for the result
         options = replace(options, serves_result=False)
     with Home(options.home).locked():
         if reward is not None:
-            write_atomically(path := options.home / REWARD_FILE, read_source(reward))
+            path = options.home / REWARD_FILE
+            write_atomically(path, read_source(reward))
             options = replace(options, reward=path)
-        with _showing(verbose) as bar, open_session(options) as session:
+        with _showing(verbose=verbose) as bar, open_session(options) as session:
             watcher = _Watcher(session, bar, on_event or (lambda _: None), confirm)
             trained = watcher.watch()
         result = Result() if trained is None else _export(trained, options)
-    if failure := watcher.failure or (trained and trained.failure):
-        raise failure
+    # Raised only now, so that an interrupted or failed run still leaves its model.
+    if watcher.failure is not None:
+        raise watcher.failure
+    if trained is not None and trained.failure is not None:
+        raise trained.failure
     return result
 
 
@@ -146,12 +151,16 @@ class _Watcher:
         self._confirm = confirm
         self._history = PeerHistory()
         self._calls = queue.SimpleQueue[Callable[[], object]]()
+        """What the peer's thread asks the caller's thread to do."""
         self._stopping = Future[None]()
+        """Set to make the peer leave in order."""
         self._cancelling = Future[None]()
+        """Set to end the peer at once, without a result."""
         self.failure: BaseException | None = None
         """The interrupt, or a callback's error, for which the peer has left."""
 
     def watch(self) -> TrainedModel | None:
+        """Run the peer on a thread, and serve its calls on this one until it has ended."""
         self._session.listeners.append(lambda event: self._calls.put(partial(self._show, event)))
         with ThreadPoolExecutor(1, "psyche-peer") as thread:
             living = thread.submit(asyncio.run, self._live())
@@ -160,29 +169,41 @@ class _Watcher:
                     with suppress(queue.Empty):
                         self._calls.get(timeout=_POLL_S)()
                 except BaseException as error:  # noqa: BLE001, PERF203 - raised once the peer has left
-                    is_again = self._stopping.done() and isinstance(error, KeyboardInterrupt)
-                    if not (signal := self._cancelling if is_again else self._stopping).done():
-                        signal.set_result(None)
-                    self.failure = self.failure or error
+                    self._on_failure(error)
             return None if self._cancelling.done() else living.result()
+
+    def _on_failure(self, error: BaseException) -> None:
+        """Make the peer leave in order. An interrupt while it leaves cancels it."""
+        if not self._stopping.done():
+            self._stopping.set_result(None)
+        elif isinstance(error, KeyboardInterrupt) and not self._cancelling.done():
+            self._cancelling.set_result(None)
+        if self.failure is None:
+            self.failure = error
 
     async def _live(self) -> TrainedModel | None:
         stop = asyncio.Event()
-        living = asyncio.create_task(self._session.live(stop, self._confirm and self._prompt))
+        prompt = None if self._confirm is None else self._prompt
+        living = asyncio.create_task(self._session.live(stop, prompt))
         asyncio.wrap_future(self._stopping).add_done_callback(lambda _: stop.set())
         asyncio.wrap_future(self._cancelling).add_done_callback(lambda _: living.cancel())
         return await living
 
     async def _prompt(self, question: str) -> str:
-        """Ask only for consent: a later question would hold up the caller's thread."""
-        answer, confirm = Future[str](), self._confirm
-        if confirm is not None and not self._history.run_history.phase:
+        """Ask the caller for consent, before the run's first phase is seen.
+
+        A later question stays unanswered, because it would hold up the caller's thread.
+        """
+        answer = Future[str]()
+        confirm = self._confirm
+        if confirm is not None and self._history.run_history.phase is None:
             self._calls.put(lambda: answer.set_result(confirm(question)))
         return await asyncio.shield(asyncio.wrap_future(answer))
 
     def _show(self, event: Event) -> None:
         self._history.on_event(Recorded(SystemClock().time_ms(), event))
-        seen, bar = self._history.run_history, self._bar
+        seen = self._history.run_history
+        bar = self._bar
         if seen.run is not None and (seen.tokens, seen.run.total_tokens) != (bar.n, bar.total):
             bar.total = seen.run.total_tokens
             bar.set_description(seen.run.name, refresh=False)
@@ -193,37 +214,46 @@ class _Watcher:
 
 
 class _AboveBars(logging.Handler):
+    """Prints log lines above tqdm's bar, except for the progress lines that the bar replaces."""
+
     def emit(self, record: logging.LogRecord) -> None:
         if record.name != PROGRESS_LOGGER:
             tqdm.write(self.format(record), sys.stderr)
 
 
 @contextmanager
-def _showing(verbose: bool) -> Iterator[tqdm]:
+def _showing(*, verbose: bool) -> Iterator[tqdm]:
     """Show this package's log above a progress bar."""
-    logger, handler = logging.getLogger(ROOT_LOGGER), _AboveBars()
+    logger = logging.getLogger(ROOT_LOGGER)
+    handler = _AboveBars()
     handler.setFormatter(HumanFormatter())
-    earlier = logger.level, logger.handlers, logger.propagate
+    level = logger.level
+    handlers = logger.handlers
+    propagate = logger.propagate
     if verbose:
         logger.setLevel(logging.INFO)
-        logger.handlers, logger.propagate = [handler], False
+        logger.handlers = [handler]
+        logger.propagate = False
     try:
         with tqdm(unit=" tokens", unit_scale=True, disable=not verbose) as bar:
             yield bar
     finally:
-        level, logger.handlers, logger.propagate = earlier
+        logger.handlers = handlers
+        logger.propagate = propagate
         logger.setLevel(level)
 
 
 def _export(trained: TrainedModel, options: PeerOptions) -> Result:
-    out, heldout = trained.result_dir or trained.home, trained.history.heldout
+    out = trained.result_dir or trained.home
+    heldout = trained.history.heldout
     write_report([options.event_log], out / REPORT)
     merges = options.merges and trained.result_dir is not None
     written = {path.name: path for path in export_result(trained, out, merges=merges)}
+    points = heldout[min(heldout)].points() if heldout else []  # the lowest tier is the largest
     return Result(
-        written.get(MODEL_FOLDER) or written.get(ADAPTER_FOLDER),
-        out / REPORT,
-        find_newer_result(trained, out) or trained.rounds,
-        trained.is_finished,
-        {point.round: point.loss for point in heldout[min(heldout)].points()} if heldout else {},
+        model=written.get(MODEL_FOLDER) or written.get(ADAPTER_FOLDER),
+        report=out / REPORT,
+        rounds=find_newer_result(trained, out) or trained.rounds,
+        is_finished=trained.is_finished,
+        heldout_losses={point.round: point.loss for point in points},
     )

@@ -37,7 +37,8 @@ from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import Amendment, InviteCode, OwnerAction, OwnerOrder
 
 START_FIRST = "start the run's peer and repeat this, or name a running one: --home or --bootstrap"
-_DAY_MS, _POLL_S = 86_400_000, 0.1
+_DAY_MS = 86_400_000
+_POLL_S = 0.1
 ResultT = TypeVar("ResultT")
 Target = tuple[tuple[Multiaddr, ...], str | None]
 """The peers to contact, and the name or id of the run to request."""
@@ -91,8 +92,9 @@ class Run:
             delegate: As a member, admit further machines of one's own.
         """
         key = self.load_peer_key() if delegate else self.load_key()
+        # The code carries these addresses, so they must not come from a stranger on the LAN.
         target = find_run(self.bootstrap, self._name_run(), self._home, trust_lan=False)
-        code = self.ask(lambda client: _locate(client, target[0], key, delegate), target)
+        code = self.ask(lambda client: _locate(client, target[0], key, is_member=delegate), target)
         usual_ms = invite_code.STANDING_LIFE_MS if standing else invite_code.DEFAULT_LIFE_MS
         expires_ms = SystemClock().time_ms() + (round(days * _DAY_MS) if days else usual_ms)
         valid_in = ANY_RUN if standing else code.run_id
@@ -156,7 +158,8 @@ class Run:
             return OwnerOrder(OwnerAction.AMEND, SystemClock().time_ms(), amendment=amendment)
 
         if finished := self.find_finished():
-            advice = advise_lengthening(finished[2], self._home, count(*finished[1:]))
+            _, config, state = finished
+            advice = advise_lengthening(state, self._home, count(config, state))
             raise Rejected("the run is finished, and cannot be amended", advice)
         return self.submit(make_order)
 
@@ -207,14 +210,21 @@ class Run:
         return run_blocking(connect())
 
     def load_key(self) -> Identity:
-        beside = self._run_file and self._run_file.with_name(OWNER_KEY)
-        path = self.key_path or (beside if beside and beside.exists() else self._home.owner_path)
+        """Load the owner's key: `key_path`, else the one beside the run file, else the home's."""
+        beside = None if self._run_file is None else self._run_file.with_name(OWNER_KEY)
+        if self.key_path is not None:
+            path = self.key_path
+        elif beside is not None and beside.exists():
+            path = beside
+        else:
+            path = self._home.owner_path
         if not path.exists():
             cure = "it is owner.key in the home of the run's founder: give its --home, or a copy as"
             raise IdentityError(f"there is no key {str(path)!r}", f"{cure} --key")
         return load_key(path)
 
     def load_peer_key(self) -> Identity:
+        """Load the key of this home's peer, with which a member invites its delegates."""
         if not self._home.key_path.exists():
             cause = f"no peer has ever run in {str(self.home)!r}"
             raise IdentityError(cause, "give its directory with --home")
@@ -235,10 +245,12 @@ class Run:
         Raises:
             Unavailable: The run is not finished, and its peer here is stopped.
         """
-        folder, home = self.find_folder(), self._home
+        folder = self.find_folder()
+        home = self._home
         if folder is None or (home.runner() is not None and folder == home.newest_run()):
             return None
-        config, state = read_log_head(folder.log).config, read_local_state(folder)
+        config = read_log_head(folder.log).config
+        state = read_local_state(folder)
         if state.phase is not Phase.FINISHED:
             cause = f"run {config.run.name} is stopped here, and only running peers take an order"
             raise Unavailable(cause, START_FIRST)
@@ -261,21 +273,24 @@ class Run:
             raise Unavailable(cause, START_FIRST) from error
 
     def _name_run(self) -> str | None:
+        """Return the name or id by which to ask peers for the run; None takes their only one."""
         if self._run_file is None or self.name:
             return self.name
         return run_id(find_original(load_run_config(self._run_file), self._home)).hex()
 
 
 def _count_tokens_within(state: State, minutes: float) -> int:
+    """Return the budget that lasts so many minutes, if rounds are like the fullest recent one."""
     sizes = (sum(blob.batch.size for blob in closed.accepted) for closed in state.closed_rounds)
-    if not (samples := max(sizes, default=0)) or not state.usual_round_ms:
+    samples = max(sizes, default=0)
+    if not samples or not state.usual_round_ms:
         raise ConfigError("the run's speed is not measured yet", "give --tokens or --passes")
     rounds = math.ceil(minutes * 60_000 / state.usual_round_ms)
     return state.trained_tokens + rounds * samples * state.rules.sequence_length
 
 
 async def _locate(
-    client: LightClient, addresses: tuple[Multiaddr, ...], key: Identity, is_member: bool
+    client: LightClient, addresses: tuple[Multiaddr, ...], key: Identity, *, is_member: bool
 ) -> InviteCode:
     """Check that the run would honour this key's invitations, and return its public code."""
     if not is_member:

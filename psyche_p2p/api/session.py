@@ -33,7 +33,10 @@ _log = get_logger(__name__)
 
 
 def with_environment(options: PeerOptions) -> PeerOptions:
-    """Add this machine's name and hub. HF_ENDPOINT is the operator's choice, so it is allowed."""
+    """Add this machine's name, and the Hugging Face hub that its environment selects.
+
+    The host of HF_ENDPOINT is the operator's own choice, so it joins the allowed hosts.
+    """
     if options.upload:
         _require_login(options.upload)
     options = replace(options, name=options.name or find_host_name())
@@ -81,8 +84,9 @@ class Session:
 
     options: PeerOptions
     listeners: list[Callable[[Event], None]]
-    dashboard_url: str = ""
+    dashboard_url: str | None = None
     wants_sample: threading.Event = field(default_factory=threading.Event)
+    """Set by a thread of the dashboard, and polled on the peer's event loop."""
 
     async def live(self, stop: asyncio.Event, prompt: Prompt | None) -> TrainedModel | None:
         """Run the peer to completion, and record the reason it stopped as its last event."""
@@ -94,8 +98,10 @@ class Session:
         except (KeyboardInterrupt, asyncio.CancelledError):
             self._emit(Stopped("interrupted", ExitCode.INTERRUPTED))
             raise
-        failure = None if trained is None else trained.failure
-        self._emit(Stopped(str(failure or "in order"), failure.exit_code if failure else 0))
+        if trained is not None and trained.failure is not None:
+            self._emit(Stopped(str(trained.failure), trained.failure.exit_code))
+        else:
+            self._emit(Stopped("in order", 0))
         return trained
 
     def _emit(self, event: Event) -> None:
@@ -141,7 +147,8 @@ def open_session(
     options: PeerOptions, dashboard_port: int | None = 0, tracker: str | None = None
 ) -> Iterator[Session]:
     """Open a peer's event log and its displays. The caller must hold the lock of its home."""
-    home, events = Home(options.home), options.event_log
+    home = Home(options.home)
+    events = options.event_log
     with EventLog.open(events) as log, ExitStack() as stack:
         session = Session(options, [log.write])
         if dashboard_port is not None:

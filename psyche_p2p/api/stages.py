@@ -17,7 +17,9 @@ from psyche_p2p.node.storage.home import Home
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.stages import STAGES, StagedPlan, configure_stage, create_stage
 
-_FINISHED, _HOME, _TEACHER = "finished", "home", "teacher"
+_FINISHED = "finished"
+_HOME = "home"
+_TEACHER = "teacher"
 _LEAVE_S = 60.0
 
 
@@ -35,7 +37,8 @@ def train_stages(
     `options` are those of the student's peer, and `teacher_flags` those of the teacher's `join`.
     """
     stages = [stage for stage in STAGES if plan.tokens[stage]]
-    with (home := Home(plan.out / _TEACHER)).locked():
+    home = Home(plan.out / _TEACHER)
+    with home.locked():
         teacher = home.identity().peer_id
     for stage in stages:  # fail now, and not after days
         configure_stage(plan, stage, student, teacher)
@@ -55,7 +58,7 @@ def train_stages(
                     raise LocalError(f"stage {stage} has stopped", "the same command resumes it")
             (run / _FINISHED).touch()
             yield run / MODEL_FOLDER
-        student = run / MODEL_FOLDER
+        student = run / MODEL_FOLDER  # the next stage begins from this one's model
 
 
 def _require_none_begun(runs: Sequence[Path], earlier: str) -> None:
@@ -79,8 +82,10 @@ class _TeacherPeer:
                 self._process = subprocess.Popen(
                     command, stdin=subprocess.DEVNULL, stdout=log, stderr=log
                 )
-        if self._process is not None and self._process.poll():
-            *_, reason = "", *self._log.read_text(errors="replace").strip().splitlines()
+        # Exit code 0 is no failure: the teacher leaves when the run is finished.
+        if self._process is not None and self._process.poll() not in (None, 0):
+            lines = self._log.read_text(errors="replace").strip().splitlines()
+            reason = lines[-1] if lines else ""
             raise LocalError(f"the teacher has stopped: {reason}", f"see {self._log}")
 
     def close(self) -> None:

@@ -88,20 +88,28 @@ def _members(state: State) -> list[dict[str, Any]]:
     joins: dict[PeerId, tuple[Join, str]] = {}
     for label, waiting in (("waiting", state.applicants), ("entering", state.entrants)):
         joins |= {applicant.peer: (applicant.join, label) for applicant in waiting}
+    # A former member that has asked to join again is listed as waiting or entering.
     for member in state.members:
         if member.status is MemberStatus.ACTIVE or member.peer not in joins:
             joins[member.peer] = (member.join, member.status.name.lower())
     accounts = {account.peer: account for account in state.accounts}
     voters = frozenset(state.rules.authorities or (voter.peer for voter in state.voters))
-    rows, points, unaudited = [], count_points(state), list_unaudited(state)
+    rows = []
+    points = count_points(state)
+    unaudited = list_unaudited(state)
     for peer in joins.keys() | accounts.keys() | points.keys():
         join, status = joins.get(peer, (None, "gone"))
         account = accounts.get(peer)
         is_banned = account is not None and account.is_banned
+        name = ""
+        if join is not None:
+            name = join.name
+        elif account is not None:
+            name = account.name
         rows.append(
             {
                 "peer": peer,
-                "name": join.name if join else account.name if account else "",
+                "name": name,
                 "status": "ejected" if is_banned else status,
                 "has_voting_rights": peer in voters,
                 "delegate_of": None if account is None else account.principal,
@@ -128,7 +136,8 @@ def _describe_audit(state: State, peer: PeerId, unaudited: Container[PeerId]) ->
 
 async def fetch_report(client: LightClient, home: Path) -> dict[str, Any]:
     """Build the status report from the run's peers."""
-    state, here = await client.look(), Home(home)
+    state = await client.look()
+    here = Home(home)
     me = here.identity().peer_id if here.knows(client.run_id) else None
     stall = MOVING if state is None else explain_stall(state, client.heights, me, home)
     return report_run(client.config, state, client.heights, client.losses, stall)
