@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-_TICK_S, _PIPE_INTERVAL_S = 0.5, 3.0
+_TICK_S = 0.5
+_PIPE_INTERVAL_S = 3.0
 CLEAR_LINE = "\r\x1b[K"
 
 
@@ -32,8 +33,13 @@ def show_activity(label: str) -> Iterator[Callable[[str], None]]:
     A terminal gets one transient line. A pipe gets a line every few seconds, counted across
     consecutive steps, so a quick command writes none.
     """
-    stream, began_s, done, labels = sys.stderr, time.monotonic(), threading.Event(), [label]
+    stream = sys.stderr
+    began_s = time.monotonic()
+    done = threading.Event()
+    labels = [label]
     is_terminal = stream.isatty()
+    # Steps that follow each other closely share one silence, so that many short steps still write a
+    # line.
     if began_s - _silence.paused_s > _PIPE_INTERVAL_S:
         _silence.began_s = began_s
 
@@ -41,7 +47,8 @@ def show_activity(label: str) -> Iterator[Callable[[str], None]]:
         while not done.wait(_TICK_S):
             now_s = time.monotonic()
             if is_terminal or now_s - _silence.began_s >= _PIPE_INTERVAL_S:
-                line, _silence.began_s = f"{labels[-1]} ... {now_s - began_s:.0f} s", now_s
+                line = f"{labels[-1]} ... {now_s - began_s:.0f} s"
+                _silence.began_s = now_s
                 stream.write(CLEAR_LINE + line if is_terminal else line + "\n")
                 stream.flush()
 

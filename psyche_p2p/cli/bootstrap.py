@@ -83,7 +83,7 @@ def bootstrap(
         announce=tuple(_require_announceable(text) for text in announce),
     )
     others = tuple(require_peer_address(text) for text in peers)
-    asyncio.run(run_until_signal(_serve(config, others, as_json)))
+    asyncio.run(run_until_signal(_serve(config, others, as_json=as_json)))
 
 
 def _require_announceable(text: str) -> Multiaddr:
@@ -96,7 +96,7 @@ def _require_announceable(text: str) -> Multiaddr:
     return address
 
 
-async def _serve(config: DaemonConfig, peers: tuple[Multiaddr, ...], as_json: bool) -> None:
+async def _serve(config: DaemonConfig, peers: tuple[Multiaddr, ...], *, as_json: bool) -> None:
     # imported late: hivemind is slow to load, and --help and usage errors do not need it
     from psyche_p2p.net.dht.discovery import Discovery
     from psyche_p2p.net.gossip.carrier import carry_runs

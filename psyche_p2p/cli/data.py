@@ -74,7 +74,7 @@ def inspect_data(path: Path, check: bool, as_json: bool, **of_run: Any) -> int:
         return _show_manifest(path, as_json=as_json, **of_run)
     if any(of_run.values()):
         raise click.UsageError("--data-dir, --allow-host, --out and --compare are for a run file")
-    return _show_info(path, check, as_json)
+    return _show_info(path, check=check, as_json=as_json)
 
 
 def _show_manifest(
@@ -95,10 +95,10 @@ def _show_manifest(
         write_atomically(out, encode_manifest(local_manifest))
     if other_path is not None:
         _require_same(local_manifest, other_path)
-    click.echo(
-        encode_manifest(local_manifest).decode() if as_json else local_manifest.digest.hex(),
-        nl=not as_json,
-    )
+    if as_json:
+        click.echo(encode_manifest(local_manifest).decode(), nl=False)
+    else:
+        click.echo(local_manifest.digest.hex())
     return ExitCode.OK
 
 
@@ -238,16 +238,17 @@ def _copy_for_megatron(folder: Path) -> None:
 
 
 def _choose_encoder(tokenizer: Path | None, separator: str | None, *, as_bytes: bool) -> Encoder:
-    if as_bytes == (tokenizer is not None):
+    has_tokenizer = tokenizer is not None
+    if as_bytes == has_tokenizer:  # both, or neither
         raise click.UsageError("give either --tokenizer FILE or --bytes")
     if as_bytes and separator is not None:
         raise click.UsageError("--bytes puts a zero byte after every document: no --separator")
     return ByteEncoder() if tokenizer is None else load_encoder(tokenizer, separator)
 
 
-def _show_info(path: Path, check: bool, as_json: bool) -> int:
+def _show_info(path: Path, *, check: bool, as_json: bool) -> int:
     if path.is_dir():
-        values, bad = _describe_folder(path, check)
+        values, bad = _describe_folder(path, check=check)
     elif path.suffix == ".parquet":
         values, bad = describe_parquet(path), []
     else:
@@ -263,8 +264,9 @@ def _show_info(path: Path, check: bool, as_json: bool) -> int:
     return ExitCode.DATA if bad else ExitCode.OK
 
 
-def _describe_folder(folder: Path, check: bool) -> tuple[dict[str, Any], list[str]]:
-    manifest, dataset = read_manifest(folder), read_dataset_info(folder)
+def _describe_folder(folder: Path, *, check: bool) -> tuple[dict[str, Any], list[str]]:
+    manifest = read_manifest(folder)
+    dataset = read_dataset_info(folder)
     values = {
         "manifest": manifest.digest.hex(),
         "encoding": manifest.encoding,

@@ -22,6 +22,7 @@ def run_command(command: click.Command, arguments: list[str] | None = None) -> N
 
 def _exit_code(command: click.Command, arguments: list[str] | None) -> int:
     try:
+        # Outside its standalone mode, click returns the command's result and lets errors through.
         result: Any = command.main(
             args=arguments, standalone_mode=False, help_option_names=["-h", "--help"]
         )

@@ -50,12 +50,15 @@ def make_options(declaration: type, command: str = "") -> dict[str, Option]:
 
     Each passes a value for its field, under the field's name.
     """
-    hints, options = get_type_hints(declaration, include_extras=True), {}
-    docstrings, own = _read_docstrings(declaration), inspect.get_annotations(declaration)
+    hints = get_type_hints(declaration, include_extras=True)
+    options = {}
+    docstrings = _read_docstrings(declaration)
+    own = inspect.get_annotations(declaration)
     for field in fields(declaration):
         if field.name in own and get_origin(hints[field.name]) is Annotated:
             kind, flag = get_args(hints[field.name])
-            if not (command and flag.only) or command in flag.only:
+            is_restricted = bool(command and flag.only)
+            if not is_restricted or command in flag.only:
                 options[field.name] = _make_option(field, kind, flag, docstrings[field.name])
     return options
 
@@ -69,12 +72,16 @@ def _make_option(field: Field[Any], kind: Any, flag: Flag, text: str) -> Option:
         return kind(given * flag.unit) if flag.unit else given
 
     name = flag.name or f"--{field.name.replace('_', '-')}"
+    # A field's default is parsed and scaled already, so it must not pass through `convert` again.
     default = None if flag.parse or flag.unit else field.default
     is_switch = kind in (bool, bool | None)
+    if is_switch and default is not False:
+        name = f"{name}/--no-{name.removeprefix('--')}"
+    typed_kind = float if flag.unit else kind  # such as 1.5 GB, for a field in bytes
     return click.option(
-        f"{name}/--no-{name.removeprefix('--')}" if is_switch and default is not False else name,
+        name,
         field.name,
-        type=str if flag.parse else _choose_type(float if flag.unit else kind, flag),
+        type=str if flag.parse else _choose_type(typed_kind, flag),
         is_flag=is_switch or None,
         multiple=flag.is_repeatable,
         default=default,
@@ -104,7 +111,9 @@ def _choose_type(kind: Any, flag: Flag) -> Any:
 @cache
 def _read_docstrings(declaration: type) -> dict[str, str]:
     """Return the docstrings of a class's fields, which Python keeps only in the source."""
-    (definition,), docstrings = ast.parse(inspect.getsource(declaration)).body, {}
+    (definition,) = ast.parse(inspect.getsource(declaration)).body
+    docstrings = {}
+    # A field's docstring is the string that follows its annotation.
     for pair in pairwise(ast.iter_child_nodes(definition)):
         match pair:
             case ast.AnnAssign(target=ast.Name(name)), ast.Expr(ast.Constant(str(text))):

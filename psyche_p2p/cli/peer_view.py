@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import sys
 import threading
 import time
@@ -53,7 +54,9 @@ QUIET_S = 3.5
 _TICK_S = 0.5
 _MAX_WIDTH = 80
 """A wider panel would wrap, and leave lines behind, when the window is narrowed."""
-_MAX_MEMBERS, _BAR_WIDTH, _SPARK_WIDTH = 6, 16, 24
+_MAX_MEMBERS = 6
+_BAR_WIDTH = 16
+_SPARK_WIDTH = 24
 _SPARKS = "▁▂▃▄▅▆▇█"
 _TONES = {"good": "bold green", "bad": "bold red", "own": "bold", "": ""}
 _COLUMNS = {"peer": 29, "role": 7, "device": 14, ">tokens/s": 8, ">this round": 10}
@@ -69,7 +72,7 @@ class PeerView(logging.Handler):
     def __init__(self, events: Path) -> None:
         super().__init__()
         self.setFormatter(HumanFormatter())
-        self.dashboard_url = ""
+        self.dashboard_url: str | None = None
         self._watcher = Watcher([events], SystemClock())
         self._logger = logging.getLogger(ROOT_LOGGER)
         self._stream = sys.stderr  # which the live panel replaces with a proxy
@@ -80,14 +83,17 @@ class PeerView(logging.Handler):
         self._panel = ExitStack()
         self._live: Live | None = None
         self._asking = asyncio.Lock()
-        self._question = ""
+        self._question: str | None = None
         """The last line of the question that awaits its answer."""
         self._logged_s = time.monotonic()
-        self._drawing, self._closed = threading.Lock(), threading.Event()
+        self._drawing = threading.Lock()
+        self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="view", daemon=True)
         self._handlers = self._logger.handlers
 
     def __enter__(self) -> Self:
+        # With a live panel this handler prints the log itself, so that no line tears the panel.
+        # Without one it only notes when the last line was written.
         self._logger.handlers = [self] if self._is_live else [*self._handlers, self]
         self._thread.start()
         return self
@@ -102,9 +108,8 @@ class PeerView(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Print a log record above the live panel or a question; otherwise only note its time."""
         self._logged_s = time.monotonic()
-        is_in_panel = record.name == PROGRESS_LOGGER and not self._logger.isEnabledFor(
-            logging.DEBUG
-        )
+        is_debugging = self._logger.isEnabledFor(logging.DEBUG)
+        is_in_panel = record.name == PROGRESS_LOGGER and not is_debugging
         if not self._is_live or is_in_panel:
             return
         with suppress(OSError), self._console:  # the terminal may be closed
@@ -127,7 +132,7 @@ class PeerView(logging.Handler):
             try:
                 return await prompt(question)
             finally:
-                self._question = ""
+                self._question = None
 
     @property
     def _width(self) -> int:
@@ -172,7 +177,7 @@ def log_status(history: PeerHistory, activity: Activity | None) -> None:
             fields[activity.unit] = f"{activity.done}/{activity.total}"
         fields["seconds"] = round(time.monotonic() - activity.began_s)
     seen = history.run_history
-    if seen.phase and not history.is_starting:
+    if seen.phase is not None and not history.is_starting:
         fields |= {"round": seen.rounds_closed, **describe_progress(seen)}
     if seen.stall and seen.stall.remedy:
         fields["remedy"] = seen.stall.remedy
@@ -187,14 +192,17 @@ def render_configuration(fields: dict[str, Any], width: int) -> Panel:
     return Panel(grid, title="Configuration", title_align="left", width=width, border_style="dim")
 
 
-def render_status(history: PeerHistory, activity: Activity | None, url: str, width: int) -> Panel:
+def render_status(
+    history: PeerHistory, activity: Activity | None, url: str | None, width: int
+) -> Panel:
     """Render the live panel."""
     if history.is_starting:  # until this process has connected, the events may be of another run
         history = PeerHistory()
-    grid, summary = _make_grid(), summarize([history], history.seen_ms)
+    grid = _make_grid()
+    summary = summarize([history], history.seen_ms)
     grid.add_row("this peer", _render_activity(activity) if activity else describe_wait(history))
     parts: list[RenderableType] = [grid]
-    if history.run_history.phase:
+    if history.run_history.phase is not None:
         for label, value in _render_run(summary):
             grid.add_row(_text(label), value)
         if summary.members:
@@ -203,7 +211,7 @@ def render_status(history: PeerHistory, activity: Activity | None, url: str, wid
         Group(*parts),
         title=_text(summary.name or "psyche-p2p", "bold"),
         title_align="left",
-        subtitle=Text(f"{url}  Ctrl-C leaves".lstrip()),
+        subtitle=Text(f"{url}  Ctrl-C leaves" if url else "Ctrl-C leaves"),
         subtitle_align="right",
         width=width,
         border_style="blue",
@@ -251,8 +259,10 @@ def _render_members(members: Sequence[Row]) -> Table:
 
 def _draw_sparkline(values: Sequence[float]) -> str:
     """Draw evenly spaced values as block characters, scaled to their range."""
-    shown = values[:: -(-len(values) // _SPARK_WIDTH)]
-    low, span = min(shown), max(shown) - min(shown) or 1.0
+    stride = math.ceil(len(values) / _SPARK_WIDTH)
+    shown = values[::stride]
+    low = min(shown)
+    span = (max(shown) - low) or 1.0  # a flat curve has no range to divide by
     return "".join(_SPARKS[round((value - low) / span * (len(_SPARKS) - 1))] for value in shown)
 
 

@@ -49,7 +49,9 @@ def conclude(
     Only a peer that has the run's directory merges an adapter, if `merges`. Each path is printed as
     soon as it exists. A failed export is a warning: the checkpoint is still there.
     """
-    out, written, is_founder = run_folder or trained.home, dict[str, Path](), run_folder is not None
+    out = run_folder or trained.home
+    written: dict[str, Path] = {}
+    is_founder = run_folder is not None
     if not is_json():
         state = "Done" if trained.is_finished else "Stopped"
         if isinstance(trained.failure, LossDiverged):
@@ -66,7 +68,8 @@ def conclude(
             written[path.name] = path
             if is_json():
                 _log.info("result written", path=str(path))
-            _print([(_LABELS[path.name], str(path))] if path.name in _LABELS else [])
+            if path.name in _LABELS:
+                _print([(_LABELS[path.name], str(path))])
     except PsycheError as error:
         _log.warning("the result is incomplete", cause=str(error))
     _print(_advise(trained, written, out, is_founder=is_founder))
@@ -134,8 +137,11 @@ def _describe_audits(trained: TrainedModel) -> Iterator[tuple[str, str]]:
 def _advise(
     trained: TrainedModel, written: dict[str, Path], out: Path, *, is_founder: bool
 ) -> Iterator[tuple[str, str]]:
-    history, name = trained.history, trained.config.run.name
-    model, adapter = written.get(MODEL_FOLDER), written.get(ADAPTER_FOLDER)
+    """Yield the commands that the user may want next, each with a label."""
+    history = trained.history
+    name = trained.config.run.name
+    model = written.get(MODEL_FOLDER)
+    adapter = written.get(ADAPTER_FOLDER)
     if model is None and adapter is not None and trained.base is not None:
         places = f"{_quote(adapter)} {_quote(trained.base)} {name}-merged"
         yield "Merge it", f"psyche-peer checkpoint merge {places}"
@@ -151,17 +157,19 @@ def _advise(
         yield "Resume", "repeat the same command"
     if not is_founder:
         return
-    home = trained.home.parents[1]
+    home = trained.home.parents[1]  # `trained.home` is HOME/runs/RUN
     if trained.is_finished:
         yield "Train longer", advise_continuing(home, out)
         return
-    more = f"--tokens {2 * max(trained.tokens, history.run.total_tokens if history.run else 0)}"
+    budget = history.run.total_tokens if history.run else 0
+    more = f"--tokens {2 * max(trained.tokens, budget)}"
     if home != DEFAULT_HOME.expanduser():
         more += f" --home {_quote(home)}"
     yield "Train longer", f"once it runs again: psyche-peer run amend {_quote(out)} {more}"
 
 
 def _describe_change(curve: Curve) -> str:
+    # The first and the last point, or only one if they are the same.
     points = dict.fromkeys(point for point in (curve.first, curve.last) if point is not None)
     change = " -> ".join(f"{point.loss:.3f} (round {point.round:,})" for point in points)
     has_joined_late = len(points) > 1 and all(point.tokens for point in points)

@@ -22,7 +22,8 @@ _KEPT_VARIABLES = (
     "CUDA_VISIBLE_DEVICES",
     "PSYCHE_UPNP",
 )
-_RESTART_S, _STOP_S = 30, 120
+_RESTART_S = 30
+_STOP_S = 120
 
 
 def write_service(arguments: Sequence[str], home: Path) -> tuple[Path, str]:
@@ -35,7 +36,8 @@ def write_service(arguments: Sequence[str], home: Path) -> tuple[Path, str]:
     variables = {name: os.environ[name] for name in _KEPT_VARIABLES if name in os.environ}
     if sys.platform == "darwin":
         path = Path.home() / "Library" / "LaunchAgents" / f"{_NAME}.plist"
-        text, start = _format_agent(command, variables, home), f"launchctl load -w {path}"
+        text = _format_agent(command, variables, home)
+        start = f"launchctl load -w {path}"
     else:
         folder = Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config")
         path = folder / "systemd" / "user" / f"{_NAME}.service"
@@ -50,6 +52,8 @@ def format_unit(command: Sequence[str], variables: dict[str, str]) -> str:
     """Return a systemd unit."""
 
     def quote(word: str) -> str:
+        # systemd reads JSON's quotes and escapes. It expands % in all of these settings, and $ only
+        # in the command.
         return json.dumps(word, ensure_ascii=False).replace("%", "%%")
 
     lines = (

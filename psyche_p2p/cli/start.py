@@ -54,6 +54,7 @@ _COMMON = (
     "--help",
 )
 _WORDS = f"{__name__}.words"
+"""The key in click's context under which a command keeps its arguments as they were typed."""
 _display_options = with_options(
     click.option(
         "--dashboard-port",
@@ -98,10 +99,8 @@ class _PeerCommand(click.Command):
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         rows = {option.opts[0]: option.get_help_record(ctx) for option in self.get_params(ctx)}
         common = [row for name in _COMMON if (row := rows.pop(name, None))]
-        for title, listed in (
-            ("Options", common),
-            ("More options", [*filter(None, rows.values())]),
-        ):
+        others = [row for row in rows.values() if row is not None]  # hidden options have no row
+        for title, listed in (("Options", common), ("More options", others)):
             with formatter.section(title):
                 formatter.write_dl(listed)
 
@@ -137,7 +136,8 @@ def start(directory: Path | None, **args: Any) -> int:
     if directory is not None and args["run_file"] is not None:
         raise click.UsageError("give either RUN or --run-file")
     directory = directory or args["run_file"]
-    options = read_peer_options(args | _parse_run_selection(args | {"run_file": directory}))
+    selection = _parse_run_selection(args | {"run_file": directory})
+    options = read_peer_options(args | selection)
     if args["run_file"] is not None:
         options = add_files_beside(options, args["run_file"])
     elif directory is not None:
@@ -173,7 +173,9 @@ def join(invitation: str | None, witness: bool, service: bool, unfollows: bool, 
 
     Exit codes: as for `psyche-peer start`; 3 also means a corrupted code or refused consent.
     """
-    options = read_peer_options(args | ({"tier": None} if witness else {}))
+    if witness:
+        args["tier"] = None  # a peer without a tier is a witness
+    options = read_peer_options(args)
     home = Home(options.home)
     if unfollows:
         was_following = read_following(home)
@@ -188,6 +190,7 @@ def join(invitation: str | None, witness: bool, service: bool, unfollows: bool, 
     if service:
         return _write_service(options, is_agreed=following is not None and invitation is None)
     if following is not None and invitation is None:
+        # A follower that is started without a code returns to the run that it followed last.
         bootstrap = parse_bootstrap(following.addresses)
         home.pass_on_peer_cache(following.run, bootstrap)
         options = replace(options, run=following.run or None, bootstrap=bootstrap, assume_yes=False)
@@ -253,7 +256,8 @@ def read_peer_options(args: dict[str, Any]) -> PeerOptions:
 
 def _parse_helper(args: dict[str, Any]) -> dict[str, Any]:
     """Return the options that --helper-fraction changes."""
-    fraction, tier = args.get("helper_fraction", 0), args["tier"]
+    fraction = args.get("helper_fraction", 0)
+    tier = args["tier"]
     given = f"--helper-fraction {fraction:g}"
     if not 0 <= fraction <= 1:
         raise ConfigError(f"{given} is not between 0 and 1", "use 0.5 for half of the FFN suffix")
@@ -265,6 +269,7 @@ def _parse_helper(args: dict[str, Any]) -> dict[str, Any]:
     if "," in args["device"] or args.get("remote_ranks"):
         cause = f"{given} works on one device"
         raise ConfigError(cause, "leave it out, or start a peer for each device")
+    # A helper holds the full weights, so to the run it is a peer of tier 0.
     return {"tier": 0, "helper": Helper(tier, max(1, round(100 * fraction)))}
 
 
@@ -278,10 +283,8 @@ def run_peer(
             open_session(options, dashboard_port, tracker) as session,
             PeerView(options.event_log) as view,
         ):
-            view.dashboard_url, prompt = (
-                session.dashboard_url,
-                view.prompt if has_terminal() else None,
-            )
+            view.dashboard_url = session.dashboard_url
+            prompt = view.prompt if has_terminal() else None
             try:
                 trained = asyncio.run(
                     run_with_graceful_stop(lambda stop: session.live(stop, prompt))

@@ -103,8 +103,10 @@ async def prompt(question: str) -> str:
     """
     if not has_terminal():
         return ""
-    loop, terminal, is_readable = asyncio.get_running_loop(), sys.stdin.fileno(), asyncio.Event()
-    termios.tcflush(terminal, termios.TCIFLUSH)
+    loop = asyncio.get_running_loop()
+    terminal = sys.stdin.fileno()
+    is_readable = asyncio.Event()
+    termios.tcflush(terminal, termios.TCIFLUSH)  # a key typed earlier must not give consent
     _write_to_terminal(question)
     loop.add_reader(terminal, is_readable.set)
     answer = b""
@@ -139,10 +141,11 @@ def _rich_table(sheet: Sheet) -> Table:
 
 
 def _plain(sheet: Sheet) -> str:
-    table = [[column.lstrip(">") for column in sheet.columns], *sheet.rows]
+    header = [column.lstrip(">") for column in sheet.columns]
+    table = [header, *sheet.rows]
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
     lines = [f"{sheet.title}:"]
-    for row in table if any(table[0]) else table[1:]:
+    for row in table if any(header) else sheet.rows:
         cells = [
             cell.rjust(width) if _is_right(column) else cell.ljust(width)
             for cell, width, column in zip(row, widths, sheet.columns, strict=True)
@@ -161,7 +164,8 @@ def _periodic_lines(label: str, total_bytes: int) -> OnDone:
 
     def report(done: int) -> None:
         nonlocal printed_s, first
-        first = done if first is None else first
+        if first is None:
+            first = done
         now_s = time.monotonic()
         if now_s - printed_s < _LINE_EVERY_S:
             return

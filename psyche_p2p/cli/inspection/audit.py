@@ -84,7 +84,8 @@ def audit(
 
 
 def _row(audited: PeerAudit) -> tuple[str, ...]:
-    result, verdict = audited.result, "FAIL" if audited.verdict == "fail" else audited.verdict
+    result = audited.result
+    verdict = "FAIL" if audited.verdict == "fail" else audited.verdict
     figures = ("", "") if result is None else (f"{result.distance:.3f}", f"{result.limit:.3f}")
     return short_id(audited.peer), *figures, verdict
 

@@ -79,8 +79,10 @@ def inspect_blob(
     if diff is not None:
         if against is not None:
             raise click.UsageError("--against is for one blob")
-        return _show_difference(open_source(diff[0], store), open_source(diff[1], store), as_json)
-    return _show_blob(open_source(str(blob), store), against, as_json)
+        return _show_difference(
+            open_source(diff[0], store), open_source(diff[1], store), as_json=as_json
+        )
+    return _show_blob(open_source(str(blob), store), against, as_json=as_json)
 
 
 def open_source(text: str, stores: Path) -> BlobSource:
@@ -100,13 +102,14 @@ def open_source(text: str, stores: Path) -> BlobSource:
     }
     if len(matches) > 1:
         raise StorageError(f"{len(matches)} blobs begin with {text}", "give more digits")
-    for blob_hash, folders in matches.items():
-        data = BlobStore(folders, 0).read(blob_hash)
-        return BlobSource(str(folders.blob(blob_hash)), data, blob_hash)
-    raise _not_found(text, stores)
+    if not matches:
+        raise _not_found(text, stores)
+    blob_hash, folders = matches.popitem()
+    data = BlobStore(folders, 0).read(blob_hash)
+    return BlobSource(str(folders.blob(blob_hash)), data, blob_hash)
 
 
-def _show_blob(source: BlobSource, against: Path | None, as_json: bool) -> int:
+def _show_blob(source: BlobSource, against: Path | None, *, as_json: bool) -> int:
     reasons = validate_source(source, Expectation.of_anything(_LARGEST_BYTES))
     report = describe_blob(source, reasons)
     sheets = list(blob_sheets(report))
@@ -115,22 +118,23 @@ def _show_blob(source: BlobSource, against: Path | None, as_json: bool) -> int:
         report["fit"] = describe_fit(read_layout(source.data).header, against)
         sheets += fit_sheets(report["fit"])
         is_good = is_good and report["fit"]["fits"]
-    _print(report, sheets, as_json)
+    _print(report, sheets, as_json=as_json)
     return ExitCode.OK if is_good else ExitCode.INVALID
 
 
-def _show_difference(first: BlobSource, second: BlobSource, as_json: bool) -> int:
+def _show_difference(first: BlobSource, second: BlobSource, *, as_json: bool) -> int:
     for source in (first, second):
         reasons = validate_source(source, Expectation.of_anything(_LARGEST_BYTES))
         if reasons:
             report = describe_blob(source, reasons)
-            _print(report, blob_sheets(report), as_json)
+            _print(report, blob_sheets(report), as_json=as_json)
             return ExitCode.INVALID
-    ours, theirs = _require_update(first), _require_update(second)
+    ours = _require_update(first)
+    theirs = _require_update(second)
     if ours.header.schema_hash != theirs.header.schema_hash:
         raise click.UsageError("the two updates are of different models")
     report = describe_difference(decode_update(ours), decode_update(theirs))
-    _print(report, difference_sheets(report), as_json)
+    _print(report, difference_sheets(report), as_json=as_json)
     return ExitCode.OK
 
 
@@ -144,7 +148,7 @@ def _require_update(source: BlobSource) -> BlobView:
     return view
 
 
-def _print(report: Report, sheets: Iterable[Sheet], as_json: bool) -> None:
+def _print(report: Report, sheets: Iterable[Sheet], *, as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps(report, indent=2))
     else:
@@ -154,9 +158,9 @@ def _print(report: Report, sheets: Iterable[Sheet], as_json: bool) -> None:
 def _find_stores(root: Path) -> Iterator[StoreFolders]:
     """Yield the blob stores in a directory and a few levels below it."""
     root = root.expanduser()
-    patterns = ["/".join(["*"] * depth + ["partial"]) for depth in range(_DEEPEST_STORE)]
-    for pattern in patterns:
-        for partials in sorted(root.glob(pattern)):
+    for depth in range(_DEEPEST_STORE):
+        # A store is recognized by its three directories: of partial blobs, blobs and pins.
+        for partials in sorted(root.glob("*/" * depth + "partial")):
             folders = StoreFolders(partials.parent)
             if folders.blobs.is_dir() and folders.pins.is_dir():
                 yield folders

@@ -71,7 +71,7 @@ def validate_source(source: BlobSource, expected: Expectation) -> list[Reason]:
     view = None if reasons else read_layout(source.data)
     if view is not None and view.header.kind is BlobKind.UPDATE and not view.header.shard_count:
         try:
-            deque(decode_update(view), maxlen=0)
+            deque(decode_update(view), maxlen=0)  # decode every stripe, and keep none
         except BlobError as error:
             reasons.append(Reason(Flaw.CONTENT, str(error)))
     return reasons
@@ -82,17 +82,20 @@ def decode_update(view: BlobView) -> Strips:
 
     Only one stripe is in memory at a time: a small blob can describe a huge update.
     """
-    header, listed = view.header, split_stripes(view)
+    header = view.header
+    listed = split_stripes(view)
     own = read_update_layout(header)
+    # The header is untrusted. Its sizes are bounded by the payload before anything is allocated.
     if header.tier > header.max_tier or own.size > BLOCK * len(view.payload):
         raise BlobError("the stripes cannot hold these tensors at this tier")
-    layouts = {
-        tier: VectorLayout(
-            {name: _at_tier(name, s, header.tier, tier) for name, s in own.shapes.items()}
-        )
-        for tier in range(header.max_tier + 1)
-    }
-    if sum(1 for _ in islice(cut_stripes(layouts), len(listed) + 1)) != len(listed):
+    # The cut into stripes depends on the layouts of all tiers, and the header lists only its own.
+    layouts = {}
+    for tier in range(header.max_tier + 1):
+        shapes = {name: _at_tier(name, s, header.tier, tier) for name, s in own.shapes.items()}
+        layouts[tier] = VectorLayout(shapes)
+    # Counting stops at one too many, however many stripes the header describes.
+    stripe_count = sum(1 for _ in islice(cut_stripes(layouts), len(listed) + 1))
+    if stripe_count != len(listed):
         raise BlobError(f"these tensors do not have {len(listed)} stripes")
     for stripe, (_, data) in zip(cut_stripes(layouts), listed, strict=True):
         if (blocks := stripe.count_blocks(header.tier)) > _MOST_BLOCKS:
@@ -103,10 +106,14 @@ def decode_update(view: BlobView) -> Strips:
 
 
 def _at_tier(name: str, shape: tuple[int, ...], held: int, tier: int) -> tuple[int, ...]:
-    tiered = matformer_prefix_dim(name) if len(shape) == 2 else None  # the name is untrusted
-    return tuple(
-        max(1, size << held >> tier) if axis == tiered else size for axis, size in enumerate(shape)
-    )
+    """Convert a tensor's shape at tier `held` to `tier`. Each tier halves the FFN's width."""
+    axis = matformer_prefix_dim(name) if len(shape) == 2 else None  # the name is untrusted
+    if axis is None:
+        return shape
+    full_width = shape[axis] << held
+    sizes = list(shape)
+    sizes[axis] = max(1, full_width >> tier)
+    return tuple(sizes)
 
 
 def describe_blob(source: BlobSource, reasons: list[Reason]) -> Report:
@@ -154,13 +161,12 @@ def describe_fit(header: BlobHeader, folder: Path) -> Report:
     lacking = sorted(set(expected) - {entry.name for entry in header.tensors})
     same_schema = header.schema_hash == schema_hash(model_schema(config))
     is_partial = header.kind is BlobKind.CHECKPOINT_SHARD
+    shapes_fit = all(tensor["fits"] == _FITS for tensor in tensors)
     return {
         "checkpoint": str(folder),
         "checkpoint_tier": checkpoint.held_tier,
         "same_schema": same_schema,
-        "fits": all(tensor["fits"] == _FITS for tensor in tensors)
-        and same_schema
-        and (is_partial or not lacking),
+        "fits": shapes_fit and same_schema and (is_partial or not lacking),
         "tensors": tensors,
         "not_in_blob": lacking,
     }
@@ -224,7 +230,8 @@ def describe_slice(name: str, shape: tuple[int, ...], tier: int) -> str:
     if not tier or dimension is None or len(shape) != 2:  # the name is untrusted
         return "all"
     size = shape[dimension]
-    return f"{('rows', 'columns')[dimension]} :{size} of {size << tier}"
+    axis = "rows" if dimension == 0 else "columns"
+    return f"{axis} :{size} of {size << tier}"
 
 
 def _describe_header(header: BlobHeader) -> Report:

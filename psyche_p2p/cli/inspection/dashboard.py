@@ -37,6 +37,7 @@ def dashboard(place: Path, port: int, report: Path | None) -> None:
     """
     place = place.expanduser()
     paths = [path for path in (place, place / EVENTS) if path.is_file()]
+    # A local network's directory holds one home for each peer.
     paths = paths or sorted(place.glob(f"*/{EVENTS}"))
     if not paths:
         raise StorageError(

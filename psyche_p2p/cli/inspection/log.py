@@ -60,10 +60,12 @@ def log(path: Path, verify: bool, as_json: bool) -> int:
     Exit codes: 0: valid. 3: the log has another protocol version. 11: a block is corrupted or
     invalid; the error names it and the reason.
     """
-    return (_verify if verify else _show)(path, as_json)
+    if verify:
+        return _verify(path, as_json=as_json)
+    return _show(path, as_json=as_json)
 
 
-def _show(path: Path, as_json: bool) -> int:
+def _show(path: Path, *, as_json: bool) -> int:
     try:
         with _read_frames(path) as frames:
             decode_log_head(frames)
@@ -74,6 +76,7 @@ def _show(path: Path, as_json: bool) -> int:
                     click.echo(json.dumps(values) if as_json else _line(values))
                 elif entry.block.height > height:
                     pruned = f"blocks {height + 1} to {entry.block.height} are pruned"
+                    # With --json, standard output holds nothing but JSON.
                     click.echo(f"{pruned}: an anchor replaces them", err=as_json)
                 height = max(height, entry.block.height)
     except BrokenLog as broken:
@@ -81,7 +84,7 @@ def _show(path: Path, as_json: bool) -> int:
     return ExitCode.OK
 
 
-def _verify(path: Path, as_json: bool) -> int:
+def _verify(path: Path, *, as_json: bool) -> int:
     try:
         head, state = verify_log(path)
     except BrokenLog as broken:

@@ -86,7 +86,7 @@ def observe(
         raise ResourceError("py-libp2p is not installed", advise_extra("observer"))
     observed = ObservedRun(run_id)
     try:
-        _watch(observed, addresses, count, as_json)
+        _watch(observed, addresses, count, as_json=as_json)
     finally:
         summary = {"seen": dict(observed.kinds), "refused": dict(observed.refused)}
         click.echo(json.dumps(summary), err=True)
@@ -113,7 +113,8 @@ class ObservedMessage:
 
     def as_line(self) -> str:
         """Return a one-line human-readable summary."""
-        envelope, message = self.envelope, self.envelope.message
+        envelope = self.envelope
+        message = self.envelope.message
         names = ("height", "view", "epoch", "round", "step", "phase", "tier")
         present = [(name, getattr(message, name)) for name in names if hasattr(message, name)]
         parts = [f"{name}={_plain(value)}" for name, value in present]
@@ -163,7 +164,7 @@ class ObservedRun:
 
 
 def _watch(
-    observed: ObservedRun, peers: list[Multiaddr], count: int | None, as_json: bool
+    observed: ObservedRun, peers: list[Multiaddr], count: int | None, *, as_json: bool
 ) -> ExitCode:
     # these need the observer extra, and cannot share a process with hivemind
     import trio
@@ -199,6 +200,7 @@ async def _cancel_on_signal(scope: object) -> None:
 
 
 def _remember(table: OrderedDict[Any, Any], key: Any, value: Any, capacity: int) -> None:
+    """Store an entry and forget the oldest ones, since any peer can send messages without end."""
     table[key] = value
     table.move_to_end(key)
     while len(table) > capacity:

@@ -49,7 +49,8 @@ def checkpoint() -> None:
     """
 
 
-def _slice(tier: int, source: Path, out: Path, replace_old: bool) -> None:
+def _slice(tier: int, source: Path, out: Path, *, replace_old: bool) -> None:
+    """Write a tier's weights, with the roots of the rest that prove the full model's root."""
     full = _open(source)
     if tier <= full.held_tier:
         raise ModelError(
@@ -93,7 +94,8 @@ def merge(sliced: Path, universal: str, out: Path, replace_old: bool) -> None:
             config, state = merge_adapter(sliced, full)
         else:
             _require_slice(part, full)
-            config, state = full.config, merge_prefix(full.read_state(), part.read_state())
+            config = full.config
+            state = merge_prefix(full.read_state(), part.read_state())
         root = write_merged(out, config, state, full, replace=replace_old)
     _print_written(out, root)
 
@@ -166,7 +168,7 @@ def export(
     if slices:
         if tier is None:
             raise click.UsageError("--slice needs --tier")
-        _slice(tier, source, out, replace_old)
+        _slice(tier, source, out, replace_old=replace_old)
         return
     full = _open(source)
     held = full.held_tier if tier is None else Tier(tier)
@@ -175,9 +177,8 @@ def export(
     )
     with show_activity("exporting"):
         state = fold_gate(full.read_state(held), full.suffix_gate)
-        state = fold_learned_gate(
-            state, full.config.intermediate_size >> full.config.learned_gate_tier
-        )
+        prefix_width = full.config.intermediate_size >> full.config.learned_gate_tier
+        state = fold_learned_gate(state, prefix_width)
         config = full.config.model_copy(update={"learned_gate_tier": 0})
         root = write_checkpoint(out, config, state, held, options).param_root
     _print_written(out, root)
@@ -208,7 +209,7 @@ def inspect_model(
     """
     schema = _read_schema(source, None if tier is None else Tier(tier))
     if diff is not None:
-        return _show_differences(schema, _read_schema(diff), as_json)
+        return _show_differences(schema, _read_schema(diff), as_json=as_json)
     values: dict[str, Any] = {"schema_hash": schema_hash(schema).hex()}
     if verify or against:
         values |= _verify(source, against)
@@ -240,7 +241,7 @@ def _verify(folder: Path, against: Path | None) -> dict[str, Any]:
     return values
 
 
-def _show_differences(left: Schema, right: Schema, as_json: bool) -> int:
+def _show_differences(left: Schema, right: Schema, *, as_json: bool) -> int:
     differences = schema_differences(left, right)
     if as_json:
         rows = [{"field": field, "a": a, "b": b} for field, a, b in differences]
@@ -257,14 +258,15 @@ def _read_schema(source: Path, tier: Tier | None = None) -> Schema:
     """Read the schema of a checkpoint or run file, and require it to have `tier`."""
     if source.suffix == ".toml":
         config = load_run_config(source).model
-        tier_width(config, tier or UNIVERSAL)
+        tier_width(config, tier or UNIVERSAL)  # raises if there is no such tier
         return model_schema(config)
     checkpoint = open_checkpoint(source, verify_hashes=False)
-    plan_load(checkpoint, tier, LoadStrategy.AUTO)
+    plan_load(checkpoint, tier, LoadStrategy.AUTO)  # likewise
     return checkpoint.schema
 
 
 def _require_part(part: Checkpoint, root: bytes, against: Path) -> str:
+    """Require that `part` is a slice of the checkpoint `against`, and return the latter's root."""
     full = _open(against)
     full.require_tier(part.held_tier)
     tree = _tree(full)
@@ -279,7 +281,8 @@ def _require_part(part: Checkpoint, root: bytes, against: Path) -> str:
 
 
 def _describe(opened: Checkpoint) -> dict[str, Any]:
-    config, tensors = opened.config, opened.tensors.values()
+    config = opened.config
+    tensors = opened.tensors.values()
     values = {
         "folder": str(opened.folder),
         "tier": opened.held_tier,

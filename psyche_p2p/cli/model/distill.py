@@ -94,9 +94,10 @@ def distill(
     3 is on-policy distillation on the student's rollouts. It prints the model of each stage. After
     an interruption, the same command resumes.
     """
-    if tokens[1] and scores is None:
+    _, scored_tokens, on_policy_tokens = tokens
+    if scored_tokens and scores is None:
         raise click.UsageError("the second stage needs --scores, or a budget of 0")
-    if tokens[2] and teacher is None:
+    if on_policy_tokens and teacher is None:
         raise click.UsageError("the third stage needs --teacher, or a budget of 0")
     with show_reading() as on_progress:
         conversations = open_conversations(data, on_progress)

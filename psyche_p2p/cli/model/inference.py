@@ -120,6 +120,7 @@ def evaluate_checkpoint(data: str | None, as_json: bool, **args: Any) -> None:
     run_file = Path(args["model"]).expanduser() / RUN_FILE
     if data is None and not run_file.exists():
         raise click.UsageError(f"{args['model']} has no {RUN_FILE}: give a text with --data")
+    # DPO's reference is the base model without the adapter, so the adapter must be loaded unmerged.
     args["has_reference"] = data is None and load_run_config(run_file).objective.name == "dpo"
     options = {key: args[key] for key in ("data_dir", "allowed_hosts", "max_samples", "all_tiers")}
     progress = Progress(lambda line: click.echo(line, err=True), track_steps=_count_steps)
@@ -143,8 +144,10 @@ def _measure_models(
     args: dict[str, Any], measure: Callable[[infer.LoadedModel], T]
 ) -> dict[str, T]:
     """Measure the model and then its base model: a running peer soon prunes a checkpoint."""
-    models, results = _find_models(args), {}
-    if args["model"] != str(chosen := models["model"].folder):
+    models = _find_models(args)
+    results = {}
+    chosen = models["model"].folder
+    if args["model"] != str(chosen):
         click.echo(f"the model is {chosen}", err=True)
     for role in reversed(models):
         results[role] = measure(_load(models[role], args))
@@ -225,9 +228,8 @@ def generate_text(prompt: str | None, chat: bool, compare: bool, **args: Any) ->
     """
     compare = compare or args["base"] is not None
     if prompt is None and (compare or not chat):
-        raise click.UsageError(
-            "give a --prompt" + ("" if compare else ", or talk to it with --chat")
-        )
+        alternative = "" if compare else ", or talk to it with --chat"
+        raise click.UsageError(f"give a --prompt{alternative}")
     options = {key: args[key] for key in ("max_new_tokens", "tokenizer")}
     options["sampling"] = Sampling(args["temperature"], args["top_k"], args["top_p"], args["seed"])
     models = _find_models(args)
@@ -251,6 +253,7 @@ def _talk(
                 yield text
 
         def show(text: str) -> None:
+            # The first text of a reply ends the activity that its prompt began.
             waiting.close()
             click.echo(remove_terminal_controls(text), nl=False)
 
@@ -301,7 +304,9 @@ def _find_models(args: dict[str, Any]) -> dict[str, infer.FoundModel]:
             home=args.get("home"),
         )
         base = infer.find_checkpoint(args["base"]).folder if args["base"] else found.base
-    return ({} if base is None else {"base": infer.FoundModel(base)}) | {"model": found}
+    if base is None:
+        return {"model": found}
+    return {"base": infer.FoundModel(base), "model": found}
 
 
 def _load(found: infer.FoundModel, args: dict[str, Any]) -> infer.LoadedModel:
@@ -329,6 +334,7 @@ def summarize_load(plan: LoadPlan, *, in_box: bool) -> str:
     checkpoint = plan.checkpoint
     requested = "(not given)" if plan.requested_tier is None else str(plan.requested_tier)
     differs = plan.requested_tier is not None and plan.requested_tier != plan.effective_tier
+    mark = f" {_NOT_EQUAL}" if differs else ""
     share = round(100 * plan.width / plan.stored_width)
     groups = (
         (
@@ -338,24 +344,23 @@ def summarize_load(plan: LoadPlan, *, in_box: bool) -> str:
         ),
         (
             ("CLI tier", requested),
-            ("Effective tier", f"{plan.effective_tier}{f' {_NOT_EQUAL}' if differs else ''}"),
+            ("Effective tier", f"{plan.effective_tier}{mark}"),
         ),
         (("FFN width", f"{plan.width} / {plan.stored_width} ({share}%)"),),
     )
     lines = [[f"{label + ':':{_LABEL_WIDTH}}{value}" for label, value in group] for group in groups]
-    warnings = [f"warning: {warning}" for warning in _load_warnings(plan, differs)]
+    warnings = [f"warning: {warning}" for warning in _load_warnings(plan, differs=differs)]
     if in_box:
         return "\n".join([*_draw_box("MATFORMER CONFIGURATION", lines), *warnings])
     text = "\n".join(["Matformer configuration", *chain(*lines), *warnings])
     return text.replace(_NOT_EQUAL, "!=")
 
 
-def _load_warnings(plan: LoadPlan, differs: bool) -> Iterator[str]:
+def _load_warnings(plan: LoadPlan, *, differs: bool) -> Iterator[str]:
     if differs and plan.checkpoint.is_sliced:
         further = plan.effective_tier
-        yield f"the checkpoint is already sliced to tier {plan.checkpoint.held_tier}; " + (
-            f"it is cut {further} tier(s) further" if further else "it is used as it is"
-        )
+        use = f"it is cut {further} tier(s) further" if further else "it is used as it is"
+        yield f"the checkpoint is already sliced to tier {plan.checkpoint.held_tier}; {use}"
     if plan.checkpoint.manifest is None:
         yield "the checkpoint has no psyche.json: its contents were not verified"
 
