@@ -46,7 +46,8 @@ _HOST = "127.0.0.1"
 _OUR_NAMES = (_HOST, "localhost", "::1")
 _TIMEOUT_S = 10.0
 _READ_S = 1.0
-_SAMPLE_HEADER, _SAMPLE_EVERY_S = "X-Psyche-Request", 10.0
+_SAMPLE_HEADER = "X-Psyche-Request"
+_SAMPLE_EVERY_S = 10.0
 _POLL_S = 0.2
 """Maximum time that shutdown waits for the server thread."""
 _FOLDER = Path(__file__).with_name("web")
@@ -106,6 +107,7 @@ class Watcher:
             history.on_event(recorded)
             if self._clock.monotonic_s() > until_s:
                 return
+        # Reached only when all is read. Otherwise the next call goes on with the same iterator.
         self._unread[place] = self._tails[place].follow()
 
     def close(self) -> None:
@@ -173,10 +175,10 @@ class Dashboard:
         self._watcher.close()
 
     def _bind(self) -> _Server:
-        saved_port = (
-            _read_port(self._port_file) if self._port_file is not None and not self._port else 0
-        )
-        if saved_port:
+        saved_port = None
+        if self._port == 0 and self._port_file is not None:
+            saved_port = _read_port(self._port_file)
+        if saved_port is not None:
             with suppress(OSError):  # another process has the port now
                 return _Server(saved_port, self._watcher, self._samples)
         try:
@@ -205,14 +207,17 @@ def write_report(paths: Sequence[Path], target: Path) -> None:
     page, style, chart, script = (
         (_FOLDER / name).read_text() for name in ("page.html", "page.css", "chart.js", "page.js")
     )
+    # An inline script can import nothing, so the two modules become one.
     script = chart + script.replace('import { drawChart } from "./chart.js";', "")
     policy = f"default-src 'none'; script-src '{_digest(script)}'; style-src '{_digest(style)}'"
+    # The data holds peers' text. With every `<` escaped, none of it can end its script element.
     inlined = (
         f'<meta http-equiv="Content-Security-Policy" content="{policy}; base-uri \'none\'">',
         f"<style>{style}</style>",
         '<script type="application/json" id="report">' + data.replace("<", "\\u003c") + "</script>",
         f'<script type="module">{script}</script>',
     )
+    # The inlined elements replace the end of the page's head, which loads the other files.
     head, rest = page.split('<link rel="icon"')
     write_atomically(target, "\n".join([head, *inlined, rest[rest.index("</head>") :]]).encode())
 
@@ -222,13 +227,13 @@ def _digest(source: str) -> str:
     return "sha256-" + base64.b64encode(hashlib.sha256(source.encode()).digest()).decode()
 
 
-def _read_port(port_file: Path) -> int:
-    """Return the saved port, or 0 if there is no valid one."""
+def _read_port(port_file: Path) -> int | None:
+    """Return the saved port, if there is a valid one."""
     try:
         port = int(port_file.read_text())
     except (OSError, ValueError):
-        return 0
-    return port if 0 < port < 1 << 16 else 0
+        return None
+    return port if 0 < port <= 65535 else None
 
 
 class _Server(ThreadingTCPServer):
@@ -258,7 +263,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         refusal = find_refusal(self.headers)
-        if refusal:
+        if refusal is not None:
             self._respond(HTTPStatus.FORBIDDEN, "text/plain", f"{refusal}\n".encode())
             return
         path = urlsplit(self.path).path
@@ -301,8 +306,8 @@ class _Handler(BaseHTTPRequestHandler):
         _log.debug("dashboard request", request=template % args)
 
 
-def find_refusal(headers: Message) -> str:
-    """Return the reason to refuse a request, or an empty string to serve it."""
+def find_refusal(headers: Message) -> str | None:
+    """Return the reason to refuse a request, or None to serve it."""
     host = headers.get("Host", "")
     try:
         name = urlsplit(f"//{host}").hostname
@@ -310,7 +315,10 @@ def find_refusal(headers: Message) -> str:
         name = None
     if name not in _OUR_NAMES:
         return f"invalid Host header; open http://{_HOST}"
-    is_opened = headers.get("Sec-Fetch-Mode") == "navigate"
-    if headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin") and not is_opened:
+    # Clients that are not browsers, such as Prometheus, send neither of these headers.
+    is_cross_site = headers.get("Sec-Fetch-Site", "none") not in ("none", "same-origin")
+    # A link on another site may open the page: that site cannot read it.
+    is_navigation = headers.get("Sec-Fetch-Mode") == "navigate"
+    if is_cross_site and not is_navigation:
         return "cross-site requests are not allowed"
-    return ""
+    return None

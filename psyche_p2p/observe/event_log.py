@@ -46,7 +46,8 @@ class EventLog:
         self._clock = clock
         self._max_bytes = max_bytes
         self._size_bytes = os.fstat(descriptor).st_size
-        self._is_torn = self._size_bytes > 0  # perhaps by a process that was killed
+        self._is_torn = self._size_bytes > 0
+        """True if the file may end within a line, as a killed process or a full disk leaves it."""
         self._preamble: dict[type[Event], bytes] = {}
         """The latest events that identify peer and run; every rotated file starts with them."""
 
@@ -101,7 +102,9 @@ class EventLog:
             self.path.replace(_older(self.path))
         descriptor = _open_to_append(self.path)
         os.close(self._descriptor)
-        self._descriptor, self._size_bytes, self._is_torn = descriptor, 0, False
+        self._descriptor = descriptor
+        self._size_bytes = 0
+        self._is_torn = False
         for line in self._preamble.values():
             self._append(line)
 
@@ -135,14 +138,16 @@ class EventTail:
         """Close the file; the next read starts at its beginning."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
-        self._descriptor, self._rest = -1, b""
+        self._descriptor = -1
+        self._rest = b""
 
     def _is_another_file(self) -> bool:
+        """Return True if no file is open yet, or if a rotation has put a new one at the path."""
         if self._descriptor < 0:
             return True
         try:
             return not os.path.samestat(self.path.stat(), os.fstat(self._descriptor))
-        except FileNotFoundError:
+        except FileNotFoundError:  # amid a rotation: the new file does not exist yet
             return False
 
     def _read_open_file(self) -> Iterator[Recorded]:

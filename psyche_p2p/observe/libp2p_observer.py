@@ -51,10 +51,8 @@ async def listen_to_gossip(
 
 async def _subscribe(host: Any, run_id: RunId, address: str) -> AsyncGenerator[bytes, None]:
     """Yield a peer's messages until its stream or its connection fails."""
-    peer, decoder = (
-        info_from_p2p_addr(Libp2pMultiaddr(address)),
-        FrameDecoder(max_encoded_bytes(GossipFrame)),
-    )
+    peer = info_from_p2p_addr(Libp2pMultiaddr(address))
+    decoder = FrameDecoder(max_encoded_bytes(GossipFrame))
     try:
         await host.connect(peer)
         stream = await host.new_stream(peer.peer_id, [GOSSIP_PROTOCOL])

@@ -134,6 +134,8 @@ def _measure_all(
 
 def _parse_key(key: str) -> tuple[str, dict[str, str]]:
     """Split a key into a name and labels that are valid, since one bad line fails a scrape."""
+    # "reward/kind=mean" splits into ["reward", "kind", "mean"]: the name, then label and value in
+    # turn.
     name, *labels = re.split(r"/([a-z][a-z0-9_]*)=", key)
     name = re.sub(r"\W", "_", name, flags=re.ASCII)
     return f"psyche_{name}", dict(zip(labels[::2], labels[1::2], strict=True))

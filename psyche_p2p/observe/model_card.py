@@ -26,27 +26,29 @@ def describe_model(
     config: RunConfig, history: RoundHistory, param_round: RoundIndex, seen: RunHistory
 ) -> str:
     """Render the model card for the weights after `param_round` rounds."""
-    run, agreed = config.run, history.agreement(param_round)
+    run = config.run
+    agreed = history.agreement(param_round)
     lines = [*_metadata(config), f"# {run.name}", ""]
     if run.description:
         lines += [_escape_markdown(run.description), ""]
+    if agreed is None:
+        standing = "They were saved when a peer stopped, before the run's log had confirmed them."
+    else:
+        standing = "The run's members agreed on them in its log."
     lines += [
         f"The weights after {param_round:,} rounds and {history.tokens_after(param_round):,} "
-        "tokens, trained with psyche-p2p. "
-        + (
-            "They were saved when a peer stopped, before the run's log had confirmed them."
-            if agreed is None
-            else "The run's members agreed on them in its log."
-        ),
+        f"tokens, trained with psyche-p2p. {standing}",
         "",
         f"Data: {_name_data(config)}.",
         "",
     ]
-    lines += () if agreed is None else _contributors(config, agreed)
+    if agreed is not None:
+        lines += _contributors(config, agreed)
     if rows := [_row(*map(str, cells)) for cells in _list_results(seen, param_round)]:
         note = "As known to the peer that wrote this file. The run's log does not confirm these."
-        head = _row("measure", "tier", "after rounds", "result"), _row("---", *["---:"] * 3)
-        lines += ["## Evaluation", "", note, "", *head, *rows, ""]
+        head = _row("measure", "tier", "after rounds", "result")
+        alignment = _row("---", "---:", "---:", "---:")
+        lines += ["## Evaluation", "", note, "", head, alignment, *rows, ""]
     return "\n".join(lines)
 
 
@@ -79,9 +81,11 @@ def _name_data(config: RunConfig) -> str:
     data = config.data
     if data.provider == "custom":
         return "each machine's own"
-    parts = ", ".join(_escape_markdown(part.name) for part in data.parts)
-    builtin = "the source of Python's standard library" * (data.provider == "builtin")
-    name = builtin or parts or "what the run's first peer prepared"
+    if data.provider == "builtin":
+        name = "the source of Python's standard library"
+    else:
+        parts = ", ".join(_escape_markdown(part.name) for part in data.parts)
+        name = parts or "what the run's first peer prepared"
     return f"{name} (manifest `{data.manifest}`)"
 
 
@@ -89,13 +93,15 @@ def _contributors(config: RunConfig, agreed: AgreedRoots) -> Iterator[str]:
     """Yield the table of contributors, with former members but not ejected ones."""
     points = Counter({account.peer: account.earned_points for account in agreed.accounts})
     points += count_carried(config.resume.credits)
-    for peer in (account.peer for account in agreed.accounts if account.is_banned):
-        del points[peer]
+    for account in agreed.accounts:
+        if account.is_banned:
+            del points[account.peer]
     if not points:
         return
     yield _row("trained by", "key", "share of the work")
     yield _row("---", "---", "---:")
-    total, names = sum(points.values()), {account.peer: account.name for account in agreed.accounts}
+    total = sum(points.values())
+    names = {account.peer: account.name for account in agreed.accounts}
     for peer in sorted(points, key=lambda peer: -points[peer])[:_CONTRIBUTORS]:
         name = _escape_markdown(names.get(peer, "")) or "(no name)"
         yield _row(name, f"`{short_id(peer)}`", f"{points[peer] / total:.1%}")

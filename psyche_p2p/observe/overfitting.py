@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterator, Sequence
 
 from psyche_p2p.observe.run_history import Point, RunHistory
 
-_HELDOUT_NATS, _HELDOUT_SHARE = 0.02, 0.03
+_HELDOUT_NATS = 0.02
+_HELDOUT_SHARE = 0.03
 """The held-out loss has turned up once it is above its minimum by both of these."""
 _GENERAL_NATS = 0.2
 """A rise of the perplexity on general text by 22%."""
@@ -22,12 +23,16 @@ def find_warnings(history: RunHistory, *, only_new: bool = False) -> Iterator[st
     )
     for check, points in checks:
         warning = check(points) if len(points) > 1 else None
-        if warning and not (only_new and check(points[:-1])):
+        if warning is None:
+            continue
+        held_before = check(points[:-1]) is not None
+        if not (only_new and held_before):
             yield warning
 
 
 def _warn_of_overfitting(points: Sequence[Point]) -> str | None:
-    best, last = min(points, key=lambda point: point.loss), points[-1]
+    best = min(points, key=lambda point: point.loss)
+    last = points[-1]
     if last.loss - best.loss <= max(_HELDOUT_NATS, _HELDOUT_SHARE * best.loss):
         return None
     return (
@@ -37,7 +42,8 @@ def _warn_of_overfitting(points: Sequence[Point]) -> str | None:
 
 
 def _warn_of_forgetting(points: Sequence[Point]) -> str | None:
-    first, last = points[0], points[-1]
+    first = points[0]
+    last = points[-1]
     if last.loss - first.loss <= _GENERAL_NATS:
         return None
     return (

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import Enum
 from operator import countOf
 from statistics import fmean, median
@@ -58,14 +58,14 @@ _MOST_POINTS = 1000
 _ROUNDS_SHOWN = 48
 _OPEN_ROUNDS = 8
 """Upper bound on simultaneously open rounds; updates of older ones are dropped."""
-FAILED_AUDIT = "failed an audit"
 CATCH_UP_REMEDY = (
     "a faster link, or a run with a larger batch (--batch-size) or fewer trained parameters"
 )
 _MAX_NOTICES = 50
 _MAX_DIFFERENCES = 3
 _MOST_CREDITS = 1000
-_MOST_SAMPLES, _MOST_ROLLOUTS = 3, 4
+_MOST_SAMPLES = 3
+_MOST_ROLLOUTS = 4
 _MOST_METRICS = 1000
 _NEAR_ROUNDS = 2
 _CATCH_UP_RATIO = 3
@@ -98,13 +98,15 @@ class Curve:
         """Append a point, unless its loss is not finite."""
         if not math.isfinite(point.loss):
             return
-        self.first, self.last = self.first or point, point
+        self.first = self.first or point
+        self.last = point
         self._newest.append(point)
         if len(self._newest) < self._merged:
             return
         self._points.append(_merge(self._newest))
         self._newest = []
         if len(self._points) >= _MOST_POINTS:
+            # The curve is full: halve its resolution, for the old points and for those to come.
             pairs = zip(self._points[::2], self._points[1::2], strict=True)
             self._points = [_merge(pair) for pair in pairs]
             self._merged *= 2
@@ -170,8 +172,10 @@ class Notice:
     what: str
     peer: PeerId
     reason: str
+    _: KW_ONLY
     is_own: bool
     """True if only this peer reports it; False if all peers read it in the block log."""
+    is_failed_audit: bool = False
 
 
 class Member(NamedTuple):
@@ -193,6 +197,7 @@ class Bytes:
     _counted: int = 0
     """The current process's count."""
     _seen: deque[tuple[int, int]] = field(default_factory=deque)
+    """The times and totals of the last minute, from which the rate is taken."""
 
     def on_restart(self) -> None:
         """Expect the counts of a new process, which begin at zero."""
@@ -209,12 +214,21 @@ class Bytes:
         self.per_s = (self.total - earlier) * 1000 / max(1, time_ms - began_ms)
 
 
+class _Opening(NamedTuple):
+    """The next round to close, the time at which it became that, and the tokens before it."""
+
+    round: int
+    time_ms: int
+    tokens: int
+
+
 class RunHistory:
     """One run as a peer saw it."""
 
     def __init__(self) -> None:
         self.run: RunFound | None = None
-        self.phase = ""
+        self.phase: str | None = None
+        """The name of the run's `Phase`; None until this peer has seen one."""
         self.stall: Stalled | None = None
         """The cause of the run's stall, if it has one."""
         self.catching_up: CatchingUp | None = None
@@ -224,7 +238,8 @@ class RunHistory:
         """All peers with points, including former members but not ejected ones."""
         self.names: dict[PeerId, str] = {}
         """The self-chosen names of current and former members."""
-        self.invitation = ""
+        self.invitation: str | None = None
+        """The invite code, if the run is open to anyone."""
         self.rounds_closed = 0
         """Settled rounds, as far as the peer knows."""
         self.tokens = 0
@@ -232,8 +247,9 @@ class RunHistory:
         self.last_closed: RoundClosed | None = None
         self.checkpoint: CheckpointWritten | None = None
         self.samples: list[Sampled] = []
-        self.rollouts: list[Sampled] = []
         """The first generated text, and the newest ones."""
+        self.rollouts: list[Sampled] = []
+        """The newest generated texts that have a reward."""
         self.loss = Curve()
         self.heldout: dict[int, Curve] = {}
         """By tier."""
@@ -249,8 +265,7 @@ class RunHistory:
         """The newest reports, by pair of machines. Unlike notices, nothing else displaces them."""
         self._updates: dict[int, dict[PeerId, tuple[int, Trained | Received]]] = {}
         """Arrival time and event of each update, by open round and trainer."""
-        self._opened: tuple[int, int, int] | None = None
-        """The next round to close, the time at which it became that, and the tokens before it."""
+        self._opened: _Opening | None = None
         self._rates: deque[float] = deque(maxlen=_ROUNDS_SHOWN)
         self._speedups: deque[float] = deque(maxlen=_ROUNDS_SHOWN)
         self._accused: set[PeerId] = set()
@@ -264,6 +279,7 @@ class RunHistory:
     def resume_from(self, param_round: int) -> RunHistory:
         """Return the initial history of a run that resumes this one at `param_round`."""
         run_history = RunHistory()
+        # Training losses count from round 0, whereas an evaluation names how many rounds are done.
         run_history.loss = self.loss.until(param_round - 1)
         run_history.heldout = {
             tier: curve.until(param_round) for tier, curve in self.heldout.items()
@@ -284,6 +300,9 @@ class RunHistory:
         return median(self._speedups) if self._speedups else None
 
     def _on_rate(self, tokens_per_s: float) -> None:
+        together = self._sum_speeds()
+        if together and tokens_per_s > _CATCH_UP_RATIO * together:
+            return
         self._rates.append(tokens_per_s)
         trainers = [member for member in self.members.values() if member.tokens_per_s]
         if len(trainers) < 2:
@@ -317,7 +336,7 @@ class RunHistory:
             case PhaseEntered():
                 self._on_phase(time_ms, event)
             case Invited():
-                self.invitation = event.invitation if event.admission == "open" else ""
+                self.invitation = event.invitation if event.admission == "open" else None
             case MembersListed():
                 self._on_members(event)
             case Trained():
@@ -347,10 +366,12 @@ class RunHistory:
                     point = Point(time_ms, event.tokens, event.param_round, event.general_loss)
                     self.general.add(point)
             case Sampled(reward=float()):
-                self.rollouts = [*self.rollouts[1 - _MOST_ROLLOUTS :], event]
+                self.rollouts = [*self.rollouts, event][-_MOST_ROLLOUTS:]
             case Sampled():
                 earlier = [made for made in self.samples if made.param_round < event.param_round]
-                self.samples = [*earlier[:1], *earlier[1:][2 - _MOST_SAMPLES :], event]
+                first, *later = [*earlier, event]
+                # The first text stays, to show how far the model has come.
+                self.samples = [first, *later[-(_MOST_SAMPLES - 1) :]]
             case Rewound():
                 self._on_rewound(event)
             case CheckpointWritten():
@@ -367,14 +388,22 @@ class RunHistory:
         if rewound.round < self.rounds_closed:
             return  # the block log is being replayed
         kept = self.resume_from(rewound.to_round)
-        self.loss, self.heldout, self.general = kept.loss, kept.heldout, kept.general
-        self.samples, self.checkpoint = kept.samples, None
-        self.rounds_closed, self.tokens = rewound.round + 1, rewound.tokens
+        self.loss = kept.loss
+        self.heldout = kept.heldout
+        self.general = kept.general
+        self.samples = kept.samples
+        self.checkpoint = None
+        self.rounds_closed = rewound.round + 1
+        self.tokens = rewound.tokens
 
     def _on_metrics(self, values: Mapping[str, float]) -> None:
         """Replace each reported metric with all its labels, so that no stale one stays."""
         reported = {key.partition("=")[0] for key in values}
-        kept = [item for item in self.metrics.items() if item[0].partition("=")[0] not in reported]
+        kept = [
+            (key, value)
+            for key, value in self.metrics.items()
+            if key.partition("=")[0] not in reported
+        ]
         finite = [(key, value) for key, value in values.items() if math.isfinite(value)]
         self.metrics = dict([*kept, *finite][-_MOST_METRICS:])
 
@@ -382,8 +411,9 @@ class RunHistory:
         """Take the counts from the block log: this peer may have missed rounds."""
         self.phase = phase.phase
         if phase.rounds > self.rounds_closed:
-            self.rounds_closed, self.tokens = phase.rounds, phase.tokens
-        self._opened = (self.rounds_closed, time_ms, self.tokens)
+            self.rounds_closed = phase.rounds
+            self.tokens = phase.tokens
+        self._opened = _Opening(self.rounds_closed, time_ms, self.tokens)
 
     def _on_fault(self, event: PeerFaulted | MemberChanged) -> None:
         if isinstance(event, PeerFaulted):
@@ -402,8 +432,14 @@ class RunHistory:
             del self.differences[next(iter(self.differences))]
 
     def _on_members(self, members: MembersListed) -> None:
-        work = members.tokens_per_s, members.samples, members.points
-        rows = map(Member, members.tiers, members.devices, *work)
+        rows = map(
+            Member,
+            members.tiers,
+            members.devices,
+            members.tokens_per_s,
+            members.samples,
+            members.points,
+        )
         self.members = dict(zip(members.peers, rows, strict=False))
         self.names |= dict(zip(members.peers, members.names, strict=False))
         if len(self.names) > 2 * _MOST_CREDITS:
@@ -414,9 +450,10 @@ class RunHistory:
 
     def note_points(self, peer: PeerId, points: int) -> None:
         """Record a peer's points, as the block log has them now."""
-        self.points[peer] = points
-        if not points:
-            del self.points[peer]
+        if points:
+            self.points[peer] = points
+        else:
+            self.points.pop(peer, None)
         while len(self.points) > _MOST_CREDITS:
             del self.points[min(self.points, key=lambda peer: self.points[peer])]
 
@@ -431,18 +468,18 @@ class RunHistory:
         if closed.round < self.rounds_closed:
             return  # the block log is being replayed
         arrivals = self._updates.pop(closed.round, {})
-        expected, opened_ms, earlier_tokens = self._opened or (-1, 0, 0)
-        seconds = (time_ms - opened_ms) / 1000 if closed.round == expected else None
-        if seconds:
-            rate = (closed.tokens - earlier_tokens) / seconds
-            if rate <= _CATCH_UP_RATIO * (self._sum_speeds() or rate):
-                self._on_rate(rate)
-        self._opened = (closed.round + 1, time_ms, closed.tokens)
+        seconds = None  # unknown, unless this peer saw the round begin
+        if self._opened is not None and self._opened.round == closed.round:
+            seconds = (time_ms - self._opened.time_ms) / 1000
+            if seconds:
+                self._on_rate((closed.tokens - self._opened.tokens) / seconds)
+        self._opened = _Opening(closed.round + 1, time_ms, closed.tokens)
         self.last_closed = closed
         self.rounds.append(
             ClosedRound(closed.round, time_ms, seconds, self._work(closed, arrivals), closed.tokens)
         )
-        self.rounds_closed, self.tokens = closed.round + 1, closed.tokens
+        self.rounds_closed = closed.round + 1
+        self.tokens = closed.tokens
         self._accused.clear()
         updates = [arrivals[peer][1] for peer in closed.trainers if peer in arrivals]
         losses = [update.loss for update in updates if math.isfinite(update.loss)]
@@ -469,19 +506,25 @@ def advise_ban(peer: PeerId, failed_round: int) -> str:
 def _as_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
     match event:
         case MemberChanged():
-            return Notice(time_ms, event.what, event.peer, event.reason, False)
+            return Notice(time_ms, event.what, event.peer, event.reason, is_own=False)
         case PeerFaulted():
-            return Notice(time_ms, "is at fault", event.peer, event.reason, False)
+            return Notice(time_ms, "is at fault", event.peer, event.reason, is_own=False)
         case Audited(verdict="fail"):
             found = f"round {event.round} is at distance {event.distance:.2f} from its replay"
             reason = f"{found}; if the run does not eject it: {advise_ban(event.peer, event.round)}"
-            return Notice(time_ms, FAILED_AUDIT, event.peer, reason, True)
+            return Notice(
+                time_ms, "failed an audit", event.peer, reason, is_own=True, is_failed_audit=True
+            )
         case JoinerHelped(what="has not caught up"):
-            return Notice(time_ms, event.what, event.peer, f"it needs {CATCH_UP_REMEDY}", False)
+            return Notice(
+                time_ms, event.what, event.peer, f"it needs {CATCH_UP_REMEDY}", is_own=False
+            )
         case JoinRefused():
-            return Notice(time_ms, "was refused admission", event.peer, event.reason, False)
+            return Notice(time_ms, "was refused admission", event.peer, event.reason, is_own=False)
         case Rewound():
-            return Notice(time_ms, "rewinds", peer, f"the run, to round {event.to_round}", True)
+            return Notice(
+                time_ms, "rewinds", peer, f"the run, to round {event.to_round}", is_own=True
+            )
     return _as_own_notice(time_ms, event, peer)
 
 
@@ -492,24 +535,25 @@ def _as_own_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
             detail = (
                 f"{event.detail}; it would with {event.remedy}" if event.remedy else event.detail
             )
-            return Notice(time_ms, f"does not train: {event.reason}", peer, detail, True)
+            return Notice(time_ms, f"does not train: {event.reason}", peer, detail, is_own=True)
         case RoundResized():
-            steps = f" in {event.local_steps} local steps" * (event.local_steps > 1)
+            steps = f" in {event.local_steps} local steps" if event.local_steps > 1 else ""
             size = f"{event.samples} samples{steps}, {event.bits}-bit updates"
-            return Notice(time_ms, "resizes its rounds", peer, size, True)
+            return Notice(time_ms, "resizes its rounds", peer, size, is_own=True)
         case Restarted():
             what = "restarted" if event.what == "node" else f"restarted its {event.what}"
-            return Notice(time_ms, what, peer, event.reason, True)
+            return Notice(time_ms, what, peer, event.reason, is_own=True)
         case Resynced():
             size = f"{event.bytes / 1e6:.1f} MB"
-            return Notice(time_ms, "resynced weights", peer, size, True)
+            return Notice(time_ms, "resynced weights", peer, size, is_own=True)
         case Diverged():
-            what = "diverged"
-            return Notice(time_ms, what, peer, f"after {event.param_round} rounds", True)
+            return Notice(
+                time_ms, "diverged", peer, f"after {event.param_round} rounds", is_own=True
+            )
         case Stopped():
-            return Notice(time_ms, "stopped", peer, event.reason, True)
+            return Notice(time_ms, "stopped", peer, event.reason, is_own=True)
         case Finished():
-            return Notice(time_ms, "finished", peer, f"{event.param_round} rounds", True)
+            return Notice(time_ms, "finished", peer, f"{event.param_round} rounds", is_own=True)
     return None
 
 
@@ -524,7 +568,9 @@ class PeerHistory:
         """The time of its latest event."""
         self.ended: Stopped | None = None
         """The final event of its last process; None while it runs, or if it was killed."""
-        self.sent, self.received, self.forwarded = Bytes(), Bytes(), Bytes()
+        self.sent = Bytes()
+        self.received = Bytes()
+        self.forwarded = Bytes()
         self.paths = PathsChanged((), ())
         self.run_history = RunHistory()
         """The history of its most recent run."""
@@ -542,11 +588,14 @@ class PeerHistory:
 
     def on_event(self, recorded: Recorded) -> None:
         """Add the next event."""
-        time_ms, event = recorded.time_ms, recorded.event
+        time_ms = recorded.time_ms
+        event = recorded.event
         self.seen_ms = time_ms
         match event:
             case Started():
-                self.started, self.paths, self.is_starting = event, PathsChanged((), ()), False
+                self.started = event
+                self.paths = PathsChanged((), ())
+                self.is_starting = False
                 self.run_history.stall = None
             case PathsChanged():
                 self.paths = event

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from psyche_p2p.events import DifferenceReported
 from psyche_p2p.ids import PeerId
 from psyche_p2p.observe.run_history import (
     CATCH_UP_REMEDY,
-    FAILED_AUDIT,
     ClosedRound,
     Curve,
     Notice,
@@ -43,6 +42,7 @@ _PHASES = {
     "PAUSED": "paused by its owner",
     "FINISHED": "finished",
 }
+_PeerState: TypeAlias = Literal["starting", "waiting", "running", "silent", "stopped"]
 _STATES = {"silent": "not responding", "waiting": "waiting for the next epoch"}
 _MAX_NOTICES = 50
 _MAX_FORMER = 32
@@ -87,8 +87,8 @@ class Summary:
     progress: str
     done: float
     """The fraction of the token budget that is trained."""
-    invitation: str
-    """The invite code; empty if there is none."""
+    invitation: str | None
+    """The invite code of an open run that is live."""
     facts: list[Fact]
     figures: list[Fact]
     loss: list[Point]
@@ -121,10 +121,15 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int, *, is_report: bool 
     if not is_report:  # a peer's own notices quote errors, which name paths
         local = (notice for history in histories for notice in history.run_history.notices)
         notices = [*(notice for notice in local if notice.is_own), *notices]
-        facts += [Fact("checkpoint", seen.checkpoint.folder)] if seen.checkpoint else []
+        if seen.checkpoint is not None:
+            facts.append(Fact("checkpoint", seen.checkpoint.folder))
     notices = sorted(notices, key=lambda notice: notice.time_ms)[-_MAX_NOTICES:]
-    work = (work for closed in seen.rounds for work in closed.work)
-    mentioned = {row.peer for rows in (notices, work) for row in rows}
+    mentioned = {notice.peer for notice in notices}
+    mentioned |= {work.peer for closed in seen.rounds for work in closed.work}
+    samples = [
+        (_name_moment(made.tokens, made.param_round), made.prompt, made.text)
+        for made in seen.samples
+    ]
     rollouts = [
         (f"round {made.param_round:,}, reward {made.reward:.3g}", made.prompt, made.text)
         for made in seen.rollouts
@@ -137,7 +142,7 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int, *, is_report: bool 
         phase=_describe_phase(seen) if is_live or seen.phase == "FINISHED" else "",
         progress=f"{seen.rounds_closed:,} rounds, {tokens}",
         done=seen.tokens / max(1, budget),
-        invitation=seen.invitation if is_live else "",
+        invitation=seen.invitation if is_live else None,
         facts=facts,
         figures=[
             *(_describe_stall(seen) if is_live else ()),
@@ -149,11 +154,7 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int, *, is_report: bool 
             tier: (_name_heldout(seen, tier), curve.points())
             for tier, curve in seen.heldout.items()
         },
-        samples=[
-            (_name_moment(made.tokens, made.param_round), made.prompt, made.text)
-            for made in seen.samples
-        ]
-        + rollouts,
+        samples=samples + rollouts,
         rollouts=rollouts[-2:],
         members=list(_list_members(seen, {history.peer for history in histories})),
         former=_describe_former(seen),
@@ -190,15 +191,19 @@ def describe_figures(seen: RunHistory) -> Iterator[Fact]:
             note = "" if heldout is None else f", {heldout:.3f} on this peer's held-out share"
             yield Fact(f"reward {key.removeprefix(_REWARD)}", f"{value:.3f}", f"in training{note}")
     for key, label, form in _ROLLOUT_FIGURES:
-        if key in seen.metrics and (seen.metrics[key] or not key.endswith("_total")):
-            yield Fact(label, form.format(seen.metrics[key]), "on this peer")
+        figure = seen.metrics.get(key)
+        is_empty_counter = key.endswith("_total") and not figure
+        if figure is not None and not is_empty_counter:
+            yield Fact(label, form.format(figure), "on this peer")
     if seen.tokens_per_s and not seen.stall:
         yield Fact("speed", show_count(seen.tokens_per_s), "tokens/s together")
     if seen.speedup is not None and not seen.stall:
-        note, tone = "the fastest machine alone", "good" if seen.speedup > 1 else "bad"
+        note = "the fastest machine alone"
+        tone = "good" if seen.speedup > 1 else "bad"
         yield Fact("throughput", f"{seen.speedup:.1f} times", note, tone)
-    for notice in {n.peer: n for n in seen.notices if n.what == FAILED_AUDIT}.values():
-        yield Fact(FAILED_AUDIT, seen.name_of(notice.peer), notice.reason, "bad")
+    newest_failures = {notice.peer: notice for notice in seen.notices if notice.is_failed_audit}
+    for notice in newest_failures.values():
+        yield Fact(notice.what, seen.name_of(notice.peer), notice.reason, "bad")
     for report in seen.differences.values():
         yield describe_difference(seen, report)
 
@@ -230,7 +235,8 @@ def describe_progress(seen: RunHistory) -> dict[str, object]:
 
 def describe_wait(history: PeerHistory) -> str:
     """Say what a running peer does while it has no activity of its own."""
-    phase, stall = history.run_history.phase, history.run_history.stall
+    phase = history.run_history.phase
+    stall = history.run_history.stall
     if history.started is None or history.is_starting:
         return "starting"
     if stall is not None:
@@ -247,7 +253,10 @@ def describe_wait(history: PeerHistory) -> str:
 
 
 def _describe_phase(seen: RunHistory) -> str:
-    return "stalled" if seen.stall and seen.stall.remedy else _PHASES.get(seen.phase, "joining")
+    # Only a stall for lack of a quorum has a remedy. Any other is an ordinary wait.
+    if seen.stall and seen.stall.remedy:
+        return "stalled"
+    return "joining" if seen.phase is None else _PHASES.get(seen.phase, "joining")
 
 
 def _describe_stall(seen: RunHistory) -> Iterator[Fact]:
@@ -257,8 +266,8 @@ def _describe_stall(seen: RunHistory) -> Iterator[Fact]:
         yield Fact("waiting", seen.stall.cause)
 
 
-def _find_state(history: PeerHistory, now_ms: int) -> str:
-    """Return starting, waiting (for the next epoch), running, silent or stopped."""
+def _find_state(history: PeerHistory, now_ms: int) -> _PeerState:
+    """Classify a local peer. A silent one has not stopped in order: it hangs, or was killed."""
     if history.ended is not None:
         return "stopped"
     if history.is_starting:
@@ -269,15 +278,18 @@ def _find_state(history: PeerHistory, now_ms: int) -> str:
 
 
 def _is_waiting(history: PeerHistory) -> bool:
+    """Return True if the run trains, and this peer is not among its active members."""
     seen = history.run_history
     return seen.phase == "TRAIN" and bool(seen.members) and history.peer not in seen.members
 
 
 def _describe_curve(label: str, curve: Curve) -> Iterator[Fact]:
-    first, last = curve.first, curve.last
+    first = curve.first
+    last = curve.last
     if first is None or last is None:
         return
-    note, tone = _name_moment(last.tokens, last.round), ""
+    note = _name_moment(last.tokens, last.round)
+    tone = ""
     if first.round != last.round:
         note += f", {first.loss:.3f} {_name_moment(first.tokens, first.round)}"
         tone = "good" if last.loss < first.loss else "bad"
@@ -297,13 +309,12 @@ def _list_members(seen: RunHistory, local: set[PeerId]) -> Iterator[Row]:
     """Yield the active members: the local ones first, then by their points."""
     members = seen.members
     has_tiers = any(member.tier > 0 for member in members.values())
-    samples, points = sum(member.samples for member in members.values()), sum(seen.points.values())
+    samples = sum(member.samples for member in members.values())
+    points = sum(seen.points.values())
     for peer in sorted(members, key=lambda peer: (peer not in local, -members[peer].points)):
         member = members[peer]
-        role, work = (
-            f"tier {member.tier}" if has_tiers else "trainer",
-            member.points / (points or 1),
-        )
+        role = f"tier {member.tier}" if has_tiers else "trainer"
+        work = member.points / (points or 1)
         yield {
             "peer": Cell(seen.name_of(peer), "own" if peer in local else "", peer),
             "role": Cell("witness" if member.tier < 0 else role),
@@ -315,7 +326,8 @@ def _list_members(seen: RunHistory, local: set[PeerId]) -> Iterator[Row]:
 
 
 def _describe_former(seen: RunHistory) -> str:
-    points, total = seen.points, sum(seen.points.values())
+    points = seen.points
+    total = sum(seen.points.values())
     former = sorted(points.keys() - seen.members.keys(), key=lambda peer: (-points[peer], peer))
     names = [
         f"{seen.name_of(peer)} ({points[peer] / total:.0%} of all work)"
@@ -327,7 +339,8 @@ def _describe_former(seen: RunHistory) -> str:
 
 
 def _describe_peer(seen: RunHistory, history: PeerHistory, now_ms: int) -> Row:
-    state, paths = _find_state(history, now_ms), history.paths
+    state = _find_state(history, now_ms)
+    paths = history.paths
     tone = {"running": "good", "silent": "bad", "stopped": "bad"}.get(state, "")
     relayed = f", {len(paths.relayed)} relayed" if paths.relayed else ""
     return {

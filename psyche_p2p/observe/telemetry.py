@@ -37,9 +37,15 @@ def export_telemetry(events: Path, name_peer: Callable[[], str]) -> Iterator[Non
 
     The variables may be meant for other programs, so a setting that cannot be met is a warning.
     """
-    watcher, outage, providers = Watcher([events], SystemClock()), _Outage(), []
-    ours, theirs = logging.getLogger(ROOT_LOGGER), logging.getLogger("opentelemetry")
-    handlers, theirs.handlers, theirs.propagate = ours.handlers, [outage], False
+    watcher = Watcher([events], SystemClock())
+    outage = _Outage()
+    providers = []
+    ours = logging.getLogger(ROOT_LOGGER)
+    theirs = logging.getLogger("opentelemetry")
+    handlers = ours.handlers
+    # The SDK's own complaints go to `outage` alone.
+    theirs.handlers = [outage]
+    theirs.propagate = False
     try:
         if _is_wanted("METRICS"):
             providers.append(_start_metrics(watcher, name_peer()))
@@ -52,6 +58,8 @@ def export_telemetry(events: Path, name_peer: Callable[[], str]) -> Iterator[Non
         yield
     finally:
         ours.handlers = handlers
+        # A flush to a collector that is down would delay the peer's exit, so it gets a thread and a
+        # second at most.
         flushing = threading.Thread(target=_flush, args=(providers, watcher), daemon=True)
         flushing.start()
         until_s = time.monotonic() + _FLUSH_S
@@ -77,7 +85,8 @@ class _Outage(logging.Handler):
         return time.monotonic() - self._failed_s < _OUTAGE_S
 
     def emit(self, record: logging.LogRecord) -> None:
-        was_ongoing, self._failed_s = self.is_ongoing, time.monotonic()
+        was_ongoing = self.is_ongoing
+        self._failed_s = time.monotonic()
         if not was_ongoing:
             message = "telemetry is dropped while it fails; check OTEL_EXPORTER_OTLP_ENDPOINT"
             _log.warning(message, cause=record.getMessage()[:200])
@@ -97,7 +106,8 @@ class _MetricProducer:
         return [self._sdk.ScopeMetrics(self._scope, metrics, schema_url="")]
 
     def _convert(self, family: Family) -> Any:
-        sdk, span_ns = self._sdk, (self._began_ns, time.time_ns())
+        sdk = self._sdk
+        span_ns = (self._began_ns, time.time_ns())
         points = [sdk.NumberDataPoint(labels, *span_ns, value) for labels, value in family.samples]
         if family.kind == "counter":
             data = sdk.Sum(points, sdk.AggregationTemporality.CUMULATIVE, is_monotonic=True)
@@ -116,8 +126,10 @@ class _LogBridge(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         fields = getattr(record, "fields", {})
+        # Python's levels are 10 apart and OpenTelemetry's 4: DEBUG 10 is 5, and ERROR 40 is 17.
+        severity = record.levelno // 10 * 4 + 1
         self._logger.emit(
-            severity_number=self._severity(record.levelno // 10 * 4 + 1),  # DEBUG 5 to ERROR 17
+            severity_number=self._severity(severity),
             body=_redact(record.getMessage()),
             attributes={name: _redact(value) for name, value in fields.items()},
             exception=record.exc_info[1] if record.exc_info else None,
@@ -125,15 +137,17 @@ class _LogBridge(logging.Handler):
 
 
 def _is_wanted(signal: str) -> bool:
-    def read(name: str) -> str:
-        prefixes = (f"OTEL_EXPORTER_OTLP_{signal}", "OTEL_EXPORTER_OTLP")
-        return next(filter(None, (os.environ.get(f"{prefix}_{name}") for prefix in prefixes)), "")
+    """Return True if the OTEL_* variables ask for a signal: METRICS or LOGS."""
+
+    def read(name: str) -> str | None:
+        specific = os.environ.get(f"OTEL_EXPORTER_OTLP_{signal}_{name}")
+        return specific or os.environ.get(f"OTEL_EXPORTER_OTLP_{name}") or None
 
     is_disabled = os.environ.get("OTEL_SDK_DISABLED", "").lower() == "true"
     exporters = os.environ.get(f"OTEL_{signal}_EXPORTER") or "otlp"
     if is_disabled or "otlp" not in exporters or not read("ENDPOINT"):
         return False
-    if read("PROTOCOL") not in ("", _PROTOCOL):
+    if read("PROTOCOL") not in (None, _PROTOCOL):
         cure = f"use the collector's HTTP port and OTEL_EXPORTER_OTLP_PROTOCOL={_PROTOCOL}"
         raise ConfigError(f"OTLP over {read('PROTOCOL')!r} is not supported", cure)
     return True

@@ -94,7 +94,8 @@ class Tracking:
         """`past` holds the events from before a restart, so that totals continue."""
         self._begin = begin
         self._clock = SystemClock()
-        self._past, self._began_ms = past, self._clock.time_ms()
+        self._past = past
+        self._began_ms = self._clock.time_ms()
         self._events: SimpleQueue[Recorded | None] = SimpleQueue()
         self._has_failed = False
         self._thread = threading.Thread(target=self._work, name="tracking", daemon=True)
@@ -121,13 +122,17 @@ class Tracking:
             _log.warning("experiment tracking stopped", reason=reason[:200])
 
     def _write_all(self) -> None:
-        history, tracker = PeerHistory(), None
+        history = PeerHistory()
+        tracker = None
+        # The log grows while it is read. Events since this object was made come through the queue.
         for before in takewhile(lambda old: old.time_ms < self._began_ms, self._past):
             history.on_event(before)
         while (recorded := self._events.get()) is not None:
             history.on_event(recorded)
             values = find_values(history, recorded.event)
             if values:
+                # The tracker's run is begun at the first value, when the peer and its run have
+                # names.
                 tracker = tracker or self._begin(_name_run(history))
                 tracker.write(values, history.run_history.rounds_closed)
         if tracker is not None:
@@ -148,6 +153,11 @@ def find_values(history: PeerHistory, event: Event) -> dict[str, float]:
 
 def _name_run(history: PeerHistory) -> str:
     """Return a run name that is unique per peer and stable across restarts."""
-    run, started = history.run_history.run, history.started
-    parts = (run and f"{run.name}-{run.run_id[:8]}", started and started.peer[-6:])
-    return "-".join(part for part in parts if part)
+    run = history.run_history.run
+    started = history.started
+    parts = []
+    if run is not None:
+        parts += [run.name, run.run_id[:8]]
+    if started is not None:
+        parts.append(started.peer[-6:])  # all peer ids begin alike
+    return "-".join(parts)
