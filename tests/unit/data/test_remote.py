@@ -64,8 +64,8 @@ def everything(corpus: Path) -> np.ndarray:
 
 
 def pinned(corpus: Path) -> str:
-    return prepare(Plan(find_sources([corpus.parent / "text.txt"]).sources, "text", ByteEncoder(),
-                        3 * BLOCK_BYTES), corpus).digest.hex()  # fmt: skip
+    sources = find_sources([corpus.parent / "text.txt"]).sources
+    return prepare(Plan(sources, "text", ByteEncoder(), 3 * BLOCK_BYTES), corpus).digest.hex()
 
 
 def mirrors_of(

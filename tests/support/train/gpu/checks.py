@@ -300,7 +300,7 @@ def pass_the_doctor(stage: Stage) -> None:
         stage.meter.spoiled = range(sys.maxsize)
         *_, last = doctor_gpu.examine_gpu()
     assert "computes wrong results" in last.detail
-    assert "--device cpu" in last.remedy
+    assert "--device cpu" in (last.remedy or "")
 
 
 def refuse_what_a_gpu_refuses(stage: Stage) -> None:
