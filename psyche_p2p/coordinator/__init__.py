@@ -17,7 +17,6 @@ from psyche_p2p.coordinator.final_roots import (
 from psyche_p2p.coordinator.mempool import Mempool, Statements
 from psyche_p2p.coordinator.owner import apply_owner_command
 from psyche_p2p.coordinator.proposal import build_block, due_commands, due_times_ms
-from psyche_p2p.coordinator.rounds import order_blobs
 from psyche_p2p.coordinator.state.committee import committee_at, proposer_at, proposer_order
 from psyche_p2p.coordinator.state.invitations import Roster
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
@@ -33,6 +32,7 @@ from psyche_p2p.coordinator.state.replicated import (
 from psyche_p2p.coordinator.state.rules import Rules, rules_of
 from psyche_p2p.coordinator.state.schedule import learning_rate_from_bits
 from psyche_p2p.coordinator.state.signed import Sign, Signed, Verify
+from psyche_p2p.coordinator.tally import order_blobs
 from psyche_p2p.coordinator.transition import apply
 from psyche_p2p.wire.commands import AnyCommand
 

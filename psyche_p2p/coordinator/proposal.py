@@ -28,10 +28,7 @@ from psyche_p2p.coordinator.membership import has_new_applicant
 from psyche_p2p.coordinator.mempool import HeldBlob, Statements, list_held_blobs, list_urgent
 from psyche_p2p.coordinator.rewinds import make_rewind
 from psyche_p2p.coordinator.rounds import due_times_ms as round_due_times_ms
-from psyche_p2p.coordinator.rounds import (
-    grace_ms,
-    require_closable,
-)
+from psyche_p2p.coordinator.rounds import grace_ms, require_closable
 from psyche_p2p.coordinator.shards.settlement import make_settle_round
 from psyche_p2p.coordinator.state.committee import find_decider, get_present, rank
 from psyche_p2p.coordinator.state.replicated import State, state_root

@@ -1,23 +1,17 @@
-"""Closing a round: verify, accept and credit updates, drop absent members, open the next round.
+"""Closing a round: when it may close, and how that changes the state.
 
-A contribution is delivered when a quorum of the round's committee holds it; an equivocating trainer
-delivers nothing. Of two identical payloads, the later slot's is neither aggregated nor paid, but
-both count as delivered, or a free rider could get the author dropped. An update that builds on work
-missing from the log is excluded too, because it could not be audited.
-
-Only trusted trainers decide when a round may close. Work on probation is kept only for its audit.
+`tally.py` finds out which updates a CloseRound proves. This module credits them, drops absent
+members, updates the usual duration of a round, and opens the next one. Only trusted trainers decide
+when a round may close.
 
 A round with groups is only sealed here, and closes once its sums are settled (`shards/`).
 """
 
 from __future__ import annotations
 
-import math
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
-from functools import lru_cache
-from itertools import chain
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import replace
 
 from psyche_p2p.coordinator.assignment import list_teachers, open_rounds, trainers_of
 from psyche_p2p.coordinator.audits import forget_accusations
@@ -34,21 +28,18 @@ from psyche_p2p.coordinator.planner import resize
 from psyche_p2p.coordinator.rewinds import note_points
 from psyche_p2p.coordinator.shares import estimate_cost, to_permille
 from psyche_p2p.coordinator.state.budget import settle_samples
-from psyche_p2p.coordinator.state.committee import get_present, select_deciding
-from psyche_p2p.coordinator.state.quorum import compute_quorum
-from psyche_p2p.coordinator.state.replicated import State, count_known, find_agreed
+from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import (
     is_last_voter,
     require_epoch,
     require_phase,
-    require_rising,
 )
-from psyche_p2p.coordinator.state.rules import find_size_fault
-from psyche_p2p.coordinator.state.signed import Verify, require_signed, trust
+from psyche_p2p.coordinator.state.signed import Verify
+from psyche_p2p.coordinator.tally import RoundResult, check_close_round, to_attested_blob
 from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, Tier, short_id
-from psyche_p2p.wire.commands import CloseRound, Contribution, Witnessing
-from psyche_p2p.wire.messages import Attestation, AttestedBlob, Commitment, Phase
+from psyche_p2p.ids import PeerId, Tier
+from psyche_p2p.wire.commands import CloseRound
+from psyche_p2p.wire.messages import Phase
 from psyche_p2p.wire.records import (
     Account,
     ClosedRound,
@@ -151,6 +142,11 @@ def list_expected(state: State, opened: OpenRound) -> tuple[list[int], list[int]
     return needed, responsive if most_respond else sorted({*responsive, *trusted})
 
 
+def count_awaited(opened: OpenRound) -> int:
+    """Return how many trusted updates of a round arrive even if f trainers withhold theirs."""
+    return sum(slot.trust is Trust.TRUSTED for slot in opened.slots) - opened.fault_bound
+
+
 def grace_ms(state: State, pace_ms: int | None = None) -> int:
     """Return the grace period: the age of a round at which half of its batches suffice.
 
@@ -188,302 +184,6 @@ def due_times_ms(state: State) -> tuple[int, ...]:
         return (state.sealed.deadline_ms,)
     waits = sorted({grace_ms(state), state.rules.max_round_ms})
     return tuple(state.head_since_ms + wait for wait in waits)
-
-
-# Validation
-
-
-@dataclass(frozen=True, slots=True)
-class RoundResult:
-    """The outcome of a round, as proven by a CloseRound."""
-
-    delivered: dict[int, Contribution]
-    """Contributions that a quorum holds, by slot: their trainers did not miss the round."""
-    accepted: dict[int, Contribution]
-    """The delivered contributions that are aggregated and paid; of duplicates, the first."""
-    copies: dict[int, Contribution]
-    """Contributions whose payload duplicates that of an earlier slot."""
-    probation: dict[int, Contribution]
-    """Contributions of trainers on probation."""
-    attested: Counter[PeerId]
-    """The number of accepted contributions that each included witness holds."""
-    equivocators: tuple[PeerId, ...]
-    """Trainers with two commitments to one batch."""
-    param_roots: tuple[RoundIndex, tuple[ParamRoot, ...]] | None
-    """The newest roots that have a quorum of holders at every tier, and their round."""
-    pace_ms: int | None
-    """The round's duration without its slowest trainers; None if too few witnesses know it."""
-    turnaround_ms: int | None
-    """The time from its opening to its close, without its slowest trainers; None if unknown."""
-    overdue_slot: int | None
-    """The slot that most witnesses had to wait for, if any."""
-
-
-def check_close_round(
-    state: State, opened: OpenRound, command: CloseRound, verify: Verify
-) -> RoundResult:
-    """Verify every statement in a CloseRound, and tally them."""
-    is_checked = verify is trust  # then no statement needs re-encoding
-    _check_contributions(state, opened, command)
-    if not is_checked:
-        _require_committed(state, opened, command, verify)
-    present = get_present(state, opened.committee)
-    _check_witnessings(state, opened, command, present)
-    if not is_checked:
-        _require_attested(state, opened, command, verify)
-    quorum = _count_needed_holders(state, opened, command, present)
-    equivocators = _equivocators(opened, command.contributions)
-    able = {member.peer for member in state.members if member.status is not MemberStatus.EJECTED}
-    able.difference_update(equivocators)
-    holder_counts = count_holders(command)
-    delivered = {
-        contribution.slot: contribution
-        for index, contribution in enumerate(command.contributions)
-        if holder_counts[index] >= quorum and opened.slots[contribution.slot].trainer in able
-    }
-    auditable = _select_auditable(state, opened, delivered)
-    on_probation = [slot for slot in auditable if opened.slots[slot].trust is Trust.PROBATION]
-    probation = {slot: auditable.pop(slot) for slot in on_probation}
-    accepted = _without_copies(auditable)
-    return RoundResult(
-        delivered=delivered,
-        accepted=accepted,
-        copies={
-            slot: contribution for slot, contribution in auditable.items() if slot not in accepted
-        },
-        probation=probation,
-        attested=_attested(opened, command, accepted),
-        equivocators=equivocators,
-        param_roots=_agreed_roots(state, opened, command.witnessings, present),
-        pace_ms=_find_median(witnessing.pace_ms for witnessing in command.witnessings),
-        turnaround_ms=_find_median(witnessing.turnaround_ms for witnessing in command.witnessings),
-        overdue_slot=_find_overdue(command.witnessings),
-    )
-
-
-def _count_needed_holders(
-    state: State, opened: OpenRound, command: CloseRound, present: frozenset[PeerId]
-) -> int:
-    """Return the round's quorum. A decider's partner is part of it only if it holds an update."""
-    holding = (opened.committee[w.witness] for w in command.witnessings if any(w.held))
-    return compute_quorum(len(select_deciding(state, present).union(holding)))
-
-
-@lru_cache(maxsize=256)  # most witnesses of a round have the same bitmap
-def list_held(held: bytes) -> tuple[int, ...]:
-    """Decode a Witnessing's bitmap into the indices of the contributions held."""
-    return tuple(i for i in range(8 * len(held)) if held[i // 8] >> i % 8 & 1)
-
-
-def encode_held(indices: Iterable[int], count: int) -> bytes:
-    """Encode the indices of the held contributions as a bitmap of `count` bits."""
-    return sum(1 << index for index in indices).to_bytes((count + 7) // 8, "little")
-
-
-def order_blobs(blobs: Iterable[AttestedBlob]) -> tuple[AttestedBlob, ...]:
-    """Sort blobs into the canonical order, without which an attestation is not counted."""
-    return tuple(sorted(blobs, key=lambda blob: (blob.batch, blob.blob_hash, blob.payload_hash)))
-
-
-def count_holders(command: CloseRound) -> Counter[int]:
-    """Return the number of witnesses that hold each contribution, by index."""
-    return Counter(
-        chain.from_iterable(list_held(witnessing.held) for witnessing in command.witnessings)
-    )
-
-
-def _check_contributions(state: State, opened: OpenRound, command: CloseRound) -> None:
-    order = [
-        (contribution.slot, contribution.blob_hash, contribution.payload_hash)
-        for contribution in command.contributions
-    ]
-    require_rising(order, "contributions")
-    for contribution in command.contributions:
-        if contribution.slot >= len(opened.slots):
-            raise Rejected(f"slot {contribution.slot} of {len(opened.slots)} does not exist")
-        fault = find_size_fault(state.rules, contribution.size_bytes)
-        if fault:
-            raise Rejected(fault)
-
-
-def _check_witnessings(
-    state: State, opened: OpenRound, command: CloseRound, present: frozenset[PeerId]
-) -> None:
-    count = len(command.contributions)
-    require_rising([witnessing.witness for witnessing in command.witnessings], "witnesses")
-    root_counts = state.root_counts()
-    for witnessing in command.witnessings:
-        if witnessing.witness >= len(opened.committee):
-            raise Rejected(
-                f"witness {witnessing.witness} of {len(opened.committee)} does not exist"
-            )
-        witness = opened.committee[witnessing.witness]
-        if witness not in present:
-            raise Rejected(f"{short_id(witness)} is no longer a member")
-        if (
-            len(witnessing.held) != (count + 7) // 8
-            or int.from_bytes(witnessing.held, "little") >> count
-        ):
-            raise Rejected(f"{short_id(witness)}'s bits are not those of {count} contributions")
-        if witnessing.param_round > state.closed_count:
-            raise Rejected(f"{short_id(witness)} applied rounds that are not settled")
-        given, expected = len(witnessing.param_roots), root_counts.get(witness, 0)
-        if given != expected:
-            raise Rejected(f"{given} param roots of {short_id(witness)}, its tier has {expected}")
-
-
-def _require_committed(
-    state: State, opened: OpenRound, command: CloseRound, verify: Verify
-) -> None:
-    """Rebuild every commitment, and verify its trainer's signature."""
-    for contribution in command.contributions:
-        commitment = _rebuild_commitment(command.epoch, opened, contribution)
-        trainer = opened.slots[contribution.slot].trainer
-        require_signed(verify, state.genesis, trainer, commitment, contribution.signature)
-
-
-def _rebuild_commitment(
-    epoch: EpochIndex, opened: OpenRound, contribution: Contribution
-) -> Commitment:
-    return Commitment(
-        epoch=epoch,
-        round=opened.round,
-        batch=opened.slots[contribution.slot].batch,
-        blob_hash=contribution.blob_hash,
-        size_bytes=contribution.size_bytes,
-        payload_hash=contribution.payload_hash,
-        tokens_per_s=contribution.tokens_per_s,
-        needs_previous=contribution.needs_previous,
-    )
-
-
-def _require_attested(state: State, opened: OpenRound, command: CloseRound, verify: Verify) -> None:
-    """Rebuild every attestation, and verify its witness's signature."""
-    blobs = [_attested_blob(opened, contribution) for contribution in command.contributions]
-    attestations: dict[object, Attestation] = {}  # most witnesses attest the same
-    for witnessing in command.witnessings:
-        held = order_blobs(blobs[index] for index in list_held(witnessing.held))
-        attestation = attestations.setdefault(
-            (
-                witnessing.held,
-                witnessing.param_round,
-                witnessing.param_roots,
-                witnessing.pace_ms,
-                witnessing.turnaround_ms,
-                witnessing.overdue_slot,
-            ),
-            Attestation(
-                epoch=command.epoch,
-                round=opened.round,
-                blobs=held,
-                param_round=witnessing.param_round,
-                param_roots=witnessing.param_roots,
-                pace_ms=witnessing.pace_ms,
-                turnaround_ms=witnessing.turnaround_ms,
-                overdue_slot=witnessing.overdue_slot,
-            ),
-        )
-        witness = opened.committee[witnessing.witness]
-        require_signed(verify, state.genesis, witness, attestation, witnessing.signature)
-
-
-def _attested_blob(opened: OpenRound, contribution: Contribution) -> AttestedBlob:
-    slot = opened.slots[contribution.slot]
-    return AttestedBlob(slot.batch, slot.trainer, contribution.blob_hash, contribution.payload_hash)
-
-
-def _equivocators(opened: OpenRound, contributions: Sequence[Contribution]) -> tuple[PeerId, ...]:
-    by_slot = Counter(contribution.slot for contribution in contributions)
-    return tuple(opened.slots[slot].trainer for slot, count in by_slot.items() if count > 1)
-
-
-def _select_auditable(
-    state: State, opened: OpenRound, delivered: dict[int, Contribution]
-) -> dict[int, Contribution]:
-    """Exclude contributions that build on work missing from the previous round."""
-    known = {blob.trainer for closed in state.closed_rounds[-1:] for blob in closed.work}
-    return {
-        slot: contribution
-        for slot, contribution in delivered.items()
-        if not contribution.needs_previous or opened.slots[slot].trainer in known
-    }
-
-
-def _without_copies(delivered: dict[int, Contribution]) -> dict[int, Contribution]:
-    """Keep the first of identical payloads; slots are in the round's rendezvous order."""
-    seen: set[bytes] = set()
-    accepted = {}
-    for slot in sorted(delivered):
-        payload = delivered[slot].payload_hash
-        if payload not in seen:
-            seen.add(payload)
-            accepted[slot] = delivered[slot]
-    return accepted
-
-
-def _attested(
-    opened: OpenRound, command: CloseRound, accepted: dict[int, Contribution]
-) -> Counter[PeerId]:
-    counted = {
-        index
-        for index, contribution in enumerate(command.contributions)
-        if accepted.get(contribution.slot) is contribution
-    }
-    return Counter(
-        {
-            opened.committee[witnessing.witness]: len(
-                counted.intersection(list_held(witnessing.held))
-            )
-            for witnessing in command.witnessings
-        }
-    )
-
-
-def _agreed_roots(
-    state: State,
-    opened: OpenRound,
-    witnessings: Sequence[Witnessing],
-    present: frozenset[PeerId],
-) -> tuple[RoundIndex, tuple[ParamRoot, ...]] | None:
-    """Return the newest roots that a quorum of each tier's holders attested, or None.
-
-    A round settles no roots if none of its witnesses holds a tier that was known.
-    """
-    holders = state.holders_among(present.intersection(member.peer for member in state.vouchers))
-    if any(not holders[place] for place in range(count_known(state.param_roots))):
-        return None
-    reached: dict[RoundIndex, dict[PeerId, tuple[ParamRoot, ...]]] = defaultdict(dict)
-    for witnessing in witnessings:
-        reached[witnessing.param_round][opened.committee[witnessing.witness]] = (
-            witnessing.param_roots
-        )
-    for param_round in sorted(reached, reverse=True):
-        agreed = find_agreed(reached[param_round], holders)
-        if agreed is not None:
-            return param_round, agreed
-    return None
-
-
-def _find_median(measured: Iterable[int]) -> int | None:
-    """Return the lower median of the witnesses' measurements, which is in the honest range.
-
-    Of two it is the longer: an update needs both, and its author does not see its own slow uplink.
-    """
-    known = sorted(value or math.inf for value in measured)
-    middle = 1 if len(known) == 2 else (len(known) - 1) // 2
-    median = known[middle] if known else math.inf
-    return None if median == math.inf else int(median)
-
-
-def _find_overdue(witnessings: Sequence[Witnessing]) -> int | None:
-    """Return the slot that most witnesses, so at least one honest, name as overdue."""
-    named = Counter(witnessing.overdue_slot for witnessing in witnessings)
-    return next((slot for slot, count in named.items() if 2 * count > len(witnessings)), None)
-
-
-def count_awaited(opened: OpenRound) -> int:
-    """Return how many trusted updates of a round arrive even if f trainers withhold theirs."""
-    return sum(slot.trust is Trust.TRUSTED for slot in opened.slots) - opened.fault_bound
 
 
 # State changes
@@ -651,7 +351,7 @@ def _settle(state: State, sealed: SealedRound) -> State:
 
 def _closed_round(state: State, opened: OpenRound, result: RoundResult) -> ClosedRound:
     accepted, copies, probation = (
-        tuple(_attested_blob(opened, by_slot[slot]) for slot in sorted(by_slot))
+        tuple(to_attested_blob(opened, by_slot[slot]) for slot in sorted(by_slot))
         for by_slot in (result.accepted, result.copies, result.probation)
     )
     slots = [opened.slots[index] for index in sorted(result.accepted)]

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from psyche_p2p.coordinator.membership import with_members
-from psyche_p2p.coordinator.rounds import close_sealed, encode_held, list_held
+from psyche_p2p.coordinator.rounds import close_sealed
 from psyche_p2p.coordinator.shards.statements import is_bitmap, is_well_formed, tally_sums
 from psyche_p2p.coordinator.state.committee import get_present
 from psyche_p2p.coordinator.state.groups import list_seats
@@ -18,6 +18,7 @@ from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_epoch, require_rising
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
+from psyche_p2p.coordinator.tally import encode_held, list_held
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId, short_id
 from psyche_p2p.wire.commands import SettleRound, SumWitnessing

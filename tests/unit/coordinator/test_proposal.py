@@ -8,7 +8,6 @@ import pytest
 
 from psyche_p2p.config.schema import MAX_BLOB_BYTES
 from psyche_p2p.coordinator import Statements, due_commands, due_times_ms, encode_command
-from psyche_p2p.coordinator.rounds import encode_held
 from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE
 from psyche_p2p.coordinator.state.rules import (
     MAX_ADDRESS_CHARACTERS,
@@ -17,6 +16,7 @@ from psyche_p2p.coordinator.state.rules import (
     MAX_DEVICE_CHARACTERS,
     MAX_ENVIRONMENT_CHARACTERS,
 )
+from psyche_p2p.coordinator.tally import encode_held
 from psyche_p2p.ids import MAX_TIER, BlobHash, EpochIndex, ParamRoot, RoundIndex, Signature
 from psyche_p2p.wire import Block, Capabilities, Phase, Withdraw, max_encoded_bytes
 from psyche_p2p.wire.commands import (

@@ -20,7 +20,8 @@ from psyche_p2p.coordinator import (
     decode_command,
     next_seed,
 )
-from psyche_p2p.coordinator.rounds import encode_held, grace_ms
+from psyche_p2p.coordinator.rounds import grace_ms
+from psyche_p2p.coordinator.tally import encode_held
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, Signature, View
