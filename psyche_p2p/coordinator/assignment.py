@@ -22,6 +22,7 @@ from psyche_p2p.coordinator.state.budget import (
 )
 from psyche_p2p.coordinator.state.committee import rank, select_committee
 from psyche_p2p.coordinator.state.groups import draw_groups
+from psyche_p2p.coordinator.state.integers import ceil_div
 from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import Rules
@@ -47,7 +48,8 @@ def _open_round(state: State) -> State:
     seed = BlobHash(hash_parts("round", state.seed, round_index.to_bytes(8, "little")))
     plan = _plan_round(state, seed)
     guests = _take_turns(state, plan, seed)
-    state, slots = deal_samples(state, tuple(_make_slots(state, plan.list_shares(guests), seed)))
+    planned = tuple(_make_slots(state, plan.list_shares(guests), seed))
+    state, slots = deal_samples(state, planned)
     opened = OpenRound(
         round=round_index,
         seed=seed,
@@ -80,14 +82,17 @@ def _plan_round(state: State, seed: bytes) -> Plan:
     rules = state.rules
     able = [member for member in trainers_of(state.active_members) if state.is_trusted(member.peer)]
     students = [member for member in able if member.peer not in rules.teachers]
+    # Named teachers train only if there are no other trainers.
     by_peer = {member.peer: member for member in students or able}
     trainers = [by_peer[peer] for peer in rank(by_peer, seed, "batch")]
-    batch_size, growth = rules.batch_size, state.sizing.growth
+    growth = state.sizing.growth
     steps = rules.local_steps * growth if rules.has_local_steps else 1
-    plan = Plan(state, trainers, batch_size * growth, steps)
-    if plan.proven_samples < plan.samples and steps > 1:  # a local step keeps its batch size
-        return Plan(state, trainers, plan.samples, -(-steps * plan.proven_samples // plan.samples))
-    return plan.round_up(batch_size * find_max_growth(rules))
+    plan = Plan(state, trainers, rules.batch_size * growth, steps)
+    if plan.proven_samples < plan.samples and steps > 1:
+        # Limits or the deadline have cut the round. Take fewer steps, so each keeps its batch size.
+        fewer_steps = ceil_div(steps * plan.proven_samples, plan.samples)
+        return Plan(state, trainers, plan.samples, fewer_steps)
+    return plan.round_up(rules.batch_size * find_max_growth(rules))
 
 
 def _take_turns(state: State, plan: Plan, seed: bytes) -> list[Member]:
@@ -102,6 +107,7 @@ def _take_turns(state: State, plan: Plan, seed: bytes) -> list[Member]:
         for member in trainers_of(state.active_members)
         if not state.is_trusted(member.peer) and plan.count_fitting(member)
     }
+    # Turns that have begun go on. Then comes the key whose last turn ended first.
     queue = sorted(
         (waiting[peer] for peer in rank(waiting, seed, "turn")),
         key=lambda member: (member.turn_end_round <= round_index, member.turn_end_round),
@@ -118,6 +124,7 @@ def _make_slots(state: State, shares: Sequence[Share], seed: bytes) -> Iterator[
 
     Untrusted slots come last, so a copy of a trusted trainer's update never displaces the original.
     """
+    # The speaker is the principal itself if it has a share, and else its largest delegate.
     speakers: dict[PeerId, PeerId] = {}
     for share in sorted(shares, key=lambda share: (state.is_delegate(share.peer), -share.samples)):
         speakers.setdefault(state.principal_of(share.peer), share.peer)
@@ -126,7 +133,7 @@ def _make_slots(state: State, shares: Sequence[Share], seed: bytes) -> Iterator[
         trust = state.trust_of(share.peer)
         if trust is Trust.TRUSTED and speakers[state.principal_of(share.peer)] != share.peer:
             trust = Trust.DELEGATED
-        batch = BatchInterval(0, share.samples)
+        batch = BatchInterval(0, share.samples)  # only a size: `deal_samples` places it
         teacher = _select_teacher(state.rules, teachers, share.member, seed)
         join = share.member.join
         yield Slot(batch, share.peer, join.tier, teacher, trust, helper=join.helper)
@@ -153,12 +160,12 @@ def trainers_of(members: Sequence[Member]) -> tuple[Member, ...]:
 def list_teachers(state: State) -> list[PeerId]:
     """Return the trainers that may compute targets: the named teachers, or else those of tier 0."""
     rules = state.rules
+    if not rules.has_teachers:
+        return []
     trusted = (member for member in state.active_members if state.is_trusted(member.peer))
     return [
         member.peer
-        for member in trainers_of(
-            state.select_representatives(trusted) if rules.has_teachers else ()
-        )
+        for member in trainers_of(state.select_representatives(trusted))
         if member.join.tier == 0 and (not rules.teachers or member.peer in rules.teachers)
     ]
 
@@ -167,6 +174,7 @@ def _select_teacher(
     rules: Rules, teachers: Sequence[PeerId], student: Member, seed: bytes
 ) -> PeerId | None:
     """Select a student's teacher. With named teachers, all other trainers are students."""
-    is_taught = student.peer not in rules.teachers if rules.teachers else student.join.tier > 0
-    order = rank(teachers if is_taught else (), seed, "teacher", bytes(student.peer, "ascii"))
-    return next(iter(order), None)
+    is_taught = (student.peer not in rules.teachers) if rules.teachers else student.join.tier > 0
+    if not is_taught or not teachers:
+        return None
+    return rank(teachers, seed, "teacher", bytes(student.peer, "ascii"))[0]

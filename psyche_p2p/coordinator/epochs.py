@@ -50,6 +50,7 @@ from psyche_p2p.wire.messages import Join, Phase, Role, WarmupDone
 from psyche_p2p.wire.records import Account, Allowance, Applicant, Member, MemberStatus, Slot
 
 _WIDTH = attrgetter("tier", "helper")
+"""The part of the model that a join or a slot trains."""
 _MAX_LATE_PER_BLOCK = 8
 """Maximum number of peers that enter mid-epoch in one block."""
 VOTE_WAIT_ROUNDS = 8
@@ -138,7 +139,8 @@ def apply_enter(state: State, command: Enter, verify: Verify) -> State:
         raise Rejected("this epoch opens no more rounds")
     peers = [ready.peer for ready in command.ready]
     require_rising(peers, "ready peers")
-    able, room = list_late(state), count_late_places(state, peers)
+    able = list_late(state)
+    room = count_late_places(state, peers)
     if not 0 < len(peers) <= room:
         raise Rejected(f"{len(peers)} enter, there is room for {room}")
     entering = {}
@@ -238,16 +240,19 @@ def count_late_places(state: State, entering: Iterable[PeerId]) -> int:
     if all(map(state.is_trusted, entering)):
         active = [member for member in active if state.is_trusted(member.peer)]
     working = {slot.trainer for opened in state.open_rounds for slot in opened.slots}
-    unproven = sum(
-        member.silent_rounds > 0
-        and (member.peer in working or not state.is_invited(member.peer))
-        and not member.has_voting_rights
-        and member.peer not in state.rules.teachers
-        for member in active
-    )
+
+    def is_awaiting_proof(member: Member) -> bool:
+        if member.has_voting_rights or member.peer in state.rules.teachers:
+            return False
+        is_idle_invitee = state.is_invited(member.peer) and member.peer not in working
+        return member.silent_rounds > 0 and not is_idle_invitee
+
+    # Entrants that have shown no sign of life may be a third of the members, and at least one.
+    unproven = sum(is_awaiting_proof(member) for member in active)
+    room_for_unproven = max(1, len(active) // 3) - unproven
     places = _count_places(state, len(active) - unproven) - len(active)
     free = min(places, state.rules.max_members - len(state.active_members))
-    return max(0, min(max(1, len(active) // 3) - unproven, free, _MAX_LATE_PER_BLOCK))
+    return max(0, min(room_for_unproven, free, _MAX_LATE_PER_BLOCK))
 
 
 def ready_statement(state: State, join: Join) -> WarmupDone:
@@ -263,6 +268,8 @@ def _make_late(state: State, applicant: Applicant) -> Member:
     """Make a mid-epoch entrant a member; it has voting rights only if it had them before."""
     before = state.find_member(applicant.peer)
     allowance = _grant_allowance(state, applicant.peer)
+    # Rounds do not wait for a member with `silent_rounds`. The penalties of its earlier stay in
+    # this epoch carry over, so leaving and entering again does not clear them.
     is_awaited = allowance is not None or (before is not None and before.tokens_per_s > 0)
     return replace(
         new_member(applicant.peer, applicant.join),
@@ -318,6 +325,7 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
     require_final_roots(state, command, verify)
     state = _drop_absent_partner(state, command)
     stay = tuple(Applicant(member.peer, member.join) for member in state.active_members)
+    # An amendment may raise the budget, so it acts before the run is declared finished.
     amended = enact_amendments(replace(state, epoch=EpochIndex(state.epoch + 1)))
     closed = replace(
         amended,
@@ -367,12 +375,14 @@ def _select_entrants(state: State) -> tuple[Applicant, ...]:
     Voters that did not apply keep their places. One entrant must hold the largest known model: if
     none of those fits, the first is admitted beyond the limit.
     """
-    voters, earned = {member.peer for member in state.voters}, list_earned(state)
+    voters = {member.peer for member in state.voters}
+    earned = list_earned(state)
     idle = len(voters - {applicant.peer for applicant in state.applicants})
     proven = sum(
         applicant.peer in voters or applicant.peer in earned for applicant in state.applicants
     )
     room = min(state.rules.max_members - idle, _count_places(state, proven))
+    # False sorts before True, so each test names those that come later.
     ranked = sorted(
         state.applicants,
         key=lambda applicant: (
@@ -423,15 +433,17 @@ def _members_of(state: State, warm: tuple[Applicant, ...]) -> tuple[Member, ...]
     voters = _select_voters(state, warm)
     earlier = state.active_members if state.epoch else ()
     measured = {member.peer for member in earlier if member.tokens_per_s}
-    working = {
-        member.peer: replace(
-            member,
-            tokens_per_s=known.get(member.peer, member).tokens_per_s or member.tokens_per_s,
-            has_voting_rights=member.peer in voters,
-            allowance=None if member.peer in measured else _grant_allowance(state, member.peer),
+    working = {}
+    for entrant in warm:
+        peer = entrant.peer
+        fresh = new_member(peer, entrant.join)
+        last_speed = known[peer].tokens_per_s if peer in known else 0
+        working[peer] = replace(
+            fresh,
+            tokens_per_s=last_speed or fresh.tokens_per_s,
+            has_voting_rights=peer in voters,
+            allowance=None if peer in measured else _grant_allowance(state, peer),
         )
-        for member in (new_member(entrant.peer, entrant.join) for entrant in warm)
-    }
     idle = {
         member.peer: replace(
             member, status=MemberStatus.DROPPED, silent_rounds=member.silent_rounds + 1
@@ -465,7 +477,8 @@ def _select_voters(state: State, warm: tuple[Applicant, ...]) -> frozenset[PeerI
     earned = list_earned(state)
     able = [peer for peer in unseated - invited if not state.is_on_probation(peer)]
     able.sort(key=lambda peer: (-earned.get(peer, 0), score(state.seed, "vote", peer)))
-    return before.union(invited, able[: max(1, (len(before) - 1) // 2)])
+    most_new = max(1, (len(before) - 1) // 2)
+    return before.union(invited, able[:most_new])
 
 
 def _is_enough(state: State, members: tuple[Member, ...]) -> bool:
@@ -480,7 +493,8 @@ def _is_enough(state: State, members: tuple[Member, ...]) -> bool:
     working = [member for member in members if member.status is MemberStatus.ACTIVE]
     entering = {entrant.peer for entrant in state.entrants}
     voters = () if state.rules.authorities else state.active_voters
-    incumbents = select_deciding(state, frozenset(v.peer for v in voters if v.peer in entering))
+    entering_voters = frozenset(voter.peer for voter in voters if voter.peer in entering)
+    incumbents = select_deciding(state, entering_voters)
     staying = incumbents.intersection(member.peer for member in working)
     return (
         len(working) >= state.rules.min_members

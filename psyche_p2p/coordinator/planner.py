@@ -19,6 +19,7 @@ from dataclasses import replace
 from statistics import median_low
 
 from psyche_p2p.coordinator.membership import with_accounts
+from psyche_p2p.coordinator.state.integers import ceil_div
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.ids import PeerId
@@ -56,7 +57,7 @@ def resize(state: State, sealed: SealedRound) -> State:
         new = _help_catch_up(state, new, sealed)
     elif not opened.planned_ms:  # nothing is measured, so nothing else would undo the help
         new = replace(new, bits=new.bits_to_restore or new.bits, bits_to_restore=None)
-    elif opened.round >= old.since_round:
+    elif opened.round >= old.since_round:  # earlier rounds were opened at another size
         new = _follow_waits(state, new, sealed)
     if (new.bits, new.growth) == (old.bits, old.growth):
         return replace(state, sizing=new)
@@ -106,16 +107,18 @@ def _account_for_help(state: State, joiners: list[PeerId], sealed: SealedRound) 
     In a short run a round counts as several, so that a member's help covers half of it at most.
     """
     samples = state.rules.batch_size * state.sizing.growth
-    cost = -(-2 * MAX_HELPED_ROUNDS * samples // state.rules.total_samples)
+    cost = ceil_div(2 * MAX_HELPED_ROUNDS * samples, state.rules.total_samples)
     changes = {state.principal_of(blob.trainer): -1 for blob in sealed.closed.accepted}
-    # no refund while a machine waits, or a stuck delegate would live on its principal's work
-    changes |= {state.principal_of(applicant.peer): 0 for applicant in state.applicants}
-    changes |= {state.principal_of(peer): cost for peer in joiners}
-    changed = [
-        replace(account, helped_rounds=account.helped_rounds + change)
-        for peer, change in changes.items()
-        if change and (account := state.find_account(peer)) and account.helped_rounds + change >= 0
-    ]
+    # No refund while a machine waits, or a stuck delegate would live on its principal's work.
+    for applicant in state.applicants:
+        changes[state.principal_of(applicant.peer)] = 0
+    for peer in joiners:
+        changes[state.principal_of(peer)] = cost
+    changed = []
+    for peer, change in changes.items():
+        account = state.find_account(peer)
+        if change and account is not None and account.helped_rounds + change >= 0:
+            changed.append(replace(account, helped_rounds=account.helped_rounds + change))
     return with_accounts(state, changed)
 
 
@@ -139,7 +142,8 @@ def _follow_waits(state: State, sizing: Sizing, sealed: SealedRound) -> Sizing:
     """Add the head round to the measurements, and take the step that they call for."""
     recent = (*sizing.busy_permilles, _measure_busy(state, sealed))
     sizing = replace(sizing, busy_permilles=recent[-_MEASURED_ROUNDS:])
-    if not sealed.closed.accepted and not _is_alone(state):  # another would drop the trainers
+    # No update came in time. More such rounds would drop the trainers, so shrink at once.
+    if not sealed.closed.accepted and not _is_alone(state):
         least = replace(sizing, bits=state.rules.min_bits, growth=_halve(sizing.growth))
         return _defer_probe(state, replace(least, before_permille=0))
     return _choose(state, sizing) if len(recent) >= _MEASURED_ROUNDS else sizing
@@ -151,6 +155,7 @@ def _measure_busy(state: State, sealed: SealedRound) -> int:
         return WHOLE_PERMILLE
     planned_ms = state.open_rounds[0].planned_ms
     took_ms = state.time_ms - state.head_since_ms
+    # With overlap a turnaround spans several rounds. It is 0 if the witnesses do not know it.
     round_ms = sealed.turnaround_ms // (state.rules.pipeline_depth + 1) or took_ms
     if state.rules.audit_permille > _RARE_AUDITS_PERMILLE:  # auditing is not waiting
         round_ms -= round_ms * state.rules.audit_permille // WHOLE_PERMILLE
@@ -163,24 +168,33 @@ def _is_alone(state: State) -> bool:
 
 def _choose(state: State, sizing: Sizing) -> Sizing:
     """Take at most one step, given the measurements of enough rounds of one size."""
-    rules, busy = state.rules, median_low(sizing.busy_permilles)
-    best, most = max(sizing.busy_permilles), _find_fitting_growth(state, busy)
-    before, sizing = sizing.before_permille, replace(sizing, before_permille=0)
+    rules = state.rules
+    busy = median_low(sizing.busy_permilles)
+    # A step up goes by the busiest round, so trainers must have waited in all of them.
+    best = max(sizing.busy_permilles)
+    most = _find_fitting_growth(state, busy)
+
+    # If the last step lowered the bits and trainers got no busier, it is taken back.
+    before = sizing.before_permille
+    sizing = replace(sizing, before_permille=0)
     if not _is_gain(before, busy):
         return replace(sizing, bits=sizing.before_bits, futile_permille=before)
     if sizing.growth > most:
         return replace(sizing, growth=most)
-    is_futile = 0 < 9 * sizing.futile_permille < 10 * best  # until the waits get longer
-    bits = rules.min_bits if 3 * busy < 2 * WHOLE_PERMILLE else sizing.bits // 2
-    # a machine that slows down looks like short waits, which are not worth the loss of plain signs
-    is_waiting = best < rules.min_busy_permille if bits == 1 else _is_gain(best, WHOLE_PERMILLE)
+
+    # After such a failure, fewer bits are tried again only once trainers are a tenth less busy.
+    is_futile = sizing.futile_permille > 0 and 10 * best > 9 * sizing.futile_permille
+    is_busy_under_two_thirds = 3 * busy < 2 * WHOLE_PERMILLE
+    bits = rules.min_bits if is_busy_under_two_thirds else sizing.bits // 2
+    # A machine that slows down looks like short waits, which are not worth the loss of plain signs.
+    is_waiting = (best < rules.min_busy_permille) if bits == 1 else _is_gain(best, WHOLE_PERMILLE)
     if sizing.bits > rules.min_bits and is_waiting and not is_futile:
         tried = replace(sizing, bits=bits, before_bits=sizing.bits, before_permille=busy)
         return _defer_probe(state, tried)
+
     if best < rules.min_busy_permille and sizing.growth < most:
-        return _defer_probe(
-            state, replace(sizing, growth=min(most, _find_needed_growth(state, busy)))
-        )
+        growth = min(most, _find_needed_growth(state, busy))
+        return _defer_probe(state, replace(sizing, growth=growth))
     return _step_down(state, sizing, busy)
 
 
@@ -196,12 +210,15 @@ def _step_down(state: State, sizing: Sizing, busy: int) -> Sizing:
     """Undo a step if there may be room. Without overlap, the waits show if there is."""
     aim = state.rules.min_busy_permille
     may_probe = busy >= aim and state.next_round >= sizing.probe_round
-    if sizing.growth > 1:  # half of it doubles the waits' part; leave a margin
+    if sizing.growth > 1:
+        # Half the growth doubles the ratio of waiting to training. For a margin, even 2.5 times
+        # that ratio must be within the aim's.
         has_room = 5 * (WHOLE_PERMILLE - busy) * aim <= 2 * (WHOLE_PERMILLE - aim) * busy
         is_due = may_probe if state.rules.pipeline_depth else has_room
         return replace(sizing, growth=_halve(sizing.growth)) if is_due else sizing
     if may_probe and sizing.bits < state.rules.max_bits:
         raised = replace(sizing, bits=2 * sizing.bits, futile_permille=0)
+        # Bits that were lowered only for a joiner come back without the wait between probes.
         if sizing.bits_to_restore is not None and raised.bits < sizing.bits_to_restore:
             return raised
         return _defer_probe(state, replace(raised, bits_to_restore=None))
@@ -210,22 +227,28 @@ def _step_down(state: State, sizing: Sizing, busy: int) -> Sizing:
 
 def _find_needed_growth(state: State, busy: int) -> int:
     """Return the growth at which trainers are busy enough, if the exchange stays as long."""
-    aim, growth = state.rules.min_busy_permille, state.sizing.growth
+    aim = state.rules.min_busy_permille
+    growth = state.sizing.growth
     if state.rules.pipeline_depth:
-        return -(-growth * aim // busy)
-    return -(-growth * (WHOLE_PERMILLE - busy) * aim // (busy * (WHOLE_PERMILLE - aim)))
+        # With overlap a round lasts as long as its exchange, so `busy` is proportional to growth.
+        return ceil_div(growth * aim, busy)
+    # Without, the wait comes on top: the ratio of training to waiting is proportional to growth.
+    return ceil_div(growth * (WHOLE_PERMILLE - busy) * aim, busy * (WHOLE_PERMILLE - aim))
 
 
 def _find_fitting_growth(state: State, busy: int) -> int:
     """Return the largest allowed growth at which training and waiting fit the deadline."""
-    rules, planned_ms = state.rules, state.open_rounds[0].planned_ms
-    training_ms = rules.max_planned_ms - planned_ms * (WHOLE_PERMILLE - busy) // busy
-    return max(1, min(find_max_growth(rules), state.sizing.growth * training_ms // planned_ms))
+    planned_ms = state.open_rounds[0].planned_ms
+    waiting_ms = planned_ms * (WHOLE_PERMILLE - busy) // busy
+    training_ms = state.rules.max_planned_ms - waiting_ms
+    fitting = state.sizing.growth * training_ms // planned_ms
+    return max(1, min(find_max_growth(state.rules), fitting))
 
 
 def _foresee_round_ms(state: State, new: Sizing) -> int:
     """Raise the usual duration before longer rounds, or slow trainers would miss the first ones."""
-    old, usual_ms = state.sizing, state.usual_round_ms
+    old = state.sizing
+    usual_ms = state.usual_round_ms
     if new.bits > old.bits:
         return 3 * usual_ms // 2
     added_ms = state.open_rounds[0].planned_ms * (new.growth - old.growth) // old.growth
@@ -233,4 +256,4 @@ def _foresee_round_ms(state: State, new: Sizing) -> int:
 
 
 def _halve(growth: int) -> int:
-    return (growth + 1) // 2
+    return ceil_div(growth, 2)

@@ -28,6 +28,7 @@ from psyche_p2p.coordinator.planner import resize
 from psyche_p2p.coordinator.rewinds import note_points
 from psyche_p2p.coordinator.shares import estimate_cost, to_permille
 from psyche_p2p.coordinator.state.budget import settle_samples
+from psyche_p2p.coordinator.state.integers import ceil_div
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import (
     is_last_voter,
@@ -38,8 +39,8 @@ from psyche_p2p.coordinator.state.signed import Verify
 from psyche_p2p.coordinator.tally import RoundResult, check_close_round, to_attested_blob
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import PeerId, Tier
-from psyche_p2p.wire.commands import CloseRound
-from psyche_p2p.wire.messages import Phase
+from psyche_p2p.wire.commands import CloseRound, Contribution
+from psyche_p2p.wire.messages import AttestedBlob, Phase
 from psyche_p2p.wire.records import (
     Account,
     ClosedRound,
@@ -54,6 +55,7 @@ from psyche_p2p.wire.records import (
 
 WITNESS_SILENCE_FACTOR = 4  # a silent witness is dropped after this * max_missed_rounds
 MAX_CLOSED_ROUNDS = 4
+"""The newest closed rounds that the state keeps; older ones are only in the log."""
 MAX_UNSETTLED_ROUNDS = 64
 """Rounds without agreed roots that end an epoch: later, a recount might lack the updates."""
 _GRACE = 2  # stragglers are waited for this many times the usual duration of a round
@@ -67,6 +69,7 @@ def apply_close_round(state: State, command: CloseRound, verify: Verify) -> Stat
     present = _drop_missing(_note_presence(credited, opened, result))
     sealed = _seal(state, opened, result)
     agreed = _agree_roots(present, result)
+    # With groups the step is not known until a SettleRound names the sums.
     if opened.groups and result.accepted:
         return _eject_equivocators(replace(agreed, sealed=sealed), result.equivocators)
     return close_sealed(agreed, sealed, result.equivocators)
@@ -74,8 +77,11 @@ def apply_close_round(state: State, command: CloseRound, verify: Verify) -> Stat
 
 def close_sealed(state: State, sealed: SealedRound, equivocators: Iterable[PeerId] = ()) -> State:
     """Close the head round, whose step is now fixed, and open the next."""
-    settled = _eject_equivocators(_settle(resize(state, sealed), sealed), equivocators)
-    return _continue(forget_accusations(note_points(settled)))
+    # The planner measures the head round, so it comes before that round is removed.
+    resized = resize(state, sealed)
+    settled = _settle(resized, sealed)
+    ejected = _eject_equivocators(settled, equivocators)
+    return _continue(forget_accusations(note_points(ejected)))
 
 
 def require_closable(
@@ -87,7 +93,7 @@ def require_closable(
     opened = _require_head(state, command)
     result = check_close_round(state, opened, command, verify)
     reason = why_not_yet(state, opened, result, state.time_ms)
-    if reason:
+    if reason is not None:
         raise Rejected(reason)
     return opened, result
 
@@ -113,10 +119,11 @@ def why_not_yet(state: State, opened: OpenRound, result: RoundResult, now_ms: in
     elapsed_ms = now_ms - state.head_since_ms
     if elapsed_ms >= state.rules.max_round_ms:
         return None
-    possible, expected = list_expected(state, opened)
-    arrived = sum(index in delivered for index in possible)
-    if 2 * arrived < len(possible):
-        return f"{arrived} of {len(possible)} batches delivered before the deadline"
+    needed, expected = list_expected(state, opened)
+    arrived = sum(index in delivered for index in needed)
+    # A proposer chooses what its CloseRound lists, so it must not close with just a few updates.
+    if 2 * arrived < len(needed):
+        return f"{arrived} of {len(needed)} batches delivered before the deadline"
     if all(index in delivered for index in expected):
         return None
     if elapsed_ms >= grace_ms(state, result.pace_ms):
@@ -138,8 +145,10 @@ def list_expected(state: State, opened: OpenRound) -> tuple[list[int], list[int]
     ]
     trusted = [index for index in possible if opened.slots[index].trust is Trust.TRUSTED]
     most_respond = 2 * len(set(responsive).intersection(trusted)) >= len(trusted)
-    needed = [index for index in trusted if opened.slots[index].teacher is None] or trusted
-    return needed, responsive if most_respond else sorted({*responsive, *trusted})
+    without_teacher = [index for index in trusted if opened.slots[index].teacher is None]
+    needed = without_teacher or trusted
+    expected = responsive if most_respond else sorted({*responsive, *trusted})
+    return needed, expected
 
 
 def count_awaited(opened: OpenRound) -> int:
@@ -154,12 +163,13 @@ def grace_ms(state: State, pace_ms: int | None = None) -> int:
     planned time is a floor, since a round gets longer at once when a fast trainer leaves. No claim
     can raise it: a slow trainer only gets fewer samples.
     """
-    measured = state.usual_round_ms or pace_ms
-    planned = state.open_rounds[0].planned_ms if state.open_rounds else 0
-    if not measured:
+    measured_ms = state.usual_round_ms or pace_ms
+    if not measured_ms:
         return state.rules.max_round_ms
+    planned_ms = state.open_rounds[0].planned_ms if state.open_rounds else 0
+    usual_grace_ms = _GRACE * max(measured_ms, planned_ms)
     allowed_ms = max(_find_allowances_ms(state).values(), default=0)
-    return min(max(_GRACE * max(measured, planned), allowed_ms), state.rules.max_round_ms)
+    return min(max(usual_grace_ms, allowed_ms), state.rules.max_round_ms)
 
 
 def _find_allowances_ms(state: State) -> dict[PeerId, int]:
@@ -190,6 +200,7 @@ def due_times_ms(state: State) -> tuple[int, ...]:
 
 
 def _credit(state: State, opened: OpenRound, result: RoundResult) -> State:
+    """Pay trainers for their accepted updates, and witnesses for holding them."""
     earned: Counter[PeerId] = Counter()
     for slot_index in result.accepted:
         slot = opened.slots[slot_index]
@@ -204,12 +215,17 @@ def _note_work(state: State, opened: OpenRound, result: RoundResult) -> State:
     noted: dict[PeerId, Account] = {}
     for index in (*result.accepted, *result.copies, *result.probation):
         slot = opened.slots[index]
-        teachers = [(slot.teacher, Tier(0))] if slot.teacher and not state.rules.teachers else []
-        for peer, tier in ((slot.trainer, slot.tier), *teachers):
-            if (account := noted.get(peer) or state.find_account(peer)) is None:
+        workers = [(slot.trainer, slot.tier)]
+        # Targets of the run's own model are audited like an update; named teachers are trusted.
+        if slot.teacher is not None and not state.rules.teachers:
+            workers.append((slot.teacher, Tier(0)))
+        for peer, tier in workers:
+            account = noted.get(peer) or state.find_account(peer)
+            if account is None:
                 continue
             if account.lowest_tier is None or tier < account.lowest_tier:
-                noted[peer] = account = replace(account, lowest_tier=tier)
+                account = replace(account, lowest_tier=tier)
+                noted[peer] = account
             if account.first_round is None and index in result.accepted:
                 noted[peer] = replace(account, first_round=opened.round)
     return with_accounts(state, noted.values())
@@ -223,9 +239,11 @@ def _note_presence(state: State, opened: OpenRound, result: RoundResult) -> Stat
         for member in state.participants
     }
     for index, slot in enumerate(opened.slots):
-        if slot.trainer in updated and _is_slower_than_claimed(state, index, result, had_time):
-            most = _compute_ceiling(state, slot)
-            updated[slot.trainer] = replace(updated[slot.trainer], max_permille=most)
+        if slot.trainer not in updated:
+            continue
+        if _is_slower_than_claimed(state, index, result, had_time=had_time):
+            ceiling = _compute_ceiling(state, slot)
+            updated[slot.trainer] = replace(updated[slot.trainer], max_permille=ceiling)
     return with_members(state, updated)
 
 
@@ -233,10 +251,13 @@ def _compute_ceiling(state: State, slot: Slot) -> int:
     """Return the share that an overdue trainer would have done in time: half its own or less."""
     opened = state.open_rounds[0]
     took_ms = max(state.time_ms - state.head_since_ms, 2 * opened.planned_ms)
-    return to_permille(max(1, slot.batch.size * opened.planned_ms // took_ms), opened.samples)
+    in_time = max(1, slot.batch.size * opened.planned_ms // took_ms)
+    return to_permille(in_time, opened.samples)
 
 
-def _is_slower_than_claimed(state: State, index: int, result: RoundResult, had_time: bool) -> bool:
+def _is_slower_than_claimed(
+    state: State, index: int, result: RoundResult, *, had_time: bool
+) -> bool:
     """Return True if the head round waited for a trainer that claims to need at most half of it.
 
     That margin spares an honest trainer with one disturbed round. Granted trainers are believed.
@@ -244,12 +265,13 @@ def _is_slower_than_claimed(state: State, index: int, result: RoundResult, had_t
     opened = state.open_rounds[0]
     slot = opened.slots[index]
     member = state.find_member(slot.trainer)
+    # A student that delivers nothing may have lacked its targets.
     is_excused = slot.teacher is not None and index not in result.delivered
     if member is None or is_excused or state.is_granted(slot.trainer):
         return False
     cost = estimate_cost(state.rules, member, opened.local_steps)
     claims_half = 2 * cost.compute_time_us(slot.batch.size) <= 1000 * opened.planned_ms
-    was_awaited = index == result.overdue_slot if index in result.delivered else had_time
+    was_awaited = (index == result.overdue_slot) if index in result.delivered else had_time
     return claims_half and was_awaited
 
 
@@ -273,6 +295,8 @@ def _after_round(state: State, member: Member, result: RoundResult, *, had_time:
         member = replace(member, missed_rounds=0)
     elif owed and (had_time or not is_responsive):
         member = replace(member, missed_rounds=member.missed_rounds + 1)
+    # `missed_rounds` counts work that was owed; `silent_rounds` counts rounds without any sign of
+    # life, in which the member had a slot or a seat.
     if is_responsive:
         return replace(member, silent_rounds=0, is_late=False)
     if mine or member.peer in opened.committee:
@@ -282,7 +306,9 @@ def _after_round(state: State, member: Member, result: RoundResult, *, had_time:
 
 def _update_speed(known: int, reported: int) -> int:
     """Average a trainer's throughput with its latest report; it at most doubles or halves."""
-    return (known + min(reported, 3 * known) + 1) // 2 if known and reported else known or reported
+    if not known or not reported:  # a speed of 0 means unknown
+        return known or reported
+    return ceil_div(known + min(reported, 3 * known), 2)
 
 
 def _drop_missing(state: State) -> State:
@@ -302,7 +328,9 @@ def _drop_missing(state: State) -> State:
     if voters <= gone.keys() and not state.rules.authorities:
         gone = {peer: member for peer, member in gone.items() if peer not in voters}
     keepers = {member.peer for member in state.active_members if state.is_keeper(member.join)}
-    keepers = set(filter(state.is_trusted, keepers)) or keepers
+    # An untrusted key may only claim to hold the model, so it cannot stand in for a trusted one.
+    trusted_keepers = {peer for peer in keepers if state.is_trusted(peer)}
+    keepers = trusted_keepers or keepers
     if keepers <= gone.keys():
         gone = {peer: member for peer, member in gone.items() if peer not in keepers}
     return with_members(state, gone)
@@ -318,26 +346,32 @@ def _eject_equivocators(state: State, equivocators: Iterable[PeerId]) -> State:
 
 
 def _seal(state: State, opened: OpenRound, result: RoundResult) -> SealedRound:
+    """Fix the round's accepted updates and measurements, and the waits for its sums."""
     most_ms = state.rules.max_round_ms
     patience_ms = min(max(_MIN_PATIENCE_MS, grace_ms(state, result.pace_ms)), most_ms // 2)
     return SealedRound(
-        _closed_round(state, opened, result),
-        result.pace_ms or 0,
-        result.turnaround_ms or 0,
-        patience_ms,
-        state.time_ms + patience_ms + most_ms,
+        closed=_closed_round(state, opened, result),
+        pace_ms=result.pace_ms or 0,
+        turnaround_ms=result.turnaround_ms or 0,
+        patience_ms=patience_ms,
+        deadline_ms=state.time_ms + patience_ms + most_ms,
     )
 
 
 def _agree_roots(state: State, result: RoundResult) -> State:
-    if result.param_roots is None or result.param_roots[0] <= state.param_round:
+    """Adopt the roots that the round's witnesses agreed on, unless the state has newer ones."""
+    if result.param_roots is None:
         return state
-    return replace(state, param_round=result.param_roots[0], param_roots=result.param_roots[1])
+    param_round, param_roots = result.param_roots
+    if param_round <= state.param_round:
+        return state
+    return replace(state, param_round=param_round, param_roots=param_roots)
 
 
 def _settle(state: State, sealed: SealedRound) -> State:
     """Move the head round to the closed ones, and update the usual round duration."""
-    opened, batches = state.open_rounds[0], {(b.batch, b.trainer) for b in sealed.closed.accepted}
+    opened = state.open_rounds[0]
+    batches = {(blob.batch, blob.trainer) for blob in sealed.closed.accepted}
     accepted = {i for i, slot in enumerate(opened.slots) if (slot.batch, slot.trainer) in batches}
     return replace(
         settle_samples(state, opened, accepted),
@@ -350,23 +384,21 @@ def _settle(state: State, sealed: SealedRound) -> State:
 
 
 def _closed_round(state: State, opened: OpenRound, result: RoundResult) -> ClosedRound:
-    accepted, copies, probation = (
-        tuple(to_attested_blob(opened, by_slot[slot]) for slot in sorted(by_slot))
-        for by_slot in (result.accepted, result.copies, result.probation)
-    )
-    slots = [opened.slots[index] for index in sorted(result.accepted)]
-    unproven = tuple(slot.trainer for slot in slots if slot.trust is Trust.UNPROVEN)
-    delegates = filter(state.is_delegate, (slot.trainer for slot in opened.slots))
+    def list_blobs(by_slot: dict[int, Contribution]) -> tuple[AttestedBlob, ...]:
+        return tuple(to_attested_blob(opened, by_slot[slot]) for slot in sorted(by_slot))
+
+    accepted_slots = [opened.slots[index] for index in sorted(result.accepted)]
+    delegates = [slot.trainer for slot in opened.slots if state.is_delegate(slot.trainer)]
     return ClosedRound(
-        opened.round,
-        opened.learning_rate_bits,
-        opened.local_steps,
-        opened.bits,
-        accepted,
-        copies,
-        unproven,
-        probation,
-        tuple(Delegation(peer, state.principal_of(peer)) for peer in delegates),
+        round=opened.round,
+        learning_rate_bits=opened.learning_rate_bits,
+        local_steps=opened.local_steps,
+        bits=opened.bits,
+        accepted=list_blobs(result.accepted),
+        copies=list_blobs(result.copies),
+        unproven=tuple(slot.trainer for slot in accepted_slots if slot.trust is Trust.UNPROVEN),
+        probation=list_blobs(result.probation),
+        delegations=tuple(Delegation(peer, state.principal_of(peer)) for peer in delegates),
         groups=opened.groups,
     )
 
@@ -385,7 +417,8 @@ def _estimate_round_ms(state: State, pace_ms: int) -> int:
     estimate by at most a quarter. But a trainer's first update raises it at once, because the
     earlier rounds say nothing about its link.
     """
-    usual, is_first = state.usual_round_ms, state.head_since_ms == state.epoch_since_ms
+    usual = state.usual_round_ms
+    is_first = state.head_since_ms == state.epoch_since_ms
     # time beyond the deadline is a sleep or a clock's jump, and would stretch every later wait
     took_ms = min(max(1, state.time_ms - state.head_since_ms), state.rules.max_round_ms)
     if _find_allowances_ms(state):
@@ -395,16 +428,22 @@ def _estimate_round_ms(state: State, pace_ms: int) -> int:
 
 
 def _update_estimate(usual: int, took_ms: int, pace_ms: int) -> int:
+    """Return a moving average of the pace. As in the state's records, 0 means unknown."""
     if pace_ms:
+        # The pace is the witnesses' claim; the log's own time bounds what it can add.
         pace_ms = min(pace_ms, max(usual, took_ms))
         return (3 * usual + pace_ms) // 4 if usual else pace_ms
-    return 5 * took_ms // 8 if usual and took_ms >= _GRACE * usual else usual
+    if usual and took_ms >= _GRACE * usual:
+        return 5 * took_ms // 8  # the grace period is twice this: 1.25 times this round
+    return usual
 
 
 def _continue(state: State) -> State:
     """Open further rounds, or drain the open ones and cool down. No round is abandoned."""
-    is_ending = state.is_ending or _must_end(state)
-    state = replace(state, is_ending=True) if is_ending else end_for_votes(state)
+    if state.is_ending or _must_end(state):
+        state = replace(state, is_ending=True)
+    else:
+        state = end_for_votes(state)
     if not state.is_ending:
         state = open_rounds(state)
     return state if state.open_rounds else enter_cooldown(state)

@@ -17,13 +17,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median_low
 
+from psyche_p2p.coordinator.state.integers import ceil_div
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.ids import PeerId
 from psyche_p2p.wire.records import WHOLE_PERMILLE, Member
 
-_US_PER_S, _US_PER_MS = 1_000_000, 1000
+_US_PER_S = 1_000_000
+_US_PER_MS = 1000
 _MAX_STEP_MS = 3_600_000
+"""The time of a step is a trainer's own claim, and counts as an hour at most."""
 _MAX_UNPROVEN_MACHINES = 4
 """Machines of one member with unproven samples in a round: every peer downloads each update."""
 _PROVING_PASSES = 4
@@ -51,8 +54,10 @@ class Cost:
 
     def count_samples(self, time_us: int) -> int:
         """Return the most samples that are done within this time."""
+        # The time is the lesser of two lines: all H steps, or one step for each sample.
         with_all_steps = (time_us - self.local_steps * self.step_us) // self.sample_us
-        return max(with_all_steps, time_us // (self.sample_us + self.step_us))
+        with_a_step_each = time_us // (self.sample_us + self.step_us)
+        return max(with_all_steps, with_a_step_each)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,10 +84,16 @@ def divide(total: int, costs: Sequence[Cost], limits: Sequence[int]) -> list[int
 
     if sum(limits) <= total:
         return list(limits)
-    early, late = 0, max(cost.compute_time_us(total) for cost in costs)
+    # Fewer than `total` samples are done at the time `early`, and enough at `late`.
+    early = 0
+    late = max(cost.compute_time_us(total) for cost in costs)
     while late - early > 1:
         middle = (early + late) // 2
-        early, late = (middle, late) if sum(count(middle)) < total else (early, middle)
+        if sum(count(middle)) < total:
+            early = middle
+        else:
+            late = middle
+    # The rest go to trainers that finish one more sample exactly at `late`.
     sizes = count(early)
     tied = [index for index, most in enumerate(count(late)) if most > sizes[index]]
     for index in tied[: total - sum(sizes)]:
@@ -92,7 +103,7 @@ def divide(total: int, costs: Sequence[Cost], limits: Sequence[int]) -> list[int
 
 def to_permille(samples: int, total: int) -> int:
     """Return `samples` as a share of `total`, rounded up so that it converts back."""
-    return min(WHOLE_PERMILLE, -(-samples * WHOLE_PERMILLE // total))
+    return min(WHOLE_PERMILLE, ceil_div(samples * WHOLE_PERMILLE, total))
 
 
 class Plan:
@@ -108,7 +119,8 @@ class Plan:
         self.local_steps = local_steps
         speeds = [speed for trainer in trainers if (speed := _get_speed(trainer))]
         is_timed = bool(speeds) and not state.rules.has_equal_batches
-        self._usual_speed = median_low(speeds) if is_timed else 0
+        # The speed assumed for a trainer that states none. Without it, all samples cost the same.
+        self._usual_speed = median_low(speeds) if is_timed else None
         self._costs = [self._estimate_cost(trainer) for trainer in trainers]
         self._sizes = divide(samples, self._costs, self._fit_deadline(self._list_limits()))
         self._time_us = max(map(Cost.compute_time_us, self._costs, self._sizes), default=0)
@@ -116,7 +128,7 @@ class Plan:
     @property
     def planned_ms(self) -> int:
         """The round's training time; 0 if speeds are unknown or ignored."""
-        return self._time_us // _US_PER_MS if self._usual_speed else 0
+        return 0 if self._usual_speed is None else self._time_us // _US_PER_MS
 
     @property
     def member_count(self) -> int:
@@ -134,11 +146,13 @@ class Plan:
         time_us = self._time_us * (_ROUNDING + 1) // _ROUNDING
         pairs = zip(self._costs, self._sizes, strict=True)
         samples = self.samples + sum(cost.count_samples(time_us) > size for cost, size in pairs)
-        if not self._usual_speed or not self.samples < samples <= most:
+        if self._usual_speed is None or not self.samples < samples <= most:
             return self
         larger = Plan(self._state, self._trainers, samples, self.local_steps)
+        # The throughputs, samples / time, are compared without dividing.
         gained = larger.proven_samples * self._time_us * _ROUNDING
-        return larger if gained > self.proven_samples * larger._time_us * (_ROUNDING + 1) else self
+        required = self.proven_samples * larger._time_us * (_ROUNDING + 1)
+        return larger if gained > required else self
 
     def count_fitting(self, member: Member) -> int:
         """Return how many samples a trainer finishes in this round; 0 if it is too slow.
@@ -146,22 +160,28 @@ class Plan:
         Where latency makes rounds much longer than planned, one sample may take half of a round.
         """
         cost = self._estimate_cost(member)
-        idle_us = self._state.usual_round_ms * _US_PER_MS // 2 if self._usual_speed else 0
-        just_one = min(1, cost.count_samples(max(self._time_us * (_SLACK + 1) // _SLACK, idle_us)))
-        return min(max(just_one, cost.count_samples(self._time_us)), self._find_ceiling(member))
+        time_for_one_us = self._time_us * (_SLACK + 1) // _SLACK
+        if self._usual_speed is not None:
+            half_round_us = self._state.usual_round_ms * _US_PER_MS // 2
+            time_for_one_us = max(time_for_one_us, half_round_us)
+        just_one = min(1, cost.count_samples(time_for_one_us))
+        fitting = max(just_one, cost.count_samples(self._time_us))
+        return min(fitting, self._find_ceiling(member))
 
     def list_shares(self, guests: Sequence[Member]) -> list[Share]:
         """Return every share with samples: the trusted trainers' in order, then the guests'."""
         members = (*self._trainers, *guests)
-        proven = [*self._sizes, *[0] * len(guests)]
+        proven = self._sizes + [0] * len(guests)
         wanted = [
             max(0, self.count_fitting(member) - size)
             for member, size in zip(members, proven, strict=True)
         ]
         unproven = self._divide_unproven(members, wanted)
-        shares, has_room_for_all = [], len(self._trainers) <= self.samples
+        has_room_for_all = len(self._trainers) <= self.samples
+        shares = []
         for member, size, more, most in zip(members, proven, unproven, wanted, strict=True):
             if not size and has_room_for_all and self._state.is_granted(member.peer):
+                # Faster trainers took all samples. A granted one still gets one, if that fits.
                 shares.append(Share(member, min(1, most)))
             else:
                 shares.append(Share(member, size + more))
@@ -169,7 +189,7 @@ class Plan:
 
     def _fit_deadline(self, limits: list[int]) -> list[int]:
         """Lower the limits to the samples that are done in time, but leave the round one."""
-        if not self._usual_speed:
+        if self._usual_speed is None:
             return limits
         pairs = list(zip(self._costs, limits, strict=True))
         first_us = min((cost.compute_time_us(1) for cost, limit in pairs if limit), default=0)
@@ -178,15 +198,21 @@ class Plan:
 
     def _list_limits(self) -> list[int]:
         """Return each trainer's proven samples. Without a granted one, members share equally."""
-        state, trainers = self._state, self._trainers
+        state = self._state
+        trainers = self._trainers
         limits = [self._count_proven(trainer) for trainer in trainers]
         if not any(state.is_granted(trainer.peer) for trainer in trainers):
             chosen = {member.peer for member in state.select_representatives(trainers)}
             limits = [
-                max(limit, -(-self.samples // len(chosen))) if trainer.peer in chosen else limit
+                max(limit, ceil_div(self.samples, len(chosen))) if trainer.peer in chosen else limit
                 for trainer, limit in zip(trainers, limits, strict=True)
             ]
-        capped = list(map(min, limits, map(self._find_ceiling, trainers)))
+        capped = [
+            min(limit, self._find_ceiling(trainer))
+            for trainer, limit in zip(trainers, limits, strict=True)
+        ]
+        # If the ceilings leave no measured trainer any work, they are ignored: a round needs
+        # samples.
         is_anyone_ready = any(
             limit and trainer.tokens_per_s for trainer, limit in zip(trainers, capped, strict=True)
         )
@@ -202,9 +228,12 @@ class Plan:
         for index, member in sorted(enumerate(members), key=self._order_unproven):
             if wanted[index] and not self._state.is_granted(member.peer):
                 seated = machines[self._state.principal_of(member.peer)]
-                seated += [index] if len(seated) < _MAX_UNPROVEN_MACHINES else []
+                if len(seated) < _MAX_UNPROVEN_MACHINES:
+                    seated.append(index)
         groups = [[wanted[index] for index in indices] for indices in machines.values()]
-        totals = _divide_equally(max(1, (sum(self._sizes) - 1) // 2), list(map(sum, groups)))
+        # Less than half of the proven samples is less than a third of all. One is always allowed.
+        unproven_total = max(1, (self.proven_samples - 1) // 2)
+        totals = _divide_equally(unproven_total, [sum(group) for group in groups])
         sizes = [0] * len(members)
         for indices, group, total in zip(machines.values(), groups, totals, strict=True):
             for index, size in zip(indices, _divide_equally(total, group), strict=True):
@@ -217,6 +246,7 @@ class Plan:
         return self._state.is_trusted(member.peer), self._count_proven(member)
 
     def _count_proven(self, member: Member) -> int:
+        """Return the most samples of the round's own that a trainer is trusted with."""
         if self._state.is_granted(member.peer):
             return self.samples
         account = self._state.find_account(member.peer)
@@ -229,14 +259,15 @@ class Plan:
         A granted trainer's benchmark is believed before that, while rounds wait for it.
         """
         is_believed = self._state.is_granted(member.peer) and not member.silent_rounds
-        if self._usual_speed and not (_get_speed(member) if is_believed else member.tokens_per_s):
+        speed = _get_speed(member) if is_believed else member.tokens_per_s
+        if self._usual_speed is not None and not speed:
             return 1
         if member.max_permille is None:
             return 2 * self.samples  # more than all proven and unproven samples
         return member.max_permille * self.samples // WHOLE_PERMILLE
 
     def _estimate_cost(self, member: Member) -> Cost:
-        if not self._usual_speed:
+        if self._usual_speed is None:
             return Cost()
         return estimate_cost(self._state.rules, member, self.local_steps, self._usual_speed)
 
@@ -252,6 +283,7 @@ def estimate_cost(rules: Rules, member: Member, local_steps: int, default_speed:
 
 
 def _get_speed(member: Member) -> int:
+    """Return the speed in the log, or else the benchmark in the join; 0 if there is neither."""
     return member.tokens_per_s or member.join.capabilities.tokens_per_s
 
 

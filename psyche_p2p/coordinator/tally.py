@@ -17,6 +17,7 @@ from functools import lru_cache
 from itertools import chain
 
 from psyche_p2p.coordinator.state.committee import get_present, select_deciding
+from psyche_p2p.coordinator.state.integers import ceil_div
 from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.coordinator.state.replicated import State, count_known, find_agreed
 from psyche_p2p.coordinator.state.require import (
@@ -65,7 +66,8 @@ def check_close_round(
     state: State, opened: OpenRound, command: CloseRound, verify: Verify
 ) -> RoundResult:
     """Verify every statement in a CloseRound, and tally them."""
-    is_checked = verify is trust  # then no statement needs re-encoding
+    # With `trust` the caller has verified the signatures, so no statement needs to be rebuilt.
+    is_checked = verify is trust
     _check_contributions(state, opened, command)
     if not is_checked:
         _require_committed(state, opened, command, verify)
@@ -75,8 +77,10 @@ def check_close_round(
         _require_attested(state, opened, command, verify)
     quorum = _count_needed_holders(state, opened, command, present)
     equivocators = _equivocators(opened, command.contributions)
-    able = {member.peer for member in state.members if member.status is not MemberStatus.EJECTED}
-    able.difference_update(equivocators)
+    not_ejected = {
+        member.peer for member in state.members if member.status is not MemberStatus.EJECTED
+    }
+    able = not_ejected.difference(equivocators)
     holder_counts = count_holders(command)
     delivered = {
         contribution.slot: contribution
@@ -84,17 +88,19 @@ def check_close_round(
         if holder_counts[index] >= quorum and opened.slots[contribution.slot].trainer in able
     }
     auditable = _select_auditable(state, opened, delivered)
-    on_probation = [slot for slot in auditable if opened.slots[slot].trust is Trust.PROBATION]
-    probation = {slot: auditable.pop(slot) for slot in on_probation}
-    accepted = _without_copies(auditable)
+    probation = {
+        slot: contribution
+        for slot, contribution in auditable.items()
+        if opened.slots[slot].trust is Trust.PROBATION
+    }
+    counted = {slot: auditable[slot] for slot in auditable if slot not in probation}
+    accepted = _without_copies(counted)
     return RoundResult(
         delivered=delivered,
         accepted=accepted,
-        copies={
-            slot: contribution for slot, contribution in auditable.items() if slot not in accepted
-        },
+        copies={slot: counted[slot] for slot in counted if slot not in accepted},
         probation=probation,
-        attested=_attested(opened, command, accepted),
+        attested=_count_attested(opened, command, accepted),
         equivocators=equivocators,
         param_roots=_agreed_roots(state, opened, command.witnessings, present),
         pace_ms=_find_median(witnessing.pace_ms for witnessing in command.witnessings),
@@ -107,19 +113,30 @@ def _count_needed_holders(
     state: State, opened: OpenRound, command: CloseRound, present: frozenset[PeerId]
 ) -> int:
     """Return the round's quorum. A decider's partner is part of it only if it holds an update."""
-    holding = (opened.committee[w.witness] for w in command.witnessings if any(w.held))
+    holding = [
+        opened.committee[witnessing.witness]
+        for witnessing in command.witnessings
+        if any(witnessing.held)
+    ]
     return compute_quorum(len(select_deciding(state, present).union(holding)))
 
 
 @lru_cache(maxsize=256)  # most witnesses of a round have the same bitmap
 def list_held(held: bytes) -> tuple[int, ...]:
     """Decode a Witnessing's bitmap into the indices of the contributions held."""
-    return tuple(i for i in range(8 * len(held)) if held[i // 8] >> i % 8 & 1)
+    bits = int.from_bytes(held, "little")
+    return tuple(index for index in range(8 * len(held)) if bits & (1 << index))
 
 
 def encode_held(indices: Iterable[int], count: int) -> bytes:
     """Encode the indices of the held contributions as a bitmap of `count` bits."""
-    return sum(1 << index for index in indices).to_bytes((count + 7) // 8, "little")
+    return sum(1 << index for index in indices).to_bytes(ceil_div(count, 8), "little")
+
+
+def is_bitmap(held: bytes, count: int) -> bool:
+    """Return True if these bytes hold exactly `count` bits, padded with zeros."""
+    has_padding_bits = int.from_bytes(held, "little") >> count != 0
+    return len(held) == ceil_div(count, 8) and not has_padding_bits
 
 
 def order_blobs(blobs: Iterable[AttestedBlob]) -> tuple[AttestedBlob, ...]:
@@ -152,6 +169,7 @@ def _check_witnessings(
     state: State, opened: OpenRound, command: CloseRound, present: frozenset[PeerId]
 ) -> None:
     count = len(command.contributions)
+    # No witness may appear twice, or it would count twice towards a quorum.
     require_rising([witnessing.witness for witnessing in command.witnessings], "witnesses")
     root_counts = state.root_counts()
     for witnessing in command.witnessings:
@@ -162,14 +180,12 @@ def _check_witnessings(
         witness = opened.committee[witnessing.witness]
         if witness not in present:
             raise Rejected(f"{short_id(witness)} is no longer a member")
-        if (
-            len(witnessing.held) != (count + 7) // 8
-            or int.from_bytes(witnessing.held, "little") >> count
-        ):
+        if not is_bitmap(witnessing.held, count):
             raise Rejected(f"{short_id(witness)}'s bits are not those of {count} contributions")
         if witnessing.param_round > state.closed_count:
             raise Rejected(f"{short_id(witness)} applied rounds that are not settled")
-        given, expected = len(witnessing.param_roots), root_counts.get(witness, 0)
+        given = len(witnessing.param_roots)
+        expected = root_counts.get(witness, 0)
         if given != expected:
             raise Rejected(f"{given} param roots of {short_id(witness)}, its tier has {expected}")
 
@@ -202,39 +218,41 @@ def _rebuild_commitment(
 def _require_attested(state: State, opened: OpenRound, command: CloseRound, verify: Verify) -> None:
     """Rebuild every attestation, and verify its witness's signature."""
     blobs = [to_attested_blob(opened, contribution) for contribution in command.contributions]
-    attestations: dict[object, Attestation] = {}  # most witnesses attest the same
+    # Most witnesses attest the same. Given the same object, the codec encodes it only once.
+    attestations: dict[object, Attestation] = {}
     for witnessing in command.witnessings:
         held = order_blobs(blobs[index] for index in list_held(witnessing.held))
-        attestation = attestations.setdefault(
-            (
-                witnessing.held,
-                witnessing.param_round,
-                witnessing.param_roots,
-                witnessing.pace_ms,
-                witnessing.turnaround_ms,
-                witnessing.overdue_slot,
-            ),
-            Attestation(
-                epoch=command.epoch,
-                round=opened.round,
-                blobs=held,
-                param_round=witnessing.param_round,
-                param_roots=witnessing.param_roots,
-                pace_ms=witnessing.pace_ms,
-                turnaround_ms=witnessing.turnaround_ms,
-                overdue_slot=witnessing.overdue_slot,
-            ),
+        content = (
+            witnessing.held,
+            witnessing.param_round,
+            witnessing.param_roots,
+            witnessing.pace_ms,
+            witnessing.turnaround_ms,
+            witnessing.overdue_slot,
         )
+        rebuilt = Attestation(
+            epoch=command.epoch,
+            round=opened.round,
+            blobs=held,
+            param_round=witnessing.param_round,
+            param_roots=witnessing.param_roots,
+            pace_ms=witnessing.pace_ms,
+            turnaround_ms=witnessing.turnaround_ms,
+            overdue_slot=witnessing.overdue_slot,
+        )
+        attestation = attestations.setdefault(content, rebuilt)
         witness = opened.committee[witnessing.witness]
         require_signed(verify, state.genesis, witness, attestation, witnessing.signature)
 
 
 def to_attested_blob(opened: OpenRound, contribution: Contribution) -> AttestedBlob:
+    """Return a contribution as attestations name it, with its slot's batch and trainer."""
     slot = opened.slots[contribution.slot]
     return AttestedBlob(slot.batch, slot.trainer, contribution.blob_hash, contribution.payload_hash)
 
 
 def _equivocators(opened: OpenRound, contributions: Sequence[Contribution]) -> tuple[PeerId, ...]:
+    """Return the trainers that signed two contributions for one slot."""
     by_slot = Counter(contribution.slot for contribution in contributions)
     return tuple(opened.slots[slot].trainer for slot, count in by_slot.items() if count > 1)
 
@@ -243,7 +261,8 @@ def _select_auditable(
     state: State, opened: OpenRound, delivered: dict[int, Contribution]
 ) -> dict[int, Contribution]:
     """Exclude contributions that build on work missing from the previous round."""
-    known = {blob.trainer for closed in state.closed_rounds[-1:] for blob in closed.work}
+    previous_work = state.closed_rounds[-1].work if state.closed_rounds else ()
+    known = {blob.trainer for blob in previous_work}
     return {
         slot: contribution
         for slot, contribution in delivered.items()
@@ -263,22 +282,20 @@ def _without_copies(delivered: dict[int, Contribution]) -> dict[int, Contributio
     return accepted
 
 
-def _attested(
+def _count_attested(
     opened: OpenRound, command: CloseRound, accepted: dict[int, Contribution]
 ) -> Counter[PeerId]:
+    """Return how many accepted contributions each included witness holds; 0 has an entry too."""
     counted = {
         index
         for index, contribution in enumerate(command.contributions)
         if accepted.get(contribution.slot) is contribution
     }
-    return Counter(
-        {
-            opened.committee[witnessing.witness]: len(
-                counted.intersection(list_held(witnessing.held))
-            )
-            for witnessing in command.witnessings
-        }
-    )
+    attested: Counter[PeerId] = Counter()
+    for witnessing in command.witnessings:
+        witness = opened.committee[witnessing.witness]
+        attested[witness] = len(counted.intersection(list_held(witnessing.held)))
+    return attested
 
 
 def _agreed_roots(
@@ -291,14 +308,14 @@ def _agreed_roots(
 
     A round settles no roots if none of its witnesses holds a tier that was known.
     """
-    holders = state.holders_among(present.intersection(member.peer for member in state.vouchers))
+    vouchers = present.intersection(member.peer for member in state.vouchers)
+    holders = state.holders_among(vouchers)
     if any(not holders[place] for place in range(count_known(state.param_roots))):
         return None
     reached: dict[RoundIndex, dict[PeerId, tuple[ParamRoot, ...]]] = defaultdict(dict)
     for witnessing in witnessings:
-        reached[witnessing.param_round][opened.committee[witnessing.witness]] = (
-            witnessing.param_roots
-        )
+        witness = opened.committee[witnessing.witness]
+        reached[witnessing.param_round][witness] = witnessing.param_roots
     for param_round in sorted(reached, reverse=True):
         agreed = find_agreed(reached[param_round], holders)
         if agreed is not None:
@@ -311,6 +328,7 @@ def _find_median(measured: Iterable[int]) -> int | None:
 
     Of two it is the longer: an update needs both, and its author does not see its own slow uplink.
     """
+    # A witness states 0 while it lacks too many updates to measure. That counts as the longest.
     known = sorted(value or math.inf for value in measured)
     middle = 1 if len(known) == 2 else (len(known) - 1) // 2
     median = known[middle] if known else math.inf

@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from psyche_p2p.coordinator.state.signed import Signed, as_signed
+from psyche_p2p.coordinator.tally import is_bitmap
 from psyche_p2p.ids import PeerId
 from psyche_p2p.wire import Envelope
 from psyche_p2p.wire.messages import Dispute, Receipt, Reduction, ShardSum, SumAttestation
@@ -94,8 +95,3 @@ def is_well_formed(opened: OpenRound, attestation: SumAttestation) -> bool:
     seat_count = sum(len(group.seats) for group in opened.groups)
     is_in_order = shards == sorted(set(shards).intersection(range(opened.shard_count)))
     return is_in_order and is_bitmap(attestation.faulty, seat_count)
-
-
-def is_bitmap(bits: bytes, count: int) -> bool:
-    """Return True for the one encoding of a bitmap of `count` bits."""
-    return len(bits) == (count + 7) // 8 and not int.from_bytes(bits, "little") >> count

@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from psyche_p2p.coordinator.state.integers import ceil_div
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.ids import BatchInterval
 from psyche_p2p.wire.records import OpenRound, Slot, Trust
@@ -40,7 +41,8 @@ def count_unassigned(state: State) -> int:
 
 def trim_returned(state: State) -> State:
     """Drop the returned samples that a reduced budget has no room for."""
-    room, kept = count_unassigned(state), []
+    room = count_unassigned(state)
+    kept = []
     for batch in state.returned_batches:
         if room > 0:
             kept.append(BatchInterval(batch.start, min(batch.end, batch.start + room)))
@@ -64,11 +66,17 @@ def deal_samples(state: State, planned: Sequence[Slot]) -> tuple[State, tuple[Sl
         max_waiting=len(trusted),
     )
     wanted = sum(trusted.values())
-    batches = {i: pool.take(min(size, -(-size * left // wanted))) for i, size in trusted.items()}
+    # Near the run's end fewer samples are left than wanted, and all slots shrink in proportion.
+    batches = {
+        index: pool.take(min(size, ceil_div(size * left, wanted)))
+        for index, size in trusted.items()
+    }
     taken = sum(batch.size for batch in batches.values() if batch)
     for index, slot in enumerate(planned):
-        is_counted = slot.trust not in (Trust.TRUSTED, Trust.PROBATION)
-        if is_counted and (size := slot.batch.size * taken // wanted):
+        if slot.trust in (Trust.TRUSTED, Trust.PROBATION):
+            continue
+        size = slot.batch.size * taken // wanted
+        if size:
             batches[index] = pool.take(size)
     dealt = replace(state, returned_batches=tuple(pool.returned), data_index=pool.data_index)
     return dealt, tuple(_fill_slots(planned, batches, pool.data_index))
@@ -129,13 +137,18 @@ class _Pool:
             return self._take_returned(longest, size)
         if not fresh:
             return None
-        self.data_index, self.fresh = self.data_index + fresh, self.fresh - fresh
-        return BatchInterval(self.data_index - fresh, self.data_index)
+        start = self.data_index
+        self.data_index += fresh
+        self.fresh -= fresh
+        return BatchInterval(start, self.data_index)
 
     def _take_returned(self, source: BatchInterval, size: int) -> BatchInterval:
-        index, end = self.returned.index(source), min(source.start + size, source.end)
-        rest = [BatchInterval(end, source.end)] if end < source.end else []
-        self.returned[index : index + 1] = rest
+        index = self.returned.index(source)
+        end = min(source.start + size, source.end)
+        if end < source.end:
+            self.returned[index] = BatchInterval(end, source.end)
+        else:
+            del self.returned[index]
         return BatchInterval(source.start, end)
 
 
@@ -143,6 +156,8 @@ def _merge(batches: Iterable[BatchInterval]) -> tuple[BatchInterval, ...]:
     """Sort disjoint intervals, and join the adjacent ones."""
     merged: list[BatchInterval] = []
     for batch in sorted(batches):
-        is_adjacent = bool(merged) and merged[-1].end == batch.start
-        merged.append(BatchInterval(merged.pop().start, batch.end) if is_adjacent else batch)
+        if merged and merged[-1].end == batch.start:
+            merged[-1] = BatchInterval(merged[-1].start, batch.end)
+        else:
+            merged.append(batch)
     return tuple(merged)

@@ -20,6 +20,7 @@ from psyche_p2p.wire.messages import Role
 from psyche_p2p.wire.records import Member
 
 MAX_COMMITTEE = 32
+"""Where more members vote, each block and each round draws a committee of this size."""
 
 
 @lru_cache(maxsize=1 << 10)  # every use of a height's committee needs the same scores
@@ -51,7 +52,8 @@ def find_decider(state: State) -> PeerId | None:
         return None
 
     def preference(voter: Member) -> tuple[bool, bool, int, bool, PeerId]:
-        account, is_gone = state.find_account(voter.peer), voter not in state.vouchers
+        account = state.find_account(voter.peer)
+        is_gone = voter not in state.vouchers
         is_founder = account is not None and account.is_founder
         is_trainer = Role.TRAINER in voter.join.roles
         return is_gone, not is_trainer, voter.join.tier, not is_founder, voter.peer
@@ -104,7 +106,8 @@ def select_committee(rules: Rules, members: Iterable[Member], seed: bytes) -> tu
         ),
     )
     trainers = [member for member in ranked if Role.TRAINER in member.join.roles]
-    kept = sorted(trainers, key=lambda trainer: trainer.join.tier)[: max(1, max_faulty(size))]
+    reserved = max(1, max_faulty(size))
+    kept = sorted(trainers, key=lambda trainer: trainer.join.tier)[:reserved]
     seated = {trainer.peer for trainer in kept}
     others = [member.peer for member in ranked if member.peer not in seated]
     seated.update(others[: size - len(kept)])

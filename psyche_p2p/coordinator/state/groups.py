@@ -21,13 +21,15 @@ def draw_groups(state: State, seed: bytes) -> tuple[Group, ...]:
     Every draw is a chance for attackers to get a whole group. So an epoch's groups stay while their
     number does, and a spare voter takes a vacated seat.
     """
-    size, weak = state.rules.group_size, list_weak(state)
+    size = state.rules.group_size
+    weak = list_weak(state)
     able = {voter.peer for voter in state.active_voters if voter.strikes < MAX_STRIKES} - weak
     count = len(able) // size
     if count < 2:
         return ()
-    earlier = (state.open_rounds or state.closed_rounds)[-1:]
-    kept = next((last.groups for last in earlier if last.round >= state.epoch_since_round), ())
+    earlier = state.open_rounds or state.closed_rounds
+    is_same_epoch = bool(earlier) and earlier[-1].round >= state.epoch_since_round
+    kept = earlier[-1].groups if is_same_epoch else ()
     seats = list_seats(kept) if len(kept) == count else [None] * (count * size)
     spares = iter(rank(able.difference(seats), seed, "seat"))
     filled = [peer if peer and peer in able else next(spares) for peer in seats]
@@ -46,6 +48,7 @@ def list_weak(state: State) -> frozenset[PeerId]:
     return frozenset(
         member.peer
         for member in state.active_members
+        # An uplink of 0 is not stated, and keeps its seat.
         if 0 < 2 * member.join.capabilities.uplink_mbps < median
     )
 

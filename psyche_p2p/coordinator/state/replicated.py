@@ -190,10 +190,10 @@ class State(StateRecord):
         return Role.TRAINER in join.roles and join.tier <= self.largest_known_tier
 
     def has_teacher(self, peers: Iterable[Member | Applicant]) -> bool:
-        """Return False if the run names teachers, and none of them trains tier 0 here."""
+        """Return True unless the run names teachers, and none of these peers is one at tier 0."""
         joins = (entry.join for entry in peers if entry.peer in self.rules.teachers)
-        is_any = any(join.tier == 0 and Role.TRAINER in join.roles for join in joins)
-        return is_any or not self.rules.teachers
+        is_present = any(join.tier == 0 and Role.TRAINER in join.roles for join in joins)
+        return is_present or not self.rules.teachers
 
     def root_count_of(self, peer: PeerId) -> int:
         """Return the number of param roots in this peer's attestations; 0 for a non-member."""
@@ -206,7 +206,8 @@ class State(StateRecord):
 
     def holders_among(self, peers: Iterable[PeerId]) -> list[frozenset[PeerId]]:
         """For each index of the root vector, return the given peers that can compute it."""
-        counts, candidates = self.root_counts(), frozenset(peers)
+        counts = self.root_counts()
+        candidates = frozenset(peers)
         return [
             candidates.intersection(peer for peer, count in counts.items() if count > place)
             for place in range(len(self.param_roots))
@@ -308,7 +309,11 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
     block_hash = genesis_hash(genesis)
     joins = tuple((admit.peer, admit.join) for admit in genesis.members)
     initial = RewindPoint(
-        rules.first_round, rules.first_trained_samples, rules.first_sample, (), genesis.param_roots
+        round=rules.first_round,
+        trained_samples=rules.first_trained_samples,
+        data_index=rules.first_sample,
+        returned_batches=(),
+        param_roots=genesis.param_roots,
     )
     state = State(
         run_id=rules.run_id,
@@ -373,8 +378,16 @@ def genesis_hash(genesis: Genesis) -> BlockHash:
 
 def new_member(peer: PeerId, join: Join) -> Member:
     """Return an active member with voting rights, at its self-reported throughput."""
-    speed = join.capabilities.tokens_per_s
-    return Member(peer, join, MemberStatus.ACTIVE, 0, 0, False, speed, has_voting_rights=True)
+    return Member(
+        peer=peer,
+        join=join,
+        status=MemberStatus.ACTIVE,
+        missed_rounds=0,
+        silent_rounds=0,
+        is_late=False,
+        tokens_per_s=join.capabilities.tokens_per_s,
+        has_voting_rights=True,
+    )
 
 
 def note_enough(state: State) -> State:
@@ -425,6 +438,8 @@ def restore_state(data: bytes, rules: Rules) -> State:
     require_whole_vector(rules, record.param_roots)
     values = _values(record)
     values["accounts"] = Ledger.of(record.accounts)
+    # The ledger sorts and merges its accounts. If that changed them, other bytes would give the
+    # same state root.
     if tuple(values["accounts"]) != record.accounts:
         raise Rejected("the state's accounts are not unique and sorted by public key")
     return State(**values, rules=amend_rules(rules, record.amendments, record.epoch))
@@ -508,7 +523,10 @@ def find_agreed(
         reached = Counter(vector[place] for vector in vectors if vector[:place] == agreed)
         quorum = compute_quorum(len(peers))
         settled = sorted(root for root, votes in reached.items() if votes >= quorum)
-        if peers and not settled:
+        if not peers:
+            agreed += (UNHELD,)
+        elif settled:
+            agreed += (settled[0],)
+        else:
             return None
-        agreed += (settled[0] if peers else UNHELD,)
     return agreed

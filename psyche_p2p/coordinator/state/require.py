@@ -19,6 +19,7 @@ def require_phase(state: State, *phases: Phase) -> None:
 
 
 def require_epoch(state: State, epoch: EpochIndex) -> None:
+    """Refuse a command of another epoch."""
     if epoch != state.epoch:
         raise Rejected(f"this is about epoch {epoch}, the run is in epoch {state.epoch}")
 

@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from psyche_p2p.config import ModelConfig, RunConfig, ScheduleConfig, run_id
 from psyche_p2p.config.schema import CarriedCredit
+from psyche_p2p.coordinator.state.integers import ceil_div
 from psyche_p2p.coordinator.state.signed import Verify, require_signed
 from psyche_p2p.errors import Rejected
 from psyche_p2p.ids import (
@@ -23,6 +24,7 @@ from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire.commands import Admit
 from psyche_p2p.wire.messages import Amendment, Join
 
+# Every peer keeps the joins of all members and applicants in the state, so each field is bounded.
 MAX_ADDRESSES = 8
 MAX_ADDRESS_CHARACTERS = 256
 MAX_DEVICE_CHARACTERS = 128
@@ -48,6 +50,7 @@ class Rules:
     total_samples: int
     """The token budget, rounded up to whole samples."""
     first_round: RoundIndex
+    """This and the next three say where the run begins: at 0, unless it resumes another."""
     first_sample: int
     first_trained_samples: int
     first_param_root: ParamRoot | None
@@ -67,6 +70,7 @@ class Rules:
     revoked: frozenset[bytes]
     """The ids of standing invitations that were revoked before this run."""
     pipeline_depth: int
+    """The rounds that may be open beside the oldest: 1 with overlap, else 0."""
     epoch_ms: int
     warmup_ms: int
     cooldown_ms: int
@@ -93,6 +97,7 @@ class Rules:
     teachers: frozenset[PeerId]
     """Peers that teach with a model of their own; they train only if no other peer does."""
     active_parameters: tuple[int, ...]
+    """By tier, the weights that a token passes through, which the points of an update go by."""
     max_blob_bytes: int
     schedule: ScheduleConfig
 
@@ -122,10 +127,12 @@ class Rules:
 
 def rules_of(config: RunConfig) -> Rules:
     """Derive the rules from a run configuration."""
-    members, rounds, optimizer = config.members, config.rounds, config.optimizer
+    members = config.members
+    rounds = config.rounds
+    optimizer = config.optimizer
     return Rules(
         run_id=run_id(config),
-        total_samples=-(-config.run.total_tokens // config.data.sequence_length),
+        total_samples=ceil_div(config.run.total_tokens, config.data.sequence_length),
         first_round=RoundIndex(config.resume.round),
         first_sample=config.resume.sample,
         first_trained_samples=config.resume.tokens // config.data.sequence_length,
@@ -177,7 +184,7 @@ def amend_rules(rules: Rules, amendments: Iterable[Amendment], epoch: EpochIndex
         tokens = amendment.total_tokens or rules.total_tokens
         rules = replace(
             rules,
-            total_samples=-(-tokens // rules.sequence_length),
+            total_samples=ceil_div(tokens, rules.sequence_length),
             schedule=rules.schedule.model_copy(update=rate),
         )
     return rules
@@ -212,8 +219,9 @@ def _active_parameters(model: ModelConfig) -> tuple[int, ...]:
     """Return, per tier, the number of weight matrix entries that are active in training."""
     width = model.hidden_size
     key_value_width = width // model.num_attention_heads * model.num_key_value_heads
-    attention = 2 * width * (width + key_value_width)
-    used = model.experts_per_token + 1 if model.num_experts else 1
+    attention = 2 * width * (width + key_value_width)  # query and output; key and value
+    used = model.experts_per_token + 1 if model.num_experts else 1  # with the shared expert
+    # An FFN has three matrices, and each tier halves their width.
     embedding = model.vocab_size * width * (1 if model.tie_word_embeddings else 2)
     return tuple(
         embedding

@@ -16,8 +16,10 @@ from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.errors import ConfigError
 
 _INFINITY_BITS = 0x7F80_0000
+"""The float32 infinity. All higher bit patterns are NaN or negative."""
 _SERIES_BITS = 128
 _ONE = 1 << _SERIES_BITS
+"""The series compute in fixed point, where this integer stands for 1."""
 
 
 def compute_learning_rate_bits(rules: Rules, samples: range) -> int:
@@ -36,7 +38,8 @@ def compute_learning_rate(schedule: ScheduleConfig, total_tokens: int, tokens: r
 
     Warmup goes by the round's end and decay by its start, so no round has a rate of zero.
     """
-    peak, warmup = Fraction(schedule.learning_rate), schedule.warmup_tokens
+    peak = Fraction(schedule.learning_rate)
+    warmup = schedule.warmup_tokens
     if tokens.start < warmup:
         return peak * _progress(tokens.stop, 0, warmup)
     final = Fraction(schedule.final_ratio)
@@ -120,27 +123,32 @@ def _cosine_of_pi(share: Fraction) -> Fraction:
     if share * 2 > 1:
         return -_cosine_of_pi(1 - share)
     angle = _pi() * share.numerator // share.denominator
-    square = angle * angle >> _SERIES_BITS
-    total, term, index = 0, _ONE, 0
+    square = (angle * angle) >> _SERIES_BITS
+    # Taylor's series, 1 - x^2 / 2! + x^4 / 4! - ..., until a term is too small for the fixed point.
+    total = 0
+    term = _ONE
+    index = 0
     while term:
         total += term
         index += 2
-        term = -(term * square >> _SERIES_BITS) // (index * (index - 1))
+        term = -((term * square) >> _SERIES_BITS) // (index * (index - 1))
     return Fraction(total, _ONE)
 
 
 @lru_cache(maxsize=1)
 def _pi() -> int:
     """Return pi * 2**128, by Machin's formula."""
-    guard = 32
+    guard = 32  # extra bits, which absorb the rounding of each term
     scale = _ONE << guard
-    return (
-        4 * (4 * _arc_tangent_of_inverse(5, scale) - _arc_tangent_of_inverse(239, scale)) >> guard
-    )
+    quarter = 4 * _arc_tangent_of_inverse(5, scale) - _arc_tangent_of_inverse(239, scale)
+    return (4 * quarter) >> guard
 
 
 def _arc_tangent_of_inverse(number: int, scale: int) -> int:
-    total, term, index = 0, scale // number, 1
+    """Return arctan(1 / number) * scale, by the series x - x^3 / 3 + x^5 / 5 - ..."""
+    total = 0
+    term = scale // number
+    index = 1
     while term:
         total += term // index if index % 4 == 1 else -(term // index)
         term //= number * number
