@@ -37,7 +37,8 @@ DRAWN_ROUNDS = 64
 """An audit draws work of at most this age: the judges must still have it afterwards."""
 INVITED_TOLERANCE = 0.5
 """An invited machine fails only beyond this distance. Zeros lie at 0.7, and other data above 1."""
-_PASS_ROUNDS, _KEPT_PASSES = 16, 8
+_PASS_ROUNDS = 16
+_KEPT_PASSES = 8
 """The log keeps a trainer's last passes, so many rounds apart that they span `AUDIT_ROUNDS`."""
 
 
@@ -90,9 +91,11 @@ def find_tolerance(state: State, peer: PeerId) -> float:
 def is_convicting(state: State, verdict: Verdict, signers: frozenset[PeerId]) -> bool:
     """Return True if a failed verdict convicts once these principals have signed it."""
     judges = list_judges(state, verdict.peer, verdict.tier)
+    # More than f include an honest judge, and a majority keeps a minority from overruling the rest.
     needed = max(2, max_faulty(len(state.voters)) + 1, len(judges) // 2 + 1)
     if len(judges) >= needed:
         return len(signers & judges) >= needed
+    # The judges are too few for that, as among two machines.
     return any(_is_owners(state, signer) for signer in signers & judges)
 
 
@@ -113,8 +116,13 @@ def is_convicted(state: State, peer: PeerId) -> bool:
 
 def list_unaudited(state: State) -> list[PeerId]:
     """Return the trainers with work in the weights that are neither proven nor convicted."""
-    worked = (account for account in state.accounts if account.first_round is not None)
-    return [a.peer for a in worked if not a.is_proven and a.failed_round is None]
+    return [
+        account.peer
+        for account in state.accounts
+        if account.first_round is not None
+        and not account.is_proven
+        and account.failed_round is None
+    ]
 
 
 def is_closing(state: State) -> bool:
@@ -141,10 +149,11 @@ def apply_record_verdict(state: State, command: RecordVerdict, verify: Verify) -
     if account is None or account.lowest_tier is None or account.failed_round is not None:
         raise Rejected(f"{short_id(verdict.peer)} has no work, or is convicted already")
     oldest = max(state.closed_count - AUDIT_ROUNDS, state.rules.first_round, account.pardon_round)
+    # An accuser that could name any tier would choose the judges.
     is_its_tier = account.lowest_tier <= verdict.tier <= state.rules.max_tier
     if not oldest <= verdict.round < state.closed_count or not is_its_tier:
         raise Rejected(f"no peer keeps work of round {verdict.round} at tier {verdict.tier}")
-    require_account(state, command.auditor)
+    require_account(state, command.auditor)  # neither it nor its principal may be banned
     signer = require_account(state, state.principal_of(command.auditor))
     require_signed(verify, state.genesis, command.auditor, verdict, command.signature)
     if verdict.is_failed:
@@ -162,7 +171,9 @@ def is_of_use(state: State, auditor: PeerId, verdict: Verdict) -> bool:
 
 
 def _pass(state: State, signer: PeerId, verdict: Verdict, account: Account) -> State:
-    rounds, passed = account.passed_rounds, account
+    """Note a passed round, and prove the trainer once enough members have passed it."""
+    rounds = account.passed_rounds
+    passed = account
     if not rounds or verdict.round >= rounds[-1] + _PASS_ROUNDS:
         passed = replace(passed, passed_rounds=(*rounds, verdict.round)[-_KEPT_PASSES:])
     if not account.is_proven and signer not in account.passed_by:
@@ -196,10 +207,12 @@ def _make_room(state: State, accuser: Account, verdict: Verdict) -> State:
     """Admit a new accusation. They are rationed, since each costs every judge an urgent replay."""
     name = short_id(accuser.peer)
     if not _is_owners(state, accuser.peer):
-        if state.closed_count < (index := accuser.next_accusation_round):
+        if state.closed_count < accuser.next_accusation_round:
+            index = accuser.next_accusation_round
             raise Rejected(f"{name} has accused lately, and is heard again in round {index}")
         heard = replace(accuser, next_accusation_round=state.closed_count + ACCUSER_WAIT_ROUNDS)
         return with_accounts(state, [heard])
+    # The owner's peer has no wait, but only one open accusation of each trainer.
     own = (old for old in state.accusations if old.signers[0] == accuser.peer)
     earlier = next((old for old in own if old.verdict.peer == verdict.peer), None)
     # Only a later round replaces it, or any peer could swap two signed verdicts for ever.
@@ -209,6 +222,7 @@ def _make_room(state: State, accuser: Account, verdict: Verdict) -> State:
 
 
 def _convict(state: State, verdict: Verdict) -> State:
+    """Ban the trainer's principal with its delegates and rewind, unless the run only reports."""
     principal = state.principal_of(verdict.peer)
     if not state.rules.has_ejections:
         return _record_conviction(state, principal, verdict.round)
@@ -232,11 +246,16 @@ def forget_accusations(state: State) -> State:
 def find_clean_round(state: State, peer: PeerId, failed_round: RoundIndex) -> RoundIndex | None:
     """Return the rounds that can stay if a peer and its delegates cheated; None if all can."""
     clean = []
-    for account in filter(None, map(state.find_account, list_keys(state, peer))):
-        if account.first_round is not None:
-            earlier = (index for index in account.passed_rounds if index < failed_round)
-            latest = min(max(earlier, default=0), failed_round - REWOUND_ROUNDS)
-            clean.append(RoundIndex(max(account.first_round, latest)))
+    for key in list_keys(state, peer):
+        account = state.find_account(key)
+        if account is None or account.first_round is None:
+            continue
+        last_pass = max(
+            (index for index in account.passed_rounds if index < failed_round), default=0
+        )
+        latest = min(last_pass, failed_round - REWOUND_ROUNDS)
+        # The rounds before its first work cannot be tainted by it.
+        clean.append(RoundIndex(max(account.first_round, latest)))
     return min(clean, default=None)
 
 
@@ -252,7 +271,11 @@ def _record_conviction(state: State, peer: PeerId, failed_round: RoundIndex) -> 
     keys = list_keys(state, peer)
     settled = [old for old in state.accusations if old.verdict.peer in keys]
     convicts = filter(None, map(state.find_account, keys))
-    state = with_accounts(state, (replace(a, failed_round=failed_round) for a in convicts))
+    state = with_accounts(
+        state, (replace(convict, failed_round=failed_round) for convict in convicts)
+    )
     accusers = filter(None, (state.find_account(old.signers[0]) for old in settled))
-    state = with_accounts(state, (replace(a, next_accusation_round=0) for a in accusers))
-    return replace(state, accusations=tuple(a for a in state.accusations if a not in settled))
+    state = with_accounts(
+        state, (replace(accuser, next_accusation_round=0) for accuser in accusers)
+    )
+    return replace(state, accusations=tuple(old for old in state.accusations if old not in settled))

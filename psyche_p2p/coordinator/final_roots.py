@@ -36,7 +36,15 @@ def final_attestation(state: State, param_roots: tuple[ParamRoot, ...]) -> Attes
 
     `param_roots` are the signer's own, from the smallest model's to that of its tier.
     """
-    return Attestation(state.epoch, state.next_round, (), state.closed_count, param_roots, 0, 0)
+    return Attestation(
+        epoch=state.epoch,
+        round=state.next_round,
+        blobs=(),
+        param_round=state.closed_count,
+        param_roots=param_roots,
+        pace_ms=0,
+        turnaround_ms=0,
+    )
 
 
 def recount_statement(state: State, param_roots: tuple[ParamRoot, ...]) -> Recount:
@@ -71,6 +79,7 @@ def _is_disputed(state: State, attestations: Iterable[Signed]) -> bool:
         if _is_final(state, signed.message, counts.get(signed.sender))
     )
     vectors = (signed.message.param_roots for signed in finals.values())
+    # A smaller tier's vector is shorter, so only the roots that both voters have are compared.
     return any(len(set(roots)) > 1 for roots in zip(*vectors, strict=False))
 
 
@@ -105,7 +114,9 @@ def require_final_roots(state: State, command: CloseEpoch, verify: Verify) -> No
 
 
 def _require_reached(state: State, command: CloseEpoch, verify: Verify) -> None:
-    voters, root_counts = closing_voters(state), state.root_counts()
+    voters = closing_voters(state)
+    root_counts = state.root_counts()
+    # Each signer attests only the roots of its own tier, so there is a statement for each length.
     statements = [
         final_attestation(state, command.param_roots[:count])
         for count in range(len(command.param_roots) + 1)
@@ -135,8 +146,11 @@ def _close_as_recounted(state: State, recounts: Iterable[Signed]) -> CloseEpoch 
         and signed.message == recount_statement(state, signed.message.param_roots)
     )
     support = Counter(signed.message.param_roots for signed in by_sender.values())
-    roots, count = max(support.items(), key=lambda entry: (entry[1], entry[0]), default=((), 0))
-    if count < _count_needed_recounts(state):
+    if not support:
+        return None
+    # Ties go by the roots themselves, so that the order of arrival does not matter.
+    roots = max(support, key=lambda candidate: (support[candidate], candidate))
+    if support[roots] < _count_needed_recounts(state):
         return None
     signatures = tuple(
         PeerSignature(peer, by_sender[peer].signature)
@@ -147,12 +161,14 @@ def _close_as_recounted(state: State, recounts: Iterable[Signed]) -> CloseEpoch 
 
 
 def _require_recounted(state: State, command: CloseEpoch, verify: Verify) -> None:
-    able, statement = list_closers(state), recount_statement(state, command.param_roots)
+    able = list_closers(state)
+    statement = recount_statement(state, command.param_roots)
     for signer in command.signatures:
         if signer.peer not in able:
             raise Rejected(f"{short_id(signer.peer)} has no part in this epoch's recount")
         require_signed(verify, state.genesis, signer.peer, statement, signer.signature)
-    count, needed = len(command.signatures), _count_needed_recounts(state)
+    count = len(command.signatures)
+    needed = _count_needed_recounts(state)
     if count < needed:
         raise Rejected(f"{count} of {needed} voters recounted these roots")
 
@@ -203,12 +219,13 @@ def _list_working_non_voters(state: State) -> frozenset[PeerId]:
 
 def _is_final(state: State, attestation: Attestation, root_count: int | None) -> bool:
     """Return True for a final attestation of this epoch, whichever roots it contains."""
-    return len(attestation.param_roots) == root_count and attestation == final_attestation(
-        state, attestation.param_roots
-    )
+    if len(attestation.param_roots) != root_count:
+        return False
+    return attestation == final_attestation(state, attestation.param_roots)
 
 
 def _require_quorum(signers: frozenset[PeerId], voters: frozenset[PeerId], what: str) -> None:
-    count, needed = len(signers & voters), compute_quorum(len(voters))
+    count = len(signers & voters)
+    needed = compute_quorum(len(voters))
     if count < needed:
         raise Rejected(f"{count} of {needed} {what}")

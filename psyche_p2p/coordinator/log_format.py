@@ -30,6 +30,7 @@ from psyche_p2p.wire.messages import Anchor, DecidedBlock
 LOG_MAGIC = b"psyche-p2p log 1"
 MAX_LOG_FRAME_BYTES = max_encoded_bytes(Genesis)
 ANCHOR_HEADER = struct.Struct("<cQQ")
+"""The mark, and the first and last height: a reader can index an anchor without decoding it."""
 _CHECKSUM_BYTES = 8
 _GENESIS_CONTEXT = "genesis"
 _ANCHOR_MARK = b"A"  # no DecidedBlock begins with this tag
@@ -129,6 +130,7 @@ def decode_log_entries(frames: Iterable[bytes]) -> Iterator[DecidedBlock | Ancho
                 is_next = entry.block.height == height + 1
             else:
                 entry = decode(Anchor, unwrap_anchor(frame))
+                # An anchor may cover blocks that the log has too, but must leave no gap.
                 is_next = span == (entry.start_height, entry.block.height) and span[0] <= height
             if not is_next:
                 raise BrokenLog(height + 1, f"height {entry.block.height} was found instead")
@@ -140,7 +142,8 @@ def decode_log_entries(frames: Iterable[bytes]) -> Iterator[DecidedBlock | Ancho
 
 def begin_log(head: LogHead) -> State:
     """Return a log's genesis state. Raises BrokenLog if the genesis is invalid."""
-    founder, signed = PeerId(head.config.run.founder), genesis_hash(head.genesis)
+    founder = PeerId(head.config.run.founder)
+    signed = genesis_hash(head.genesis)
     if not founder or not verify_signature(founder, _GENESIS_CONTEXT, signed, head.signature):
         raise BrokenLog(0, "the run's founder has not signed the genesis")
     try:

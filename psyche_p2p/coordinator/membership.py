@@ -62,10 +62,12 @@ def apply_admit(state: State, command: Admit, verify: Verify) -> State:
 
 def _restate(state: State, command: Admit) -> Member | None:
     """Return the training member with the capabilities of this join, if nothing else changed."""
-    member, join = state.find_member(command.peer), command.join
+    member = state.find_member(command.peer)
+    join = command.join
     if member is None or member.status is not MemberStatus.ACTIVE or state.phase is not Phase.TRAIN:
         return None
     same = replace(member.join, capabilities=join.capabilities, nonce=join.nonce)
+    # An entrant's speed stays 0 until its first update arrives; a new claim does not end that.
     speed = join.capabilities.tokens_per_s if member.tokens_per_s else 0
     is_known = join.capabilities == member.join.capabilities and speed == member.tokens_per_s
     if same != join or is_known:
@@ -80,9 +82,8 @@ def _make_room(state: State, command: Admit) -> tuple[Applicant, ...]:
     peer with accepted work.
     """
     waiting = state.applicants
-    if len(waiting) < MAX_APPLICANTS or any(
-        applicant.peer == command.peer for applicant in waiting
-    ):
+    is_waiting = any(applicant.peer == command.peer for applicant in waiting)
+    if len(waiting) < MAX_APPLICANTS or is_waiting:
         return waiting
     by_age = sorted(waiting, key=lambda applicant: applicant.join.nonce)
     oldest = next((applicant for applicant in by_age if state.is_unknown_key(applicant.peer)), None)
@@ -110,6 +111,7 @@ def require_may_join(state: State, command: Admit, verify: Verify) -> None:
     require_timely(command.join.nonce, state.time_ms)
     state.roster.require_welcome(command.peer, command.join.ticket, state.time_ms)
     account = state.find_account(command.peer)
+    # Joins are public, so any peer could replay one to bring back a member that has left.
     if account is not None and command.join.nonce <= account.nonce:
         raise Rejected(f"a join of {short_id(command.peer)} that is not newer than its last")
     require_admissible(state.rules, state.schema_hash, command, verify)
@@ -117,8 +119,10 @@ def require_may_join(state: State, command: Admit, verify: Verify) -> None:
 
 def apply_revoke(state: State, command: Revoke, verify: Verify) -> State:
     """Void the remaining uses of an invitation. Peers that it has admitted stay."""
-    signed, roster = command.revocation.signed, state.roster
-    invitation, is_owner = signed.invitation, command.peer == state.rules.owner
+    signed = command.revocation.signed
+    invitation = signed.invitation
+    roster = state.roster
+    is_owner = command.peer == state.rules.owner
     is_inviter = command.peer == invitation.inviter and roster.is_full_member(command.peer)
     if not is_owner and not is_inviter:
         cure = "give the owner's key with --key"
@@ -128,6 +132,7 @@ def apply_revoke(state: State, command: Revoke, verify: Verify) -> State:
     record = roster.find_record(invitation)
     if record.is_revoked or state.time_ms >= record.expires_ms:
         raise Rejected("this invitation has expired or is revoked already")
+    # Each revocation stays in the state until it expires, and a member can sign any number.
     kept = sum(other.inviter == command.peer and other.is_revoked for other in state.invitations)
     if not is_owner and kept >= MAX_DELEGATES:
         raise Rejected(f"this member has revoked {kept} invitations", "ask the run's owner")
@@ -187,6 +192,7 @@ def invite(state: State, peer: PeerId) -> State:
         principal=None,
     )
     if account.is_banned:
+        # The proofs of its misconduct stay valid, and would eject it again at once.
         welcome = replace(welcome, pardon_height=state.height + 1, pardon_round=state.next_round)
     return replace(opened, accounts=opened.accounts.updated({peer: welcome}))
 
@@ -194,8 +200,9 @@ def invite(state: State, peer: PeerId) -> State:
 def list_keys(state: State, peer: PeerId) -> list[PeerId]:
     """Return a peer and its delegates."""
     account = state.find_account(peer)
-    candidates = state.accounts if account is not None and account.delegate_count else ()
-    return [peer, *(other.peer for other in candidates if other.principal == peer)]
+    if account is None or not account.delegate_count:  # spares a scan of the whole ledger
+        return [peer]
+    return [peer, *(other.peer for other in state.accounts if other.principal == peer)]
 
 
 def ban_keys(state: State, peers: Iterable[PeerId]) -> State:
@@ -229,11 +236,13 @@ def with_applicants(
 
 
 def with_members(state: State, updated: Mapping[PeerId, Member]) -> State:
+    """Replace the records of these members. A peer that is no member is not added."""
     members = tuple(updated.get(member.peer, member) for member in state.members)
     return replace(state, members=members)
 
 
 def with_accounts(state: State, accounts: Iterable[Account]) -> State:
+    """Store these accounts, each in place of its peer's earlier one."""
     updated = {account.peer: account for account in accounts}
     return replace(state, accounts=state.accounts.updated(updated)) if updated else state
 
@@ -299,10 +308,10 @@ def prune_accounts(state: State) -> State:
 
 
 def _has_history(account: Account) -> bool:
-    has_work = account.earned_points or account.first_round is not None
-    is_known = account.is_banned or account.is_invited or account.next_accusation_round
-    is_related = account.principal is not None or account.delegate_count
-    return bool(has_work or is_known or is_related)
+    has_work = account.earned_points > 0 or account.first_round is not None
+    is_known = account.is_banned or account.is_invited or account.next_accusation_round > 0
+    is_related = account.principal is not None or account.delegate_count > 0
+    return has_work or is_known or is_related
 
 
 def credit(state: State, earned: Mapping[PeerId, int]) -> State:
@@ -335,12 +344,18 @@ def vest_points(state: State, held: Container[PeerId] = ()) -> State:
 
     Those of the `held` members wait for another epoch.
     """
-    is_over, updated = state.phase is Phase.FINISHED, {}
-    for account in (account for account in state.accounts if account.unvested_points):
+    is_over = state.phase is Phase.FINISHED
+    waiting_epochs = 0 if is_over else state.rules.vesting_epochs
+    updated = {}
+    for account in state.accounts:
+        if not account.unvested_points:
+            continue
+        # One entry for each epoch, oldest first. The first `due` of them have waited long enough.
         queue = (*account.vesting, account.epoch_points)
-        due = max(0, len(queue) - (0 if is_over else state.rules.vesting_epochs))
+        due = max(0, len(queue) - waiting_epochs)
         if due and not is_over and account.peer in held:
-            queue, due = (sum(queue[:due]), *queue[due:]), 0
+            queue = (sum(queue[:due]), *queue[due:])  # merged, so that the queue stays short
+            due = 0
         vesting = queue[due:] if any(queue[due:]) else ()
         points = account.points + sum(queue[:due])
         updated[account.peer] = replace(account, points=points, epoch_points=0, vesting=vesting)

@@ -52,7 +52,6 @@ _MAX_EARLY = 64  # commitments per sender for rounds that are not open here yet
 _MAX_SENDERS = 512  # per kind of statement that non-members may send; the oldest is evicted
 _MAX_REFUSED_JOINS = 64  # peers reported per epoch: Sybil keys would flood the event log
 _MAX_CONTRADICTIONS = 32  # per batch: each witness of a committee may hold a different one
-_get_trainer = attrgetter("trainer")
 
 _Place: TypeAlias = tuple[PeerId, BatchInterval]
 _Table: TypeAlias = dict[tuple[PeerId, Any], tuple[Signed, ...]]
@@ -68,7 +67,7 @@ def _list_held_blobs(attestation: Attestation) -> frozenset[HeldBlob] | None:
         for blob in attestation.blobs
     ]
     held = frozenset(blobs)
-    return held if sorted(held) == blobs else None
+    return held if sorted(held) == blobs else None  # a duplicate makes the lengths differ
 
 
 list_held_blobs = cached_by_identity(maxsize=512)(_list_held_blobs)
@@ -118,7 +117,8 @@ class RefusedJoins:
 
     def take(self) -> list[JoinRefused]:
         """Return and clear the pending events."""
-        pending, self._pending = self._pending, []
+        pending = self._pending
+        self._pending = []
         return pending
 
     def forget(self) -> None:
@@ -150,14 +150,16 @@ class Mempool:
 
     def take(self, envelope: Envelope) -> bool:
         """Validate and store a statement. Return True if it was accepted and is new."""
-        signed, message = as_signed(envelope), envelope.message
+        signed = as_signed(envelope)
+        message = envelope.message
         if isinstance(message, ShardStatement):
             said = self.sharded.get(message.round) if message.epoch == self.state.epoch else None
             return said is not None and said.take(envelope)
         kind = _KINDS.get(type(message))
         if kind is None or not kind.admits(self, signed):
             return False
-        table, key = self._tables[type(message)], (signed.sender, kind.subject(message))
+        table = self._tables[type(message)]
+        key = (signed.sender, kind.subject(message))
         kept = table.get(key, ())
         is_new = all(known.message != message for known in kept)
         if is_new and len(kept) < kind.capacity:
@@ -179,7 +181,9 @@ class Mempool:
         """Advance to this state, and drop the statements that no later block can use."""
         if state.epoch != self.state.epoch:
             self.refused_joins.forget()
-        self.state, self._banned, rounds = state, _find_banned(state), state.open_rounds
+        self.state = state
+        self._banned = _find_banned(state)
+        rounds = state.open_rounds
         self.places = {opened.round: _list_places(opened) for opened in rounds}
         self.witnesses = {opened.round: frozenset(opened.committee) for opened in rounds}
         self.sharded = {
@@ -191,7 +195,10 @@ class Mempool:
             is_live = _KINDS[message_type].is_live
             for key in [key for key, kept in table.items() if not is_live(self, kept[0])]:
                 del table[key]
-        self._evidence = {k: v for k, v in self._evidence.items() if k not in self._banned}
+        self._evidence = {
+            peer: proof for peer, proof in self._evidence.items() if peer not in self._banned
+        }
+        # `accuse` drops proofs against unknown keys, and such a key may be a member by now.
         for kept in self._tables[Commitment].values():
             self._detect_equivocation(kept)
         self._holder_counts = {}
@@ -257,7 +264,8 @@ class Mempool:
 
     def count_convicted(self, peers: Sequence[PeerId]) -> int:
         """Count the peers for which `is_convicted` holds, at a fraction of its cost."""
-        return sum(map(self._banned.intersection(peers).union(self._evidence).__contains__, peers))
+        convicted = self._banned.intersection(peers).union(self._evidence)
+        return sum(peer in convicted for peer in peers) if convicted else 0
 
     def commitments_of(self, round_index: RoundIndex) -> Iterable[Signed]:
         """Yield the first commitment of each sender and batch in a round."""
@@ -273,7 +281,11 @@ class Mempool:
         """Return True if a quorum holds an update from every trainer that the round waits for."""
         _, expected = list_expected(self.state, opened)
         counts = self._holder_counts.get(opened.round, Counter())
-        held = {blob[:3] for blob, count in counts.items() if count >= quorum}
+        held = {
+            (start, end, trainer)
+            for (start, end, trainer, _, _), count in counts.items()
+            if count >= quorum
+        }
         slots = (opened.slots[index] for index in expected)
         return all((slot.batch.start, slot.batch.end, slot.trainer) in held for slot in slots)
 
@@ -297,6 +309,7 @@ def _list_places(opened: OpenRound) -> frozenset[_Place]:
 
 
 def _find_state_now(pool: Mempool) -> State:
+    """Return the state at the present time, as the next block would find it."""
     return replace(pool.state, time_ms=max(pool.time_ms, pool.state.time_ms))
 
 
@@ -447,8 +460,9 @@ def _rank_attestation(pool: Mempool, signed: Signed) -> tuple[bool, int, int]:
     an attestation that lists an unknown one. Nor can it use one with the wrong number of roots,
     which changes when the witness becomes a member.
     """
-    blobs, roots = signed.message.blobs, signed.message.param_roots
-    countable = len(blobs) - pool.count_convicted(list(map(_get_trainer, blobs)))
+    blobs = signed.message.blobs
+    roots = signed.message.param_roots
+    countable = len(blobs) - pool.count_convicted([blob.trainer for blob in blobs])
     return len(roots) == pool.state.root_count_of(signed.sender), countable, -len(blobs)
 
 
@@ -485,62 +499,68 @@ class _Kind:
 
 _KINDS: dict[type[Any], _Kind] = {
     Commitment: _Kind(
-        "commitments",
-        _may_commit,
-        _has_place,
+        name="commitments",
+        admits=_may_commit,
+        is_live=_has_place,
         subject=attrgetter("epoch", "round", "batch"),
         # conflicting ones prove equivocation, and a block needs each to count its witnesses
         capacity=_MAX_CONTRADICTIONS,
         replaces=lambda *_: False,
     ),
     Attestation: _Kind(
-        "attestations",
-        _may_attest,
-        _is_attestation_live,
+        name="attestations",
+        admits=_may_attest,
+        is_live=_is_attestation_live,
         subject=attrgetter("round"),
         replaces=_is_better_attestation,
     ),
-    Join: _Kind("joins", _may_join, _is_join_live, replaces=_has_better_date, evicts=True),
+    Join: _Kind(
+        name="joins",
+        admits=_may_join,
+        is_live=_is_join_live,
+        replaces=_has_better_date,
+        evicts=True,
+    ),
     WarmupDone: _Kind(
-        "warm",
-        _may_enter,
-        lambda pool, signed: signed.message.epoch >= pool.state.epoch,
+        name="warm",
+        admits=_may_enter,
+        is_live=lambda pool, signed: signed.message.epoch >= pool.state.epoch,
         # a `ready_statement` follows the epoch's `warm_statement`: its sender missed warmup
         replaces=_unless_older(lambda warm: (warm.epoch, warm.join_nonce)),
         evicts=True,
     ),
     Recount: _Kind(
-        "recounts",
-        _may_recount,
-        _is_of_epoch,
+        name="recounts",
+        admits=_may_recount,
+        is_live=_is_of_epoch,
         replaces=_unless_older(attrgetter("epoch", "param_round")),
         evicts=True,
     ),
     Verdict: _Kind(
-        "verdicts",
-        _may_log_verdict,
-        _may_log_verdict,
+        name="verdicts",
+        admits=_may_log_verdict,
+        is_live=_may_log_verdict,
         subject=attrgetter("is_failed"),  # its last pass and last failure; it repeats the others
         replaces=lambda _, new, known: new.message != known.message,
         list_urgent=_list_awaited_verdicts,
     ),
     OwnerOrder: _Kind(
-        "orders",
-        _may_order,
-        _may_order,
+        name="orders",
+        admits=_may_order,
+        is_live=_may_order,
         replaces=_unless_older(attrgetter("nonce")),
         list_urgent=_list_orders,
     ),
     Revocation: _Kind(  # one per sender, who repeats it until the log has it
-        "revocations",
-        _may_revoke,
-        _may_revoke,
+        name="revocations",
+        admits=_may_revoke,
+        is_live=_may_revoke,
         list_urgent=_list_revocations,
     ),
     Withdraw: _Kind(
-        "withdrawals",
-        _may_leave,
-        lambda pool, signed: _is_of_epoch(pool, signed) and _is_newer(pool, signed),
+        name="withdrawals",
+        admits=_may_leave,
+        is_live=lambda pool, signed: _is_of_epoch(pool, signed) and _is_newer(pool, signed),
         replaces=_unless_older(attrgetter("nonce")),
         evicts=True,
         list_urgent=_list_withdrawals,

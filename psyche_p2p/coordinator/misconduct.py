@@ -28,7 +28,8 @@ def make_ejection(
     Two proposals give None: each contains a whole block, so they would not fit into a third. An
     equivocating proposer is ejected as soon as it also votes for both.
     """
-    earlier, later = first.message, second.message
+    earlier = first.message
+    later = second.message
     if isinstance(earlier, Vote) and isinstance(later, Vote):
         return EjectForVotes(first.sender, earlier, first.signature, later, second.signature)
     if isinstance(earlier, Commitment) and isinstance(later, Commitment):
@@ -48,7 +49,8 @@ def is_pardoned(state: State, proof: EjectForVotes | EjectForCommitments) -> boo
 
 def apply_eject_for_votes(state: State, command: EjectForVotes, verify: Verify) -> State:
     """Eject a voter that signed two different votes in one step of one view."""
-    first, second = command.first, command.second
+    first = command.first
+    second = command.second
     if (first.height, first.view, first.step) != (second.height, second.view, second.step):
         raise Rejected("these votes are not of the same step")
     if first.block_hash == second.block_hash:
@@ -64,7 +66,8 @@ def apply_eject_for_commitments(
     state: State, command: EjectForCommitments, verify: Verify
 ) -> State:
     """Eject a trainer that signed two different commitments to one batch."""
-    first, second = command.first, command.second
+    first = command.first
+    second = command.second
     same_batch = first.batch == second.batch
     if not same_batch or (first.epoch, first.round) != (second.epoch, second.round):
         raise Rejected("these commitments are not to the same batch")
@@ -110,6 +113,7 @@ def _find_round_faults(before: State, after: State, command: CloseRound) -> Iter
             trainer = opened.slots[slot].trainer
             yield PeerFaulted(trainer, f"round {opened.round}: two contributions for one batch")
     for witnessing in command.witnessings:
+        # A witness of a smaller tier has fewer roots, and a lost tier has none to differ from.
         pairs = zip(witnessing.param_roots, after.param_roots, strict=False)
         differs = any(agreed not in (theirs, UNHELD) for theirs, agreed in pairs)
         if witnessing.param_round == after.param_round and differs:

@@ -31,8 +31,9 @@ def apply_owner_command(state: State, command: OwnerCommand, verify: Verify) -> 
 
 
 def _execute(state: State, order: OwnerOrder) -> State:
-    needs = order.action is OwnerAction.AMEND, order.action is OwnerAction.MARK_PAID
-    if needs != (order.amendment is not None, order.payout is not None):
+    is_amendment_wrong = (order.action is OwnerAction.AMEND) != (order.amendment is not None)
+    is_payout_wrong = (order.action is OwnerAction.MARK_PAID) != (order.payout is not None)
+    if is_amendment_wrong or is_payout_wrong:
         raise Rejected("an order lacks its amendment or payout, or has one that it does not need")
     if order.round is not None:
         return _rewind(state, order, order.round)
@@ -54,7 +55,9 @@ def _execute(state: State, order: OwnerOrder) -> State:
 
 
 def _rewind(state: State, order: OwnerOrder, index: RoundIndex) -> State:
-    first, last = state.rules.first_round, state.closed_count - 1
+    """Execute an order that names a round: a rewind, or a ban that also undoes the peer's work."""
+    first = state.rules.first_round
+    last = state.closed_count - 1
     if not first <= index <= last:
         raise Rejected(f"round {index} is not closed", f"choose one from {first} to {last}")
     match order.action, order.peer:
@@ -69,6 +72,7 @@ def _rewind(state: State, order: OwnerOrder, index: RoundIndex) -> State:
 
 
 def _pause(state: State) -> State:
+    """Pause at once between epochs. During one, let it end first, so that its roots are agreed."""
     match state.phase:
         case Phase.WAITING_FOR_MEMBERS | Phase.WARMUP:
             return replace(

@@ -2,6 +2,10 @@
 
 The due commands depend on the state, the local mempool and the local clock, so peers may differ,
 and consensus decides. Every command returned here is valid against the state.
+
+A block has at most one *phase command*, such as the CloseRound that ends a round. Before it come
+the *side commands*: urgent ones (evidence, accusations, orders, withdrawals), and then passes and
+joins.
 """
 
 from __future__ import annotations
@@ -37,6 +41,7 @@ from psyche_p2p.coordinator.state.rules import (
     find_size_fault,
 )
 from psyche_p2p.coordinator.state.signed import Sign, Signed, latest_by_sender, trust
+from psyche_p2p.coordinator.tally import encode_held
 from psyche_p2p.coordinator.transition import apply_command, run_block
 from psyche_p2p.errors import Rejected
 from psyche_p2p.hashing import DIGEST_BYTES
@@ -71,7 +76,9 @@ def due_commands(state: State, statements: Statements, now_ms: int) -> tuple[Any
     joining peers can download the weights while the round lasts.
     """
     joined, side, main = _find_due(state, statements, now_ms)
-    return (*side, *(() if main is None else _with_late_entrants(joined, main, statements)))
+    if main is None:
+        return tuple(side)
+    return (*side, *_with_late_entrants(joined, main, statements))
 
 
 def is_block_due(state: State, statements: Statements, now_ms: int) -> bool:
@@ -90,7 +97,9 @@ def _find_due(
     room = _MAX_SIDE_COMMANDS - len(urgent)
     joined, joins = _take(working, _unhurried(working, statements), room)
     if isinstance(main, wire.OpenEpoch) and not _applies(joined, main):
-        joined, joins = working, []  # unknown keys would evict the applicants that were enough
+        # Unknown keys would evict the applicants that were enough.
+        joined = working
+        joins = []
     is_enough_now = working.enough_since_ms is None and joined.enough_since_ms is not None
     is_awaited = is_enough_now or has_new_applicant(state, joins)
     is_quiet = state.phase in _QUIET_PHASES and not is_join_block_allowed(state, now_ms)
@@ -148,7 +157,7 @@ def build_block(
         seed=next_seed(state.seed, signature),
         seed_signature=signature,
         commands=tuple(encode_command(command) for command in commands),
-        state_root=StateRoot(bytes(DIGEST_BYTES)),
+        state_root=StateRoot(bytes(DIGEST_BYTES)),  # known only once the commands are applied
     )
     after = run_block(state, draft, commands, trust)
     return replace(draft, state_root=state_root(after))
@@ -174,8 +183,8 @@ def _phase_command(state: State, statements: Statements) -> AnyCommand | None:
 
 
 def _begin_training(state: State, statements: Statements) -> wire.BeginTraining:
-    entrants, statement = {entrant.peer for entrant in state.entrants}, warm_statement(state)
-    warm = _signatures(statements.warm, entrants, statement)
+    entrants = {entrant.peer for entrant in state.entrants}
+    warm = _signatures(statements.warm, entrants, warm_statement(state))
     return wire.BeginTraining(state.epoch, warm)
 
 
@@ -194,9 +203,16 @@ def _lacks_partner(state: State, opened: OpenRound, command: wire.CloseRound) ->
 
     The decider's word suffices for the block. But should it leave, its partner needs the updates.
     """
+    if find_decider(state) is None:
+        return False
     responsive = {voter.peer for voter in state.active_voters if not voter.silent_rounds}
-    holding = {opened.committee[w.witness] for w in command.witnessings if any(w.held)}
-    return find_decider(state) is not None and not responsive & {*opened.committee} <= holding
+    awaited = responsive.intersection(opened.committee)
+    holding = {
+        opened.committee[witnessing.witness]
+        for witnessing in command.witnessings
+        if any(witnessing.held)
+    }
+    return not awaited.issubset(holding)
 
 
 def _signatures(
@@ -253,9 +269,10 @@ def _enter(state: State, statements: Statements) -> wire.Enter | None:
         key=lambda peer: (state.trust_of(peer), state.is_unknown_key(peer), state.is_delegate(peer))
     )
     trusted = list(filter(state.is_trusted, order))
-    chosen = (
-        trusted[: count_late_places(state, trusted)] or order[: count_late_places(state, order)]
-    )
+    # Trusted peers enter alone if they can, since untrusted members do not take their places.
+    chosen = trusted[: count_late_places(state, trusted)]
+    if not chosen:
+        chosen = order[: count_late_places(state, order)]
     if not chosen:
         return None
     return wire.Enter(state.epoch, tuple(signer for signer in ready if signer.peer in chosen))
@@ -309,25 +326,27 @@ def make_close_round(state: State, opened: OpenRound, statements: Statements) ->
     known = _contributions(state, opened, statements.commitments)
     attested = _attestations(state, opened, statements.attestations, known)
     kept = _select(known, (held for _, held in attested.values()))
-    bits = {blob: 1 << index for index, blob in enumerate(kept)}
+    index_of = {blob: index for index, blob in enumerate(kept)}
+    witnessings = [
+        wire.Witnessing(
+            witness=witness,
+            held=encode_held((index_of[blob] for blob in held), len(kept)),
+            param_round=signed.message.param_round,
+            param_roots=signed.message.param_roots,
+            pace_ms=signed.message.pace_ms,
+            turnaround_ms=signed.message.turnaround_ms,
+            signature=signed.signature,
+            overdue_slot=signed.message.overdue_slot,
+        )
+        for witness, (signed, held) in sorted(attested.items())
+        # A signature covers all of an attestation's blobs, so the block must list each of them.
+        if index_of.keys() >= held
+    ]
     return wire.CloseRound(
         epoch=state.epoch,
         round=opened.round,
         contributions=tuple(known[blob] for blob in kept),
-        witnessings=tuple(
-            wire.Witnessing(
-                witness,
-                sum(map(bits.__getitem__, held)).to_bytes((len(kept) + 7) // 8, "little"),
-                signed.message.param_round,
-                signed.message.param_roots,
-                signed.message.pace_ms,
-                signed.message.turnaround_ms,
-                signed.signature,
-                signed.message.overdue_slot,
-            )
-            for witness, (signed, held) in sorted(attested.items())
-            if bits.keys() >= held
-        ),
+        witnessings=tuple(witnessings),
     )
 
 
@@ -366,7 +385,8 @@ def _attestations(
     known: dict[HeldBlob, wire.Contribution],
 ) -> dict[int, tuple[Signed, frozenset[HeldBlob]]]:
     """Return each witness's fullest attestation that a block can encode, by committee index."""
-    present, root_counts = get_present(state, opened.committee), state.root_counts()
+    present = get_present(state, opened.committee)
+    root_counts = state.root_counts()
     index_of = {peer: index for index, peer in enumerate(opened.committee) if peer in present}
     best: dict[int, tuple[Signed, frozenset[HeldBlob]]] = {}
     for signed in attestations:
@@ -381,7 +401,8 @@ def _attestations(
             continue
         if len(attestation.param_roots) != root_counts.get(signed.sender, 0):
             continue
-        witness, held = index_of[signed.sender], list_held_blobs(attestation)
+        witness = index_of[signed.sender]
+        held = list_held_blobs(attestation)
         if held is None or not known.keys() >= held:
             continue
         if witness not in best or len(held) > len(best[witness][1]):

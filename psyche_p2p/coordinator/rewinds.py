@@ -46,11 +46,15 @@ def note_points(state: State) -> State:
         if point.param_roots or point.round >= state.param_round
     ]
     if state.closed_count // POINT_ROUNDS > points[-1].round // POINT_ROUNDS:
+        # A rewind to this point deals the samples of the rounds that are open now again.
         idle = state
         for opened in state.open_rounds:
             idle = settle_samples(idle, opened, accepted=())
-        position = idle.trained_samples, idle.data_index, idle.returned_batches
-        points.append(RewindPoint(state.closed_count, *position))
+        points.append(
+            RewindPoint(
+                state.closed_count, idle.trained_samples, idle.data_index, idle.returned_batches
+            )
+        )
     points = [
         replace(point, param_roots=state.param_roots)
         if point.round == state.param_round and not point.param_roots
@@ -74,18 +78,23 @@ def _thin(points: list[RewindPoint]) -> tuple[RewindPoint, ...]:
     """Drop the point that leaves the shortest gap for its age, if there are too many."""
 
     def measure_gap(index: int) -> Fraction:
-        older, newer = points[index - 1].round, points[index + 1].round
+        older = points[index - 1].round
+        newer = points[index + 1].round
         return Fraction(newer - older, points[-1].round - newer)
 
     if len(points) > MAX_POINTS:
-        del points[min(range(1, len(points) - _NEWEST_POINTS), key=measure_gap)]
+        # The initial state stays, and so do the points that audits start from.
+        candidates = range(1, len(points) - _NEWEST_POINTS)
+        del points[min(candidates, key=measure_gap)]
     return tuple(points)
 
 
 def find_point(state: State, target: int) -> RewindPoint:
     """Return the newest rewind point with at most `target` rounds, or else the initial state."""
-    known = (p for p in reversed(state.rewind_points) if p.param_roots and p.round <= target)
-    return next(known, state.rewind_points[0])
+    for point in reversed(state.rewind_points):
+        if point.param_roots and point.round <= target:
+            return point
+    return state.rewind_points[0]
 
 
 def order_rewind(state: State, target: RoundIndex) -> State:
@@ -111,14 +120,18 @@ def apply_rewind(state: State, command: Rewind, verify: Verify) -> State:
     if target is None or command.lacking:
         older = _require_lacking(state, command, verify)
         target = older if target is None else min(target, older)
-    point, index = find_point(state, target), state.next_round
+    point = find_point(state, target)
+    index = state.next_round
+    empty_round = ClosedRound(
+        index, learning_rate_bits=0, local_steps=1, bits=state.sizing.bits, accepted=()
+    )
     after = RoundIndex(index + 1)
     kept = [old for old in state.rewind_points if old.round <= point.round]
     rewound = replace(
         state,
         phase_since_ms=state.time_ms,
         next_round=after,
-        closed_rounds=(ClosedRound(index, 0, 1, state.sizing.bits, ()),),
+        closed_rounds=(empty_round,),
         param_round=after,
         param_roots=point.param_roots,
         trained_samples=point.trained_samples,
@@ -135,8 +148,11 @@ def make_rewind(state: State, attestations: Iterable[Signed]) -> Rewind:
     """Build the `Rewind` of a cooldown, which is valid only if one is due."""
     if state.rewind_target is not None or not is_rewinding(state):
         return Rewind(state.epoch)
-    holders, statement = _list_keepers(state), final_attestation(state, ())
-    lacking = {s.sender: s.signature for s in attestations if s.message == statement}
+    holders = _list_keepers(state)
+    statement = final_attestation(state, ())  # without roots: its signer cannot get the snapshot
+    lacking = {
+        signed.sender: signed.signature for signed in attestations if signed.message == statement
+    }
     signers = sorted(holders.intersection(lacking))
     return Rewind(state.epoch, tuple(PeerSignature(peer, lacking[peer]) for peer in signers))
 
@@ -145,7 +161,8 @@ def _require_lacking(state: State, command: Rewind, verify: Verify) -> RoundInde
     """Return the target of a further rewind; Rejected unless most holders lack the last one's."""
     if not is_rewinding(state) or state.rewinds[-1].to_round == state.rewind_points[0].round:
         raise Rejected("no rewind is due")
-    signers, holders = [signer.peer for signer in command.lacking], _list_keepers(state)
+    signers = [signer.peer for signer in command.lacking]
+    holders = _list_keepers(state)
     require_rising(signers, "holders")
     if not holders.issuperset(signers) or 2 * len(signers) <= len(holders):
         raise Rejected(f"not a majority of the {len(holders)} holders lacks the snapshot")
@@ -158,4 +175,4 @@ def _require_lacking(state: State, command: Rewind, verify: Verify) -> RoundInde
 def _list_keepers(state: State) -> frozenset[PeerId]:
     """Return the holders of the largest model that is held; they can serve every other peer."""
     holders = list_holders(state)[: count_known(state.param_roots)]
-    return next(filter(None, reversed(holders)), frozenset())
+    return next((peers for peers in reversed(holders) if peers), frozenset())

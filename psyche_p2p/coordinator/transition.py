@@ -84,7 +84,8 @@ def apply(state: State, block: Block, verify: Verify = verify_signature) -> Stat
     working = run_block(state, block, commands, verify)
     root = _require_root(working)
     if root != block.state_root:
-        ours, theirs = short_id(root), short_id(block.state_root)
+        ours = short_id(root)
+        theirs = short_id(block.state_root)
         raise Rejected(f"the block ends in state {theirs}, its commands in {ours}")
     return replace(working, block_hash=compute_block_hash(block))
 
@@ -100,7 +101,8 @@ def run_block(state: State, block: Block, commands: Iterable[AnyCommand], verify
     steps = 0
     for command in commands:
         working = apply_command(working, command, verify)
-        steps += isinstance(command, _PHASE_COMMANDS)
+        if isinstance(command, _PHASE_COMMANDS):
+            steps += 1
     if steps > 1:
         raise Rejected(f"{steps} phase commands, a block may have at most one")
     return _note_passed_over(working, proposer_order(state), block)
@@ -133,7 +135,8 @@ def _header_faults(state: State, block: Block, verify: Verify) -> Iterator[str]:
         yield f"height {block.height} does not follow {state.height}"
         return
     if block.prev_hash != state.block_hash:
-        ours, theirs = short_id(state.block_hash), short_id(block.prev_hash)
+        ours = short_id(state.block_hash)
+        theirs = short_id(block.prev_hash)
         yield f"it follows block {theirs}, not {ours}"
         return
     if block.time_ms < state.time_ms:
@@ -142,8 +145,10 @@ def _header_faults(state: State, block: Block, verify: Verify) -> Iterator[str]:
         yield f"{len(block.commands)} commands, 1 to {MAX_COMMANDS} are allowed"
     expected = proposer_at(state, block.view)
     if block.proposer != expected:
-        ours, theirs = short_id(expected), short_id(block.proposer)
+        ours = short_id(expected)
+        theirs = short_id(block.proposer)
         yield f"{theirs} proposed it, view {block.view} is {ours}'s"
+    # The seed draws committees and batches. As a VRF's output, its proposer cannot choose it.
     if block.seed != next_seed(state.seed, block.seed_signature):
         yield "its seed is not the hash of its seed signature"
     message = seed_message(state.run_id, block.height, state.seed)

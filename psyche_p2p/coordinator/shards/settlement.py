@@ -32,7 +32,11 @@ def apply_settle_round(state: State, command: SettleRound, verify: Verify) -> St
     """Close the sealed round with its sums. A shard without one is void."""
     sums, faulty = _require_decided(state, command, verify)
     assert state.sealed is not None, "it was just checked"
-    struck = {m.peer: replace(m, strikes=m.strikes + 1) for m in state.members if m.peer in faulty}
+    struck = {
+        member.peer: replace(member, strikes=member.strikes + 1)
+        for member in state.members
+        if member.peer in faulty
+    }
     sealed = replace(state.sealed, closed=replace(state.sealed.closed, sums=sums))
     return close_sealed(with_members(state, struck), sealed)
 
@@ -57,7 +61,10 @@ def _require_decided(
         raise Rejected(f"shard {min(undecided)} is undecided before the deadline")
     faults = Counter(seat for said in attestations for seat in list_held(said.faulty))
     seats = list_seats(opened.groups)
-    return sums, {seats[i] for i, count in faults.items() if count > max_faulty(len(present))}
+    # Among more than f witnesses one is honest, so Byzantine ones cannot unseat an honest reducer.
+    return sums, {
+        seats[index] for index, count in faults.items() if count > max_faulty(len(present))
+    }
 
 
 def _require_attested(
@@ -69,7 +76,8 @@ def _require_attested(
 ) -> SumAttestation:
     """Rebuild a witness's attestation, and check its form and signature."""
     opened = state.open_rounds[0]
-    witness = next(iter(opened.committee[witnessing.witness :]), None)
+    is_seated = witnessing.witness < len(opened.committee)
+    witness = opened.committee[witnessing.witness] if is_seated else None
     if witness is None or witness not in present:
         raise Rejected(f"witness {witnessing.witness} is not on the committee of this round")
     if not is_bitmap(witnessing.held, len(command.sums)):
@@ -94,7 +102,8 @@ def make_settle_round(state: State, attestations: Iterable[Signed]) -> SettleRou
         if signed.sender in present and signed.message.round == opened.round
     }
     support = Counter(held for signed in usable.values() for held in signed.message.sums)
-    kept = sorted(sorted(support, key=lambda held: (-support[held], held))[:_MAX_SUMS])
+    best_supported = sorted(support, key=lambda held: (-support[held], held))
+    kept = sorted(best_supported[:_MAX_SUMS])
     places = {held: index for index, held in enumerate(kept)}
     witnessings = tuple(
         SumWitnessing(
@@ -105,6 +114,7 @@ def make_settle_round(state: State, attestations: Iterable[Signed]) -> SettleRou
             signed.signature,
         )
         for witness, signed in sorted(usable.items())
+        # A signature covers all of an attestation's sums, so the block must list each of them.
         if places.keys() >= set(signed.message.sums)
     )
     return SettleRound(state.epoch, opened.round, tuple(kept), witnessings)

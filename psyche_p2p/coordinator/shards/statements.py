@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from psyche_p2p.coordinator.state.signed import Signed, as_signed
-from psyche_p2p.coordinator.tally import is_bitmap
+from psyche_p2p.coordinator.tally import is_bitmap, list_held
 from psyche_p2p.ids import PeerId
 from psyche_p2p.wire import Envelope
 from psyche_p2p.wire.messages import Dispute, Receipt, Reduction, ShardSum, SumAttestation
@@ -30,7 +30,8 @@ class ShardStatements:
 
     def take(self, envelope: Envelope) -> bool:
         """Validate and store a statement. Return True if it was accepted and is new."""
-        sender, message = envelope.sender, envelope.message
+        sender = envelope.sender
+        message = envelope.message
         if isinstance(message, Receipt):
             return sender in self.shards and self._take_receipt(sender, message)
         if isinstance(message, Reduction):
@@ -38,8 +39,11 @@ class ShardStatements:
         if sender not in self._opened.committee:
             return False
         if isinstance(message, Dispute):
-            is_new = message.shard < self._opened.shard_count and sender not in self.disputes
-            return is_new and self.disputes.setdefault(sender, message) is message
+            # One dispute for each witness: every other witness recomputes a stripe for it.
+            if message.shard >= self._opened.shard_count or sender in self.disputes:
+                return False
+            self.disputes[sender] = message
+            return True
         known = self.attestations.get(sender)
         if known is not None and known.message.time_ms >= message.time_ms:
             return False
@@ -51,7 +55,10 @@ class ShardStatements:
     def is_decided(self, quorum: int) -> bool:
         """Return True if a quorum of witnesses has decided every shard."""
         attestations = [signed.message for signed in self.attestations.values()]
-        return len(attestations) >= quorum and not tally_sums(self._opened, attestations, quorum)[1]
+        if len(attestations) < quorum:
+            return False
+        _, undecided = tally_sums(self._opened, attestations, quorum)
+        return not undecided
 
     def _take_receipt(self, sender: PeerId, receipt: Receipt) -> bool:
         known = self.receipts.get(sender)
@@ -81,11 +88,13 @@ def tally_sums(
     holders = Counter(held for attestation in attestations for held in attestation.sums)
     sums = tuple(sorted(held for held, count in holders.items() if count >= quorum))
     undecided = set(range(opened.shard_count)).difference(held.shard for held in sums)
-    size, given_up = len(opened.groups[0].seats), Counter[int]()
+    size = len(opened.groups[0].seats)
+    given_up: Counter[int] = Counter()
     for attestation in attestations:
-        faulty = int.from_bytes(attestation.faulty, "little")
+        # The bitmap lists the seats group after group, and all groups have one size.
+        faulted_shards = {seat // size for seat in list_held(attestation.faulty)}
         lacking = undecided.difference(held.shard for held in attestation.sums)
-        given_up.update(shard for shard in lacking if (faulty >> shard * size) % (1 << size))
+        given_up.update(lacking & faulted_shards)
     return sums, {shard for shard in undecided if given_up[shard] < quorum}
 
 
@@ -93,5 +102,6 @@ def is_well_formed(opened: OpenRound, attestation: SumAttestation) -> bool:
     """Return True if it has at most one sum of each shard, in order, and one bit for each seat."""
     shards = [shard_sum.shard for shard_sum in attestation.sums]
     seat_count = sum(len(group.seats) for group in opened.groups)
-    is_in_order = shards == sorted(set(shards).intersection(range(opened.shard_count)))
-    return is_in_order and is_bitmap(attestation.faulty, seat_count)
+    is_in_order = shards == sorted(set(shards))
+    is_in_range = all(0 <= shard < opened.shard_count for shard in shards)
+    return is_in_order and is_in_range and is_bitmap(attestation.faulty, seat_count)

@@ -1,4 +1,4 @@
-"""Amendments: the owner changes the budget, the learning rate or the least protocol version.
+"""Amendments: the owner changes the token budget or the learning rate.
 
 Rules change only between epochs, when no round is open. Every round records its own learning rate,
 so audits and peers that catch up replay old rounds at the old rate.
@@ -23,7 +23,7 @@ _CONTINUE = "train on in a new run: psyche-peer run continue CHECKPOINT --tokens
 def amend(state: State, amendment: Amendment) -> State:
     """Record an amendment. One for the next epoch ends the current epoch after its open rounds."""
     has_begun = state.phase in (Phase.TRAIN, Phase.COOLDOWN)
-    first = EpochIndex(state.epoch + has_begun)
+    first = EpochIndex(state.epoch + 1) if has_begun else state.epoch
     epoch = first if amendment.epoch is None else amendment.epoch
     if state.phase is Phase.FINISHED:
         raise Rejected("the run is finished, and its log takes no more blocks", _CONTINUE)
@@ -59,8 +59,10 @@ def enact_amendments(state: State) -> State:
 
 
 def _require_possible(state: State, amendment: Amendment) -> None:
-    rules, schedule = state.rules, state.rules.schedule
-    tokens, rate = amendment.total_tokens, amendment.learning_rate
+    rules = state.rules
+    schedule = rules.schedule
+    tokens = amendment.total_tokens
+    rate = amendment.learning_rate
     if tokens is None and rate is None:
         raise Rejected("this amendment changes nothing")
     spent = count_committed(state) * rules.sequence_length

@@ -28,7 +28,8 @@ ANY_RUN = RunId(bytes(DIGEST_BYTES))
 MAX_USES = 256
 MAX_DELEGATES = 128
 """Lifetime limit on one member's delegate keys: each takes a permanent account."""
-_INVITATION_CONTEXT, _TICKET_CONTEXT = "invitation", "ticket"
+_INVITATION_CONTEXT = "invitation"
+_TICKET_CONTEXT = "ticket"
 _NEW_CODE = "ask for a new invite code, which is made with: psyche-peer run invite"
 _PARDON = "only the run's owner can undo that: psyche-peer run invite {peer}"
 _EXPLANATIONS = {
@@ -134,9 +135,12 @@ class Roster:
         """
         if ticket is None or self.is_full_member(peer):
             return self
-        inviter, known = ticket.signed.invitation.inviter, self.accounts.find(peer)
+        inviter = ticket.signed.invitation.inviter
+        known = self.accounts.find(peer)
         is_owners = inviter == self.rules.owner
-        if (known and not is_owners) or self._find_ticket_denial(peer, ticket, time_ms):
+        if known is not None and not is_owners:
+            return self
+        if self._find_ticket_denial(peer, ticket, time_ms) is not None:
             return self
         account = known or new_account(peer)
         if is_owners:
@@ -188,6 +192,7 @@ class Roster:
             return Denial.NOT_AN_INVITER
         if time_ms >= invitation.expires_ms:
             return Denial.EXPIRED
+        # Tickets are in the public log. The proof names its peer, so a copy admits no other key.
         message = _ticket_message(invitation, peer)
         is_bound = verify(invitation.key, _TICKET_CONTEXT, message, ticket.proof)
         if not is_bound or not is_authentic(ticket.signed):
@@ -204,7 +209,7 @@ class Roster:
 
 def new_account(peer: PeerId) -> Account:
     """Return the account of a peer that has no history in the run."""
-    return Account(peer, 0, 0, 0, False)
+    return Account(peer, nonce=0, points=0, epoch_points=0, is_banned=False)
 
 
 def _ticket_message(invitation: Invitation, peer: PeerId) -> bytes:

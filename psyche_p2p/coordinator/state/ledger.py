@@ -28,7 +28,7 @@ class _Group:
         """Return the slice bounds of this peer's account; an empty slice if it has none."""
         start = bisect_left(self.accounts, peer, key=_get_peer)
         is_known = start < len(self.accounts) and self.accounts[start].peer == peer
-        return start, start + is_known
+        return start, (start + 1 if is_known else start)
 
     def updated(self, peer: PeerId, account: Account | None) -> _Group:
         start, end = self.find_place(peer)
@@ -44,6 +44,7 @@ class _Group:
 class Ledger(Collection[Account]):
     """An immutable collection of accounts, sorted by public key."""
 
+    # One group for each first byte of a key. Peer ids sort as their keys do, so the order is whole.
     _groups: tuple[_Group, ...] = (_Group(),) * 256
 
     @classmethod

@@ -98,8 +98,11 @@ class VestingHistory:
         """Return the points that a statement up to this epoch leaves paid, in all runs so far."""
         carried = state.rules.carried_credits
         if not epoch:
-            return +Counter({PeerId(credit.peer): credit.paid for credit in carried})
-        vested = Counter({account.peer: account.points for account in self._starts[epoch][2]})
+            return Counter(
+                {PeerId(credit.peer): credit.paid for credit in carried if credit.paid > 0}
+            )
+        _, _, accounts = self._starts[epoch]
+        vested = Counter({account.peer: account.points for account in accounts})
         return vested + count_carried(carried)
 
     def make_statement(
@@ -112,6 +115,7 @@ class VestingHistory:
             Rejected: No points vested in that time, or the log does not reach it.
         """
         parts = _AMOUNT.fullmatch(amount)
+        # Money is divided in whole units of the last digit, so the shares add up exactly.
         units = int(amount.replace(".", "")) if parts else 0
         if parts is None or not units:
             raise ConfigError(f"{amount!r:.40} is not an amount", "write it like 100 or 99.50")
@@ -125,12 +129,21 @@ class VestingHistory:
                 f"points vest {state.rules.vesting_epochs} epochs after their own, or at its end",
             )
         height, block_hash, _ = self._starts[until]
+        decimals = len(parts[2] or "")
         shares = tuple(
-            Share(peer, points[peer], _format_units(part, len(parts[2] or "")))
+            Share(peer, points[peer], _format_units(part, decimals))
             for peer, part in sorted(_apportion(units, points).items())
         )
-        run = state.run_id.hex(), state.genesis.hex()
-        return Statement(*run, since, until, height, block_hash.hex(), amount, shares)
+        return Statement(
+            run_id=state.run_id.hex(),
+            genesis=state.genesis.hex(),
+            since_epoch=since,
+            until_epoch=until,
+            height=height,
+            block_hash=block_hash.hex(),
+            amount=amount,
+            shares=shares,
+        )
 
 
 def _apportion(units: int, points: Mapping[PeerId, int]) -> dict[PeerId, int]:
