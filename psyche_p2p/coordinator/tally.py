@@ -135,7 +135,7 @@ def encode_held(indices: Iterable[int], count: int) -> bytes:
 
 def is_bitmap(held: bytes, count: int) -> bool:
     """Return True if these bytes hold exactly `count` bits, padded with zeros."""
-    has_padding_bits = int.from_bytes(held, "little") >> count != 0
+    has_padding_bits = int.from_bytes(held, "little").bit_length() > count
     return len(held) == ceil_div(count, 8) and not has_padding_bits
 
 

@@ -308,13 +308,6 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
     _require_resume_root(rules, genesis)
     block_hash = genesis_hash(genesis)
     joins = tuple((admit.peer, admit.join) for admit in genesis.members)
-    initial = RewindPoint(
-        round=rules.first_round,
-        trained_samples=rules.first_trained_samples,
-        data_index=rules.first_sample,
-        returned_batches=(),
-        param_roots=genesis.param_roots,
-    )
     state = State(
         run_id=rules.run_id,
         schema_hash=genesis.schema_hash,
@@ -333,15 +326,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         members=tuple(new_member(peer, join) for peer, join in joins),
         applicants=tuple(Applicant(peer, join) for peer, join in joins),
         entrants=(),
-        accounts=Ledger.of(
-            replace(
-                roster.accounts.find(peer) or new_account(peer),
-                nonce=join.nonce,
-                name=join.name,
-                is_founder=True,
-            )
-            for peer, join in joins
-        ),
+        accounts=_open_first_accounts(roster, genesis),
         next_round=rules.first_round,
         data_index=rules.first_sample,
         open_rounds=(),
@@ -363,7 +348,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         payouts=(),
         sealed=None,
         sizing=Sizing(rules.max_bits),
-        rewind_points=(initial,),
+        rewind_points=(_make_initial_point(rules, genesis),),
         rewinds=(),
         rewind_target=None,
         rules=rules,
@@ -469,6 +454,27 @@ def _require_resume_root(rules: Rules, genesis: Genesis) -> None:
             f"the run begins with param root {first.hex()}, this genesis with "
             f"{genesis.param_roots[-1].hex()}"
         )
+
+
+def _open_first_accounts(roster: Roster, genesis: Genesis) -> Ledger:
+    """Return the accounts of the members of a genesis, with what their invitations gave them."""
+    accounts = []
+    for admit in genesis.members:
+        account = roster.accounts.find(admit.peer) or new_account(admit.peer)
+        accounts.append(
+            replace(account, nonce=admit.join.nonce, name=admit.join.name, is_founder=True)
+        )
+    return Ledger.of(accounts)
+
+
+def _make_initial_point(rules: Rules, genesis: Genesis) -> RewindPoint:
+    return RewindPoint(
+        round=rules.first_round,
+        trained_samples=rules.first_trained_samples,
+        data_index=rules.first_sample,
+        returned_batches=(),
+        param_roots=genesis.param_roots,
+    )
 
 
 def _admit_first_members(rules: Rules, genesis: Genesis, verify: Verify) -> Roster:
