@@ -55,10 +55,14 @@ ResultT = TypeVar("ResultT")
 
 @dataclass(frozen=True, slots=True)
 class Spec:
+    """How one type of message is converted, and its size limit."""
+
     converter: MessageConverter
     max_bytes: int
 
 
+# Every message that can be encoded on its own. The limit is checked before untrusted bytes are
+# parsed, which bounds the memory that they take.
 _SIZE_LIMITS: tuple[tuple[type[Any], int], ...] = (
     *messages.BODIES.values(),
     (messages.SignedCommitment, KIB),
@@ -118,7 +122,8 @@ def encode(message: Any) -> bytes:
 
 def decode(message_type: type[MessageT], data: bytes) -> MessageT:
     """Parse untrusted bytes. Raises WireError unless they are a valid, canonical encoding."""
-    spec, name = SPECS[message_type], message_type.__name__
+    spec = SPECS[message_type]
+    name = message_type.__name__
     if len(data) > spec.max_bytes:
         cause = f"{name} of {len(data)} bytes, at most {spec.max_bytes} are allowed"
         raise WireError(WireCode.TOO_LARGE, cause)
@@ -130,6 +135,8 @@ def decode(message_type: type[MessageT], data: bytes) -> MessageT:
         message: MessageT = spec.converter.from_proto(proto)
     except ValueError as error:
         raise WireError(WireCode.OUT_OF_RANGE, f"{name}.{error}") from error
+    # Protobuf parses many encodings to one message. Signatures and hashes are checked on messages
+    # that were encoded again, so only one encoding may be accepted.
     if spec.converter.to_proto(message).SerializeToString(deterministic=True) != data:
         raise WireError(WireCode.NOT_CANONICAL, f"{name} in another form than the canonical one")
     return message
@@ -154,16 +161,16 @@ def cached_by_identity(
     """Memoize a function of one immutable message by `id`, for messages that are costly to hash."""
 
     def decorate(compute: Callable[[MessageT], ResultT]) -> Callable[[MessageT], ResultT]:
-        known: dict[
-            int, tuple[MessageT, ResultT]
-        ] = {}  # keeps the messages alive, so no id is reused
+        # Each entry keeps its message alive, so that no other object can get the same id.
+        known: dict[int, tuple[MessageT, ResultT]] = {}
 
         def find(message: MessageT) -> ResultT:
             entry = known.get(id(message))
             if entry is None:
                 if len(known) >= maxsize:
                     known.clear()
-                entry = known[id(message)] = (message, compute(message))
+                entry = (message, compute(message))
+                known[id(message)] = entry
             return entry[1]
 
         return find

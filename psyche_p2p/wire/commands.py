@@ -94,7 +94,7 @@ class Release:
 
 @dataclass(frozen=True, slots=True)
 class OwnerCommand:
-    """Execute an order of the run's owner: pause, resume, ban, invite or rewind."""
+    """Execute a signed order of the run's owner."""
 
     order: OwnerOrder
     signature: Signature
@@ -158,6 +158,7 @@ class Witnessing:
     """A compacted attestation: its blobs are a bitmap over the block's contributions."""
 
     witness: int
+    """An index into the round's committee."""
     held: bytes
     param_round: RoundIndex
     param_roots: tuple[ParamRoot, ...]

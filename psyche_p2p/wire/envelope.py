@@ -74,7 +74,8 @@ def seal(
     honest peer's statement under the first must prove nothing under the second. A join is bound
     only to the run id, since a joining peer may not know the genesis yet.
     """
-    kind, body = KINDS[type(message)], encode(message)
+    kind = KINDS[type(message)]
+    body = encode(message)
     bound_to = None if kind is Kind.JOIN else genesis
     proto = envelope_pb2.SignedEnvelope(
         version=PROTOCOL_VERSION,
@@ -151,7 +152,8 @@ def _require_known(proto: envelope_pb2.SignedEnvelope) -> Kind:
         kind = Kind(proto.kind)
     except ValueError as error:
         raise WireError(WireCode.UNKNOWN_KIND, f"kind {proto.kind}") from error
-    if len(proto.genesis) not in (0, 0 if kind is Kind.JOIN else DIGEST_BYTES):
+    allowed_lengths = (0,) if kind is Kind.JOIN else (0, DIGEST_BYTES)
+    if len(proto.genesis) not in allowed_lengths:
         raise WireError(WireCode.OUT_OF_RANGE, "a malformed genesis hash, or one in a join")
     return kind
 
@@ -172,5 +174,6 @@ def _require_canonical(proto: envelope_pb2.SignedEnvelope, data: bytes) -> None:
 
 
 def _signed_part(scope: bytes, kind: int, sender: PublicKey, body: bytes) -> bytes:
+    """Return what a signature covers: it holds for no other run, version, kind or sender."""
     header = PROTOCOL_VERSION.to_bytes(4, "little") + int(kind).to_bytes(4, "little")
     return scope + header + sender + body

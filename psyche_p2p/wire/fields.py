@@ -37,6 +37,7 @@ _FIXED_LENGTHS: dict[Any, int] = {
     ids.SeedSignature: vrf.PROOF_BYTES,
 }
 _MAX_COUNTS: dict[Any, int] = {ids.ParamRoot: ids.MAX_TIER + 1}
+"""The most items in a repeated field, by their type. Other lists are bounded by size alone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +93,7 @@ class _Field:
         item, self._is_repeated, self.is_optional = _unwrap(hint)
         self._max_count = _MAX_COUNTS.get(item)
         is_message = descriptor.message_type is not None
+        # A scalar that is absent reads as its default, which is how the canonical form writes it.
         self._needs_presence = self.is_optional or (is_message and not self._is_repeated)
         if is_message:
             nested = MessageConverter(item, descriptor.message_type)
@@ -198,7 +200,7 @@ def _check_bytes(value: Any) -> bytes:
 def _check_float(value: Any) -> float:
     if not isinstance(value, float) or not math.isfinite(value):
         raise ValueError("needs a finite number")
-    return value + 0.0  # normalizes -0.0
+    return value + 0.0  # turns -0.0 into 0.0, so that zero has one encoding
 
 
 def _check_text(value: Any) -> str:

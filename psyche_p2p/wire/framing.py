@@ -10,7 +10,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from psyche_p2p.errors import WireCode, WireError
 
 MAX_VARINT_BYTES = 9  # as multiformats allows: values below 2**63
-_MORE = 0x80
+_MORE = 0x80  # set in every byte of a varint but the last
+_VALUE_BITS = 0x7F
 
 
 def encode_varint(value: int) -> bytes:
@@ -19,7 +20,7 @@ def encode_varint(value: int) -> bytes:
         raise ValueError(f"a varint holds 0 to 2**63 - 1, not {value}")
     encoded = bytearray()
     while value >= _MORE:
-        encoded.append(value & 0x7F | _MORE)
+        encoded.append((value & _VALUE_BITS) | _MORE)
         value >>= 7
     encoded.append(value)
     return bytes(encoded)
@@ -32,7 +33,7 @@ def decode_varint(data: bytes | bytearray) -> tuple[int, int] | None:
     """
     value = 0
     for position, byte in enumerate(data[:MAX_VARINT_BYTES]):
-        value |= (byte & 0x7F) << (7 * position)
+        value |= (byte & _VALUE_BITS) << (7 * position)
         if byte < _MORE:
             if byte == 0 and position > 0:
                 raise ValueError("a varint with superfluous bytes")
@@ -56,7 +57,8 @@ async def read_frame(read_exactly: Callable[[int], Awaitable[bytes]], max_bytes:
     prefix = b""
     while (length := _decode_length(prefix, max_bytes)) is None:
         prefix += await read_exactly(1)
-    return await read_exactly(length[0])
+    size, _ = length
+    return await read_exactly(size)
 
 
 class FrameDecoder:

@@ -108,6 +108,7 @@ class Commitment:
     size_bytes: int
     payload_hash: BlobHash
     tokens_per_s: int
+    """The trainer's claim of its speed in this round; 0 if it makes none."""
     needs_previous: bool = False
     """True if it builds on its trainer's previous round, and is void if the log lacks that."""
 
@@ -318,6 +319,7 @@ class Join:
     tls_fingerprint: BlobHash
     schema_hash: SchemaHash
     nonce: int
+    """Its date in Unix milliseconds, raised if need be above the peer's last join or withdrawal."""
     name: str = ""
     """A display name, neither unique nor authenticated."""
     protocol_version: int = PROTOCOL_VERSION

@@ -82,9 +82,13 @@ class Member:
     join: Join
     status: MemberStatus
     missed_rounds: int
+    """The rounds in a row in which it owed work and delivered none."""
     silent_rounds: int
+    """The rounds in a row in which it had a slot or a seat, and neither delivered nor attested."""
     is_late: bool
+    """True if it failed as a proposer and has not been heard of since: it then proposes last."""
     tokens_per_s: int
+    """Its throughput, averaged over its reports; 0 if unknown."""
     has_voting_rights: bool
     """Earned by work first. With `committee.authorities`, every member's roots count at once."""
     turn_end_round: int = 0
@@ -103,9 +107,11 @@ class Account:
 
     peer: PeerId
     nonce: int
+    """The date of its newest join or withdrawal. One that is no newer is a replay."""
     points: int
     """Its vested points, which nothing can take back."""
     epoch_points: int
+    """The points of the current epoch."""
     is_banned: bool
     failed_round: RoundIndex | None = None
     """The round for which it, or another key of its principal, was convicted."""
@@ -347,24 +353,38 @@ class StateRecord:
     phase: Phase
     phase_since_ms: int
     enough_since_ms: int | None
+    """While waiting: since when there have been enough applicants without a break."""
     epoch: EpochIndex
     epoch_since_ms: int
     is_ending: bool
+    """True if the epoch opens no more rounds."""
     is_pause_pending: bool
     owner_nonce: int
+    """The nonce of the owner's last order. One that is no higher is a replay."""
     members: tuple[Member, ...]
     applicants: tuple[Applicant, ...]
+    """The peers whose joins are logged, and that wait to enter."""
     entrants: tuple[Applicant, ...]
+    """In WARMUP, the applicants that were chosen for this epoch."""
     accounts: Collection[Account]
     next_round: RoundIndex
+    """The next round to open."""
     data_index: int
+    """The first sample that has never been dealt."""
     open_rounds: tuple[OpenRound, ...]
+    """Oldest first. The oldest is the *head round*, which closes next."""
     closed_rounds: tuple[ClosedRound, ...]
+    """The last few, oldest first."""
     head_since_ms: int
+    """The time at which the head round became the oldest; its waits count from then."""
     usual_round_ms: int
+    """A round's usual duration without its slowest trainers; 0 until one was measured."""
     param_round: RoundIndex
+    """The number of rounds applied to the weights of `param_roots`."""
     param_roots: tuple[ParamRoot, ...]
+    """The newest agreed roots, one for each tier, smallest model first."""
     closing_committee: tuple[PeerId, ...]
+    """In COOLDOWN, the voters that attest the epoch's final roots."""
     points_issued: int
     points_forfeited: int
     genesis: BlockHash
