@@ -192,8 +192,8 @@ def join(invitation: str | None, witness: bool, service: bool, unfollows: bool, 
     if following is not None and invitation is None:
         # A follower that is started without a code returns to the run that it followed last.
         bootstrap = parse_bootstrap(following.addresses)
-        home.pass_on_peer_cache(following.run, bootstrap)
-        options = replace(options, run=following.run or None, bootstrap=bootstrap, assume_yes=False)
+        home.pass_on_peer_cache(following.run or "", bootstrap)
+        options = replace(options, run=following.run, bootstrap=bootstrap, assume_yes=False)
     else:
         options = with_invitation(options, invitation)
     return run_peer(options, args["dashboard_port"], args["track"])

@@ -36,8 +36,8 @@ class Following:
     """The standing invitation."""
     addresses: tuple[str, ...]
     """Where the owner's runs were found."""
-    run: str = ""
-    """The id of the last run that was joined; empty if its training was spoiled."""
+    run: str | None = None
+    """The id of the last run that was joined; None if its training was spoiled."""
     number: int = 0
     """The number of `run`. Only a higher one is joined, so that no run can be replayed."""
     since_ms: int = 0

@@ -321,7 +321,7 @@ class Peer:
             return result
         await asyncio.to_thread(self._keep, result)
         if following.run == self._options.run:
-            write_following(self._home, replace(following, run=""))
+            write_following(self._home, replace(following, run=None))
         raise failure
 
     async def _hold_result(
