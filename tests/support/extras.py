@@ -1,10 +1,26 @@
-"""Packages that only nightly tests need, installed apart from the locked environment."""
+"""The package's requirements, and packages that single tests install apart from the environment."""
 
 from __future__ import annotations
 
 import subprocess
 import sys
+from configparser import ConfigParser
 from pathlib import Path
+
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+
+from tests.support.paths import ROOT
+
+
+def read_requirements(*extras: str) -> dict[str, Requirement]:
+    """Return what setup.cfg requires with these extras, by canonical name."""
+    setup = ConfigParser()
+    setup.read(ROOT / "setup.cfg")
+    lines = setup["options"]["install_requires"].strip().splitlines()
+    for extra in extras:
+        lines += setup["options.extras_require"][extra].strip().splitlines()
+    return {canonicalize_name(found.name): found for found in map(Requirement, lines)}
 
 
 def install_apart(folder: Path, *arguments: str) -> Path:

@@ -13,6 +13,7 @@ from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
+from tests.support.extras import read_requirements
 from tests.support.paths import ROOT
 
 
@@ -37,19 +38,13 @@ def test_every_data_file_of_the_package_is_shipped() -> None:
 VULNERABLE = [
     ("transformers", "5.2.0", "CVE-2026-4372: a key of config.json loads a kernel from the hub"),
     ("transformers", "5.4.0", "CVE-2026-5241: a nested configuration loads remote code"),
+    ("transformers", "5.9.0", "CVE-2026-9856: a chat template's name escapes the saved directory"),
     ("torch", "2.5.1", "CVE-2025-32434: torch.load runs code despite weights_only"),
     ("torch", "2.9.1", "CVE-2026-24747: the weights_only unpickler corrupts memory"),
     ("torch", "2.10.0", "PYSEC-2026-139"),
     ("jinja2", "3.1.5", "CVE-2025-27516: the attr filter escapes the sandbox"),
     ("protobuf", "6.33.4", "CVE-2026-0994: nested messages bypass the recursion limit"),
 ]
-
-
-def read_requirements() -> dict[str, Requirement]:
-    setup = configparser.ConfigParser()
-    setup.read(ROOT / "setup.cfg")
-    lines = setup["options"]["install_requires"].strip().splitlines()
-    return {requirement.name.lower(): requirement for requirement in map(Requirement, lines)}
 
 
 @pytest.mark.parametrize(("name", "version", "advisory"), VULNERABLE)
@@ -67,10 +62,11 @@ def test_installed_pins_support_every_python_that_they_are_locked_for() -> None:
     installed = {canonicalize_name(found.name): found for found in distributions()}
     for pin, python in product(read_lock(), ("3.10", "3.11", "3.12", "3.13", "3.14")):
         found = installed.get(canonicalize_name(pin.name))
-        applies = pin.marker is None or pin.marker.evaluate({"python_version": python})
+        release = f"{python}.2"  # Debian 12 has 3.11.2
+        applies = pin.marker is None or pin.marker.evaluate({"python_full_version": release})
         if applies and found is not None and found.version in pin.specifier:
             (supported,) = found.metadata.get_all("Requires-Python") or [""]
-            assert f"{python}.2" in SpecifierSet(supported), pin  # Debian 12 has 3.11.2
+            assert release in SpecifierSet(supported), pin
 
 
 def test_every_dependency_but_torch_is_locked_with_hashes() -> None:
@@ -80,16 +76,20 @@ def test_every_dependency_but_torch_is_locked_with_hashes() -> None:
     hashed = {(pin.name, pin.specifier) for pin in pins}
     locked = {(canonicalize_name(pin.name), pin.specifier) for pin in read_lock()}
     assert hashed <= locked, "run tools/generate lock"
-    required = map(canonicalize_name, read_requirements())
-    assert set(required) - {name for name, _ in hashed} == {"torch", "tomli"}  # of Python 3.10
+    assert set(read_requirements()) - {name for name, _ in hashed} == {"torch"}
+
+
+def test_lock_leaves_the_choice_of_cuda_to_torch() -> None:
+    assert not [pin for pin in read_lock() if pin.name.startswith(("cuda", "nvidia", "triton"))]
 
 
 def test_floors_admit_the_locked_versions_of_every_python() -> None:
-    required = read_requirements()
+    required = read_requirements("dev", "observer")
+    assert set(required) <= {pin.name for pin in read_lock()}, "run tools/generate lock"
     for pin in read_lock():
-        if pin.name.lower() in required:
+        if pin.name in required:
             (exact,) = pin.specifier
-            assert exact.version in required[pin.name.lower()].specifier, pin
+            assert exact.version in required[pin.name].specifier, pin
 
 
 def test_no_hivemind_is_allowed_beyond_the_tested_one() -> None:
