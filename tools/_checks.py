@@ -18,7 +18,6 @@ STATIC_CHECKS = {
     "format": ["ruff", "format", "--check", "--quiet"],
     "lint": ["ruff", "check", "--quiet"],
     "imports": ["lint-imports"],
-    "unused": ["vulture"],
 }
 _TYPES = ["mypy", "--no-error-summary"]
 _MACOS_TYPES = [*_TYPES, "--platform=darwin", "--cache-dir=.mypy_cache/darwin"]
@@ -50,7 +49,7 @@ UNIT = Tier(
     markers="not slow",
 )
 INTEGRATION = Tier(
-    STATIC_CHECKS | {"types on macOS": _MACOS_TYPES},
+    STATIC_CHECKS | {"unused": ["vulture"], "types on macOS": _MACOS_TYPES},
     (*UNIT.parallel, "tests/integration"),
     alone=("tests/networks",),
     workers_per_core=2,

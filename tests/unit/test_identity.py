@@ -44,6 +44,7 @@ def test_verify_never_raises(signer: str, key: bytes, signature: bytes) -> None:
     assert not verify(signer, "context", b"message", signature)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_of_a_signature_never_verifies() -> None:
     identity = Identity.from_seed(b"i" * 32)
     signature = identity.sign("context", b"message")

@@ -114,6 +114,7 @@ def test_a_wrong_chunk_is_refused_before_it_is_written(store: BlobStore) -> None
         assert not any(partial.data_path.read_bytes())
 
 
+@pytest.mark.slow
 def test_threads_may_write_chunks_at_once(store: BlobStore) -> None:
     sealed = make_large(20 * CHUNK_BYTES)
     chunks = chunks_of(sealed)
@@ -126,6 +127,7 @@ def test_threads_may_write_chunks_at_once(store: BlobStore) -> None:
         partial.write_chunk(0, chunks[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", [b"", b"\xff", b"\xff" * 9, b"\xff\xff", b"\x00\x00"])
 def test_marked_chunks_are_verified_on_resume(store: BlobStore, bits: bytes) -> None:
     sealed = make_large(9 * CHUNK_BYTES)
@@ -212,6 +214,7 @@ def test_blob_pinned_by_a_recent_round_is_not_evicted(tmp_path: Path) -> None:
     assert count_pinned_bytes(store) == held.manifest.size_bytes
 
 
+@pytest.mark.slow
 def test_full_store_evicts_earliest_rounds_but_not_the_latest(
     tmp_path: Path,
 ) -> None:

@@ -165,6 +165,7 @@ def test_too_large_is_refused_unread() -> None:
     assert flaws(b"", tight) == {Flaw.SIZE}
 
 
+@pytest.mark.slow
 def test_a_header_longer_than_that_of_any_such_blob_is_not_read() -> None:
     """Parsing a malicious header can take far more time and memory than its size suggests."""
     sealed = make_update()

@@ -95,6 +95,7 @@ def inspect(blob: bytes) -> None:
     assert list(blob_sheets(report))
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_sections_of_any_bytes_raise_nothing(data: st.DataObject) -> None:
     """The hashes are made to fit, so that the bytes reach the decoders."""
@@ -102,6 +103,7 @@ def test_sections_of_any_bytes_raise_nothing(data: st.DataObject) -> None:
     inspect(with_damaged_section(data.draw(st.sampled_from([make_update(), index, *pieces])), data))
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_update_with_any_tiers_and_shapes_can_be_inspected(data: st.DataObject) -> None:
     sealed, tiers = make_update(), st.integers(0, 7)
@@ -116,6 +118,7 @@ def test_update_with_any_tiers_and_shapes_can_be_inspected(data: st.DataObject) 
     inspect(resealed(sealed, tensors=held, tier=data.draw(tiers), max_tier=data.draw(tiers)))
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_every_accepted_update_can_be_applied(data: st.DataObject) -> None:
     """Otherwise one malicious update in a block would stop every honest trainer for good."""
@@ -135,6 +138,7 @@ def test_every_accepted_update_can_be_applied(data: st.DataObject) -> None:
     assert all(np.abs(weights).max() < 1.001 for weights in replica.weights.values())
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_sections_of_targets_of_any_bytes_raise_nothing(data: st.DataObject) -> None:
     sealed = make_targets(has_answers=data.draw(st.booleans()))

@@ -71,6 +71,7 @@ def test_info_reports_the_held_tier(shell: Shell, nano: Path) -> None:
     assert "param_root" in shell("inspect", "model", nano)
 
 
+@pytest.mark.slow
 def test_verify_proves_a_slice_against_the_full_model(
     shell: Shell, nano: Path, tmp_path: Path
 ) -> None:
@@ -162,6 +163,7 @@ def test_schema_diff_names_the_field(shell: Shell, nano: Path, tmp_path: Path) -
     assert shown["differences"] == [{"field": "config.max_seq_len", "a": "128", "b": "256"}]
 
 
+@pytest.mark.slow
 def test_eval_measures_the_loaded_tier_or_all(shell: Shell, nano: Path, tmp_path: Path) -> None:
     shown = shell.json("eval", nano, "--data", NANO, "--samples", 3, "--all-tiers")
     assert [row["tier"] for row in shown["model"]] == [0, 1, 2]

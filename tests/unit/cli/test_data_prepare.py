@@ -115,6 +115,7 @@ def test_every_corrupted_shard_is_listed(
     assert f"error: {last.name} has no hashes that are the manifest's" in said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "code"),
     [

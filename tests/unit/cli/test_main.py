@@ -176,6 +176,7 @@ def test_wrong_usage_is_exit_code_2() -> None:
     assert peer("nonsense").returncode == ExitCode.USAGE
 
 
+@pytest.mark.slow
 def test_help_of_every_command_has_an_example() -> None:
     def walk(command: click.Command, path: tuple[str, ...]) -> list[tuple[str, ...]]:
         if not isinstance(command, click.Group):

@@ -61,6 +61,7 @@ def test_order_to_a_run_that_is_not_up_is_one_line_with_the_remedy(
     assert set(stopped.home.rglob("*")) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("section", "changes"),
     [("run", {"total_tokens": 9 * ROUND}), ("schedule", {"learning_rate": 1e-5})],
@@ -96,6 +97,7 @@ def test_passes_and_minutes_become_tokens(
     assert [entry.total_tokens for entry in logged] == [24_750, rounds * ROUND]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "code", "message"),
     [
@@ -117,6 +119,7 @@ def test_bad_amendment_is_one_line(
     assert not logged
 
 
+@pytest.mark.slow
 def test_finished_run_points_to_run_continue(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -57,6 +57,7 @@ def test_padding_does_not_refine_a_short_blocks_grid() -> None:
     assert rounded.integers_bk[0, :5].tolist() == [1, -1, 1, 1, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", ALL_BITS)
 def test_torch_rounds_as_numpy_does(bits: int) -> None:
     ours = quantize(draw(), FULL_B, bits)
@@ -65,6 +66,7 @@ def test_torch_rounds_as_numpy_does(bits: int) -> None:
     assert ours.compute_squared_norm() == pytest.approx(np.square(ours.expand(), dtype=float).sum())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bits", ALL_BITS)
 @pytest.mark.parametrize("blocks", [0, 1, 700])
 def test_any_integers_survive_within_the_size_limit(bits: int, blocks: int) -> None:

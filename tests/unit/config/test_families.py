@@ -136,6 +136,7 @@ def test_hostile_key_is_refused_in_one_line(keys: dict[str, Any], named: str) ->
         to_hugging_face(config.model, Tier(0), "float32")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "keys"),
     [

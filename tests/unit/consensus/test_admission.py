@@ -160,6 +160,7 @@ def test_one_voter_fills_only_its_own_few_views() -> None:
     assert _kept_steps(votes_kept) <= MAX_VIEWS_AHEAD + 2
 
 
+@pytest.mark.slow
 def test_one_voter_cannot_fill_the_past() -> None:
     book = VoteBook()
     for view in range(500):

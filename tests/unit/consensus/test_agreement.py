@@ -79,6 +79,7 @@ def test_a_small_committee_has_the_slowdown_of_its_run() -> None:
     assert (len(committee.members), committee.slowdown) == (4, 2.25)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "drawn_from", "turns", "at_once"),
     [(4, 4, 1, 4), (8, 8, 1, 8), (32, 32, 16, 2), (8, 32, 16, 1)],
@@ -158,6 +159,7 @@ def test_a_peer_that_is_not_due_follows_the_others() -> None:
     assert network.heights() == [1] * 4
 
 
+@pytest.mark.slow
 class TestLocking:
     """Peer 3 of 4, fed by hand; the proposers of height 1 are 1, 2, 3, 0 in views 0 to 3."""
 

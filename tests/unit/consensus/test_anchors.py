@@ -76,6 +76,7 @@ def test_every_field_of_the_state_is_serialized() -> None:
     }, "a field of State belongs in StateRecord, or an anchor loses it"
 
 
+@pytest.mark.slow
 def test_of_two_voters_only_the_decider_confirms_an_anchor() -> None:
     run = Epochs(make_short_epochs(), dict(islice(JOINS.items(), 2))).play(1)
     start, (anchor,) = run.states[0], build_anchors(run)
@@ -155,6 +156,7 @@ FAULTS: list[tuple[Callable[[Anchor], Anchor], str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("tamper", "reason"), FAULTS, ids=[reason for _, reason in FAULTS])
 def test_invalid_anchor_is_refused_with_the_reason(
     tamper: Callable[[Anchor], Anchor], reason: str
@@ -178,6 +180,7 @@ def test_a_quorum_of_the_epochs_first_voters_can_forge_its_anchor() -> None:
     assert max(account.points for account in state.accounts) == 10**9
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "seats", "needed"), [(1, 0, 1), (3, 0, 2), (32, 0, 22), (13, 4, 5), (100, 0, 34)]
 )

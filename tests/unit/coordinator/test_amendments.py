@@ -87,6 +87,7 @@ def test_reduced_budget_is_met_exactly_although_samples_were_returned() -> None:
     assert world.state.trained_tokens == total
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("values", "message"),
     [

@@ -70,6 +70,7 @@ def test_batches_cover_the_round_once_without_overlap(
         assert size <= edges[-1] < size + len(crowd)
 
 
+@pytest.mark.slow
 @given(crowds(smallest=2), seeds, st.data())
 def test_departure_does_not_reorder_other_trainers(
     crowd: list[Member], seed: bytes, data: st.DataObject
@@ -87,6 +88,7 @@ def test_departure_does_not_reorder_other_trainers(
             assert slot.teacher == teacher_of[slot.trainer]
 
 
+@pytest.mark.slow
 @given(crowds(), seeds)
 def test_students_and_only_students_have_a_full_teacher(crowd: list[Member], seed: bytes) -> None:
     full = {peer.peer for peer in crowd if peer.join.tier == 0}
@@ -98,6 +100,7 @@ def test_students_and_only_students_have_a_full_teacher(crowd: list[Member], see
     assert all(slot.teacher is None for slot in assign_slots(EQUAL, crowd, seed, 100))
 
 
+@pytest.mark.slow
 @given(crowds(), seeds, st.sets(st.integers(1, 24)))
 def test_named_teachers_teach_all_others_and_train_only_if_alone(
     crowd: list[Member], seed: bytes, named: set[int]
@@ -138,6 +141,7 @@ def test_no_trainer_is_favoured_over_many_seeds() -> None:
     assert chi_squared_statistic(teaching, full) < chi_squared_bound(5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("witnesses", "trainers", "bound"),
     [(0, 3, 0), (0, 4, 1), (1, 3, 1), (2, 2, 0), (1, 6, 2), (7, 3, 1), (0, 10, 3)],

@@ -96,6 +96,7 @@ def test_signatures_over_different_work_do_not_add_up() -> None:
     assert [len(accusation.signers) for accusation in world.state.accusations] == [1] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tiers", [(0,) * 6, (1, 1, 1, 1, 0, 0)])
 def test_two_colluders_among_six_voters_eject_no_honest_peer(tiers: list[int]) -> None:
     """Nor by naming a tier that only they hold."""
@@ -122,6 +123,7 @@ def test_a_member_with_128_delegates_signs_once() -> None:
     assert [accusation.signers for accusation in world.state.accusations] == [(MEMBER.peer_id,)]
 
 
+@pytest.mark.slow
 def test_a_delegate_and_its_member_share_a_conviction_and_do_not_judge_each_other() -> None:
     world = with_delegates(start_invited(), [LAPTOP])
     begin_next_epoch(world)
@@ -143,6 +145,7 @@ def grow(count: int, run: dict[str, Any]) -> World:
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("count", "run", "accuser", "accused", "is_convicted"),
     [
@@ -173,6 +176,7 @@ def test_the_last_voter_is_convicted_only_once_it_can_be_ejected() -> None:
     assert record(world, [FOUNDER], failure()).rewind_target == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_banned", [False, True])
 def test_leaving_or_getting_banned_first_does_not_keep_forged_work(is_banned: bool) -> None:
     world = start(run=OWNED)
@@ -208,6 +212,7 @@ def test_only_the_founder_and_invitees_have_a_tolerance(action: str, invited: fl
 # Bad verdicts
 
 
+@pytest.mark.slow
 def test_an_accuser_is_heard_once_in_256_rounds_but_may_always_confirm() -> None:
     world = start((0,) * 6)
     record(world, [FOUNDER], failure())
@@ -307,6 +312,7 @@ def test_mempool_keeps_one_pass_and_one_failure_of_an_auditor_until_they_are_log
 # Passes
 
 
+@pytest.mark.slow
 def test_a_pass_waits_for_the_next_block_except_at_the_runs_end() -> None:
     world = start(run={"total_rounds": 6})
     alone = Statements(verdicts=(world.sign(FOUNDER, make_verdict(CHEAT, 2)),))
@@ -318,6 +324,7 @@ def test_a_pass_waits_for_the_next_block_except_at_the_runs_end() -> None:
     assert due_commands(world.state, alone, world.clock_ms) == due[:1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tiers", "needed"), [((0,) * 3, 1), ((0,) * 4, 2), ((0,) * 7, 3), ((0, 0, 1, 1), 1)]
 )
@@ -337,6 +344,7 @@ def test_the_only_holder_of_the_full_model_does_not_prove_a_smaller_tier_alone()
         record(world, [FOUNDER], make_verdict(CHEAT, 2, tier=0))
 
 
+@pytest.mark.slow
 def test_the_log_keeps_eight_passes_that_are_16_rounds_apart() -> None:
     world = start((0,) * 3)
     for index in range(2, 160, 16):
@@ -347,6 +355,7 @@ def test_the_log_keeps_eight_passes_that_are_16_rounds_apart() -> None:
     assert account_of(world, CHEAT).passed_rounds == tuple(range(34, 160, 16))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("tiers", "is_held"), [((0, 0, 0), True), ((1, 0, 1), False)])
 def test_points_wait_for_a_pass_only_if_a_voter_could_audit(
     tiers: list[int], is_held: bool

@@ -104,6 +104,7 @@ def test_every_sample_of_the_budget_is_accepted_exactly_once(
     assert list_samples(dealer.accepted) == list(range(total))
 
 
+@pytest.mark.slow
 @given(st.integers(1, 1500), st.integers(0, 1), st.integers(0, 1 << 32))
 def test_misses_of_untrusted_trainers_cost_no_tokens_and_repeat_none(
     total: int, depth: int, seed: int
@@ -170,6 +171,7 @@ def test_last_round_is_scaled_down_and_keeps_every_trainer() -> None:
     assert [(s.batch.size, s.is_spare) for s in slots] == [(1, False), (1, True), (1, True)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [0, 1])
 def test_run_without_faults_opens_only_the_rounds_it_needs(depth: int) -> None:
     world = start(3, optimizer={"overlap": bool(depth)})
@@ -197,6 +199,7 @@ def test_round_closes_when_its_batches_are_not_in_slot_order() -> None:
     assert [blob.batch for blob in close_round(world).accepted] == [slot.batch for slot in slots]
 
 
+@pytest.mark.slow
 def test_round_without_updates_advances_neither_budget_nor_schedule() -> None:
     schedule = {"kind": "linear", "warmup_rounds": 2}
     calm, hurt = (start(6, schedule=schedule, optimizer={"overlap": False}) for _ in range(2))

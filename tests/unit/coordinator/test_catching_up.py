@@ -52,6 +52,7 @@ def test_run_with_equal_batches_lends_its_bits_too() -> None:
     assert run.world.state.sizing.bits == 4
 
 
+@pytest.mark.slow
 def test_stranger_changes_nothing() -> None:
     assert set(keep_joining(start_run(), 12, "stranger")) == {(4, 1)}
 
@@ -71,6 +72,7 @@ def test_stuck_joiner_cannot_keep_the_run_at_one_bit(joiner: str, batches: int, 
     assert [value for value, _ in groupby(bits)] == [4, 1, 2, 4]
 
 
+@pytest.mark.slow
 def test_training_earns_the_help_back() -> None:
     run = start_run()
     keep_joining(run, 8)

@@ -43,6 +43,7 @@ def test_quorums_intersect_in_an_honest_member_and_survive_f_faults(size: int) -
     assert size - faulty >= quorum
 
 
+@pytest.mark.slow
 @given(st.integers(1, 60), seeds, st.data())
 def test_a_leaver_changes_at_most_one_seat(count: int, seed: bytes, data: st.DataObject) -> None:
     roles = st.sampled_from([(Role.TRAINER,), (Role.WITNESS,), (Role.TRAINER, Role.WITNESS)])
@@ -79,6 +80,7 @@ def test_the_witness_role_comes_first_but_for_the_seats_kept_for_trainers(
     assert chosen == min(MAX_COMMITTEE - kept, witnesses)
 
 
+@pytest.mark.slow
 @given(st.lists(st.sampled_from([0, 1, 2, None]), min_size=1, max_size=40), seeds)
 @pytest.mark.parametrize("size", [1, 2, 4, 7])
 def test_a_small_committee_knows_every_tier_that_a_member_holds(

@@ -55,6 +55,7 @@ def test_decider_that_is_dropped_keeps_its_seat_until_it_is_silent_too() -> None
     assert find_decider(change(dropped, decider, silent_rounds=1)) == partner
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("by_decider", "by_partner", "accepted"), [(2, 2, 2), (2, 1, 1), (2, 0, 2), (0, 2, 0)]
 )
@@ -71,6 +72,7 @@ def test_update_needs_the_decider_and_a_partner_that_holds_any(
     assert len(state.closed_rounds[-1].accepted) == accepted
 
 
+@pytest.mark.slow
 def test_decider_ends_an_epoch_alone_after_a_while_unless_its_root_is_disputed() -> None:
     world = World.start(make_config(), 2)
     world.run_until(Phase.COOLDOWN)

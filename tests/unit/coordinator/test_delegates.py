@@ -86,6 +86,7 @@ def test_idle_delegates_do_not_keep_a_new_member_out() -> None:
     assert world.state.find_member(GUEST.peer_id) is not None
 
 
+@pytest.mark.slow
 def test_delegate_takes_over_slot_and_vote_and_earns_for_its_member() -> None:
     world = with_delegates(start_invited(), [LAPTOP, SERVER])
     close_rounds(world, 3)
@@ -114,6 +115,7 @@ def test_member_and_delegate_both_train_and_the_member_speaks() -> None:
     assert world.state.closed_rounds[-1].delegations == (Delegation(SERVER.peer_id, GUEST.peer_id),)
 
 
+@pytest.mark.slow
 def test_delegate_and_member_count_once_in_the_fault_bound() -> None:
     world = start_invited()
     for salt, key in enumerate((GUEST, identity(13))):
@@ -151,6 +153,7 @@ def is_banned(state: State, key: Identity) -> bool:
     return account is not None and account.is_banned
 
 
+@pytest.mark.slow
 def test_ejecting_a_delegate_ejects_its_member_and_the_other_delegates() -> None:
     world = with_delegates(start_invited(), [LAPTOP, SERVER])
     begin_next_epoch(world)
@@ -169,6 +172,7 @@ def test_owner_bans_one_delegate_or_a_member_with_all_its_delegates() -> None:
     assert is_banned(order(world, OwnerAction.BAN, MEMBER.peer_id), SERVER)
 
 
+@pytest.mark.slow
 def test_member_keeps_its_points_if_its_delegate_is_banned() -> None:
     world = with_delegates(start_invited(), [LAPTOP, SERVER])
     close_rounds(world, 4)

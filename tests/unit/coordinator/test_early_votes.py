@@ -69,6 +69,7 @@ def test_no_epoch_ends_for_an_invitee_that_is_stuck(has_entered: bool) -> None:
     assert world.state.epoch == 0
 
 
+@pytest.mark.slow
 def test_no_epoch_ends_for_an_invitee_whose_delegate_votes() -> None:
     world = start_invited()
     join_with(world, GUEST, make_code(world.run_id), tier=1)

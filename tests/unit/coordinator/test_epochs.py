@@ -175,6 +175,7 @@ def test_censoring_one_warm_voter_gives_byzantine_voters_no_veto(peers: int) -> 
     assert victim in committee_at(world.state)
 
 
+@pytest.mark.slow
 def test_mid_epoch_joiner_trains_at_once_and_votes_from_the_next_epoch() -> None:
     world = World.start(make_config(), 4)
     world.run_until(Phase.TRAIN, rounds=2)
@@ -191,6 +192,7 @@ def test_mid_epoch_joiner_trains_at_once_and_votes_from_the_next_epoch() -> None
     assert late.peer_id in committee_at(world.state)
 
 
+@pytest.mark.slow
 def test_mid_epoch_sybils_delay_no_round() -> None:
     """No round waits for them, and few enter before they have delivered an update."""
     world = World.start(make_config(), 4)
@@ -275,6 +277,7 @@ def test_next_round_to_open_has_a_slot_for_a_mid_epoch_joiner() -> None:
     assert late.peer_id in {slot.trainer for slot in opened.slots}
 
 
+@pytest.mark.slow
 def test_keys_that_enter_and_leave_again_are_forgotten() -> None:
     """Otherwise thousands would keep a member's privileges until the epoch ends."""
     world = World.start(make_config(), 4)
@@ -290,6 +293,7 @@ def test_keys_that_enter_and_leave_again_are_forgotten() -> None:
     assert len(world.state.members) <= 4 + 3, "only keys with a slot in an open round stay"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
@@ -437,6 +441,7 @@ def test_a_run_of_an_authority_alone_begins_when_trainers_come() -> None:
     assert [voter.peer for voter in world.state.voters] == [identity(3).peer_id]
 
 
+@pytest.mark.slow
 def test_the_owner_pauses_and_resumes() -> None:
     world = World.start(make_config(run={"owner": OWNER.peer_id}), 4)
     world.run_until(Phase.TRAIN, rounds=2)
@@ -449,6 +454,7 @@ def test_the_owner_pauses_and_resumes() -> None:
     world.run_until(Phase.TRAIN)
 
 
+@pytest.mark.slow
 def test_pause_is_immediate_outside_training_and_can_be_cancelled() -> None:
     world = World.start(make_config(run={"owner": OWNER.peer_id}), 4)
     order_pause(world, 1)

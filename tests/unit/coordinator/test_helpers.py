@@ -34,6 +34,7 @@ def test_helper_gets_a_slot_of_tier_0_and_the_points_of_its_prefix() -> None:
     assert points_of(world, identity(2).peer_id) - points_of(world, peer) == full - own > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("helper", [HELPER, None, Helper(Tier(1), 51)])
 def test_helper_returns_to_an_open_slot_only_in_the_same_mode(helper: Helper | None) -> None:
     world, peer = start_with_helper(), identity(1)

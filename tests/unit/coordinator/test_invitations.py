@@ -84,6 +84,7 @@ BAD_TICKETS: dict[str, tuple[Callable[[RunId], Ticket | None], str]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", BAD_TICKETS)
 def test_bad_ticket_is_refused_by_blocks_proposers_and_the_mempool(kind: str) -> None:
     world, (make, reason) = start_invited(), BAD_TICKETS[kind]
@@ -97,6 +98,7 @@ def test_bad_ticket_is_refused_by_blocks_proposers_and_the_mempool(kind: str) ->
     assert not Mempool(world.state).take(world.envelope(GUEST.peer_id, command.join))
 
 
+@pytest.mark.slow
 def test_invitation_admits_as_many_keys_as_it_has_uses_also_within_one_block() -> None:
     world = start_invited()
     code, guests = make_code(world.run_id, uses=2), [identity(100 + n) for n in range(5)]
@@ -160,6 +162,7 @@ def test_only_the_owner_and_the_inviter_revoke() -> None:
             join_with(world, GUEST, code)
 
 
+@pytest.mark.slow
 def test_records_of_invitations_are_bounded_and_expire() -> None:
     world = start_invited()
     codes = [make_code(world.run_id, MEMBER, salt=salt) for salt in range(MAX_DELEGATES + 1)]

@@ -129,6 +129,7 @@ def test_a_joiner_in_the_middle_that_is_not_ready_waits_for_the_next_epoch() -> 
     assert world.state.find_member(NEWCOMER.peer_id) is not None
 
 
+@pytest.mark.slow
 def test_a_member_that_leaves_is_not_waited_for() -> None:
     world = World.start(make_config(), 5)
     world.run_until(Phase.TRAIN, rounds=2)
@@ -292,6 +293,7 @@ def waiting(world: World) -> set[PeerId]:
     return {applicant.peer for applicant in world.state.applicants}
 
 
+@pytest.mark.slow
 def test_a_dropped_member_may_ask_again() -> None:
     world = World.start(make_config(run={"total_rounds": 40}), 5)
     world.run_until(Phase.TRAIN, rounds=1)

@@ -271,6 +271,7 @@ def test_order_already_in_the_log_is_dropped() -> None:
     assert not pool.has_urgent
 
 
+@pytest.mark.slow
 def test_final_attestation_does_not_count_for_the_next_epochs_first_round() -> None:
     """Both have the same round index; a witness that holds nothing yet would appear dead."""
     world = in_training()

@@ -112,6 +112,7 @@ def test_invalid_commands_are_skipped_and_block_nothing() -> None:
     assert command.peer == identity(9).peer_id
 
 
+@pytest.mark.slow
 def test_more_joins_than_fit_come_in_later_blocks() -> None:
     world = World.start(make_config(), 2)
     joins = tuple(world.sign(identity(index).peer_id, make_join()) for index in range(3, 60))

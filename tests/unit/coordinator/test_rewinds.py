@@ -177,6 +177,7 @@ def test_a_conviction_restores_weights_data_budget_and_schedule(world: World) ->
     assert account_of(world, CHEAT).is_banned
 
 
+@pytest.mark.slow
 def test_a_conviction_in_the_last_cooldown_keeps_the_run_from_finishing() -> None:
     world = start(run={"total_rounds": 5})
     world.run_until(Phase.COOLDOWN)
@@ -193,6 +194,7 @@ def test_a_conviction_in_the_last_cooldown_keeps_the_run_from_finishing() -> Non
     assert (world.state.closed_count, world.state.trained_samples) == (11, 5 * SAMPLES)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("target", "to_round", "like"), [(104, 103, 64), (90, 64, 64), (63, 32, 32)]
 )
@@ -261,6 +263,7 @@ def test_the_owners_ban_with_a_round_is_a_conviction(world: World, is_banned: bo
     assert (account_of(world, CHEAT).is_banned, account_of(world, CHEAT).failed_round) == (True, 99)
 
 
+@pytest.mark.slow
 def test_an_order_between_epochs_takes_effect_after_the_next() -> None:
     world = start(run=OWNED)
     order(world, OwnerAction.PAUSE, None)
@@ -270,6 +273,7 @@ def test_an_order_between_epochs_takes_effect_after_the_next() -> None:
     assert [(past.round, past.to_round) for past in rewind(world).rewinds] == [(closed + 2, 0)]
 
 
+@pytest.mark.slow
 def test_invalid_orders_about_a_round_are_rejected(world: World) -> None:
     true = sign_order(world, OwnerAction.REWIND, 99)
     for command, reason in (

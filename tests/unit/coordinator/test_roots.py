@@ -159,6 +159,7 @@ def test_roots_of_different_rounds_do_not_add_up() -> None:
     )
 
 
+@pytest.mark.slow
 def test_witnesses_without_a_model_count_for_blobs_and_for_no_root() -> None:
     world = training(0, None, None, None, rounds=1)
     slots = head(world).slots
@@ -191,6 +192,7 @@ def test_witnesses_without_a_model_are_seated_first() -> None:
     assert world.state.param_roots == param_roots(world.state.closed_count)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [0, 1, 3, 4])
 def test_a_vector_of_the_wrong_length_is_rejected_and_never_proposed(count: int) -> None:
     world = training(0, 0, 1, 0, rounds=1)
@@ -367,6 +369,7 @@ def test_the_last_holder_of_the_full_model_is_not_dropped() -> None:
     assert world.state.param_roots == param_roots(world.state.closed_count)
 
 
+@pytest.mark.slow
 def test_last_holder_may_withdraw_instead() -> None:
     world = mixed(0, 1, 1, 1, run={"total_rounds": 6})
     world.run_until(Phase.TRAIN, rounds=1)
@@ -379,6 +382,7 @@ def test_last_holder_may_withdraw_instead() -> None:
     assert world.state.param_roots == (*param_roots(world.state.closed_count, 2), UNHELD)
 
 
+@pytest.mark.slow
 def test_of_two_holders_of_the_full_model_the_dead_one_is_dropped() -> None:
     world = training(0, 0, 1, 1, 1, rounds=1)
     world.dead.add(peer(1))
@@ -389,6 +393,7 @@ def test_of_two_holders_of_the_full_model_the_dead_one_is_dropped() -> None:
     assert world.state.param_roots == param_roots(7)
 
 
+@pytest.mark.slow
 def test_a_forgotten_tier_is_known_again_once_its_holders_agree() -> None:
     world = training(0, 1, 1, rounds=2)
     leave(world, peer(1))

@@ -115,11 +115,13 @@ def test_size_stays_within_the_configuration_the_budget_and_the_deadline(
     assert start("muloco", bit_ms=3000, **sections).play(10)[-1] == expected
 
 
+@pytest.mark.slow
 def test_bits_return_if_the_link_is_not_the_cause_of_the_waits() -> None:
     run = start(fixed_ms=3000, rounds={"max_batch_growth": 8})
     assert run.list_changes(24) == [(4, 1), (1, 1), (4, 1), (4, 3)]
 
 
+@pytest.mark.slow
 def test_machines_that_slow_down_for_some_rounds_do_not_cause_plain_signs() -> None:
     """Each slowdown ends by itself, just as if the fewer bits had helped."""
     run, sizes = start(), []
@@ -129,6 +131,7 @@ def test_machines_that_slow_down_for_some_rounds_do_not_cause_plain_signs() -> N
     assert min(sizes) == (2, 1)
 
 
+@pytest.mark.slow
 def test_bits_that_did_not_help_are_tried_again_once_the_link_slows_down() -> None:
     run = start(fixed_ms=1200)
     assert run.list_changes(16) == [(4, 1), (2, 1), (4, 1)]
@@ -136,6 +139,7 @@ def test_bits_that_did_not_help_are_tried_again_once_the_link_slows_down() -> No
     assert run.play(12)[-1] == (1, 1)
 
 
+@pytest.mark.slow
 def test_growth_is_undone_at_once_if_the_waits_show_room() -> None:
     run = start("muloco", bit_ms=1000)
     assert run.play(8)[-1] == (2, 8)
@@ -153,6 +157,7 @@ def test_with_overlap_more_bits_are_tried_rarely(later_bit_ms: int, probed: int,
     assert (bits.count(2), bits[-1]) == (probed, last)
 
 
+@pytest.mark.slow
 def test_one_slow_round_changes_nothing_though_it_delays_the_next() -> None:
     run = start()
     for _ in range(3):
@@ -203,6 +208,7 @@ def test_grace_period_grows_before_the_first_larger_round() -> None:
     assert grace_ms(run.world.state) > 1.5 * (4 + 5) * TRAIN_MS
 
 
+@pytest.mark.slow
 def test_new_epoch_keeps_the_round_size() -> None:
     run = start(bit_ms=700, rounds={"epoch_s": 100.0})
     run.play(6)

@@ -99,6 +99,7 @@ def test_shares_follow_speeds(speeds: list[int], samples: int, expected: list[in
     assert shares(world) == expected
 
 
+@pytest.mark.slow
 def test_trainer_without_a_slot_witnesses_and_stays() -> None:
     world = start([3000, 3000, 100], 12)
     close_rounds(world, 20)
@@ -190,6 +191,7 @@ def with_fast_delegates(*keys: Identity, **sections: Any) -> World:
     return world
 
 
+@pytest.mark.slow
 def test_unproven_trainers_together_stay_below_a_third_until_audited() -> None:
     world = with_fast_delegates(DELEGATE, OTHER)
     for _ in range(4):
@@ -198,6 +200,7 @@ def test_unproven_trainers_together_stay_below_a_third_until_audited() -> None:
         assert samples_of(world, MEMBER) == 6
 
 
+@pytest.mark.slow
 def test_each_pass_of_a_proven_trainer_adds_a_quarter_to_its_share() -> None:
     """On top of it come unproven samples, as long as they fit."""
     world, seen = with_fast_delegates(DELEGATE), []

@@ -128,6 +128,7 @@ def test_junk_is_not_a_state(junk: bytes) -> None:
         decode_state(junk, CONFIG)
 
 
+@pytest.mark.slow
 def test_resumed_run_continues_the_round_and_sample_counters() -> None:
     first = param_roots(7)
     resume = {"param_root": first[-1].hex(), "round": 7, "sample": 168, "tokens": 168 * 128}

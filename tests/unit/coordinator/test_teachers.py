@@ -53,6 +53,7 @@ def test_a_named_teacher_is_dropped_if_none_of_its_students_delivers() -> None:
     assert gone == [TEACHER.peer_id]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unable", [make_join(tier=1), make_join([Role.WITNESS])])
 def test_a_run_waits_for_a_named_teacher_that_can_teach(unable: Join) -> None:
     world = World.start(NAMED, 4)

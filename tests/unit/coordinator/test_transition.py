@@ -49,6 +49,7 @@ def test_valid_block_advances_the_state() -> None:
     assert apply(world.state, block) == after
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [

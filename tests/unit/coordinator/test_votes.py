@@ -186,6 +186,7 @@ def test_returning_voter_votes_at_once() -> None:
     assert begin_next_epoch(world) == before
 
 
+@pytest.mark.slow
 def test_non_voters_do_not_replace_the_last_voter() -> None:
     """It can neither withdraw nor be dropped, or no block could be decided."""
     world = World.start(LONG, 1)
@@ -206,6 +207,7 @@ def test_non_voter_may_withdraw() -> None:
     assert newcomer not in {member.peer for member in world.state.active_members}
 
 
+@pytest.mark.slow
 def test_sybil_keys_do_not_displace_members_with_accepted_work() -> None:
     config = make_config(run={"total_rounds": 4000}, members={"max_members": 6})
     world = World.start(config, 4)

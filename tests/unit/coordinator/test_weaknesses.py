@@ -91,6 +91,7 @@ def test_weakness_2_a_witness_names_exactly_what_it_holds() -> None:
         apply_command(world.state, replace(command, witnessings=witnessings), verify)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 def test_weakness_3_the_order_of_arrival_decides_nothing(seed: int) -> None:
     """Two commitments compete and messages come in any order: one result, the roots compared."""
@@ -111,6 +112,7 @@ def test_weakness_3_the_order_of_arrival_decides_nothing(seed: int) -> None:
     assert (world.state.param_round, world.state.param_roots) == (1, param_roots(1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [0, 1])
 def test_weakness_5_the_last_rounds_are_settled_and_no_sample_is_wasted(depth: int) -> None:
     """Every way an epoch ends is in test_epochs; here the end of the run itself."""
@@ -163,6 +165,7 @@ def test_weakness_8_a_quorum_is_enough_and_is_one_of_the_committee() -> None:
         world.decide(close(world, few))
 
 
+@pytest.mark.slow
 def test_weakness_8_one_dead_peer_does_not_cost_the_deadline_in_every_round() -> None:
     config = make_config(rounds={"max_round_train_s": 900.0, "epoch_s": 10_000.0})
     world = World.start(config, 5)
@@ -252,6 +255,7 @@ def test_weakness_13_a_batch_is_never_empty_and_never_given_twice() -> None:
     world.run_until(Phase.FINISHED)
 
 
+@pytest.mark.slow
 def test_weakness_15_members_decide_themselves_and_slow_hardware_gets_less() -> None:
     joins = {index: make_join(tokens_per_s=100 if index == 1 else 1000) for index in range(1, 60)}
     config = make_config(

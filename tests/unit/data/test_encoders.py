@@ -137,6 +137,7 @@ ASSISTANT_TURN = {"role": "assistant", "content": "The fox."}
 SAMPLE = 128
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "record",
     [

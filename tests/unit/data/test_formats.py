@@ -53,6 +53,7 @@ def test_records_become_chats(
     assert [[*example.prompt, *example.replies[0]] for example in examples] == [chat] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("encoding", "text"),
     [
@@ -78,6 +79,7 @@ def test_legacy_encoding_is_detected(tmp_path: Path, encoding: str, text: str) -
     assert texts_of(pieces_of(tmp_path)) == [f"{text}\n" * 3, text, text, text]
 
 
+@pytest.mark.slow
 def test_text_is_extracted_from_pdf_and_word(tmp_path: Path) -> None:
     write_pdf(tmp_path / "a.pdf", "First page.", "", "Third page.")
     write_pdf(tmp_path / "b.pdf", "Anyone may read this.", password="")

@@ -46,6 +46,7 @@ def test_first_difference_is_named(theirs: Manifest, difference: str) -> None:
 names = st.text(max_size=8).filter(str.isprintable)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(names, st.binary(max_size=5)), max_size=4), names)
 def test_manifest_round_trip(files: list[tuple[str, bytes]], encoding: str) -> None:
     manifest = make_manifest(encoding, files)

@@ -91,6 +91,7 @@ def test_samples_come_in_the_stated_shares(folder: Path) -> None:
     assert with_builtin.train_samples(BatchInterval(0, 5)).shape == (5, 9)
 
 
+@pytest.mark.slow
 def test_held_out_samples_come_in_the_same_shares(folder: Path) -> None:
     samples = load_samples(run_config(LOW, HIGH), folder)
     assert 12 <= samples.heldout_count <= 16  # ten of each are held out: three cycles and a bit

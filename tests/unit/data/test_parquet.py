@@ -118,6 +118,7 @@ def test_manifest_depends_on_file_content(tmp_path: Path) -> None:
     assert load_samples(run_config(), tmp_path).manifest.digest != first.digest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("columns", "message"),
     [
@@ -181,6 +182,7 @@ def test_file_can_be_described(tmp_path: Path) -> None:
         describe_parquet(tmp_path / "b.parquet")
 
 
+@pytest.mark.slow
 def test_random_masks_survive_the_round_trip(tmp_path: Path) -> None:
     random = np.random.default_rng(11)
     rows = [random.integers(0, 256, random.integers(2, 6)).tolist() for _ in range(300)]

@@ -188,6 +188,7 @@ def interrupted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, 
     return folder, out
 
 
+@pytest.mark.slow
 def test_damaged_shard_is_named_before_resuming(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -216,6 +217,7 @@ def test_half_written_part_is_refused(tmp_path: Path, monkeypatch: pytest.Monkey
         prepare(bytes_plan(folder, shard_bytes=150_000), out)
 
 
+@pytest.mark.slow
 def test_other_input_or_settings_are_not_mixed_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -334,6 +334,7 @@ def test_server_without_keep_alive_is_accepted(corpus: Path, tmp_path: Path, ser
     mirrors.close()
 
 
+@pytest.mark.slow
 def test_honest_redirection_is_followed(corpus: Path, tmp_path: Path, serve: Serve) -> None:
     good = serve()
 

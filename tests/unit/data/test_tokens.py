@@ -177,6 +177,7 @@ def write(name: str, data: bytes) -> Callable[[Path], None]:
     return make
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "pattern", "message"),
     [

@@ -111,6 +111,7 @@ def test_kl_is_never_negative(data: st.DataObject) -> None:
     assert bool(torch.isfinite(gradient).all())
 
 
+@pytest.mark.slow
 @given(st.lists(finite, min_size=VOCAB, max_size=VOCAB), st.integers(1, VOCAB))
 def test_student_equal_to_teacher_has_zero_loss_and_gradient(logits: list[float], k: int) -> None:
     student = torch.tensor(logits).view(1, 1, VOCAB).requires_grad_()

@@ -73,6 +73,7 @@ def test_micro_batches_change_neither_gradients_nor_statistics() -> None:
         assert left == pytest.approx(right, rel=1e-4), field.name
 
 
+@pytest.mark.slow
 def test_micro_batches_change_nothing_with_uneven_loss_masks() -> None:
     is_masked = torch.rand(TOKENS.shape, generator=torch.Generator().manual_seed(1)) < 0.7
     is_masked[:3, 8:] = False

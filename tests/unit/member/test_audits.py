@@ -83,6 +83,7 @@ def test_a_verdict_is_repeated_until_the_log_has_it() -> None:
 # The run's end
 
 
+@pytest.mark.slow
 def test_the_final_attestation_waits_for_an_audit_of_each_trainer_whatever_its_passes() -> None:
     world = start(Phase.COOLDOWN)
     record(world, [FOUNDER, JUDGE], make_verdict(CHEAT, 2))
@@ -96,6 +97,7 @@ def test_the_final_attestation_waits_for_an_audit_of_each_trainer_whatever_its_p
     assert list_finals(effects) == [3]
 
 
+@pytest.mark.slow
 def test_audits_hold_up_the_end_for_two_round_deadlines_at_most() -> None:
     peer = Follower(start(Phase.COOLDOWN), CONFIG, JUDGE)
     held = [*peer.start(), *peer.wait(2 * ROUND_MS - 1)]
@@ -115,6 +117,7 @@ def start_and_hear_all_passes(peer: Follower) -> list[Effect]:
     return effects
 
 
+@pytest.mark.slow
 def test_members_begin_with_different_trainers() -> None:
     world = World.start(CONFIG, 6)
     world.run_until(Phase.COOLDOWN)
@@ -122,6 +125,7 @@ def test_members_begin_with_different_trainers() -> None:
     assert {request.peer for (request,) in firsts} == set(PEERS[:6])
 
 
+@pytest.mark.slow
 def test_only_last_audits_of_more_than_f_other_members_excuse_ours() -> None:
     world = World.start(CONFIG, 6)
     world.run_until(Phase.COOLDOWN)
@@ -137,6 +141,7 @@ def test_only_last_audits_of_more_than_f_other_members_excuse_ours() -> None:
     assert set(peer.member.list_left_out()) == set(PEERS[:6]) - {request.peer}
 
 
+@pytest.mark.slow
 def test_a_recount_waits_for_a_slow_auditor_and_not_for_a_dead_one() -> None:
     auditor = Follower(start(Phase.COOLDOWN), CONFIG, JUDGE)
     bystander = Follower(start(Phase.COOLDOWN), CONFIG, SMALL)
@@ -150,6 +155,7 @@ def test_a_recount_waits_for_a_slow_auditor_and_not_for_a_dead_one() -> None:
     assert of_kind(RecountParameters, bystander.wait(2 * RECOUNT_AFTER_MS))
 
 
+@pytest.mark.slow
 def test_an_open_accusation_holds_up_its_signers_and_the_others_recounts() -> None:
     """Two recounts would end the run before the judges are done."""
     world = start(Phase.COOLDOWN)
@@ -200,6 +206,7 @@ def order_rewind() -> Follower:
     return peer
 
 
+@pytest.mark.slow
 def test_a_peer_attests_its_lack_after_a_deadline_and_the_roots_once_it_has_them() -> None:
     peer, missing = order_rewind(), ParametersMissing(RoundIndex(6))
     assert list_finals([*peer.follow(), *peer.handle(missing), *peer.wait(ROUND_MS - 1)]) == []
@@ -242,6 +249,7 @@ def test_after_a_rewind_a_leavers_last_surviving_rounds_are_audited() -> None:
     assert request.last_rounds == tuple(range(16, 32))
 
 
+@pytest.mark.slow
 def test_the_history_returns_with_the_weights() -> None:
     world = World.start(CONFIG, 4)
     peer = Follower(world, CONFIG, JUDGE)

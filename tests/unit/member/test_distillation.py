@@ -175,6 +175,7 @@ def test_a_student_asks_for_its_targets_until_the_round_closes_and_never_goes_wi
     assert of_kind(Train, [*student.follow(), *student.handle(BlobHeld(scenario.targets))]) == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_taught_once", [False, True])
 def test_a_student_stops_after_six_rounds_in_a_row_without_targets(is_taught_once: bool) -> None:
     scenario = Scenario({1: 0, 2: 1})

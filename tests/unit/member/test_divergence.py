@@ -93,6 +93,7 @@ def test_sole_holder_of_a_tier_cannot_stop_a_peer(sole_holder: RoundHistory) -> 
         diverge(streak, loaded, loaded + 1, FULL_MODEL)
 
 
+@pytest.mark.slow
 def test_tier_that_all_voters_hold_counts_beside_a_sole_holder(sole_holder: RoundHistory) -> None:
     streak = DivergenceStreak(sole_holder)
     diverge(streak, 1, 2)

@@ -124,6 +124,7 @@ def test_an_entrant_is_ready_once_it_has_the_runs_parameters() -> None:
     assert repeated(WarmupDone, later)
 
 
+@pytest.mark.slow
 def test_mid_epoch_joiner_repeats_a_lost_ready_statement() -> None:
     """Short rounds trigger no retransmission, so it would idle until the epoch ends."""
     joiner = training(NEWCOMER.peer_id)
@@ -166,6 +167,7 @@ def test_noise_and_what_commitments_carry_are_not_restated() -> None:
     assert published(Join, member.handle(Speed(5000, 80))) == []
 
 
+@pytest.mark.slow
 def test_idle_trainer_that_has_recovered_gets_samples_again() -> None:
     """Its benchmark may give exactly the speed of its first join."""
     config = make_config(run={"total_rounds": 100}, rounds={"equal_batches": False})
@@ -207,6 +209,7 @@ def test_closer_attests_the_epochs_final_roots() -> None:
     assert repeated(Attestation, later)
 
 
+@pytest.mark.slow
 def test_stalled_cooldown_triggers_a_recount_that_is_published() -> None:
     member = training()
     member.start()

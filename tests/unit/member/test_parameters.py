@@ -113,6 +113,7 @@ def test_member_started_during_warmup_stores_its_weights_for_the_others() -> Non
     assert of_kind(StoreParameters, effects) == [StoreParameters(frozenset([Tier(0)]))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_right", [True, False])
 def test_divergence_at_an_epochs_end_resyncs_before_evaluation(
     is_right: bool,

@@ -126,6 +126,7 @@ def deliver_late(bench: Bench, blocks: int) -> list[Effect]:
     return [effect for block in backlog for effect in bench.member.handle(BlocksReceived((block,)))]
 
 
+@pytest.mark.slow
 def test_rounds_of_a_backlog_are_not_trained() -> None:
     bench = Bench()
     bench.member.start()
@@ -165,6 +166,7 @@ def test_peer_that_lost_its_commitments_skips_the_open_rounds() -> None:
     assert begun == [[], [], [4], [5]], "round 2 may have opened unknown to the reporters"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_told", [True, False])
 def test_peer_that_also_lost_blocks_skips_the_rounds_that_they_opened(is_told: bool) -> None:
     bench = Bench()
@@ -195,6 +197,7 @@ def test_rounds_before_the_kept_commitments_are_not_trained_again() -> None:
     assert trained(again.start()) == []
 
 
+@pytest.mark.slow
 def test_commitments_to_old_rounds_are_forgotten() -> None:
     bench = Bench()
     bench.member.start()

@@ -206,5 +206,6 @@ def count_receipts(voters: int) -> int:
     return len(published(Receipt, reducer.effects))
 
 
+@pytest.mark.slow
 def test_reducers_of_a_large_run_send_fewer_receipts() -> None:
     assert count_receipts(9) >= 3 * count_receipts(33) > 0

@@ -81,6 +81,7 @@ def test_proposer_closes_the_epoch_as_soon_as_the_cooldown_is_over(world: World)
     assert commands_of(member.wait(PROPOSER_POLL_MS)) == [CloseEpoch]
 
 
+@pytest.mark.slow
 def test_slowest_witness_gets_extra_time(world: World) -> None:
     """A round is not proposed at the bare quorum, or one witness would appear silent."""
     me = world.state.members[0].peer
@@ -98,6 +99,7 @@ def test_slowest_witness_gets_extra_time(world: World) -> None:
     assert commands_of(member.wait(moment_ms)) == [CloseRound]
 
 
+@pytest.mark.slow
 def test_silent_witness_gets_extra_time_again_before_it_is_dropped() -> None:
     """Otherwise one late attestation would get a witness dropped that is always the slowest."""
     joins = {1: make_join(), 2: make_join(), 3: make_join(), 4: make_join([Role.WITNESS])}

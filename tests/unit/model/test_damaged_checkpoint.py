@@ -134,6 +134,7 @@ def test_inconsistent_config_is_refused(tmp_path: Path, change: Any, message: st
         load(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "message"),
     [
@@ -174,6 +175,7 @@ def entry(**changes: Any) -> dict[str, Any]:
     return {"t": {"dtype": "F32", "shape": [2], "data_offsets": [0, 8], **changes}}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("header", "data", "length", "message"),
     [
@@ -315,6 +317,7 @@ def test_one_flipped_bit_is_noticed_by_hash(tmp_path: Path, name: str) -> None:
         open_checkpoint(folder)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "message"),
     [

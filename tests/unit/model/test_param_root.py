@@ -45,6 +45,7 @@ def test_slice_computes_exactly_its_part_of_the_full_root(tier: int) -> None:
     assert extend_root(part, wrong) != full.root()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(initial_state(CONFIG, 1)))
 def test_any_changed_weight_changes_the_root(name: str) -> None:
     state = initial_state(CONFIG, 1)

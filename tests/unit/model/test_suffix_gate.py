@@ -154,6 +154,7 @@ def test_learned_scalar_survives_a_checkpoint_and_is_folded_into_an_export(tmp_p
     torch.testing.assert_close(logits(plain), logits(model), rtol=1e-5, atol=1e-5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "gate",
     [

@@ -47,6 +47,7 @@ def test_loss_is_that_of_the_predicted_tokens(model: Transformer) -> None:
     torch.testing.assert_close(compute_loss(model, masked), expected)
 
 
+@pytest.mark.slow
 def test_micro_batch_size_does_not_change_the_mean(model: Transformer) -> None:
     batch = tokens()
     batch[0, 1:] = ~batch[0, 1:]  # nothing to predict at all

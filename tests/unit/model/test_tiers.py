@@ -76,6 +76,7 @@ def test_prefix_dimensions() -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tier", [0, 1, 2])
 def test_sliced_model_computes_what_the_full_one_does_at_its_tier(tier: int) -> None:
     full = shaken_model(tiny_config(intermediate_size=256), 7)

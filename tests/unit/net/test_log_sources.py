@@ -81,6 +81,7 @@ def test_one_source_sends_each_block_once(length: int) -> None:
     assert (sent, spare) == (list(range(1, length + 1)), sent[:1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("trick", "reason"),
     [(forges_from(1), "did not sign"), (forges_from(6), "did not sign"), (skips(6), "7, not 6")],
@@ -94,6 +95,7 @@ def test_two_byzantine_sources_of_three_are_dropped_and_logged(
     assert all(reason in cause for cause in dropped.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("length", [0, RANGE + 1, LENGTH - 1])
 def test_fast_source_cannot_end_the_log_early(length: int) -> None:
     download(Source(length=length), Source(first_s=END_GRACE_S - 1, later_s=END_GRACE_S - 1))
@@ -107,15 +109,18 @@ def test_silent_source_is_awaited_until_an_end_is_reported() -> None:
     assert download(Source(first_s=REQUEST_S - 1)) == REQUEST_S - 1
 
 
+@pytest.mark.slow
 def test_silent_source_costs_only_the_grace_period(caplog: pytest.LogCaptureFixture) -> None:
     assert download(Source(peer="hung", first_s=1e6, later_s=1e6), Source()) == END_GRACE_S
     assert list_dropped(caplog) == {"hung": "it did not answer"}
 
 
+@pytest.mark.slow
 def test_source_that_stalls_midway_is_overtaken_once() -> None:
     assert download(Source(stalls_at(3)), Source()) == HEDGE_S
 
 
+@pytest.mark.slow
 def test_each_of_many_stalling_sources_costs_one_hedge() -> None:
     assert download(*(Source(stalls_at(3)) for _ in range(16)), Source()) == 16 * HEDGE_S
 

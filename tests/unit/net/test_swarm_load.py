@@ -102,6 +102,7 @@ async def test_slow_holder_causes_no_flood_of_calls_to_the_others(tmp_path: Path
     await fetches
 
 
+@pytest.mark.slow
 async def test_each_poll_asks_a_few_peers_and_all_are_asked_in_time(tmp_path: Path) -> None:
     holders = Holders()
     _, fetches = start(tmp_path, holders, BLOBS[:1])

@@ -86,6 +86,7 @@ async def test_peer_serves_no_ticket_before_it_knows_the_revocations(tmp_path: P
             await anext(client.fetch(host, PARAMETERS.blob_hash, [0]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("who", ["no pass", "no ticket", "another's ticket", "another's pass"])
 async def test_uninvited_key_gets_neither_data_nor_parameters(tmp_path: Path, who: str) -> None:
     shown_elsewhere = make_pass(GUEST, RUN, TICKET, STRANGER.peer_id)
@@ -119,6 +120,7 @@ def make_inviter(folder: Path) -> Inviter:
     return Inviter(OWNER, RULES, Home(folder), CLOCK, SYSTEM_ENTROPY)
 
 
+@pytest.mark.slow
 async def test_one_typed_code_admits_one_machine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

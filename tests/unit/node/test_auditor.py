@@ -220,6 +220,7 @@ async def test_urgent_audit_displaces_a_routine_one_which_then_begins_anew() -> 
 # Last audits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("first_snapshot", "drawn"), [(0, {1, 2, 3, 4}), (3, {3, 4})])
 async def test_last_audit_draws_any_of_the_last_rounds_that_this_peer_can_replay(
     first_snapshot: int, drawn: set[int]
@@ -266,6 +267,7 @@ async def test_replay_begins_anew_after_a_trainer_restart() -> None:
     assert sum(not command.is_resumed for command in harness.commands) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "value"),
     [
@@ -283,6 +285,7 @@ async def test_auditor_that_cannot_tell_abstains(name: str, value: object) -> No
     assert [audit.verdict for audit in harness.audits] == ["abstain"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "work",
     [work_of(THIRD, 6), replace(work_of(THIRD), tier=Tier(1)), work_of(identity(9).peer_id)],

@@ -211,6 +211,7 @@ class Directory:
         return {contact.peer: contact for contact in self.contacts}
 
 
+@pytest.mark.slow
 def test_uncertified_log_is_not_a_fork(tmp_path: Path) -> None:
     signatures = TRUE[0].certificate.signatures
     forged = [
@@ -240,6 +241,7 @@ def block_of(log: Sequence[DecidedBlock], height: int) -> TrustedBlock:
 FALSE = history(25, other_from=7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("logs", [(TRUE, FALSE), (FALSE, TRUE), (FALSE, FALSE, TRUE)])
 def test_joining_peer_shown_a_fork_stops_and_names_both_blocks(
     logs: Sequence[Sequence[DecidedBlock]], tmp_path: Path

@@ -144,6 +144,7 @@ def test_pruning_keeps_the_newest_and_prefers_periodic_checkpoints(
     assert names == [f"round-{param_round:08}" for param_round in kept]
 
 
+@pytest.mark.slow
 def test_checkpoint_with_the_lowest_heldout_loss_is_kept_beside_the_last(
     checkpoints: Checkpoints, history: RoundHistory
 ) -> None:
@@ -176,6 +177,7 @@ def test_false_reports_do_not_cost_the_best_checkpoint(
     assert checkpoints.find_safest() == (4, best)
 
 
+@pytest.mark.slow
 def test_rewind_brings_back_the_earlier_best_and_deletes_what_it_has_undone(
     tmp_path: Path, history: RoundHistory
 ) -> None:

@@ -232,6 +232,7 @@ async def test_consent_carries_over_to_successors_that_take_no_more(options: Pee
     await obtain_consent(succeed(missed, {}, number=3), options, None, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data", "changes", "excess"),
     [

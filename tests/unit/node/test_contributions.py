@@ -273,6 +273,7 @@ def test_an_update_must_have_the_size_that_was_committed_to(tmp_path: Path) -> N
     assert count_pinned_bytes(harness.store) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size_bytes", [0, 1 << 30, 1 << 40])
 def test_impossible_size_is_refused_without_a_fetch(tmp_path: Path, size_bytes: int) -> None:
     harness = Harness(tmp_path)
@@ -473,6 +474,7 @@ def test_update_from_zero_to_the_rounded_bound_is_valid(tmp_path: Path, norm: fl
     assert isinstance(harness.check(request), BlobHeld)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("param_round", "looks_ahead", "needs_previous", "fault"),
     [

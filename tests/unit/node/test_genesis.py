@@ -166,6 +166,7 @@ def test_the_first_field_that_differs_is_named_with_both_values(tmp_path: Path) 
     assert "use the version of psyche-p2p that the run was begun with" in caught.value.cure
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "forged",
     [

@@ -37,6 +37,7 @@ def test_impossible_helper_is_refused_with_a_remedy(
         CliRunner().invoke(start, words, catch_exceptions=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("held", "has_gate", "cause"), [(0, False, ""), (1, False, "sliced"), (0, True, "suffix gate")]
 )

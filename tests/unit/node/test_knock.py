@@ -70,6 +70,7 @@ def test_typed_code_admits_its_machine_and_proves_the_owner(tmp_path: Path) -> N
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["its own knock", "the friend's knock", "the friend's tag"])
 def test_machine_in_the_middle_is_not_admitted(
     tmp_path: Path, how: str, monkeypatch: pytest.MonkeyPatch

@@ -95,6 +95,7 @@ def test_pruning_keeps_the_newest_blocks(tmp_path: Path) -> None:
     assert not log.blocks(Height(1), 1)
 
 
+@pytest.mark.slow
 def test_pruned_log_gives_the_same_payout_statements(tmp_path: Path) -> None:
     statements = []
     for kept in (0, 1):
@@ -117,6 +118,7 @@ def test_verify_checks_every_anchor(kept: int, place: int, tmp_path: Path) -> No
         verify_log(tmp_path / "forged")
 
 
+@pytest.mark.slow
 def test_torn_anchor_is_rebuilt(tmp_path: Path) -> None:
     run, path = play(), tmp_path / "log"
     log = run.write(path, height=run.start_of(2).height + 1)
@@ -175,6 +177,7 @@ def test_new_or_returning_peer_skips_old_epochs(kept: int, height: int, tmp_path
     assert third.height == log.height
 
 
+@pytest.mark.slow
 def test_join_that_was_cut_short_resumes(tmp_path: Path) -> None:
     run = play()
     source, log = Source(run.write(tmp_path / "a", 1)), run.write(tmp_path / "b", height=0)
@@ -233,6 +236,7 @@ def test_fork_is_found_behind_pruned_blocks(
         sync(logs[is_fooled], Source(logs[not is_fooled]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("height", [0, 4, 30, 50])
 def test_peer_that_is_far_behind_is_no_fork(height: int, tmp_path: Path) -> None:
     sync(play().write(tmp_path / "a", 1), Source(play().write(tmp_path / "b", 1, height)))

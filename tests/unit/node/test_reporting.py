@@ -62,6 +62,7 @@ def test_members_event_lists_each_members_work() -> None:
     assert all(points > 0 for points in event.points)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("was", "now", "expected"),
     [

@@ -513,6 +513,7 @@ def test_nothing_is_computed_for_a_closed_round(tmp_path: Path) -> None:
 # Work that is skipped to keep up with the run
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lag", "is_last", "is_done"), [(0, False, True), (3, False, False), (3, True, True)]
 )
@@ -578,6 +579,7 @@ def test_text_is_generated_only_on_request(tmp_path: Path) -> None:
     assert samples == [events.Sampled(3, harness.world.state.trained_tokens, "a", "b")]
 
 
+@pytest.mark.slow
 def test_requested_snapshots_are_limited_to_a_share_of_the_time(
     tmp_path: Path,
 ) -> None:
@@ -600,6 +602,7 @@ def test_every_rewind_point_gets_a_snapshot_however_slow_that_is(tmp_path: Path)
     assert [offer.param_round for offer in harness.snapshots] == [0, POINT_ROUNDS]
 
 
+@pytest.mark.slow
 def test_snapshot_is_kept_until_the_log_agrees_on_the_next(tmp_path: Path) -> None:
     """If holders disagree on later weights, a recount starts from it."""
     harness = Harness(tmp_path)

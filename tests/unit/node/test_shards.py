@@ -195,6 +195,7 @@ def test_pieces_join_to_the_update(published: Round) -> None:
         assert [part.encode() for _, part in joined] == [s.encode() for s in draw_stripes(slot)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tier", [Tier(0), Tier(2)])
 def test_sum_is_the_rounded_mean_and_a_void_shard_has_none(published: Round, tier: Tier) -> None:
     closed = replace(published.closed, sums=(published.forge(list),))
@@ -206,6 +207,7 @@ def test_sum_is_the_rounded_mean_and_a_void_shard_has_none(published: Round, tie
         assert np.linalg.norm(mean_n - expected_n) < 0.1 * np.linalg.norm(expected_n)
 
 
+@pytest.mark.slow
 def test_sum_is_first_asked_of_the_seat_that_the_member_names(published: Round) -> None:
     named, seats = published.forge(lambda stripes: stripes), GROUPS[1].seats[::-1]
     node = published.node()
@@ -213,6 +215,7 @@ def test_sum_is_first_asked_of_the_seat_that_the_member_names(published: Round) 
     assert node.first_sources == {seats[0]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("norm", [0.5, 0.0])
 def test_equal_updates_have_the_same_payload_hash_unless_zero(
     published: Round, norm: float
@@ -223,6 +226,7 @@ def test_equal_updates_have_the_same_payload_hash_unless_zero(
     assert published.node().perform(fetch_piece(SLOTS[1], copy)).is_held
 
 
+@pytest.mark.slow
 def test_reducers_hold_only_their_pieces_and_seal_the_same_sum(published: Round) -> None:
     (node, first), (_, second) = published.reduce("first"), published.reduce("second")
     assert first == second
@@ -342,12 +346,14 @@ def test_invalid_sum_is_refused(
     assert fault in answer.fault
 
 
+@pytest.mark.slow
 def test_dispute_is_decided_by_one_stripe_without_any_whole_piece(published: Round) -> None:
     node, true, false = published.node(), published.forge(list), published.forge(flip_third)
     assert published.check(node, false, true) == SumsChecked(ROUND, 1, 5, (false,))
     assert not any(node.store.has(row[1].blob_hash) for row in published.list_pieces())
 
 
+@pytest.mark.slow
 def test_spot_check_refutes_only_the_false_stripe(published: Round) -> None:
     node, true, false = published.node(), published.forge(list), published.forge(flip_third)
     assert published.check(node, false, stripe=3) == SumsChecked(ROUND, 1, 3, ())
@@ -356,12 +362,14 @@ def test_spot_check_refutes_only_the_false_stripe(published: Round) -> None:
     assert (drawn.stripe % SHARDS, drawn.refuted) == (1, ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stripe", [4, 1001])
 def test_stripe_outside_the_shard_is_not_checked(published: Round, stripe: int) -> None:
     answer = published.check(published.node(), published.forge(list), stripe=stripe)
     assert answer == SumsChecked(ROUND, 1, None, ())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("offset", [5, -2])
 def test_false_excerpt_cannot_refute_a_true_sum(published: Round, offset: int) -> None:
     def tamper(excerpt: bytes) -> bytes:

@@ -168,6 +168,7 @@ def test_other_tensors_are_a_fault_and_never_an_exception(
     assert fault in actual
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("made", "fault"),
     [
@@ -218,6 +219,7 @@ def test_a_model_larger_than_memory_is_read_once(monkeypatch: pytest.MonkeyPatch
     assert find_parameters_fault(store, CONFIG, offer, {ROUND: ROOTS}) is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("store_bytes", "kept"),
     [(10_000, [108, 104, 96, 64, 0]), (600, [108, 104, 96, 0]), (400, [108, 104, 0])],

@@ -58,6 +58,7 @@ def test_decided_heights_are_pruned_but_never_the_newest(
     assert wal.load() == [_record(height) for height in kept]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("filler", [b"", b"\0"], ids=["cut", "zeroed"])
 def test_write_torn_at_any_byte_is_dropped_or_completed(
     path: Path, wal: FileWal, filler: bytes
@@ -126,6 +127,7 @@ def test_unreadable_wal_is_not_moved_aside(
     assert wal.load() == [_record(1)]
 
 
+@pytest.mark.slow
 def test_no_flipped_bit_loses_a_record_unnoticed(path: Path, wal: FileWal) -> None:
     wal.append(_record(1))
     wal.append(_record(2))

@@ -225,6 +225,7 @@ def test_writing_after_closing_is_counted(tmp_path: Path) -> None:
     assert log.lost == 1
 
 
+@pytest.mark.slow
 def test_skimming_decodes_only_rare_and_recent_events(tmp_path: Path) -> None:
     rare, path = Finished(1), tmp_path / "events"
     frequent = [Applied(index, ("0" * 4000,), 0.0) for index in range(1500)]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+import pytest
 from huggingface_hub import ModelCard
 
 from psyche_p2p.config import RunConfig
@@ -89,6 +90,7 @@ def test_weights_that_the_log_has_not_confirmed_say_so() -> None:
     assert "trained by |" not in readme
 
 
+@pytest.mark.slow
 def test_evaluation_has_the_losses_up_to_these_weights() -> None:
     losses = [Evaluated(0, 0, 5.5), Evaluated(2, 0, 4.0), Evaluated(3, 0, 3.25)]
     plain, readme = describe(list_states(3), 3), describe(list_states(3), 3, seen=losses)

@@ -90,6 +90,7 @@ def test_missing_tracker_raises_with_a_hint(
         find_tracker("wandb", tmp_path)
 
 
+@pytest.mark.slow
 def test_tensorboard_gets_its_files(tmp_path: Path) -> None:
     pytest.importorskip("tensorboard")
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator

@@ -90,6 +90,7 @@ def test_void_shard_keeps_its_weights_and_moments() -> None:
     assert not is_kept_n.all()
 
 
+@pytest.mark.slow
 @BOTH
 def test_idle_state_never_becomes_subnormal(name: Any) -> None:
     replica = make_replica(
@@ -126,6 +127,7 @@ def test_smaller_tier_loads_a_full_state_or_its_slice() -> None:
         assert small.compute_roots()[0] == full.compute_roots()[0][:2]
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize("shards", [1, 2])
 def test_one_root_at_a_smaller_tier_and_after_a_restart(name: Any, shards: int) -> None:

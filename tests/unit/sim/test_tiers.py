@@ -116,6 +116,7 @@ def test_false_root_of_the_only_tier_0_holder_blocks_the_epoch_and_changes_no_ro
     assert states[-1].param_roots == stub_param_roots(0)
 
 
+@pytest.mark.slow
 def test_run_finishes_when_the_only_tier_0_holder_returns() -> None:
     away = Fault(FaultKind.CRASH, 1500, 20_000, (0,))
     world = run((0, 1, 1, 1), faults=(away,))

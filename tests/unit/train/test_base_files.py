@@ -101,6 +101,7 @@ def test_partial_download_is_resumed(tmp_path: Path, model: ModelConfig, peers: 
     assert (tmp_path / "base" / NAME).read_bytes() == DATA
 
 
+@pytest.mark.slow
 def test_sharded_model_opens_after_download(tmp_path: Path) -> None:
     config = tiny_config()
     options = WriteOptions(max_shard_bytes=16 << 10, plain=True)

@@ -236,6 +236,7 @@ INVALID: dict[str, tuple[Callable[[Trainer, TopLogits], SealedBlob], str]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("never_trains")
 @pytest.mark.parametrize("case", INVALID)
 def test_invalid_targets_are_never_trained_on(
@@ -251,6 +252,7 @@ def test_invalid_targets_are_never_trained_on(
     assert TEACHER in str(caught.value)
 
 
+@pytest.mark.slow
 def test_student_trains_again_after_a_failed_round(
     tmp_path: Path, config: RunConfig, teacher: Trainer, student: Trainer
 ) -> None:
@@ -265,6 +267,7 @@ def test_student_trains_again_after_a_failed_round(
     )
 
 
+@pytest.mark.slow
 def test_no_distillation_before_start_round_or_at_tier_0(
     teacher: Trainer, student: Trainer
 ) -> None:
@@ -272,6 +275,7 @@ def test_no_distillation_before_start_round_or_at_tier_0(
     assert "teacher_divergence" not in teacher.train(train()).metrics
 
 
+@pytest.mark.slow
 def test_targets_come_from_the_master_weights(
     tmp_path: Path, config: RunConfig, teacher: Trainer
 ) -> None:
@@ -318,6 +322,7 @@ def test_closed_gate_leaves_the_suffix_unchanged(tmp_path: Path, optimizer: str)
     torch.testing.assert_close(after[name][128:], before[name][128:], rtol=0, atol=2.0**-35)
 
 
+@pytest.mark.slow
 def test_student_loss_is_used_only_in_distillation_rounds(
     teacher: Trainer, student: Trainer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -68,6 +68,7 @@ def test_hub_is_offline_while_a_model_is_built(monkeypatch: pytest.MonkeyPatch) 
     assert not constants.is_offline_mode(), "a consented download must still work"
 
 
+@pytest.mark.slow
 def test_every_call_of_transformers_refuses_remote_code() -> None:
     checked = 0
     for path in PACKAGE.rglob("*.py"):
@@ -138,6 +139,7 @@ def test_lora_base_is_validated_although_its_hashes_match(tmp_path: Path) -> Non
             start(directory)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sections", "only_applies"),
     [

@@ -332,6 +332,7 @@ def test_ranks_on_the_same_device_need_room_too(
     assert largest_micro_batch(config, Tier(0), CPU, 32, processes=2) < alone
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_freed_heap_memory_is_returned_to_the_system() -> None:
     def resident_bytes() -> int:

@@ -58,6 +58,7 @@ def test_uncached_generation_on_a_cpu_uses_no_bf16_kernels(
     assert dtypes == {torch.float32}
 
 
+@pytest.mark.slow
 def test_progress_is_reported_after_every_micro_batch(tmp_path: Path, nano: RunConfig) -> None:
     reports: list[object] = []
     state = open_training_state(make_setup(tmp_path, nano, 2, micro_batch=2))

@@ -166,6 +166,7 @@ def test_other_errors_are_not_treated_as_out_of_memory(
         trainer.train(COMMAND)
 
 
+@pytest.mark.slow
 def test_nan_loss_fails_only_its_round(trainer: Trainer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gradients, "accumulate_gradients", lambda *_, **__: {"loss": float("nan")})
     with pytest.raises(ModelError, match=r"the loss in round 0 is nan; lower"):
@@ -236,6 +237,7 @@ def test_benchmark_changes_no_update_and_no_generator(
         )
 
 
+@pytest.mark.slow
 def test_speed_separates_gradients_from_optimizer_steps(
     trainer: Trainer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -114,6 +114,7 @@ def test_a_full_queue_drops_what_comes_later() -> None:
     assert network.counters.overflowed == pytest.approx(899, abs=1)
 
 
+@pytest.mark.slow
 def test_loss_is_what_was_asked_between_equal_peers() -> None:
     network = ShapedNetwork([PathProfile(loss=0.02)] * 2, seed=1)
     for _ in range(20_000):

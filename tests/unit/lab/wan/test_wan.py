@@ -110,6 +110,7 @@ def test_nothing_is_left_when_the_tool_is_killed(how: signal.Signals) -> None:
     assert not Path("/sys/class/net/wan0").exists()
 
 
+@pytest.mark.slow
 @needs_namespaces
 def test_nothing_is_left_when_the_switch_is_killed() -> None:
     with Wan([PathProfile()] * 2) as wan:
