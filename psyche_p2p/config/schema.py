@@ -25,6 +25,7 @@ MAX_FLOAT = 1e18
 MAX_GRAD_NORM = 1e6
 MAX_CREDITS = 4096
 MAX_BLOB_BYTES = 1 << 40
+MAX_SETTING_CHARACTERS = 200
 CUSTOM_PREFIX = "custom.layers."
 """Begins the name of every tensor of a user-defined model."""
 _NO_DECODER = {
@@ -92,6 +93,9 @@ TensorLine = Annotated[
     Field(
         pattern=r"^(model\.layers\.[0-9,]{1,4096})?[A-Za-z0-9_.*]{1,256}( [1-9][0-9]{0,11}){1,8}$"
     ),
+]
+SettingLine = Annotated[
+    str, Field(max_length=MAX_SETTING_CHARACTERS), AfterValidator(_require_printable)
 ]
 _TOKENIZER_FILE = (
     r"(generation_config|tokenizer|tokenizer_config|special_tokens_map|added_tokens|vocab)\.json"
@@ -272,7 +276,7 @@ class PretrainedConfig(Section):
     """The model's name on the Hugging Face hub. Empty if it was loaded from a local directory."""
     config: Annotated[str, Field(max_length=1 << 16), AfterValidator(_require_printable)] = ""
     """The allowlisted keys of the model's config.json, as JSON. Every checkpoint has them."""
-    tensors: Annotated[tuple[TensorLine, ...], Field(strict=False, max_length=1024)] = ()
+    tensors: Annotated[tuple[TensorLine, ...], Field(strict=False, max_length=8192)] = ()
     """The name and shape of every parameter, with `*` for every layer index, or a list of some.
     Empty for models that run in the built-in decoder.
     """
@@ -420,6 +424,17 @@ class DataConfig(DataPlace):
     """
     heldout_fraction: Annotated[float, Field(ge=0, le=0.5, allow_inf_nan=False)] = 0.01
     """The fraction of samples held out for evaluation and never trained on."""
+
+
+class ScriptConfig(Section):
+    """What the scripts of a `custom` model compare. The host's script writes this section."""
+
+    settings: Annotated[tuple[SettingLine, ...], Field(strict=False, max_length=64)] = ()
+    """The lines `name=value` in which all scripts must agree: their loss, batch size and labels."""
+    data_hash: HashText | Literal[""] = ""
+    """The hash of some of the host's rows. A machine with another hash has private data."""
+    steps_per_epoch: Count = 0
+    """The steps of one pass over the host's data; 0 for a stream."""
 
 
 class ObjectiveConfig(Section):
@@ -659,6 +674,7 @@ class RunConfig(Section):
     committee: CommitteeConfig = CommitteeConfig()
     model: ModelConfig
     data: DataConfig
+    script: ScriptConfig = ScriptConfig()
     objective: ObjectiveConfig = ObjectiveConfig()
     optimizer: OptimizerConfig = OptimizerConfig()
     schedule: ScheduleConfig = ScheduleConfig()
