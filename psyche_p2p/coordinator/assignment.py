@@ -13,6 +13,7 @@ from dataclasses import replace
 
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.planner import find_max_growth
+from psyche_p2p.coordinator.scripts import deal_rows, list_private_shares, split_trainers
 from psyche_p2p.coordinator.shares import Plan, Share
 from psyche_p2p.coordinator.state.budget import (
     count_budgeted,
@@ -46,10 +47,18 @@ def open_rounds(state: State) -> State:
 def _open_round(state: State) -> State:
     round_index = state.next_round
     seed = BlobHash(hash_parts("round", state.seed, round_index.to_bytes(8, "little")))
-    plan = _plan_round(state, seed)
+    trainers = _rank_trainers(state, seed)
+    private: list[Member] = []
+    if state.rules.is_scripted:
+        trainers, private = split_trainers(state, trainers)
+    plan = _plan_round(state, trainers)
     guests = _take_turns(state, plan, seed)
     planned = tuple(_make_slots(state, plan.list_shares(guests), seed))
-    state, slots = deal_samples(state, planned)
+    if state.rules.is_scripted:
+        added = tuple(_make_slots(state, list_private_shares(plan, private), seed))
+        state, slots = deal_rows(state, planned, added)
+    else:
+        state, slots = deal_samples(state, planned)
     opened = OpenRound(
         round=round_index,
         seed=seed,
@@ -77,14 +86,19 @@ def _schedule_round(state: State, slots: Sequence[Slot]) -> int:
     return compute_learning_rate_bits(state.rules, samples)
 
 
-def _plan_round(state: State, seed: bytes) -> Plan:
-    """Divide a round among the trusted trainers, at the size that the planner has chosen."""
+def _rank_trainers(state: State, seed: bytes) -> list[Member]:
+    """Return the trusted trainers, in the round's order."""
     rules = state.rules
     able = [member for member in trainers_of(state.active_members) if state.is_trusted(member.peer)]
     students = [member for member in able if member.peer not in rules.teachers]
     # Named teachers train only if there are no other trainers.
     by_peer = {member.peer: member for member in students or able}
-    trainers = [by_peer[peer] for peer in rank(by_peer, seed, "batch")]
+    return [by_peer[peer] for peer in rank(by_peer, seed, "batch")]
+
+
+def _plan_round(state: State, trainers: Sequence[Member]) -> Plan:
+    """Divide a round among these trainers, at the size that the planner has chosen."""
+    rules = state.rules
     growth = state.sizing.growth
     steps = rules.local_steps * growth if rules.has_local_steps else 1
     plan = Plan(state, trainers, rules.batch_size * growth, steps)

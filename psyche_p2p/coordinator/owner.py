@@ -1,4 +1,4 @@
-"""The owner's orders: pause, resume, ban, invite, rewind, amend, and mark a payout as paid."""
+"""The owner's orders: pause, resume, ban, invite, rewind, amend, finish, and mark a payout."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import replace
 from psyche_p2p.coordinator.audits import undo_work
 from psyche_p2p.coordinator.membership import ban, invite, with_applicants
 from psyche_p2p.coordinator.rewinds import order_rewind
-from psyche_p2p.coordinator.state.amendments import amend
+from psyche_p2p.coordinator.state.amendments import amend, finish_early
 from psyche_p2p.coordinator.state.payouts import mark_paid
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_phase
@@ -42,6 +42,8 @@ def _execute(state: State, order: OwnerOrder) -> State:
             return _pause(state)
         case OwnerAction.RESUME, None:
             return _resume(state)
+        case OwnerAction.FINISH, None:
+            return finish_early(state)
         case OwnerAction.BAN, str(peer):
             return ban(state, peer)
         case OwnerAction.INVITE, str(peer):

@@ -177,7 +177,8 @@ class Plan:
             for member, size in zip(members, proven, strict=True)
         ]
         unproven = self._divide_unproven(members, wanted)
-        has_room_for_all = len(self._trainers) <= self.samples
+        is_size_fixed = self._state.rules.is_scripted
+        has_room_for_all = len(self._trainers) <= self.samples and not is_size_fixed
         shares = []
         for member, size, more, most in zip(members, proven, unproven, wanted, strict=True):
             if not size and has_room_for_all and self._state.is_granted(member.peer):

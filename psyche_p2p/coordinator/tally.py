@@ -94,7 +94,8 @@ def check_close_round(
         if opened.slots[slot].trust is Trust.PROBATION
     }
     counted = {slot: auditable[slot] for slot in auditable if slot not in probation}
-    accepted = _without_copies(counted)
+    # Scripts warn of equal gradients. Dealing their rows again would silently add steps.
+    accepted = counted if state.rules.is_scripted else _without_copies(counted)
     return RoundResult(
         delivered=delivered,
         accepted=accepted,

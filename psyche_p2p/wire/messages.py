@@ -62,6 +62,7 @@ class OwnerAction(IntEnum):
     REWIND = 5
     AMEND = 25
     MARK_PAID = 26
+    FINISH = 27
 
 
 class Denial(IntEnum):
@@ -272,6 +273,8 @@ class Capabilities:
     """The upload bandwidth in Mbit/s; 0 if unknown."""
     environment: str = ""
     """The model of its device, and its library versions. It is shown, and decides nothing."""
+    own_samples: int | None = None
+    """For a script with private data: the samples of it that it wants to train in a round."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -77,6 +77,8 @@ class Rules:
     max_round_ms: int
     batch_size: int
     has_equal_batches: bool
+    is_scripted: bool
+    """True if the trainers are users' scripts, whose recipe fixes every step (`scripts.py`)."""
     max_bits: int
     min_bits: int
     max_growth: int
@@ -157,6 +159,7 @@ def rules_of(config: RunConfig) -> Rules:
         max_round_ms=_milliseconds(rounds.max_round_train_s),
         batch_size=rounds.global_batch_size,
         has_equal_batches=rounds.equal_batches,
+        is_scripted=config.model.architecture == "custom",
         max_bits=optimizer.bits or _MAX_CHOSEN_BITS,
         min_bits=optimizer.bits or optimizer.traits.min_bits,
         max_growth=_max_growth(config),

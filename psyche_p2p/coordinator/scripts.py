@@ -1,0 +1,56 @@
+"""Dealing a round of a script's run, whose steps must stay those of the script on one machine.
+
+The run's samples are the rows of the host's data, in the recipe's order. So a round has exactly the
+recipe's batch, and no row is trained twice. A trainer with private data gets none of these samples.
+It trains its own rows in a spare slot, which the budget does not count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from psyche_p2p.coordinator.shares import Plan, Share
+from psyche_p2p.coordinator.state.budget import deal_samples
+from psyche_p2p.coordinator.state.replicated import State
+from psyche_p2p.ids import BatchInterval
+from psyche_p2p.wire.records import Member, Slot
+
+
+def split_trainers(state: State, trainers: Sequence[Member]) -> tuple[list[Member], list[Member]]:
+    """Return the trainers that divide the next round's samples, and those that add their own.
+
+    One that has missed a round is left out until its open slot shows whether it is gone. Each
+    interval that a dead machine is dealt makes the run a step longer.
+    """
+    working = {slot.trainer for opened in state.open_rounds for slot in opened.slots}
+    reliable = [m for m in trainers if not (m.missed_rounds and m.peer in working)] or [*trainers]
+    sharing = [m for m in reliable if m.join.capabilities.own_samples is None]
+    private = [m for m in reliable if m.join.capabilities.own_samples is not None]
+    if not sharing:  # the host's data is away, and the others go on without it
+        return private, []
+    return sharing, private
+
+
+def list_private_shares(plan: Plan, private: Sequence[Member]) -> list[Share]:
+    """Give each trainer the samples that it wants and can finish, but at least one."""
+    shares = []
+    for member in private:
+        wanted = member.join.capabilities.own_samples or 1
+        shares.append(Share(member, max(1, min(wanted, plan.count_fitting(member)))))
+    return shares
+
+
+def deal_rows(
+    state: State, sharing: Sequence[Slot], private: Sequence[Slot]
+) -> tuple[State, tuple[Slot, ...]]:
+    """Give a round's planned slots their samples."""
+    state, dealt = deal_samples(state, sharing)
+    # When too few samples are left, other runs give spare ones. Here they would be another epoch's.
+    slots = [slot for slot in dealt if not slot.is_spare]
+    start = state.data_index
+    for slot in private:
+        batch = BatchInterval(start, start + slot.batch.size)
+        slots.append(replace(slot, batch=batch, is_spare=True))
+        start = batch.end
+    return state, tuple(slots)

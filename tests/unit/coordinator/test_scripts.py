@@ -1,0 +1,111 @@
+"""A script's run keeps the steps of its recipe: exact batches, each row once, and an early end."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from psyche_p2p.config import RunConfig
+from psyche_p2p.coordinator import decode_state, encode_state
+from psyche_p2p.errors import Rejected
+from psyche_p2p.ids import BlobHash
+from psyche_p2p.wire import Commitment, Phase
+from psyche_p2p.wire.messages import OwnerAction
+from psyche_p2p.wire.records import OpenRound, Slot
+from tests.support.coordinator.scripted import BATCH, STEPS, make_script_config
+from tests.support.coordinator.world import World, identity, make_config, make_join
+from tests.unit.coordinator.test_owner import OWNER, order
+
+HOST, GUEST = identity(1).peer_id, identity(2).peer_id
+CONFIG = make_script_config(OWNER.peer_id)
+
+
+def start(
+    speeds: tuple[int, ...] = (1000, 1000),
+    own_samples: int | None = None,
+    config: RunConfig = CONFIG,
+    kind: type[World] = World,
+) -> World:
+    """Begin a run. With `own_samples`, the guest has private data."""
+    joins = {index: make_join(tokens_per_s=speed) for index, speed in enumerate(speeds, 1)}
+    capabilities = replace(joins[2].capabilities, own_samples=own_samples)
+    joins[2] = replace(joins[2], capabilities=capabilities)
+    world = kind.start(config, joins)
+    world.speeds = {identity(index).peer_id: speed for index, speed in enumerate(speeds, 1)}
+    world.run_until(Phase.TRAIN)
+    return world
+
+
+def finish(world: World) -> list[dict[str, range]]:
+    """Run to the end, and return the accepted samples of each round, by trainer."""
+    world.run_until(Phase.FINISHED, limit=5000)
+    closed = {each.round: each for state in world.past for each in state.closed_rounds}
+    return [
+        {blob.trainer: range(blob.batch.start, blob.batch.end) for blob in closed[index].accepted}
+        for index in sorted(closed)
+    ]
+
+
+def list_samples(batches: dict[str, range]) -> list[int]:
+    return sorted(sample for batch in batches.values() for sample in batch)
+
+
+@pytest.mark.parametrize("speeds", [(1000, 1000), (1000, 200), (1000, 58), (1000, 700, 300)])
+def test_each_round_is_one_batch_of_the_recipe(speeds: tuple[int, ...]) -> None:
+    """At 58, other runs would give the slow trainer a sample on top of the batch."""
+    rounds = finish(start(speeds))
+    expected = [list(range(step * BATCH, (step + 1) * BATCH)) for step in range(STEPS)]
+    assert [list_samples(batches) for batches in rounds] == expected
+
+
+@pytest.mark.parametrize("speeds", [(1000, 1000, 1000, 1000), (300, 300, 300, 3000)])
+def test_lost_machine_costs_two_steps_and_each_row_counts_once(speeds: tuple[int, ...]) -> None:
+    world = start(speeds)
+    world.run_until(Phase.TRAIN, rounds=3)
+    world.dead.add(identity(4).peer_id)
+    rounds = finish(world)
+    trained = Counter(sample for batches in rounds for sample in list_samples(batches))
+    assert trained == Counter(range(STEPS * BATCH))
+    assert STEPS < len(rounds) <= STEPS + 2
+
+
+def test_private_rows_come_on_top_of_the_hosts_batch() -> None:
+    world = start(own_samples=3)
+    assert decode_state(encode_state(world.state), CONFIG) == world.state
+    rounds = finish(world)
+    assert [batches[HOST] for batches in rounds] == [
+        range(step * BATCH, (step + 1) * BATCH) for step in range(STEPS)
+    ]
+    assert {len(batches[GUEST]) for batches in rounds} == {3}
+
+
+def test_slow_machine_trains_the_private_rows_that_it_can_finish() -> None:
+    rounds = finish(start((1000, 250), own_samples=BATCH))
+    assert {len(batches[GUEST]) for batches in rounds} == {BATCH // 4}
+
+
+class _Twins(World):
+    def _commitment(self, opened: OpenRound, slot: Slot) -> Commitment:
+        return replace(super()._commitment(opened, slot), payload_hash=BlobHash(bytes(32)))
+
+
+def test_identical_gradients_add_no_steps() -> None:
+    rounds = finish(start(kind=_Twins))
+    assert [len(batches) for batches in rounds] == [2] * STEPS
+
+
+def test_owner_ends_the_run_after_its_open_rounds() -> None:
+    world = start()
+    world.run_until(Phase.TRAIN, rounds=3)
+    open_until = world.state.next_round
+    order(world, OwnerAction.FINISH, None)
+    assert len(finish(world)) == open_until < STEPS
+
+
+def test_audited_run_cannot_be_finished_early() -> None:
+    world = start(config=make_config(run={"owner": OWNER.peer_id}))
+    world.run_until(Phase.TRAIN, rounds=3)
+    with pytest.raises(Rejected, match="only a script's run"):
+        order(world, OwnerAction.FINISH, None)
