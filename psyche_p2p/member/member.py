@@ -285,6 +285,7 @@ class Member:
             case BlocksReceived(blocks):
                 self._follow([step for block in blocks for step in self._voting.on_block(block)])
             case HeightReported(peer, height):
+                self._rounds.on_answer(peer)
                 self._follow(self._voting.on_height(peer, height))
                 if self._rounds.may_have_committed:
                     self._seen_before.record(peer, height)

@@ -34,6 +34,10 @@ from psyche_p2p.wire.records import OpenRound, Slot, Trust
 ATTEST_TIMEOUT_MS = 2000
 """Least timeout after which a witness that still lacks updates attests those it holds."""
 _RETRIES_A_ROUND = 8
+_SCRIPT_PATIENCE_MS = 600_000
+"""The longest wait for a script that hangs while its node lives."""
+_SILENCE_MS = 5000
+"""For each other member, the time without an answer after which a script's machine is gone."""
 KEPT_COMMITMENT_ROUNDS = 16
 """Rounds for which own commitments are kept: far more than are ever open at once."""
 _Contribution: TypeAlias = tuple[PeerId, BatchInterval]
@@ -193,6 +197,8 @@ class Rounds:
         self._root_count = 0
         """The number of roots that our attestations need; it changes when we become a member."""
         self._pace = _RoundTimeEstimator()
+        self._answered_ms: dict[PeerId, int] = {}
+        """In a script's run: the time at which each member's node last answered."""
 
     def on_state(self, state: State) -> None:
         """Drop the rounds that have closed, and begin those that have opened.
@@ -409,10 +415,31 @@ class Rounds:
         tracked = self._rounds.get(index)
         if tracked is not None:
             waited_ms = self._actions.now_ms - tracked.opened_ms
-            if tracked.held or 2 * waited_ms >= self._state.rules.max_round_ms:
+            is_due = bool(tracked.held) or 2 * waited_ms >= self._state.rules.max_round_ms
+            if is_due and not self._awaits_a_script(tracked, waited_ms):
                 self._attest(tracked)
             self._fetch_announced(tracked)
             self._attest_later(index)
+
+    def on_answer(self, peer: PeerId) -> None:
+        """Note that a member's node has just answered a call."""
+        if self._state.rules.is_scripted:
+            self._answered_ms[peer] = self._actions.now_ms
+
+    def _awaits_a_script(self, tracked: _Round, waited_ms: int) -> bool:
+        """Return True if a round lacks the update of a script whose machine is still there.
+
+        A script stops to evaluate and to save, for far longer than any grace period, and a missed
+        round would add steps to its recipe. No round closes without attestations, so ours waits.
+        """
+        if not self._state.rules.is_scripted or waited_ms >= _SCRIPT_PATIENCE_MS:
+            return False
+        active = {member.peer for member in self._state.active_members}
+        missing = active.intersection(peer for _, peer in tracked.slots.keys() - tracked.held)
+        # Anti-entropy calls one member a second, at random.
+        since_ms = self._actions.now_ms - _SILENCE_MS * max(1, len(active) - 1)
+        present = {peer for peer, time_ms in self._answered_ms.items() if time_ms >= since_ms}
+        return not missing.isdisjoint({*present, self._me})
 
     def _attest_later(self, index: RoundIndex) -> None:
         timeout_ms = compute_retry_ms(self._state, self._mempool.time_ms, ATTEST_TIMEOUT_MS)
