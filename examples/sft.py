@@ -1,7 +1,7 @@
-"""Fine-tune with TRL's SFTTrainer on two machines, each with chats or text of its own.
+"""An ordinary fine-tune with TRL's SFTTrainer. Nothing in it knows of other machines.
 
-python sft.py MODEL mine.jsonl out                           # prints an invite code
-PSYCHE_JOIN=psyche:... python sft.py MODEL yours.jsonl out   # on the other machine
+psyche-peer launch sft.py MODEL chats.jsonl out               # prints an invite code
+psyche-peer launch --join CODE sft.py MODEL chats.jsonl out   # on another machine
 """
 
 import sys
@@ -10,8 +10,6 @@ import torch
 from datasets import load_dataset
 from peft import LoraConfig
 from trl import SFTConfig, SFTTrainer
-
-import psyche_p2p
 
 model, data, out = sys.argv[1:]
 trainer = SFTTrainer(
@@ -26,6 +24,5 @@ trainer = SFTTrainer(
     train_dataset=load_dataset("json", data_files=data, split="train"),
     peft_config=LoraConfig(r=8, lora_alpha=16, target_modules="all-linear", task_type="CAUSAL_LM"),
 )
-psyche_p2p.attach(trainer, machines=2)
 trainer.train()
 trainer.save_model()

@@ -9,11 +9,12 @@ from typing import Any
 
 __version__ = "0.2.0.dev0"
 _MODULES = {
-    "Optimizer": "api.optimizer",
+    "Optimizer": "script.optimizer",
     "PeerOptions": "node.options",
     "Result": "api.peers",
     "Run": "api.run",
-    "attach": "api.trainer",
+    "Sampler": "script.optimizer",
+    "attach": "script.trainer",
     "create_run": "api.create",
     "join": "api.peers",
     "load_model": "api.models",

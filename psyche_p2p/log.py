@@ -25,8 +25,6 @@ PROGRESS_LOGGER = f"{ROOT_LOGGER}.progress"
 """The logger of per-round lines, which a live view replaces."""
 CONFIGURATION_LOGGER = f"{ROOT_LOGGER}.configuration"
 """The logger of the configuration summary, which a live view draws as a table."""
-FINISHED = "the run is finished"
-"""The line by which a script learns that its node holds the final weights."""
 _LEVEL_NAMES = {
     logging.DEBUG: "DEBUG",
     logging.INFO: "INFO",

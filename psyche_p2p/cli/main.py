@@ -21,6 +21,9 @@ _COMMANDS = {
     "join": LazyCommand(
         "psyche_p2p.cli.start:join", "Add this machine to a run, over the LAN or with a code."
     ),
+    "launch": LazyCommand(
+        "psyche_p2p.cli.launch:launch", "Run your own training script on several machines."
+    ),
     "generate": LazyCommand(
         "psyche_p2p.cli.model.inference:generate_text",
         "Generate text or chat with a model.",

@@ -18,7 +18,7 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.errors import DiskFull, TrainingSpoiled
 from psyche_p2p.ids import Height, View
-from psyche_p2p.log import FINISHED, activity, get_logger
+from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.effects import (
     AppendBlock,
     AskForBlocks,
@@ -354,7 +354,7 @@ class Driver:
         self._has_finished.set()
         rounds = self._member.history.closed_count
         self._dispatcher.emit(events.Finished(rounds))
-        _log.info(FINISHED, rounds=rounds)
+        _log.info("the run is finished", rounds=rounds)
         await self._model.finish_upload(stop)
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(stop.wait(), max(_FLUSH_S, until_s - clock()))

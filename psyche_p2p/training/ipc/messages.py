@@ -207,6 +207,8 @@ class Ready:
     heldout_count: int = 0
     environment: str = ""
     """The model of the device, and the versions of the libraries that compute an update."""
+    own_samples: int | None = None
+    """For a script with private data: the samples of it that it wants to train in a round."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -20,7 +20,7 @@ from psyche_p2p.threads import map_in_threads
 from psyche_p2p.wire import BlobHeader, Commitment
 from psyche_p2p.wire.records import ClosedRound, OpenRound
 
-_MAX_OWN_TOKENS = 1 << 30
+MAX_SCRIPT_WEIGHT = 1 << 30
 
 
 def list_shards(model: ModelConfig, count: int) -> list[Shard]:
@@ -60,7 +60,7 @@ def check_update(config: RunConfig, opened: OpenRound, view: BlobView) -> None:
     header = view.header
     assert header.batch is not None, "validated"
     is_nominal = config.data.provider == "custom"  # a script's batch is its own
-    most = _MAX_OWN_TOKENS if is_nominal else header.batch.size * config.data.sequence_length
+    most = MAX_SCRIPT_WEIGHT if is_nominal else header.batch.size * config.data.sequence_length
     if header.tokens > most:
         raise BlobError(f"{header.tokens} predicted tokens, the batch has {most}")
     if header.max_tier != config.model.max_tier:

@@ -236,9 +236,9 @@ def list_commands(command: click.Command | None) -> list[click.Command | None]:
 
 
 @pytest.mark.slow
-def test_there_are_at_most_30_commands_and_help_leads_with_the_common_ones() -> None:
-    assert len(list_commands(cli)) <= 30
+def test_there_are_at_most_31_commands_and_help_leads_with_the_common_ones() -> None:
+    assert len(list_commands(cli)) <= 31
     common = peer("--help").stdout.split("Commands:\n")[1].split("More commands:")[0]
     names = re.findall(r"^  (\w+)", common, re.MULTILINE)
-    assert names == ["run", "start", "join", "generate", "eval", "dashboard", "doctor"]
+    assert names == ["run", "start", "join", "launch", "generate", "eval", "dashboard", "doctor"]
     assert peer("start", "--help").stdout.split("Options:\n")[1].startswith("  --device")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -12,8 +13,9 @@ import torch
 from torch import nn
 
 import psyche_p2p
-from psyche_p2p.api.recipe import Recipe, read_recipe
 from psyche_p2p.errors import ConfigError, LocalError
+from psyche_p2p.script.parts import Data
+from psyche_p2p.script.recipe import Recipe, Schedule, read_recipe
 
 pytestmark = pytest.mark.slow  # torch's optimizers import its compiler
 
@@ -29,7 +31,8 @@ def describe(
     model: nn.Module, schedule: str = "linear", warmup: float = 0.1, **adamw: Any
 ) -> Recipe:
     optimizer = torch.optim.AdamW(model.parameters(), **adamw)
-    return read_recipe(model, optimizer, schedule, warmup, 1.0, "a loss")
+    data = Data(8, 10, "0" * 64)
+    return read_recipe(model, optimizer, Schedule(schedule, warmup, 0.0), 1.0, {"seed": 0}, data)
 
 
 def test_precision_initial_weights_and_steps_may_differ() -> None:
@@ -52,7 +55,11 @@ def test_precision_initial_weights_and_steps_may_differ() -> None:
             r"learning_rate is 0\.1 in this script, 0\.001 in",
         ),
         (lambda: describe(make_model(), betas=(0.9, 0.9)), r"adam_beta2 is 0\.9 in this script"),
-        (lambda: describe(make_model(), "cosine"), "the schedule is 'cosine' in this script"),
+        (lambda: describe(make_model(), "cosine"), "the schedule is cosine in this script"),
+        (
+            lambda: replace(describe(make_model()), settings={"seed": 0, "beta": 0.2}),
+            r"beta is 0\.2 in this script, not set in the run",
+        ),
         (
             lambda: describe(make_model(), warmup=8),
             "warmup_steps is 8 in this script, 7 in the run",
@@ -79,7 +86,9 @@ def test_what_peers_cannot_replicate_is_refused_by_name() -> None:
         (scheduled, "linear", "a scheduler object"),
     ):
         with pytest.raises(ConfigError, match=message):
-            psyche_p2p.Optimizer(model, optimizer, steps=9, schedule=schedule)
+            psyche_p2p.Optimizer(
+                model, optimizer, psyche_p2p.Sampler(range(9), 2), steps=9, schedule=schedule
+            )
 
 
 def test_package_exports_its_api_lazily() -> None:

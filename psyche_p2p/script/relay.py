@@ -1,13 +1,15 @@
 """The stand-in for a trainer process where the trainer is the node's parent, a user's script.
 
-    python -m psyche_p2p.api.relay SOCKET IN OUT
+    python -m psyche_p2p.script.relay SOCKET IN OUT
 
-It hands its two pipes to the script that listens on SOCKET, and lives until that closes them.
+It hands its two pipes to the script that listens on SOCKET, and lives until that closes them and
+sends a byte.
 """
 
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import sys
 
@@ -18,7 +20,9 @@ def _relay(address: str, pipes: list[int]) -> None:
         socket.send_fds(parent, [b"."], pipes)
         for pipe in pipes:
             os.close(pipe)
-        parent.recv(1)
+        if not parent.recv(1):
+            # The script was killed. Its node is in a session of its own, and would live on.
+            os.kill(os.getppid(), signal.SIGINT)
 
 
 if __name__ == "__main__":

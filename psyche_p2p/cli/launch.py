@@ -1,0 +1,91 @@
+"""`psyche-peer launch`: run a training script as a peer."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from pathlib import Path
+from typing import Any, NoReturn
+
+import click
+
+from psyche_p2p.cli.options import with_options
+from psyche_p2p.errors import ConfigError
+from psyche_p2p.node.network.invite_code import parse_invite_code
+from psyche_p2p.script import launch as launcher
+from psyche_p2p.script.environment import JOIN_VARIABLE, MACHINES_VARIABLE, OPTIONS_VARIABLE
+
+_NODE_OPTIONS = {
+    "--home": ("DIR", "The directory for this peer's key and log. One per peer."),
+    "--name": ("TEXT", "A display name for this peer.  [default: the host name]"),
+    "--listen": ("HOST[:PORT]", "The listen address.  [default: 0.0.0.0]"),
+    "--announce": ("HOST[:PORT]", "The public address that is forwarded to that of --listen."),
+}
+"""The node checks them, and takes any other option of `start` from $PSYCHE_OPTIONS."""
+
+
+@click.command(
+    context_settings={"allow_interspersed_args": False},
+    epilog="Example: psyche-peer launch train.py --output_dir out, and on another machine: "
+    "psyche-peer launch --join psyche:... train.py --output_dir out",
+)
+@click.option(
+    "--join",
+    "code",
+    metavar="CODE",
+    envvar=JOIN_VARIABLE,
+    help="The code that the host has printed. Without it, this machine hosts.",
+)
+@click.option(
+    "--machines",
+    type=click.IntRange(1, 256),
+    default=1,
+    show_default=True,
+    help="On the host: the number of machines that the first step waits for.",
+)
+@click.option("-m", "is_module", is_flag=True, help="SCRIPT is a module, as for python -m.")
+@with_options(
+    *(
+        click.option(name, metavar=metavar, help=text)
+        for name, (metavar, text) in _NODE_OPTIONS.items()
+    )
+)
+@click.option(
+    "--serve",
+    is_flag=True,
+    help="If the run is finished already, serve its result to a machine that missed the end, "
+    "until Ctrl-C.",
+)
+@click.argument("script")
+@click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
+def launch(
+    script: str, arguments: tuple[str, ...], code: str | None, machines: int, **args: Any
+) -> NoReturn:
+    """Run a training script unchanged, with each batch divided among several machines.
+
+    SCRIPT trains a transformers or TRL Trainer, or has a loop with psyche_p2p.Sampler. It gets all
+    arguments after its name. The first machine trains at once, and prints a code. The others run
+    their own copy of the script with that code, and join whenever they like. Ctrl-C leaves the run,
+    and the same command resumes it.
+
+    The exit code is the script's own, or as for `psyche-peer start` if the run refuses it.
+    """
+    if not (args["is_module"] or Path(script).exists()):
+        raise ConfigError(f"there is no script {script!r}", "for a module, write: -m NAME")
+    if code is not None:
+        parse_invite_code(code)  # now, and not after the script has loaded its model
+    options = shlex.split(os.environ.get(OPTIONS_VARIABLE, ""))
+    for name in _NODE_OPTIONS:
+        if (value := args[name.removeprefix("--")]) is not None:
+            options += [name, value]
+    if args["serve"]:
+        options.append("--serve")
+    environment = os.environ | {
+        JOIN_VARIABLE: code or "",
+        MACHINES_VARIABLE: str(machines),
+        OPTIONS_VARIABLE: shlex.join(options),
+    }
+    target = ["-m", script] if args["is_module"] else [script]
+    # A new interpreter, so that the script finds none of our imports, handlers and log settings.
+    os.execve(sys.executable, [sys.executable, launcher.__file__, *target, *arguments], environment)

@@ -1,0 +1,11 @@
+"""A user's own training script as a peer (docs/how-to/own-trainer.md).
+
+The script keeps its model, its data and its loop. The run deals it a share of each batch, and takes
+the place of its optimizer.
+
+    launch.py      runs an unchanged script, and attaches its Trainer
+    trainer.py     a transformers Trainer as a peer, whose batches `loaders.py` reads
+    optimizer.py   a plain PyTorch loop as a peer
+    peer.py        what both share: wait for a share, load the weights, submit the gradient
+    child_node.py  the node's process, and the replicated state
+"""

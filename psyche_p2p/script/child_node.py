@@ -1,0 +1,257 @@
+"""A peer's node as the child of a script, and the script as that node's trainer.
+
+The node starts `relay.py` in place of a trainer process, which hands its pipes over to us. A thread
+then keeps the replicated state, and passes the commands that need the model on to the script's own
+thread, as turns.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import queue
+import shlex
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from torch import Tensor
+from tqdm import tqdm
+
+from psyche_p2p.child import module_command
+from psyche_p2p.config import RunConfig, decode_run_config
+from psyche_p2p.errors import ExitCode, LocalError, PsycheError, local_error
+from psyche_p2p.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER
+from psyche_p2p.script.recipe import Recipe
+from psyche_p2p.training.devices.awake import keep_awake
+from psyche_p2p.training.dispatcher import respond
+from psyche_p2p.training.ipc.messages import Apply, Failed, Measure, Setup, Train
+from psyche_p2p.training.ipc.pipe import MessagePipe
+from psyche_p2p.training.ipc.rounds import make_commitment
+from psyche_p2p.training.replicator import Replicator
+from psyche_p2p.training.state import ReplicaState, open_replica_state
+from psyche_p2p.training.step import clip_and_quantize, find_start
+from psyche_p2p.wire import Commitment
+from psyche_p2p.wire.records import ClosedRound
+
+_LEAVE_S = 60.0
+_QUIET_LOGGERS = (
+    PROGRESS_LOGGER,
+    CONFIGURATION_LOGGER,
+    "psyche_p2p.cli.result",
+    "psyche_p2p.node.training.trainer_client",
+)
+"""Of these, only warnings are shown: the script has its own progress, model and result."""
+_NOT_FIELDS = ("time", "level", "logger", "event")
+
+
+def say(line: str) -> None:
+    """Print a line to the script's user, above any progress bar."""
+    tqdm.write(f"psyche: {line}", sys.stderr)
+
+
+class SharedReplica:
+    """The replicated state, which the node's commands change while the script reads it."""
+
+    def __init__(self, state: ReplicaState) -> None:
+        self.state = state
+        self.replicator = Replicator(state)
+        self.lock = threading.Lock()
+        """Held while the weights change or are read."""
+        self.applied = queue.SimpleQueue[ClosedRound]()
+        """The rounds that have been applied, for the script to take note of."""
+
+    def execute(self, command: object) -> object:
+        """Run a command that needs no model."""
+        with self.lock:
+            response = self.replicator.execute(command)
+        if isinstance(command, Apply):
+            self.applied.put(command.closed)
+        return response
+
+
+class Turn:
+    """A command for which the node waits on the script: a round's gradient, or its speed."""
+
+    def __init__(self, command: Train | Measure, replica: SharedReplica, pipe: MessagePipe) -> None:
+        self.command = command
+        self.replica = replica
+        self._pipe = pipe
+        self._param_round = 0
+
+    @contextmanager
+    def open_start(self) -> Iterator[Mapping[str, Tensor]]:
+        """Yield the weights at which this round's gradient is due, valid within the block."""
+        assert isinstance(self.command, Train), "any weights do for measuring"
+        state = self.replica.state
+        with self.replica.lock:
+            self._param_round = state.replica.rounds
+            if self._param_round != self.command.round - 1:  # there is no step to predict
+                self.command = replace(self.command, previous=None)
+            yield find_start(state, self.command)
+
+    def store(self, gradient: Mapping[str, Tensor], weight: int, loss: float) -> Commitment:
+        """Store a gradient, which is overwritten, as this round's update."""
+        assert isinstance(self.command, Train), "a measurement's gradient is discarded"
+        parts = clip_and_quantize(self.replica.state, self.command, gradient)
+        replicator = self.replica.replicator
+        sealed = replicator.store_update(self.command, parts, weight, loss, self._param_round)
+        return make_commitment(sealed)
+
+    def answer(self, response: object) -> None:
+        with suppress(BrokenPipeError, ValueError):  # the node has left, or begins again
+            self._pipe.send(response)
+
+    def fail(self, error: PsycheError) -> None:
+        self.answer(Failed.by(type(self.command).__name__, error))
+
+
+@dataclass(frozen=True, slots=True)
+class Connected:
+    """The node has found a run that this script can train."""
+
+    replica: SharedReplica
+
+
+@dataclass(frozen=True, slots=True)
+class Exited:
+    """The node's process has ended in order."""
+
+
+class ChildNode:
+    """A `psyche-peer` process that runs a command such as `join CODE` for this script."""
+
+    def __init__(self, recipe: Recipe, command: Sequence[str]) -> None:
+        self._recipe = recipe
+        self._folder = TemporaryDirectory(prefix="psyche-script-")
+        address = str(Path(self._folder.name, "trainer"))
+        self._listener = socket.create_server(address, family=socket.AF_UNIX)
+        relay = shlex.join((*module_command("psyche_p2p.script.relay"), address))
+        self._process = subprocess.Popen(
+            (*module_command("psyche_p2p.cli"), "--log-json", *command, "--trainer-command", relay),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+            text=True,
+            start_new_session=True,  # Ctrl-C is the script's to handle
+        )
+        self._awake = ExitStack()
+        self._awake.enter_context(keep_awake())
+        self._messages = queue.SimpleQueue[Connected | Turn | Exited | BaseException]()
+        for work in (self._accept, self._read_log):
+            threading.Thread(target=work, name="psyche-node", daemon=True).start()
+
+    @property
+    def has_message(self) -> bool:
+        return not self._messages.empty()
+
+    def receive(self, timeout_s: float | None = None) -> Connected | Turn | Exited | None:
+        """Return the node's next message, or None after the timeout. Raises the node's error."""
+        try:
+            message = self._messages.get(timeout=timeout_s)
+        except queue.Empty:
+            return None
+        if isinstance(message, BaseException):
+            raise message
+        return message
+
+    def wait_for_run(self) -> SharedReplica:
+        """Wait until the node has a run that this script can train. Raises the node's error."""
+        message = self.receive()
+        if not isinstance(message, Connected):
+            raise LocalError("the peer's node has ended without a run", "see the log above")
+        return message.replica
+
+    def leave(self, unanswered: Turn | None) -> None:
+        """Make the node leave the run in order, as Ctrl-C does, and wait for its end."""
+        if self._process.poll() is None:
+            self._process.send_signal(signal.SIGINT)
+            if unanswered is not None:
+                unanswered.fail(LocalError("the script has stopped training"))
+        try:
+            self._process.wait(_LEAVE_S)
+        except (subprocess.TimeoutExpired, KeyboardInterrupt):
+            self._process.kill()
+            self._process.wait()
+        with suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
+        self._listener.close()
+        self._folder.cleanup()
+        self._awake.close()
+
+    def wait_for_exit(self) -> None:
+        """Wait while the node of a finished run serves the last block to slower machines."""
+        self._process.wait()
+
+    def _accept(self) -> None:
+        while True:
+            try:
+                relay, _ = self._listener.accept()
+            except OSError:  # closed by `leave`
+                return
+            try:
+                with relay, suppress(BrokenPipeError):
+                    _, (incoming, outgoing), _, _ = socket.recv_fds(relay, 1, 2)
+                    with os.fdopen(incoming, "rb") as commands, os.fdopen(outgoing, "wb") as events:
+                        self._serve(MessagePipe(commands, events))
+                    relay.send(b".")
+            except Exception as error:  # noqa: BLE001 - raised on the script's thread
+                self._messages.put(error)
+
+    def _serve(self, pipe: MessagePipe) -> None:
+        setup: Setup | None = pipe.receive()
+        if setup is None:
+            return
+        try:
+            config = decode_run_config(setup.config.encode(), "the run")
+            self._recipe.require_same(config)
+            replica = SharedReplica(open_replica_state(setup))
+        except PsycheError as error:
+            pipe.send(Failed.by("Setup", error))
+            return
+        device = next(iter(self._recipe.parameters.values())).device
+        own_samples = count_own_parts(self._recipe, config)
+        ready = replica.replicator.ready(0.0)
+        pipe.send(replace(ready, device=str(device), own_samples=own_samples))
+        self._messages.put(Connected(replica))
+        while (command := pipe.receive()) is not None:
+            if isinstance(command, Train | Measure):
+                self._messages.put(Turn(command, replica, pipe))
+            else:
+                pipe.send(respond(replica.execute, command))
+
+    def _read_log(self) -> None:
+        """Print the node's log, and report its end."""
+        assert self._process.stderr is not None, "piped"
+        failure = None
+        with self._process.stderr as lines:
+            for line in lines:
+                entry = json.loads(line) if line.startswith('{"') else {"event": line.rstrip()}
+                if "exit_code" in entry:
+                    failure = local_error(ExitCode(int(entry["exit_code"])), entry["event"])
+                elif entry.get("logger") not in _QUIET_LOGGERS or entry["level"] != "info":
+                    fields = (f"{k}={v}" for k, v in entry.items() if k not in _NOT_FIELDS)
+                    say(" ".join((entry["event"], *fields)))
+        code = self._process.wait()
+        if code and failure is None:
+            failure = LocalError(f"the peer's node has ended with code {code}", "see the log above")
+        self._messages.put(failure or Exited())
+
+
+def count_own_parts(recipe: Recipe, run: RunConfig) -> int | None:
+    """Return the parts a step with which private data gets the recipe's passes; None if shared.
+
+    A machine trains at least one part, and at most the batch that its script has asked for.
+    """
+    relative_size = recipe.compare_data(run)
+    if relative_size is None:
+        return None
+    return math.ceil(min(relative_size, 1.0) * recipe.data.parts_per_step)

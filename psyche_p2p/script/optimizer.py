@@ -1,0 +1,208 @@
+"""A plain PyTorch loop as a peer: the run is its batch sampler and its optimizer."""
+
+from __future__ import annotations
+
+import atexit
+import math
+from collections.abc import Callable, Iterator, Sequence, Sized
+from functools import lru_cache
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from psyche_p2p.errors import ConfigError
+from psyche_p2p.script.parts import Data, fingerprint_dataset, select
+from psyche_p2p.script.peer import ScriptPeer, open_peer
+from psyche_p2p.script.placement import find_placement
+from psyche_p2p.script.recipe import Schedule, read_recipe, refuse_scheduler
+
+
+class RunOptimizer(torch.optim.Optimizer):  # type: ignore[misc]
+    """Stands where a script expects its optimizer, and hands each gradient to the run."""
+
+    _step_supports_amp_scaling = True
+    """A GradScaler then calls `step` even after an overflow, and leaves the unscaling to us."""
+
+    def __init__(self, peer: ScriptPeer) -> None:
+        super().__init__(list(peer.recipe.parameters.values()), {"lr": peer.learning_rate})
+        self.peer = peer
+        self.weight = 1.0
+        """The rows or tokens that the next gradient is a mean over. By default, its rows."""
+        self.loss: Tensor | float = 0.0
+        """The next step's loss, for the dashboard."""
+        self.has_overflowed = False
+        """True if the last gradient was discarded, so that its rows are due again."""
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Publish the gradient. The weights change when the next batch is drawn."""
+        with torch.enable_grad():
+            loss = None if closure is None else closure()
+        self.has_overflowed = bool(getattr(self, "found_inf", False))
+        if self.has_overflowed:
+            return loss
+        scale = getattr(self, "grad_scale", None)
+        if scale is not None:
+            for parameter in self.peer.recipe.parameters.values():
+                if parameter.grad is not None:
+                    parameter.grad.div_(scale.to(parameter.device))
+        self.peer.submit(self.weight, float(torch.as_tensor(self.loss).detach()))
+        return loss
+
+
+class Sampler:
+    """A batch sampler that yields this machine's rows of each step, for `psyche_p2p.Optimizer`.
+
+    Each iteration over it is an epoch. The first batch or two only measure the machine's speed.
+
+    Args:
+        dataset: Anything with a length and rows by index, such as a `range`.
+        batch_size: The rows of a step on all machines together.
+        shuffle: Draw another order for each epoch.
+        seed: The seed of those orders.
+    """
+
+    def __init__(
+        self, dataset: Sized, batch_size: int, *, shuffle: bool = True, seed: int = 0
+    ) -> None:
+        self.settings = {"batch_size": batch_size, "shuffle": shuffle, "seed": seed}
+        self.data = Data(
+            parts_per_step=batch_size,
+            steps_per_epoch=math.ceil(len(dataset) / batch_size),
+            fingerprint=fingerprint_dataset(dataset),
+        )
+        self.optimizer: RunOptimizer | None = None
+        self._size = len(dataset)
+        self._batch_size = batch_size
+        self._seed = seed if shuffle else None
+        self._epoch = 0
+
+    def __len__(self) -> int:
+        """Return the steps of an epoch."""
+        return math.ceil(self._size / self._batch_size)
+
+    def set_epoch(self, epoch: int) -> None:
+        """Name the next iteration's epoch. Unlike with `DistributedSampler`, this is optional."""
+        self._epoch = epoch
+
+    def __iter__(self) -> Iterator[list[int]]:
+        if (optimizer := self.optimizer) is None:
+            raise ConfigError("this sampler has no run", "pass it to psyche_p2p.Optimizer first")
+        peer = optimizer.peer
+        epoch = self._epoch
+        self._epoch += 1
+        # A machine that joins late passes through the earlier epochs without a batch.
+        while (share := peer.wait_for_share()) is not None and peer.epoch <= epoch:
+            rows = select(share.parts, self._batch_size, self._read_step)
+            optimizer.weight = len(rows)
+            optimizer.param_groups[0]["lr"] = peer.learning_rate
+            optimizer.has_overflowed = False
+            peer.begin_passes()
+            if not rows:  # the epoch's last batch is too short for all machines
+                optimizer.zero_grad()
+                optimizer.step()
+                continue
+            yield rows
+            if peer.share is share and not (optimizer.has_overflowed or share.is_rehearsal):
+                cure = "call optimizer.step() after each, and give the DataLoader num_workers=0"
+                raise ConfigError("a batch was drawn before the last one's step", cure)
+        if peer.is_finished:
+            peer.close()
+
+    def _read_step(self, step: int) -> Sequence[int]:
+        epoch, index = divmod(step, len(self))
+        rows = slice(index * self._batch_size, (index + 1) * self._batch_size)
+        if self._seed is None:
+            return range(self._size)[rows]
+        order: list[int] = _shuffle(self._size, self._seed + epoch)[rows].tolist()
+        return order
+
+
+@lru_cache(maxsize=2)  # rows that are dealt again may belong to the epoch before
+def _shuffle(size: int, seed: int) -> Tensor:
+    """Return the order that `DistributedSampler` has for this sum of seed and epoch."""
+    return torch.randperm(size, generator=torch.Generator().manual_seed(seed))
+
+
+class Optimizer(RunOptimizer):
+    """An AdamW whose steps several machines take together, each with a share of the batch.
+
+    One machine hosts, and prints a code. The others run the same script with that code.
+
+        sampler = psyche_p2p.Sampler(dataset, batch_size=64)
+        optimizer = psyche_p2p.Optimizer(model, adamw, sampler, steps=3 * len(sampler))
+        for epoch in range(3):
+            for batch in DataLoader(dataset, batch_sampler=sampler):
+                model(batch).backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+    Args:
+        model: Its parameters that `optimizer` does not train must be the same on all machines.
+        optimizer: An AdamW, for its parameters and hyperparameters only.
+        sampler: The loop's batch sampler.
+        steps: The length of the run. The host's holds for all.
+        schedule: `constant`, `linear` or `cosine`, after the warm-up.
+        warmup_steps: A number of steps, or below 1 a fraction of all.
+        min_lr: The rate at the schedule's end.
+        max_grad_norm: Each machine clips its gradient to this norm.
+        join: The host's invite code. Default: $PSYCHE_JOIN; without that, this machine hosts.
+        machines: The number of machines that the host's first step waits for. Default: 1.
+        folder: The host keeps `psyche-run` in it until the end, so that a restart resumes the run.
+        options: Options of `psyche-peer start`, such as `--home`. Default: $PSYCHE_OPTIONS.
+
+    Raises:
+        ConfigError: Peers cannot replicate the optimizer, or the run has other hyperparameters.
+        ModelError: The run has another model, or trains other parameters.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizer: torch.optim.Optimizer,
+        sampler: Sampler,
+        *,
+        steps: int,
+        schedule: str = "constant",
+        warmup_steps: float = 0,
+        min_lr: float = 0.0,
+        max_grad_norm: float | None = None,
+        join: str | None = None,
+        machines: int | None = None,
+        folder: str | Path = ".",
+        options: Sequence[str] | None = None,
+    ) -> None:
+        course = Schedule(schedule, warmup_steps, min_lr)
+        recipe = read_recipe(
+            model, optimizer, course, max_grad_norm, sampler.settings, sampler.data
+        )
+        placement = find_placement(join, machines, folder, options)
+        super().__init__(open_peer(model, recipe, steps, placement))
+        sampler.optimizer = self
+        atexit.register(self.close)
+
+    @property
+    def steps_done(self) -> int:
+        """The run's steps before the current batch. A machine that joins late begins above 0."""
+        return self.peer.steps_done
+
+    @property
+    def is_finished(self) -> bool:
+        """True once the sampler has reached the run's end. The model then has the final weights."""
+        return self.peer.is_finished
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Publish the gradient. The weights change when the next batch is drawn."""
+        if self.param_groups[0]["lr"] != self.peer.learning_rate:
+            raise refuse_scheduler()
+        return super().step(closure)
+
+    def end_run(self) -> None:
+        """On the host: stop early. The sampler ends on all machines within two further steps."""
+        self.peer.end_run()
+
+    def close(self) -> None:
+        """Leave the run. The others go on, and this script joins them again when it restarts."""
+        atexit.unregister(self.close)
+        self.peer.close()

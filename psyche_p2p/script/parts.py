@@ -1,0 +1,136 @@
+"""A recipe's batches, cut into the parts that the run deals.
+
+A *part* is the smallest piece of a batch that a machine can train without the rest: a row, a
+micro-batch, or a group of rollouts. Parts are the run's samples. Every step has the same number,
+so part i belongs to step `i // parts_per_step` of the recipe as one machine would run it.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, TypeVar
+
+import numpy as np
+import torch
+from blake3 import blake3
+
+_HASHED_ROWS = 256
+"""Enough to tell two datasets apart, and quick even if each row decodes an image."""
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Data:
+    """What a run needs to know of a script's data."""
+
+    parts_per_step: int
+    steps_per_epoch: int | None
+    """None for a stream."""
+    fingerprint: str
+    """Equal on machines that have the same rows."""
+
+
+def select(parts: range, parts_per_step: int, read_step: Callable[[int], Sequence[T]]) -> list[T]:
+    """Return what these parts stand for, given a function that lists the items of a step.
+
+    The last step of an epoch may have fewer items than parts. They are then spread evenly, and
+    some parts stand for nothing. A step's first part always stands for its first item.
+    """
+    selected: list[T] = []
+    for step in range(parts.start // parts_per_step, _divide_up(parts.stop, parts_per_step)):
+        items = read_step(step)
+        first_part = step * parts_per_step
+        start = max(0, parts.start - first_part)
+        stop = min(parts_per_step, parts.stop - first_part)
+        first = _divide_up(start * len(items), parts_per_step)
+        last = _divide_up(stop * len(items), parts_per_step)
+        selected.extend(items[first:last])
+    return selected
+
+
+def split_evenly(rows: Sequence[T], most: int) -> list[Sequence[T]]:
+    """Cut rows into the fewest micro-batches of at most `most`, whose sizes differ by one."""
+    count = _divide_up(len(rows), most)
+    return [rows[i * len(rows) // count : (i + 1) * len(rows) // count] for i in range(count)]
+
+
+def _divide_up(dividend: int, divisor: int) -> int:
+    return (dividend + divisor - 1) // divisor
+
+
+@contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Seed the host's global generators for a block, and restore them afterwards.
+
+    Some samplers and most augmentations draw from these, and their state differs between machines.
+    """
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()
+    try:
+        with torch.random.fork_rng(devices=[]):
+            random.seed(seed)
+            np.random.seed(seed % 2**32)
+            torch.default_generator.manual_seed(seed)
+            yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
+
+
+def fingerprint_dataset(dataset: Any) -> str:
+    """Hash a dataset's length and evenly spaced rows of it."""
+    size = len(dataset)
+    count = min(size, _HASHED_ROWS)
+    return _hash_rows(f"{size} rows", (dataset[i * size // count] for i in range(count)))
+
+
+def fingerprint_stream(stream: Iterable[Any]) -> str:
+    """Hash the first rows of a stream."""
+    return _hash_rows("a stream", islice(stream, _HASHED_ROWS))
+
+
+def _hash_rows(title: str, rows: Iterable[Any]) -> str:
+    hasher = blake3(title.encode())
+    with seeded(0):
+        for row in rows:
+            for piece in _encode(row):
+                hasher.update(piece)
+    return hasher.hexdigest()
+
+
+def _encode(value: Any) -> Iterator[bytes]:
+    """Yield bytes that are equal for equal content, on whatever machine it was prepared."""
+    if isinstance(value, Mapping):
+        for key in sorted(value, key=str):
+            yield str(key).encode()
+            yield from _encode(value[key])
+    elif isinstance(value, torch.Tensor):
+        tensor = value.detach().cpu()
+        yield from _encode((tensor.float() if tensor.is_floating_point() else tensor).numpy())
+    elif isinstance(value, np.ndarray) and value.dtype.kind == "f":
+        # Computed features differ between processors in their last bits.
+        yield f"{value.shape} {np.abs(value).sum(dtype=np.float64):.3g}".encode()
+    elif isinstance(value, np.ndarray | np.generic):
+        yield from _encode(value.tolist())
+    elif isinstance(value, float):
+        yield f"{value:.3g}".encode()
+    elif isinstance(value, list | tuple):
+        yield from _encode_sequence(value)
+    elif isinstance(value, str | bytes | int | None):
+        yield repr(value).encode()
+    elif hasattr(value, "tobytes"):  # an image
+        yield value.tobytes()
+    else:  # its repr may hold an address
+        yield type(value).__name__.encode()
+
+
+def _encode_sequence(values: Sequence[Any]) -> Iterator[bytes]:
+    if all(type(value) is int for value in values):  # token ids, at the speed of C
+        yield repr(list(values)).encode()
+    else:
+        for value in values:
+            yield from _encode(value)

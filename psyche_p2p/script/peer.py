@@ -1,0 +1,394 @@
+"""A script's part in a run, whatever drives its loop.
+
+while (share := peer.wait_for_share()) is not None:   # the model now has the step's weights
+    ...                                               # backpropagate the share's rows
+    peer.submit(weight, loss)
+"""
+
+from __future__ import annotations
+
+import shutil
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor, nn
+
+from psyche_p2p import events
+from psyche_p2p.config import RunConfig
+from psyche_p2p.coordinator import learning_rate_from_bits
+from psyche_p2p.errors import LocalError, PsycheError
+from psyche_p2p.ids import PeerId
+from psyche_p2p.node.storage.home import EVENTS
+from psyche_p2p.observe.event_log import EventTail
+from psyche_p2p.script.child_node import (
+    ChildNode,
+    Connected,
+    Exited,
+    SharedReplica,
+    Turn,
+    count_own_parts,
+    say,
+)
+from psyche_p2p.script.placement import Placement, prepare_run
+from psyche_p2p.script.recipe import PART_TOKENS, Recipe, count_steps
+from psyche_p2p.script.report import Report, StepTimes
+from psyche_p2p.training.gradients import wait_for_device
+from psyche_p2p.training.ipc.messages import Measured, Train, Trained
+from psyche_p2p.training.ipc.rounds import MAX_SCRIPT_WEIGHT
+from psyche_p2p.wire.messages import OwnerAction
+
+_NOTICE = (
+    "no row leaves this machine, but gradients can reveal data. "
+    "This run is not audited, so invite only machines that you trust."
+)
+_POLL_S = 0.05
+_WEIGHT_UNIT = 256
+"""An update's weight is an integer, and that of a small private dataset is a fraction of a row."""
+_FIRST_PASS_ENOUGH_S = 3.0
+"""A shorter first pass is timed again: it may be mostly allocation and the loading of kernels."""
+_SETTLED_STEPS = 8
+"""After so many of its steps, a machine's share reflects its speed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Share:
+    """The parts that this machine trains next."""
+
+    parts: range
+    is_rehearsal: bool = False
+    """True if the gradient only serves to measure this machine's speed."""
+
+
+class OwnData:
+    """A machine's walk through data that the host lacks.
+
+    Its parts come on top of the host's batch. Whatever their number, they weigh as this data does
+    in the union of all, so that 20 rows beside 2,000 are a hundredth of every gradient.
+    """
+
+    def __init__(self, relative_size: float, run: RunConfig) -> None:
+        self.is_smaller = relative_size < 1
+        self._run = run
+        self._fair_parts = relative_size * run.rounds.global_batch_size
+        """The parts a step with which this data would get as many passes as the host's."""
+        self._next_part: int | None = None
+        self._has_warned = False
+
+    def take(self, round_index: int, count: int) -> range:
+        """Return the next parts. After a restart, it goes on about where it would be."""
+        start = round_index * count if self._next_part is None else self._next_part
+        self._next_part = start + count
+        return range(start, start + count)
+
+    def weigh(self, parts: int) -> float:
+        """Return the factor on the weight of so many parts."""
+        return self._fair_parts / parts
+
+    def check_passes(self, parts: int) -> None:
+        """Warn once if so many parts a step give over twice or under half the recipe's passes."""
+        steps_per_epoch = self._run.script.steps_per_epoch
+        if self._has_warned or not steps_per_epoch or 0.5 <= self.weigh(parts) <= 2:
+            return
+        self._has_warned = True
+        asked = count_steps(self._run) / steps_per_epoch
+        made = asked / self.weigh(parts)
+        remedy = "they weigh by their number, but may be memorized"
+        if made < asked:
+            remedy = "to use all of them, let this machine host"
+        say(
+            f"warning: this machine makes {made:.3g} passes over its rows, "
+            f"where the recipe makes {asked:.3g}; {remedy}"
+        )
+
+
+class ScriptPeer:
+    """Trades a script's gradients for the run's weights. Use `open_peer`, and `close` it."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        recipe: Recipe,
+        placement: Placement,
+        node: ChildNode,
+        replica: SharedReplica,
+        tail: EventTail,
+        *,
+        is_new_run: bool,
+    ) -> None:
+        config = replica.state.config
+        relative_size = recipe.compare_data(config)
+        self.recipe = recipe
+        self.steps = count_steps(config)
+        """The recipe's steps. The run takes more if it must make up for a machine that failed."""
+        self.steps_per_epoch = config.script.steps_per_epoch or None
+        """The host's; None for a stream."""
+        self.steps_done = 0
+        """The run's progress. A machine that joins late does not begin at 0."""
+        self.learning_rate = recipe.learning_rate
+        self.share: Share | None = None
+        """The share whose gradient is due."""
+        self.is_finished = False
+        """True once the run is over for this machine. The model then has the agreed weights."""
+        self.own_data = None if relative_size is None else OwnData(relative_size, config)
+        self._model = model
+        self._placement = placement
+        self._node = node
+        self._replica = replica
+        self._tail = tail
+        self._report = Report(PeerId(replica.state.peer))
+        self._turn: Turn | None = None
+        self._is_run_finished = False
+        self._is_new_run = is_new_run
+        self._is_closed = False
+        self._has_stopped = False
+        """True once the script has asked to stop early."""
+        self._is_order_due = False
+        self._is_warm = False
+        self._speed: Measured | None = None
+        self._steps_trained = 0
+        self._first_buffers = _copy_buffers(model)
+        self._passes_began_s = 0.0
+        self._passes_ended_s: float | None = None
+        self._waited_s = 0.0
+        self._loading_s = 0.0
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the next step; steps that make up for others count to the last."""
+        if self.steps_per_epoch is None:
+            return 0
+        return min(self.steps_done, self.steps - 1) // self.steps_per_epoch
+
+    def wait_for_share(self) -> Share | None:
+        """Return the share that is due, and give the model its weights; None at the run's end."""
+        while self.share is None and not self.is_finished:
+            match self._node.receive(_POLL_S):
+                case Turn() as turn if not self._node.has_message:  # else it has begun again
+                    self._begin(turn)
+                case Connected(replica):
+                    self._replica = replica
+                case Exited():
+                    self._follow_run()
+                    self._end()
+                case None if self._is_run_finished:
+                    self._end()
+            self._follow_run()
+        return self.share
+
+    def begin_passes(self) -> None:
+        """Start the clock of the share that is due: an evaluation before it is not its time."""
+        self._passes_began_s = time.monotonic()
+
+    def submit(self, weight: float, loss: float) -> None:
+        """Publish the parameters' gradients, which are a mean over `weight` rows or tokens."""
+        turn = self._turn
+        share = self.share
+        if turn is None or share is None:
+            raise LocalError("no rows are due", "call step() once after each batch of the sampler")
+        wait_for_device(self._get_device())
+        passes_s = time.monotonic() - self._passes_began_s
+        if isinstance(turn.command, Train):
+            self._publish(turn, turn.command, weight, loss, passes_s)
+        elif self._is_warm or passes_s >= _FIRST_PASS_ENOUGH_S:
+            self._speed = Measured(len(share.parts) * PART_TOKENS / passes_s, 0.0)
+            turn.answer(self._speed)
+        else:
+            self._is_warm = True
+            return  # the same share is due again
+        self._turn = None
+        self.share = None
+        if self._is_order_due:
+            self._order_end()
+
+    def _publish(
+        self, turn: Turn, command: Train, weight: float, loss: float, passes_s: float
+    ) -> None:
+        ended_s = time.monotonic()
+        parts = command.batch.size
+        gradient = self._read_gradient()
+        is_zero = not any(tensor.any() for tensor in gradient.values())
+        factor = 1.0 if self.own_data is None else self.own_data.weigh(parts)
+        scaled = min(max(1, round(weight * factor * _WEIGHT_UNIT)), MAX_SCRIPT_WEIGHT)
+        commitment = turn.store(gradient, scaled, loss)
+        if weight or self._speed is None:  # a share without rows says nothing about the speed
+            fixed_s = self._loading_s + time.monotonic() - ended_s
+            self._speed = Measured(parts * PART_TOKENS / passes_s, fixed_s)
+        turn.answer(Trained(commitment, loss, round(weight), passes_s, self._speed))
+        if is_zero:
+            self._report.on_zero_gradient(commitment.payload_hash)
+        times = StepTimes(command.round, parts, passes_s, self._waited_s, commitment.size_bytes)
+        self._report.on_step(times, may_wait=bool(self.own_data and self.own_data.is_smaller))
+        self._passes_ended_s = ended_s
+        self._steps_trained += 1
+        if self._steps_trained == 1:
+            self._warn_of_buffers()
+        if self._steps_trained == _SETTLED_STEPS and self.own_data is not None:
+            self.own_data.check_passes(parts)
+
+    def load_agreed_weights(self) -> None:
+        """Wait for the steps in flight, so that all machines evaluate and save the same weights.
+
+        Otherwise each machine is one step ahead of the agreed weights, by its own gradient.
+        """
+        turn = self._turn
+        if turn is None or not isinstance(turn.command, Train):
+            return
+        while turn.replica.state.replica.rounds < turn.command.round:
+            if self._node.has_message:  # the node has failed or begun again
+                return
+            time.sleep(_POLL_S)
+        with turn.open_start() as weights:
+            self._load(weights)
+
+    def end_run(self) -> None:
+        """Have the run end after its open steps, which only the host can."""
+        if self._has_stopped:
+            return
+        self._has_stopped = True
+        if self._placement.is_host:
+            say("this script stops early, so the run ends after the steps that are in flight")
+            self._order_end()
+        else:
+            say("this script would stop here, but the host's decides; Ctrl-C leaves the run")
+
+    def _order_end(self) -> None:
+        from psyche_p2p.api.run import Run  # imports the network, which is otherwise the node's
+
+        try:
+            Run(self._placement.folder, self._placement.home).order(OwnerAction.FINISH)
+        except PsycheError as error:
+            self._is_order_due = True
+            say(f"the order to end is repeated after the next step: {error}")
+        else:
+            self._is_order_due = False
+
+    def close(self) -> None:
+        """Leave the run. The others go on, and this script joins them again when it restarts."""
+        if self._is_closed:
+            return
+        turn = self._turn
+        self._turn = None
+        self.share = None
+        self.is_finished = True
+        self._is_closed = True
+        try:
+            if self._is_run_finished:
+                self._node.wait_for_exit()
+        finally:
+            self._node.leave(turn)
+            self._tail.close()
+        # A script that failed before its first step is usually changed, and has nothing to resume.
+        is_unused = self._is_new_run and not self._steps_trained
+        if self._placement.is_host and (self._is_run_finished or is_unused):
+            shutil.rmtree(self._placement.folder, ignore_errors=True)
+        if self._is_run_finished:
+            say(self._report.describe_end(self.steps_done))
+
+    def _begin(self, turn: Turn) -> None:
+        self._turn = turn
+        command = turn.command
+        if not isinstance(command, Train):
+            self.share = Share(range(1), is_rehearsal=True)
+            return
+        began_s = time.monotonic()
+        with turn.open_start() as weights:
+            self._load(weights)
+        loaded_s = time.monotonic()
+        self._loading_s = loaded_s - began_s
+        self._waited_s = 0.0 if self._passes_ended_s is None else loaded_s - self._passes_ended_s
+        self.steps_done = command.round
+        self.learning_rate = learning_rate_from_bits(command.learning_rate_bits)
+        if self.own_data is None:
+            self.share = Share(range(command.batch.start, command.batch.end))
+        else:
+            self.share = Share(self.own_data.take(command.round, command.batch.size))
+
+    def _follow_run(self) -> None:
+        while not self._replica.applied.empty():
+            self._report.on_applied(self._replica.applied.get())
+        for recorded in self._tail.follow():
+            self._report.on_event(recorded.event)
+            if isinstance(recorded.event, events.Finished):
+                self._is_run_finished = True
+
+    def _end(self) -> None:
+        if not self._is_run_finished:
+            cause = "this machine has left the run before it had the final weights"
+            raise LocalError(cause, "see the log above; the same command joins again")
+        with self._replica.lock:
+            self._load(self._replica.state.masters)
+            self.steps_done = self._replica.state.replica.rounds
+        self.is_finished = True
+
+    def _get_device(self) -> torch.device:
+        return next(iter(self.recipe.parameters.values())).device
+
+    @torch.no_grad()
+    def _load(self, weights: Mapping[str, Tensor]) -> None:
+        for name, parameter in self.recipe.parameters.items():
+            parameter.copy_(weights[name].view(parameter.shape))
+
+    @torch.no_grad()
+    def _read_gradient(self) -> dict[str, Tensor]:
+        """Copy the gradients to one device, in fp32. A parameter that was not used has zeros."""
+        gradient = {}
+        for name, parameter in self.recipe.parameters.items():
+            found = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+            copy = found.to(self._get_device(), torch.float32, copy=True)
+            gradient[name] = copy.view(found.shape or (1,))
+        return gradient
+
+    def _warn_of_buffers(self) -> None:
+        now = _copy_buffers(self._model)
+        before = self._first_buffers
+        self._first_buffers = {}
+        changed = [name for name in before if not torch.equal(before[name], now[name])]
+        if changed:
+            say(
+                f"warning: training changes {len(changed)} buffers, such as {changed[0]}, which "
+                "stay each machine's own, so the machines' models will differ in them"
+            )
+
+
+def open_peer(model: nn.Module, recipe: Recipe, steps: int, placement: Placement) -> ScriptPeer:
+    """Start the node, and wait until it has a run that this script can train."""
+    is_new_run = placement.is_host and prepare_run(recipe, steps, placement)
+    say(_NOTICE)
+    tail = EventTail(placement.home / EVENTS)
+    tail.skip_to_end()
+    node = ChildNode(recipe, placement.command)
+    try:
+        replica = node.wait_for_run()
+    except BaseException:
+        node.leave(None)
+        tail.close()
+        if is_new_run:
+            shutil.rmtree(placement.folder, ignore_errors=True)
+        raise
+    peer = ScriptPeer(model, recipe, placement, node, replica, tail, is_new_run=is_new_run)
+    if not placement.is_host:
+        _tell_of_data(peer, count_own_parts(recipe, replica.state.config))
+    return peer
+
+
+def _tell_of_data(peer: ScriptPeer, own_parts: int | None) -> None:
+    if peer.own_data is None or own_parts is None:
+        say("this machine has the host's data, so it trains a share of each batch")
+        return
+    say(
+        "this machine has private data, which joins each of the host's batches and weighs by its "
+        "rows; if it is meant to be the host's, give its shuffles and splits a seed"
+    )
+    peer.own_data.check_passes(own_parts)
+
+
+def _copy_buffers(model: nn.Module) -> dict[str, Tensor]:
+    """Copy the buffers that a checkpoint would hold, such as batch norm's statistics."""
+    return {
+        f"{prefix}.{name}".lstrip("."): buffer.detach().to("cpu", copy=True)
+        for prefix, module in model.named_modules()
+        for name, buffer in module.named_buffers(recurse=False)
+        if name not in module._non_persistent_buffers_set
+    }

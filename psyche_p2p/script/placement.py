@@ -1,0 +1,102 @@
+"""Which run a script hosts or joins, and the directory in which a host keeps its run."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shlex
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.errors import ConfigError, LocalError
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.checkpoint.writer import write_checkpoint
+from psyche_p2p.node.options import CHECKPOINT_FOLDER, RUN_FILE
+from psyche_p2p.node.run_directory import make_run_folder, write_run_file
+from psyche_p2p.node.storage.home import DEFAULT_HOME
+from psyche_p2p.runs.create import pin_initial_weights
+from psyche_p2p.script.child_node import say
+from psyche_p2p.script.environment import JOIN_VARIABLE, MACHINES_VARIABLE, OPTIONS_VARIABLE
+from psyche_p2p.script.recipe import Recipe, count_steps
+
+RUN_FOLDER = "psyche-run"
+"""It is deleted at the run's end, so it holds nothing of the user's."""
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """A script's place in a run."""
+
+    code: str | None
+    """The invite code; None on the host."""
+    machines: int
+    folder: Path
+    """The run's directory, which only the host has."""
+    options: tuple[str, ...]
+    """Further arguments of the node's command."""
+
+    @property
+    def is_host(self) -> bool:
+        return self.code is None
+
+    @property
+    def command(self) -> tuple[str, ...]:
+        """The arguments of `psyche-peer` that start the node."""
+        if self.code is None:
+            return ("start", str(self.folder), *self.options)
+        return ("join", self.code, "--yes", *self.options)
+
+    @property
+    def home(self) -> Path:
+        parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+        parser.add_argument("--home", type=Path, default=DEFAULT_HOME)
+        return Path(parser.parse_known_args(self.options)[0].home).expanduser()
+
+
+def find_placement(
+    join: str | None, machines: int | None, folder: str | Path, options: Sequence[str] | None
+) -> Placement:
+    """Complete a script's arguments from the environment, which `psyche-peer launch` sets."""
+    if options is None:
+        options = shlex.split(os.environ.get(OPTIONS_VARIABLE, ""))
+    return Placement(
+        code=join or os.environ.get(JOIN_VARIABLE) or None,
+        machines=machines or int(os.environ.get(MACHINES_VARIABLE) or 1),
+        folder=Path(folder, RUN_FOLDER).absolute(),
+        options=tuple(options),
+    )
+
+
+def prepare_run(recipe: Recipe, steps: int, placement: Placement) -> bool:
+    """Write the host's run with the model's weights. Return False if it is there to be resumed."""
+    folder = placement.folder
+    if (folder / RUN_FILE).exists():
+        _require_resumable(recipe, steps, load_run_config(folder / RUN_FILE), folder)
+        say(f"resuming the unfinished run in {str(folder)!r}; delete that to begin anew")
+        return False
+    config = recipe.configure(steps, placement.machines)
+    weights = {
+        name: parameter.detach().float().cpu().view(parameter.shape or (1,))
+        for name, parameter in recipe.parameters.items()
+    }
+    shutil.rmtree(folder, ignore_errors=True)  # the run file comes last, so this was interrupted
+    make_run_folder(folder)
+    initial = folder / CHECKPOINT_FOLDER
+    write_checkpoint(initial, config.model, weights)
+    write_run_file(folder, pin_initial_weights(config, open_checkpoint(initial)))
+    return True
+
+
+def _require_resumable(recipe: Recipe, steps: int, run: RunConfig, folder: Path) -> None:
+    cure = f"that run is unfinished in {str(folder)!r}; delete it to begin another"
+    if recipe.compare_data(run) is not None:
+        raise ConfigError("this script has other data than the run had", cure)
+    if steps != count_steps(run):
+        raise ConfigError(f"this script takes {steps:,} steps, the run {count_steps(run):,}", cure)
+    try:
+        recipe.require_same(run)
+    except LocalError as error:
+        raise ConfigError(error.cause, cure) from error

@@ -1,0 +1,258 @@
+"""A script's model and hyperparameters as a run's configuration, and what differs between two."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from itertools import zip_longest
+from typing import Any
+
+import torch
+from blake3 import blake3
+from torch import Tensor, nn
+
+from psyche_p2p.config import RunConfig
+from psyche_p2p.config.load import check_run_config
+from psyche_p2p.config.schema import CUSTOM_PREFIX, MAX_GRAD_NORM, MAX_SETTING_CHARACTERS
+from psyche_p2p.data.samples import NoSamples
+from psyche_p2p.errors import ConfigError, ModelError
+from psyche_p2p.model.spec.schema import describe_parameters
+from psyche_p2p.script.parts import Data
+
+PART_TOKENS = 4096
+"""The nominal length of a part. The log holds speeds as whole tokens a second, which must resolve
+a part that takes minutes."""
+_SCHEDULES = {
+    "constant": "constant",
+    "constant_with_warmup": "constant",
+    "linear": "linear",
+    "cosine": "cosine",
+    "cosine_with_min_lr": "cosine",
+}
+"""The run's kinds of schedule, by their names in transformers."""
+_ADAMW_NAME = re.compile(r"(Paged)?AdamW(\d+bit|Fp8)?")
+"""The classes of torch, bitsandbytes and torchao, which differ only in how they store their
+moments. Ours are on the host, so they take none of the device's memory."""
+_LONGEST_STEP_S = 3600.0
+_SAME_SCRIPT = "run the same script as the host, with the same arguments"
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """A learning rate's course, in the terms of transformers."""
+
+    kind: str
+    warmup_steps: float
+    """A number of steps, or below 1 a fraction of all."""
+    min_lr: float
+
+
+@dataclass(frozen=True, slots=True)
+class Recipe:
+    """All that the machines of a run must have in common, and this machine's data."""
+
+    parameters: Mapping[str, Tensor]
+    """The trained ones, by their names in the run."""
+    frozen_hash: str
+    optimizer: Mapping[str, float]
+    learning_rate: float
+    schedule: Schedule
+    settings: Mapping[str, object]
+    """Whatever else changes a gradient, by the name that the user knows it by."""
+    data: Data
+
+    def configure(self, steps: int, machines: int = 1) -> RunConfig:
+        """Return the template of a run of so many steps."""
+        warmup = self.schedule.warmup_steps
+        warmup_steps = math.ceil(warmup if warmup >= 1 else steps * warmup)
+        step_tokens = self.data.parts_per_step * PART_TOKENS
+        model = describe_parameters({name: p.shape or (1,) for name, p in self.parameters.items()})
+        values = {
+            "run": {"name": "script", "total_tokens": steps * step_tokens},
+            "members": {"init_min_members": machines},
+            "rounds": {
+                "global_batch_size": self.data.parts_per_step,
+                "max_round_train_s": _LONGEST_STEP_S,
+                "epoch_s": 4 * _LONGEST_STEP_S,
+            },
+            "model": model.model_dump() | {"frozen_hash": self.frozen_hash},
+            "data": {
+                "provider": "custom",
+                "sequence_length": PART_TOKENS,
+                "manifest": NoSamples.manifest.digest.hex(),
+            },
+            "script": {
+                "settings": [_write_setting(*setting) for setting in self.settings.items()],
+                "data_hash": self.data.fingerprint,
+                "steps_per_epoch": self.data.steps_per_epoch or 0,
+            },
+            "optimizer": {"name": "adamw", **self.optimizer},
+            "schedule": {
+                "kind": _SCHEDULES[self.schedule.kind],
+                "learning_rate": self.learning_rate,
+                "warmup_tokens": min(steps, warmup_steps) * step_tokens,
+                "final_ratio": self.schedule.min_lr / self.learning_rate,
+            },
+        }
+        return check_run_config(values, "this script's run")
+
+    def require_same(self, run: RunConfig) -> None:
+        """Raise an error that names the first difference from a run. Data and steps may differ."""
+        if run.model.architecture != "custom":
+            cure = "join it with: psyche-peer join CODE"
+            raise ConfigError("this run trains no script's model", cure)
+        ours = self.configure(count_steps(run))
+        for mine, theirs in zip_longest(_list_tensors(ours), _list_tensors(run)):
+            if mine != theirs:
+                cause = f"this script trains {mine or 'no more'}, where the run has"
+                raise ModelError(f"{cause} {theirs or 'no more'}", _SAME_SCRIPT)
+        if ours.model.frozen_hash != run.model.frozen_hash:
+            cure = "load the same model, with the same quantization"
+            raise ModelError("this script's frozen weights are not the run's", cure)
+        our_values = dict(_list_values(ours))
+        run_values = dict(_list_values(run))
+        for name in our_values | run_values:
+            mine = our_values.get(name, "not set")
+            theirs = run_values.get(name, "not set")
+            if mine != theirs:
+                cause = f"{name} is {mine} in this script, {theirs} in the run"
+                raise ConfigError(cause, _SAME_SCRIPT)
+
+    def compare_data(self, run: RunConfig) -> float | None:
+        """Return the size of this machine's own data relative to the host's; None if it has that.
+
+        A stream has no known size, and counts as much as the other data.
+        """
+        if self.data.fingerprint == run.script.data_hash:
+            return None
+        if self.data.steps_per_epoch is None or not run.script.steps_per_epoch:
+            return 1.0
+        return self.data.steps_per_epoch / run.script.steps_per_epoch
+
+
+def count_steps(config: RunConfig) -> int:
+    """Return the length of a script's run."""
+    return max(1, config.run.total_tokens // config.round_tokens)
+
+
+def read_recipe(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    schedule: Schedule,
+    max_grad_norm: float | None,
+    settings: Mapping[str, object],
+    data: Data,
+) -> Recipe:
+    """Describe a model with its optimizer; raise ConfigError for what peers cannot replicate."""
+    if schedule.kind not in _SCHEDULES:
+        cause = f"peers cannot replicate the learning rate schedule {schedule.kind!r}"
+        raise ConfigError(cause, f"use one of {', '.join(_SCHEDULES)}")
+    group = _require_adamw(optimizer)
+    chosen = {id(p) for each in optimizer.param_groups for p in each["params"] if p.requires_grad}
+    named = dict(model.named_parameters())
+    trained = {_name_tensor(name): p for name, p in named.items() if id(p) in chosen}
+    if not trained or len(trained) != len(chosen):
+        raise ConfigError("the optimizer must train parameters of the model, and no others")
+    clips = max_grad_norm is not None and 0 < max_grad_norm <= MAX_GRAD_NORM
+    values = {
+        "adam_beta1": group["betas"][0],
+        "adam_beta2": group["betas"][1],
+        "adam_epsilon": group["eps"],
+        "weight_decay": group["weight_decay"],
+        "max_grad_norm": max_grad_norm if clips else 0.0,
+    }
+    return Recipe(
+        parameters=trained,
+        frozen_hash=_hash_frozen({name: p for name, p in named.items() if id(p) not in chosen}),
+        optimizer={key: float(value) for key, value in values.items()},
+        learning_rate=float(group["lr"]),
+        schedule=schedule,
+        settings={**settings, **dict(_list_model_settings(model))},
+        data=data,
+    )
+
+
+def _require_adamw(optimizer: torch.optim.Optimizer) -> Mapping[str, Any]:
+    """Return the hyperparameters that all matrices share. Norms and biases never decay."""
+    kind = type(optimizer)
+    defaults = {"amsgrad": False, "maximize": False}
+    groups = [defaults | group for group in optimizer.param_groups if group["params"]]
+    is_plain_adam = kind is torch.optim.Adam and not any(g["weight_decay"] for g in groups)
+    if not (_ADAMW_NAME.fullmatch(kind.__name__) or is_plain_adam):
+        cure = 'use torch.optim.AdamW, or in a Trainer optim="adamw_torch" or "adamw_8bit"'
+        raise ConfigError(f"peers cannot replicate the optimizer {kind.__name__}", cure)
+    if any("initial_lr" in group for group in groups):  # which torch's schedulers write
+        raise refuse_scheduler()
+    with_matrices = [g for g in groups if any(p.ndim > 1 for p in g["params"])] or groups
+    first: dict[str, Any] = with_matrices[0] | defaults
+    for key in ("lr", "betas", "eps", "amsgrad", "maximize", "weight_decay"):
+        compared = with_matrices if key == "weight_decay" else groups
+        if any(group[key] != first[key] for group in compared):
+            cause = f"peers cannot replicate this use of AdamW's {key}"
+            raise ConfigError(cause, f"give all parameters {key}={first[key]}")
+    return first
+
+
+def refuse_scheduler() -> ConfigError:
+    """Return the error for a script that sets its learning rate by itself."""
+    cure = "remove it, and give its name as lr_scheduler_type, or in a loop as schedule"
+    return ConfigError("peers cannot replicate a scheduler object", cure)
+
+
+def _name_tensor(name: str) -> str:
+    """Spell a parameter's name in the characters that a configuration allows."""
+    return CUSTOM_PREFIX + re.sub(r"[^A-Za-z0-9_.]", lambda found: f"_{ord(found[0]):x}_", name)
+
+
+def _list_model_settings(model: nn.Module) -> Iterator[tuple[str, object]]:
+    """Yield what changes the meaning of the weights, though not their shapes."""
+    labels = getattr(getattr(model, "config", None), "id2label", None)
+    if labels:
+        yield "id2label", dict(sorted(labels.items()))
+    adapters = getattr(model, "peft_config", {}).values()
+    for name in ("lora_alpha", "alpha_pattern", "use_rslora"):
+        values = [getattr(adapter, name, None) for adapter in adapters]
+        if any(values):
+            yield name, values[0] if len(values) == 1 else values
+
+
+def _write_setting(name: str, value: object) -> str:
+    """Return a setting's line. A long one ends with its hash, so that any difference shows."""
+    line = f"{name}={value!a}"
+    if len(line) <= MAX_SETTING_CHARACTERS:
+        return line
+    ending = f"... ({blake3(line.encode()).hexdigest()[:16]})"
+    return line[: MAX_SETTING_CHARACTERS - len(ending)] + ending
+
+
+def _hash_frozen(parameters: Mapping[str, Tensor]) -> str:
+    """Hash weights in bf16, so that machines may hold one checkpoint in different precisions."""
+    hasher = blake3()
+    for name in sorted(parameters):
+        weight = parameters[name].detach()
+        weight = weight.to(torch.bfloat16) if weight.is_floating_point() else weight
+        hasher.update(f"{name} {list(weight.shape)}".encode())
+        hasher.update(weight.cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
+    return hasher.hexdigest()
+
+
+def _list_tensors(config: RunConfig) -> Iterator[str]:
+    for line in config.model.pretrained.tensors:
+        name, *shape = line.removeprefix(CUSTOM_PREFIX).split()
+        yield f"{name} [{', '.join(shape)}]"
+
+
+def _list_values(config: RunConfig) -> Iterator[tuple[str, object]]:
+    for line in config.script.settings:
+        name, _, value = line.partition("=")
+        yield name, value
+    yield "the number of parts in a step", config.rounds.global_batch_size
+    schedule = config.schedule
+    yield "the schedule", schedule.kind
+    yield "learning_rate", schedule.learning_rate
+    yield "min_lr", schedule.final_ratio * schedule.learning_rate
+    yield "warmup_steps", schedule.warmup_tokens // config.round_tokens
+    for key in ("adam_beta1", "adam_beta2", "adam_epsilon", "weight_decay", "max_grad_norm"):
+        yield key, getattr(config.optimizer, key)

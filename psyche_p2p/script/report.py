@@ -1,0 +1,139 @@
+"""What a script tells its user: where its time goes, and at the end what the run has gained."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, deque
+from dataclasses import dataclass
+from statistics import median
+
+from psyche_p2p import events
+from psyche_p2p.ids import BlobHash, PeerId, short_id
+from psyche_p2p.script.child_node import say
+from psyche_p2p.text import show_duration
+from psyche_p2p.wire.records import ClosedRound
+
+_JUDGED_STEPS = 8
+"""A wait is reported if it is the median of so many steps: not a start, and not an evaluation."""
+_AGREEMENT_S = 1.0
+"""Encoding, agreeing on and applying a small update take less, even on a slow machine."""
+
+
+@dataclass(frozen=True, slots=True)
+class StepTimes:
+    """Where the time of one of this machine's steps went."""
+
+    round: int
+    parts: int
+    passes_s: float
+    """The script's own work: reading its rows, and the forward and backward passes."""
+    waited_s: float
+    """The time from the end of its previous passes until it had this step's weights."""
+    update_bytes: int
+
+
+class Report:
+    """Collects the facts of one script's run, and prints what the user should know of them."""
+
+    def __init__(self, me: PeerId) -> None:
+        self._me = me
+        self._names: dict[PeerId, str] = {}
+        self._parts = Counter[PeerId]()
+        """The accepted parts of each machine, since this one's first step."""
+        self._first_round: int | None = None
+        self._own_parts = 0
+        self._passes_s = 0.0
+        self._elapsed_s = 0.0
+        self._recent = deque[StepTimes](maxlen=_JUDGED_STEPS)
+        self._fetches_s = deque[float](maxlen=_JUDGED_STEPS)
+        self._zero_payloads: set[BlobHash] = set()
+        self._submitted_s = 0.0
+        self._applied_s = 0.0
+        self._has_told_of_waits = False
+        self._has_told_of_copies = False
+
+    def on_event(self, event: events.Event) -> None:
+        """Take note of one of the node's events."""
+        if isinstance(event, events.MembersListed):
+            self._names.update(zip(event.peers, event.names, strict=True))
+        elif isinstance(event, events.Attested):
+            self._fetches_s.append(event.fetch_s)
+
+    def on_zero_gradient(self, payload: BlobHash) -> None:
+        """Excuse an update that others may have too, as after a GRPO step without any advantage."""
+        self._zero_payloads.add(payload)
+
+    def on_step(self, times: StepTimes, *, may_wait: bool) -> None:
+        """Count one of this machine's steps. With `may_wait`, it has little to do by design."""
+        if self._first_round is None:
+            self._first_round = times.round
+        self._own_parts += times.parts
+        self._passes_s += times.passes_s
+        self._elapsed_s += times.passes_s + times.waited_s
+        self._submitted_s = time.monotonic()
+        self._recent.append(times)
+        if len(self._recent) == _JUDGED_STEPS and not (may_wait or self._has_told_of_waits):
+            self._tell_of_waits()
+
+    def on_applied(self, closed: ClosedRound) -> None:
+        """Count a round's accepted updates, and warn if another machine has sent ours."""
+        if self._first_round is None or closed.round < self._first_round:
+            return
+        self._applied_s = time.monotonic()
+        for update in closed.accepted:
+            self._parts[update.trainer] += update.batch.size
+        ours = {update.payload_hash for update in closed.accepted if update.trainer == self._me}
+        twins = [
+            update.trainer
+            for update in closed.accepted
+            if update.trainer != self._me and update.payload_hash in ours - self._zero_payloads
+        ]
+        if twins and not self._has_told_of_copies:
+            self._has_told_of_copies = True
+            say(
+                f"warning: {self._name(twins[0])} has computed the same gradient as this machine, "
+                "so one of the two adds nothing; train on the rows that the run deals, "
+                "and let each machine have the host's data or data that no other has"
+            )
+
+    def _tell_of_waits(self) -> None:
+        passes_s = median(times.passes_s for times in self._recent)
+        waited_s = median(times.waited_s for times in self._recent)
+        if waited_s <= passes_s:
+            return
+        self._has_told_of_waits = True
+        larger = "train with a larger batch (gradient_accumulation_steps)"
+        fetch_s = median(self._fetches_s or [0.0])
+        if 2 * fetch_s > waited_s:
+            size_mb = self._recent[-1].update_bytes / 1e6
+            cause = f"a gradient of {size_mb:.1f} MB takes {fetch_s:.1f} s to arrive"
+            remedy = f"use a faster link, train fewer parameters, or {larger}"
+        elif waited_s < _AGREEMENT_S or len(self._parts) <= 1:
+            cause = f"its passes take {passes_s:.2f} s, and agreeing on a step {waited_s:.2f} s"
+            remedy = larger
+        else:
+            cause = f"its passes take {passes_s:.1f} s, and other machines {waited_s:.1f} s longer"
+            remedy = f"leave out a slow or busy machine, or {larger}"
+        share = waited_s / (waited_s + passes_s)
+        say(f"warning: this script waits for {share:.0%} of its time: {cause}; {remedy}")
+
+    def describe_end(self, steps: int) -> str:
+        """Return the last line: each machine's share of the rows, and the speedup."""
+        total = sum(self._parts.values())
+        if not (total and self._own_parts):
+            return f"done after {steps:,} steps, of which this machine has trained none"
+        shares = ", ".join(
+            f"{self._name(peer)} {parts / total:.0%}" for peer, parts in self._parts.most_common()
+        )
+        since = f" since step {self._first_round:,}" if self._first_round else ""
+        # Evaluations are left out on both sides, since every machine does all of its own.
+        elapsed_s = self._elapsed_s + max(0.0, self._applied_s - self._submitted_s)
+        alone_s = total * self._passes_s / self._own_parts
+        return (
+            f"done after {steps:,} steps. Rows{since}: {shares}. That took "
+            f"{show_duration(elapsed_s)}, about {alone_s / elapsed_s:.1f} times as fast as this "
+            "machine alone"
+        )
+
+    def _name(self, peer: PeerId) -> str:
+        return "this machine" if peer == self._me else self._names.get(peer) or short_id(peer)
