@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 import torch
+from lab.scripts.machines import PATIENCE_S, Machines, open_machines
 
 from tests.support.model.chat_model import as_chats, make_pairs, write_chat_model, write_rows
 from tests.support.paths import ROOT
-from tests.support.scripts import PATIENCE_S, Start, starting
+from tests.support.scripts import read_weights
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # TRL's and Jupyter's
 EXAMPLES = ROOT / "examples"
@@ -24,9 +25,9 @@ _TOPICS = {
 
 
 @pytest.fixture
-def start(tmp_path: Path) -> Iterator[Start]:
-    with starting(tmp_path) as start_script:
-        yield start_script
+def machines(tmp_path: Path) -> Iterator[Machines]:
+    with open_machines(tmp_path) as opened:
+        yield opened
 
 
 def edit(example: str, folder: Path, old: str, new: str) -> Path:
@@ -38,50 +39,32 @@ def edit(example: str, folder: Path, old: str, new: str) -> Path:
     return path
 
 
-def test_loop_is_joined_late_left_and_resumed(tmp_path: Path, start: Start) -> None:
-    step = "    optimizer.step()\n"
+def test_loop_is_joined_late_left_and_resumed(tmp_path: Path, machines: Machines) -> None:
+    step = "        optimizer.step()\n"
     gate = tmp_path / "gate"  # the run takes its time until everything has been tried
-    wait = f"    __import__('time').sleep(0.5 * __import__('os').path.exists({str(gate)!r}))\n"
+    is_slow = f"__import__('os').path.exists('{gate}')"
+    wait = f"        __import__('time').sleep(len(x) / 128 if {is_slow} else 0)\n"
     script = edit("plain_loop.py", tmp_path, step, wait + step)
     gate.touch()
-    host = start("host", script)
-    other = start("other", edit("plain_loop.py", tmp_path, "lr=0.03", "lr=0.01"), code=host.code)
-    other.read(r"learning_rate is 0\.01 in this script, 0\.03 in the run")
-    guest = start("guest", script, code=host.code)
-    assert int(guest.read(r"step (\d+):")) > 0
+    host = machines.launch("host", script)
+    code = host.code
+    other = machines.launch(
+        "other", "--join", code, edit("plain_loop.py", tmp_path, "0.03", "0.01")
+    )
+    other.read(r"error: learning_rate is 0\.01 in this script, 0\.03 in the run")
+    guest = machines.launch("guest", "--join", code, script)
+    guest.read(r"step \d+:")
     host.process.send_signal(signal.SIGINT)
     host.process.wait(PATIENCE_S)
-    host = start("host", script)
-    host.read("step")
+    host = machines.launch("host", script)
+    host.read(r"step \d+:")
     gate.unlink()
     for machine in (host, guest):
         machine.finish()
-    assert host.read("about (.*)") == guest.read("about (.*)")
-    assert float(host.read("about (.*)")) == pytest.approx(0.841, abs=0.05)
+    guest.read(r"Rows since step \d+")
+    assert host.read(r"sin\(1\) (.*)") == guest.read(r"sin\(1\) (.*)")
+    assert float(host.read(r"sin\(1\) is about (.*)")) == pytest.approx(0.841, abs=0.05)
     assert not (tmp_path / "host" / "psyche-run").exists()
-
-
-def train_together(tmp_path: Path, start: Start, example: str, rows: dict[str, Any]) -> Any:
-    """Run an example on two machines, and return the adapted model that both have saved."""
-    from peft import PeftModel
-    from transformers import AutoModelForCausalLM
-
-    model = write_chat_model(tmp_path / "model")
-    files = {name: write_rows(tmp_path / name / "mine.jsonl", rows[name]) for name in _TOPICS}
-    host = start("host", EXAMPLES / example, model, files["host"], "out")
-    guest = start("guest", EXAMPLES / example, model, files["guest"], "out", code=host.code)
-    for machine in (host, guest):
-        machine.finish()
-        machine.read("gradients can reveal it. This run is not audited")
-    first, second = (tmp_path / name / "out" / "adapter_model.safetensors" for name in _TOPICS)
-    assert first.read_bytes() == second.read_bytes()
-    # all that a node sends or receives, it keeps in its home
-    stored = [path.read_bytes() for path in tmp_path.glob("*/home/**/*") if path.is_file()]
-    assert len(stored) > 30
-    assert not any(
-        w.encode() in data for words in _TOPICS.values() for w in words for data in stored
-    )
-    return PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(model), first.parent)
 
 
 @torch.no_grad()
@@ -93,29 +76,37 @@ def measure_loss(model: Any, folder: Path, chats: list[Any]) -> float:
     return sum(model(ids, labels=ids).loss.item() for ids in rows) / len(chats)
 
 
-def test_sft_trainers_learn_each_others_private_files(tmp_path: Path, start: Start) -> None:
+def test_trainers_learn_each_others_private_files(tmp_path: Path, machines: Machines) -> None:
+    """The guest calls `attach`, as a notebook would."""
+    from peft import PeftModel
+    from transformers import AutoModelForCausalLM
+
+    base = write_chat_model(tmp_path / "model")
     rows = {name: as_chats(make_pairs(64, *topic)) for name, topic in _TOPICS.items()}
-    model = train_together(tmp_path, start, "sft.py", rows)
+    files = {name: write_rows(tmp_path / name / "mine.jsonl", rows[name]) for name in _TOPICS}
+    host = machines.launch("host", "--machines", 2, EXAMPLES / "sft.py", base, files["host"], "out")
+    attach = f"__import__('psyche_p2p').attach(trainer, join={host.code!r})\ntrainer.train()"
+    script = edit("sft.py", tmp_path, "trainer.train()", attach)
+    guest = machines.run("guest", script, base, files["guest"], "out")
+    for machine in (host, guest):
+        machine.finish()
+        machine.read("gradients can reveal data. This run is not audited")
+    guest.read("this machine has private data")
+    assert read_weights(host) == read_weights(guest)
+    # all that a node sends or receives, it keeps in its home
+    stored = [path.read_bytes() for path in tmp_path.glob("*/home/**/*") if path.is_file()]
+    assert len(stored) > 30
+    assert not any(
+        w.encode() in data for words in _TOPICS.values() for w in words for data in stored
+    )
+    model = PeftModel.from_pretrained(
+        AutoModelForCausalLM.from_pretrained(base), host.folder / "out"
+    )
     for own in rows.values():
         chats = [row["messages"] for row in own[:8]]
         with model.disable_adapter():
             before = measure_loss(model, tmp_path, chats)
         assert measure_loss(model, tmp_path, chats) < before - 1.5
-
-
-def test_dpo_trainers_learn_each_others_preferences(tmp_path: Path, start: Start) -> None:
-    rows = {name: list(make_pairs(64, *topic)) for name, topic in _TOPICS.items()}
-    model = train_together(tmp_path, start, "dpo.py", rows)
-
-    def measure_preference(pair: dict[str, Any]) -> float:
-        chats = (pair["prompt"] + pair[key] for key in ("chosen", "rejected"))
-        chosen, rejected = (measure_loss(model, tmp_path, [chat]) for chat in chats)
-        return rejected - chosen
-
-    for pair in (pair for own in rows.values() for pair in own[:4]):
-        with model.disable_adapter():
-            before = measure_preference(pair)
-        assert measure_preference(pair) > before + 0.2
 
 
 def test_notebook_trains_under_a_real_kernel_and_survives_an_interrupt(tmp_path: Path) -> None:

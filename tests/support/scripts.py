@@ -1,18 +1,20 @@
-"""Users' Python scripts as real processes, each on a machine of its own."""
+"""Scripts for real peers, the data for those that TRL ships, and checks of their runs."""
 
 from __future__ import annotations
 
-import os
-import re
-import subprocess
-import sys
-import time
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+import random
+from collections import Counter
 from pathlib import Path
+from typing import Any
 
-PATIENCE_S = 500.0
+import torch
+from lab.scripts.machines import WATCHED, Machines, Script
+from lab.text import read_speeches
+
+from psyche_p2p import events
+from psyche_p2p.observe.event_log import read_events
+from tests.support.model.chat_model import write_chat_model, write_rows
+
 PEER_SCRIPT = """
 import json, os, sys
 from dataclasses import asdict
@@ -30,58 +32,107 @@ take_part = psyche_p2p.join if sys.argv[1].startswith("psyche:") else psyche_p2p
 assert take_part(sys.argv[1], options, on_event=show).is_finished
 """
 """Founds the run in its argument, or joins by that invite code, and prints some events."""
+_REWARD = """
+def count_e(completions, **_):
+    return [float(text.count("e") + text.count(" ")) for text in completions]
+"""
+SFT = (
+    "--max_length 32 --use_peft --optim paged_adamw_8bit "
+    "--per_device_train_batch_size 4 --gradient_accumulation_steps 4"
+)
 
 
-@dataclass
-class Script:
-    process: subprocess.Popen[bytes]
-    log: Path
+class Recipes:
+    """A tiny model and English rows in a directory, and the command lines of TRL's scripts."""
 
-    def read(self, pattern: str) -> str:
-        """Wait for a pattern in the output, and return its last match."""
-        give_up_s = time.monotonic() + PATIENCE_S
-        while True:
-            is_over = self.process.poll() is not None or time.monotonic() > give_up_s
-            if found := re.findall(pattern, self.log.read_text()):
-                return str(found[-1])
-            assert not is_over, f"no {pattern!r} in:\n{self.log.read_text()[-3000:]}"
-            time.sleep(0.1)
+    def __init__(self, root: Path) -> None:
+        text = " ".join(read_speeches(range(1950, 2000)).decode().split())
+        # The beginnings differ, so that a row can be told by its tokens even if it is cut short.
+        by_beginning = {line[:20]: line[:90] for line in text.split(". ") if len(line) > 60}
+        self.sentences = sorted(by_beginning.values())
+        random.Random(0).shuffle(self.sentences)
+        self._root = root
+        self._model = write_chat_model(root / "model")
 
-    def finish(self) -> None:
-        assert self.process.wait(PATIENCE_S) == 0, self.log.read_text()[-3000:]
+    def make_rows(self, script: str, rows: slice) -> list[dict[str, Any]]:
+        lines = self.sentences[rows]
+        if script in ("dpo", "reward"):
+            return [{"chosen": s[:40], "rejected": s[:40].upper()} | _prompt(script) for s in lines]
+        if script == "kto":
+            return [
+                {"prompt": s[:20] + ":", "completion": " " + s[20:40], "label": i % 2 == 0}
+                for i, s in enumerate(lines)
+            ]
+        return [{"prompt": s[:30]} if script == "grpo" else {"text": s} for s in lines]
 
-    @property
-    def code(self) -> str:
-        return self.read(r"join (psyche:\w+:\w+)")
+    def list_arguments(self, script: str, rows: slice, flags: str) -> list[str]:
+        """Return a script's own arguments: those of its README, but for a CPU and a tiny model."""
+        data = self._root / f"{script}-{rows.start}-{rows.stop}"
+        write_rows(data / "train.jsonl", self.make_rows(script, rows))
+        write_rows(data / "test.jsonl", self.make_rows(script, slice(-40, None)))
+        return (
+            f"--model_name_or_path {self._model} --dataset_name {data} --output_dir out "
+            "--use_cpu --bf16 false --gradient_checkpointing false --disable_tqdm true "
+            f"--learning_rate 3e-3 --num_train_epochs 1 {flags}"
+        ).split()
+
+    def watch(self, script: str, rows: slice, flags: str, row_s: float = 0.0) -> list[object]:
+        """Return the words that run one of TRL's scripts, and record its steps."""
+        return [WATCHED, row_s, f"trl.scripts.{script}", *self.list_arguments(script, rows, flags)]
+
+    def write_reward(self, machine: str) -> None:
+        (self._root / machine).mkdir(exist_ok=True)
+        (self._root / machine / "rewards.py").write_text(_REWARD)
+
+    @torch.no_grad()
+    def measure_loss(self, script: Script, rows: slice = slice(-200, None)) -> float:
+        """Return the loss of the model that a script has saved, by default on held-out rows."""
+        from transformers import AutoModelForCausalLM, AutoTokenizer
+
+        model = AutoModelForCausalLM.from_pretrained(script.folder / "out")
+        tokenizer = AutoTokenizer.from_pretrained(self._model)
+        batch = tokenizer(
+            self.sentences[rows], max_length=32, truncation=True, padding=True, return_tensors="pt"
+        )
+        labels_bt = batch.input_ids.masked_fill(batch.attention_mask == 0, -100)
+        return float(model(input_ids=batch.input_ids, labels=labels_bt).loss)
 
 
-Start = Callable[..., Script]
+def _prompt(script: str) -> dict[str, str]:
+    return {"prompt": "Say:"} if script == "dpo" else {}
 
 
-@contextmanager
-def starting(tmp_path: Path) -> Iterator[Start]:
-    """Yield a function that starts a script on a named machine, with its own directory and home."""
+def join_late(machines: Machines, folder: Path, words: list[object]) -> tuple[Script, Script]:
+    """Start a host alone, and a guest that enters after a few steps, however slowly it loads."""
+    (folder / "host").mkdir(exist_ok=True)
+    (hold := folder / "host" / "hold").touch()
+    host = machines.launch("host", *words)
+    guest = machines.launch("guest", "--join", host.code, *words)
+    host.wait_for_steps(2)
+    guest.read("parameters fetched")
+    hold.unlink()
+    return host, guest
 
-    def start_script(machine: str, script: Path, *arguments: object, code: str = "") -> Script:
-        (folder := tmp_path / machine).mkdir(exist_ok=True)
-        variables = {
-            "PSYCHE_JOIN": code,
-            "PSYCHE_OPTIONS": "--home home --listen 127.0.0.1 --dashboard-port off",
-            "HF_DATASETS_CACHE": str(folder / "cache"),
-            "HF_HUB_OFFLINE": "1",
-            "OMP_NUM_THREADS": "1",
-        }
-        with (folder / "log").open("w") as log:
-            process = subprocess.Popen(
-                [sys.executable, script, *map(str, arguments)],
-                cwd=folder,
-                env=os.environ | variables,
-                stdout=log,
-                stderr=log,
-            )
-        stack.enter_context(process)
-        stack.callback(process.terminate)
-        return Script(process, folder / "log")
 
-    with ExitStack() as stack:
-        yield start_script
+def read_weights(script: Script) -> bytes:
+    (path,) = (script.folder / "out").glob("*.safetensors")
+    return path.read_bytes()
+
+
+def _list_events(script: Script) -> list[events.Event]:
+    return [recorded.event for recorded in read_events(script.folder / "home" / "events.jsonl")]
+
+
+def list_closed_rounds(script: Script) -> list[events.RoundClosed]:
+    return [event for event in _list_events(script) if isinstance(event, events.RoundClosed)]
+
+
+def count_accepted_rows(witness: Script, trainer: Script) -> Counter[str]:
+    """Count the rows of a script's updates that the run has accepted, as another has seen it."""
+    started = next(e for e in _list_events(trainer) if isinstance(e, events.Started))
+    accepted = {c.round for c in list_closed_rounds(witness) if started.peer in c.trainers}
+    return Counter(row for step, rows in trainer.rows.items() if step in accepted for row in rows)
+
+
+def count_rows(script: Script) -> Counter[str]:
+    return Counter(row for rows in script.rows.values() for row in rows)

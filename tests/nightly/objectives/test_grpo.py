@@ -7,6 +7,7 @@ from itertools import permutations
 from pathlib import Path
 
 import pytest
+from lab.scripts.machines import open_machines
 from lab.trainer.audited_run import AuditedRun, Participant
 from lab.virtual.world import open_world
 
@@ -15,7 +16,7 @@ from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.nn.precision import Precision
 from tests.scenarios.test_grpo import play
 from tests.support.model.chat_model import write_rows
-from tests.support.scripts import PEER_SCRIPT, starting
+from tests.support.scripts import PEER_SCRIPT
 from tests.support.train.grpo import (
     FORGERIES,
     create_grpo_run,
@@ -47,14 +48,14 @@ def test_three_peers_teach_smollm2_the_larger_number(tmp_path: Path, seed: int) 
         settings=settings | {"checkpoint.every_rounds": 0},
     )
     (script := tmp_path / "peer.py").write_text(PEER_SCRIPT)
-    with starting(tmp_path) as start:
-        host = start("host", script, run.path)
+    with open_machines(tmp_path) as machines:
+        host = machines.run("host", script, run.path)
         assert host.code
         code = psyche_p2p.Run(run.path, tmp_path / "host" / "home").invite(uses=2)
-        peers = [host, *(start(name, script, code) for name in ("second", "third"))]
+        peers = [host, *(machines.run(name, script, code) for name in ("second", "third"))]
         for peer in peers:
             peer.finish()
-    lines = [line for peer in peers for line in peer.log.read_text().splitlines()]
+    lines = [line for peer in peers for line in peer.output.splitlines()]
     evaluations, audits = (
         [json.loads(line.split(name)[1]) for line in lines if name + "{" in line]
         for name in ("evaluated ", "audit_result ")

@@ -230,10 +230,10 @@ def compare(base: Result, peers: Result, peft: Result, *, is_full: bool) -> Iter
 
 
 def pin(number: int, command: Sequence[str]) -> tuple[str, ...]:
-    return ("taskset", "-c", str(_list_cores()[number]), "env", "OMP_NUM_THREADS=1", *command)
+    return ("taskset", "-c", str(list_cores()[number]), "env", "OMP_NUM_THREADS=1", *command)
 
 
-def _list_cores() -> list[int]:
+def list_cores() -> list[int]:
     """Return the cores to which a process can be pinned: none except on Linux."""
     return sorted(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else []
 
@@ -257,7 +257,7 @@ def _measure_children_s() -> float:
 def finetune(
     model: str, rounds: int | None, only: str | None, seed: int, keep: Path | None, **flags: bool
 ) -> ExitCode:
-    if len(_list_cores()) < 2:
+    if len(list_cores()) < 2:
         raise LocalError("pinning two peers takes Linux and two cores", "use another machine")
     stop_on_signals()
     rounds = rounds or (_QUICK_ROUNDS if flags["quick"] else _ROUNDS)

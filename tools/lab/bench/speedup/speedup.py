@@ -8,6 +8,7 @@ from psyche_p2p.cli import LazyCommand, LazyGroup
 
 PARTS = {
     "finetune": ("finetune", "LoRA on two real peers against peft on one core."),
+    "script": ("script", "TRL's sft.py, unchanged, on two real peers against itself on one core."),
     "grpo": ("grpo", "GRPO on two real peers against TRL on one core."),
     "pretrain": ("pretrain", "2 to 8 peers against one machine, DDP, DiLoCo and hivemind."),
     "parity": ("recipes", "The loss of three unequal peers against peft's, at 8 bits."),

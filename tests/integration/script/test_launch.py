@@ -1,0 +1,102 @@
+"""`psyche-peer launch` runs a script as `python` would, and leaves nothing behind."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import psutil
+import pytest
+from lab.scripts.machines import PATIENCE_S, Machines, Script, open_machines
+
+from psyche_p2p.errors import ExitCode
+
+_LOOP = """
+import os, time, torch
+from torch import nn
+import psyche_p2p
+
+model = nn.Sequential(nn.BatchNorm1d(1), *(nn.Linear(1, 1) for _ in range(560)))
+sampler = psyche_p2p.Sampler(range(64), 4)
+optimizer = psyche_p2p.Optimizer(model, torch.optim.AdamW(model.parameters()), sampler, steps=16)
+scaler = torch.amp.GradScaler("cpu", init_scale=2.0)
+seen = []
+for rows in sampler:
+    seen.append(rows)
+    overflow = float("inf") if optimizer.steps_done == 1 and seen.count(rows) == 1 else 1.0
+    scaler.scale(overflow * model(torch.rand(len(rows) + 1, 1)).sum()).backward()
+    scaler.step(optimizer)
+    scaler.update()
+    optimizer.zero_grad()
+    if optimizer.steps_done == 3:
+        print("repeated:", seen[-3] == seen[-4], "scale:", scaler.get_scale(), flush=True)
+        while not os.path.exists("go"):
+            time.sleep(0.1)
+        raise KeyError("the script's own")
+"""
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[Machines]:
+    with open_machines(tmp_path) as opened:
+        yield opened
+
+
+def launch(machines: Machines, folder: Path, text: str, *arguments: str) -> Script:
+    (path := folder / "train.py").write_text(text)
+    return machines.launch("host", path, *arguments)
+
+
+def test_script_gets_its_arguments_path_and_exit_code(machines: Machines, tmp_path: Path) -> None:
+    (tmp_path / "trainer.py").write_text("NAME = 'beside the script'")
+    text = (
+        "import sys, trainer\n"
+        "print(__name__, sys.argv[1:], trainer.NAME)\n"
+        "print({'torch', 'transformers', 'numpy', 'click'} & set(sys.modules))\n"
+        "sys.exit(7)"
+    )
+    script = launch(machines, tmp_path, text, "--join", "x", "-m", "--help")
+    assert script.process.wait(PATIENCE_S) == 7
+    assert script.output == "__main__ ['--join', 'x', '-m', '--help'] beside the script\nset()\n"
+
+
+def test_script_without_a_trainer_is_told_so(machines: Machines, tmp_path: Path) -> None:
+    script = launch(machines, tmp_path, "pass")
+    script.finish()
+    assert "has trained no Trainer" in script.output
+
+
+def test_traceback_is_the_scripts_own(machines: Machines, tmp_path: Path) -> None:
+    script = launch(machines, tmp_path, "def fail():\n    1 / 0\nfail()")
+    assert script.process.wait(PATIENCE_S) == 1
+    direct = machines.run("direct", tmp_path / "train.py")
+    assert direct.process.wait(PATIENCE_S) == 1
+    assert script.output == direct.output
+
+
+@pytest.mark.parametrize("words", [("missing.py",), ("--join", "psyche:x", __file__)])
+def test_bad_command_gives_one_line(machines: Machines, words: tuple[str, ...]) -> None:
+    script = machines.launch("host", *words)
+    assert script.process.wait(PATIENCE_S) == ExitCode.CONFIG
+    assert script.output.startswith("error: ")
+    assert script.output.count("\n") == 1
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_script_that_dies_in_training_leaves_no_process(
+    machines: Machines, tmp_path: Path, is_killed: bool
+) -> None:
+    """On the way it trains 1,122 tensors, and repeats the rows of a gradient that overflowed."""
+    script = launch(machines, tmp_path, _LOOP)
+    assert script.read("repeated: (.*)") == "True scale: 1.0"
+    script.read("training changes 3 buffers, such as 0.running_mean")
+    children = psutil.Process(script.process.pid).children(recursive=True)
+    assert len(children) >= 2
+    if is_killed:
+        script.process.kill()
+    else:
+        (script.folder / "go").touch()
+        assert script.process.wait(PATIENCE_S) == 1
+        script.read('KeyError: "the script\'s own"')
+    _, alive = psutil.wait_procs(children, timeout=60)
+    assert [child for child in alive if child.status() != psutil.STATUS_ZOMBIE] == []

@@ -1,0 +1,155 @@
+"""More of the scripts that TRL ships, unchanged, against themselves on one machine."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from lab.scripts.machines import Machines, Script, open_machines
+
+from tests.support.scripts import (
+    SFT,
+    Recipes,
+    count_accepted_rows,
+    count_rows,
+    join_late,
+    list_closed_rounds,
+    read_weights,
+)
+
+pytestmark = pytest.mark.filterwarnings("ignore")  # transformers' and peft's
+_ROW_S = 0.06
+_GRPO = "--reward_funcs rewards.count_e --max_completion_length 8 --max_steps 8"
+_KINDS = {
+    "dpo": ("dpo", "--use_peft"),
+    "reward": ("reward", "--use_peft --lora_task_type SEQ_CLS"),
+    "kto": ("kto", "--gradient_accumulation_steps 4 --max_steps 8"),
+    "grpo": ("grpo", f"{_GRPO} --gradient_accumulation_steps 4"),
+    "stream": ("sft", f"{SFT} --dataset_streaming --max_steps 12"),
+    "by_length": ("sft", f"{SFT} --train_sampling_strategy group_by_length"),
+}
+
+
+@pytest.fixture
+def recipes(tmp_path: Path) -> Recipes:
+    return Recipes(tmp_path)
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[Machines]:
+    with open_machines(tmp_path) as opened:
+        yield opened
+
+
+def run_alone(machines: Machines, words: list[object]) -> Script:
+    script = machines.run("alone", *words)
+    script.finish()
+    return script
+
+
+def run_pair(machines: Machines, hosts: list[object], guests: list[object]) -> list[Script]:
+    host = machines.launch("host", "--machines", 2, *hosts)
+    guest = machines.launch("guest", "--join", host.code, *guests)
+    for script in (host, guest):
+        script.finish()
+    assert read_weights(host) == read_weights(guest)
+    return [host, guest]
+
+
+@pytest.mark.parametrize("kind", _KINDS)
+def test_script_takes_its_steps_and_each_machine_half_of_the_work(
+    machines: Machines, recipes: Recipes, kind: str
+) -> None:
+    name, flags = _KINDS[kind]
+    rows = slice(0, 100 if name in ("dpo", "reward") else 160)
+    for machine in ("alone", "host", "guest"):
+        recipes.write_reward(machine)
+    alone = run_alone(machines, recipes.watch(name, rows, flags))
+    words = recipes.watch(name, rows, flags, _ROW_S)
+    host, guest = run_pair(machines, words, words)
+    assert host.steps_done == guest.steps_done == alone.steps_done
+    assert len(list_closed_rounds(host)) == alone.steps_done
+    assert count_rows(host) + count_rows(guest) == count_rows(alone)
+    assert 0.35 < count_rows(guest).total() / count_rows(alone).total() < 0.65
+    assert "warning: " not in "".join(_list_own_lines(host, guest))
+
+
+@pytest.mark.parametrize(("name", "flags"), [("grpo", _GRPO), ("kto", "")])
+def test_step_of_the_defaults_cannot_be_divided(
+    machines: Machines, recipes: Recipes, name: str, flags: str
+) -> None:
+    recipes.write_reward("host")
+    arguments = recipes.list_arguments(name, slice(0, 32), f"{flags} --max_steps 2")
+    host = machines.launch("host", "-m", f"trl.scripts.{name}", *arguments)
+    host.finish()
+    assert "gradient_accumulation_steps" in host.read("a step cannot be divided.*")
+    assert host.output.index("cannot be divided") < host.output.index("this code admits")
+
+
+def _list_own_lines(*scripts: Script) -> list[str]:
+    lines = (line for script in scripts for line in script.output.splitlines())
+    return [line for line in lines if line.startswith("psyche: ")]
+
+
+def test_late_joiner_leaves_rows_steps_and_loss_as_they_are(
+    machines: Machines, recipes: Recipes, tmp_path: Path
+) -> None:
+    rows = slice(0, 320)
+    alone = run_alone(machines, recipes.watch("sft", rows, SFT))
+    host, guest = join_late(machines, tmp_path, recipes.watch("sft", rows, SFT, _ROW_S))
+    for script in (host, guest):
+        script.finish()
+    assert min(guest.rows) > 0
+    assert host.steps_done == guest.steps_done == alone.steps_done
+    assert count_rows(host) + count_rows(guest) == count_rows(alone)
+    assert read_weights(host) == read_weights(guest)
+    losses = recipes.measure_loss(host), recipes.measure_loss(alone)
+    print(losses, min(guest.rows))  # noqa: T201
+    assert losses[0] == pytest.approx(losses[1], abs=0.01)
+
+
+def test_machine_five_times_slower_counts_and_does_not_slow_the_run(
+    machines: Machines, recipes: Recipes
+) -> None:
+    """The rival is paced too: a step takes it, and the faster machine, about a second."""
+    rows = slice(0, 1600)
+    fast = recipes.watch("sft", rows, SFT, _ROW_S)
+    alone = run_alone(machines, fast)
+    host, guest = run_pair(machines, fast, recipes.watch("sft", rows, SFT, 5 * _ROW_S))
+    accepted = count_accepted_rows(host, guest).total() / count_rows(guest).total()
+    print(accepted, len(guest.rows), host.training_s / alone.training_s)  # noqa: T201
+    assert host.steps_done == 100
+    assert len(guest.rows) >= 90
+    assert accepted >= 0.9
+    assert host.training_s <= 1.05 * alone.training_s
+
+
+def test_small_private_file_does_not_spoil_a_large_one(
+    machines: Machines, recipes: Recipes
+) -> None:
+    flags = "--max_length 32 --per_device_train_batch_size 20"
+    large, small = slice(0, 2000), slice(2000, 2020)
+    alone = run_alone(machines, recipes.watch("sft", large, flags))
+    hosts, guests = (recipes.watch("sft", rows, flags, _ROW_S / 3) for rows in (large, small))
+    host, guest = run_pair(machines, hosts, guests)
+    guest.read("this machine has private data")
+    guest.read("makes 5 passes over its rows, where the recipe makes 1;")
+    assert count_rows(host) == count_rows(alone)
+    assert len(count_rows(guest)) == 20
+    heldout, private = (
+        [recipes.measure_loss(script, rows) for script in (host, alone)]
+        for rows in (slice(-200, None), small)
+    )
+    print(heldout, private)  # noqa: T201
+    assert heldout[0] == pytest.approx(heldout[1], abs=0.03)
+    assert private[0] > private[1] - 0.3, "memorized"
+
+
+def test_large_private_file_is_told_that_it_should_host(
+    machines: Machines, recipes: Recipes
+) -> None:
+    flags = "--max_length 32 --per_device_train_batch_size 20"
+    hosts, guests = (recipes.watch("sft", rows, flags) for rows in (slice(0, 20), slice(20, 2020)))
+    _, guest = run_pair(machines, hosts, guests)
+    guest.read(r"makes 0\.01 passes over its rows, where the recipe makes 1; .* machine host")

@@ -1,0 +1,127 @@
+"""Users' Python scripts as real processes, each on a machine of its own."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from lab.localnet.plan import PSYCHE_PEER
+
+PATIENCE_S = 500.0
+WATCHED = Path(__file__).with_name("watched.py")
+_POLL_S = 0.1
+
+
+@dataclass
+class Script:
+    """A running script, and what it has left in its machine's directory."""
+
+    process: subprocess.Popen[bytes]
+    folder: Path
+
+    @property
+    def output(self) -> str:
+        return (self.folder / "log").read_text()
+
+    @property
+    def code(self) -> str:
+        return self.read(r"join (psyche:\w+:\w+)")
+
+    def read(self, pattern: str) -> str:
+        """Wait for a pattern in the output, and return its last match."""
+        for _ in self._poll(f"no {pattern!r}"):
+            if found := re.findall(pattern, self.output):
+                break
+        return str(found[-1])
+
+    def wait_for_steps(self, count: int) -> None:
+        """Wait until a watched script has trained in so many steps."""
+        for _ in self._poll(f"fewer than {count} steps"):
+            if len(self.rows) >= count:
+                return
+
+    def _poll(self, failure: str) -> Iterator[None]:
+        give_up_s = time.monotonic() + PATIENCE_S
+        while True:
+            is_over = self.process.poll() is not None or time.monotonic() > give_up_s
+            yield
+            assert not is_over, f"{failure} in:\n{self.output[-3000:]}"
+            time.sleep(_POLL_S)
+
+    def finish(self, patience_s: float = PATIENCE_S) -> None:
+        assert self.process.wait(patience_s) == 0, self.output[-3000:]
+
+    def _read_notes(self, key: str) -> list[dict[str, Any]]:
+        path = self.folder / "steps.jsonl"
+        lines = path.read_text().splitlines(keepends=True) if path.exists() else []
+        notes = (json.loads(line) for line in lines if line.endswith("\n"))
+        return [note for note in notes if key in note]
+
+    @property
+    def rows(self) -> dict[int, list[str]]:
+        """The rows that a watched script has trained, by step."""
+        return {note["step"]: note["rows"] for note in self._read_notes("rows")}
+
+    @property
+    def steps_done(self) -> int:
+        """The last step count that a watched script's callbacks have seen."""
+        return int(self._read_notes("steps_done")[-1]["steps_done"])
+
+    @property
+    def training_s(self) -> float:
+        """The time from a watched script's first step until it had the last step's weights."""
+        began_s = self._read_notes("began_s")[0]["began_s"]
+        return float(self._read_notes("ended_s")[-1]["ended_s"] - began_s)
+
+
+class Machines:
+    """Starts scripts on named machines, each with its own directory and home."""
+
+    def __init__(self, root: Path, stack: ExitStack) -> None:
+        self._root = root
+        self._stack = stack
+
+    def run(self, machine: str, *words: object, prefix: Sequence[str] = ()) -> Script:
+        """Start `python WORDS`."""
+        return self._start(machine, (*prefix, sys.executable, *words))
+
+    def launch(self, machine: str, *words: object, prefix: Sequence[str] = ()) -> Script:
+        """Start `psyche-peer launch WORDS`."""
+        return self._start(machine, (*prefix, *PSYCHE_PEER, "launch", "--name", machine, *words))
+
+    def _start(self, machine: str, command: Sequence[object]) -> Script:
+        folder = self._root / machine
+        folder.mkdir(parents=True, exist_ok=True)
+        variables = {
+            "PSYCHE_OPTIONS": "--home home --listen 127.0.0.1 --dashboard-port off",
+            "HF_DATASETS_CACHE": str(folder / "cache"),
+            "HF_HUB_OFFLINE": "1",
+            "OMP_NUM_THREADS": "1",
+        }
+        with (folder / "log").open("w") as log:
+            process = subprocess.Popen(
+                list(map(str, command)),
+                cwd=folder,
+                env=os.environ | variables,
+                stdout=log,
+                stderr=log,
+            )
+        self._stack.enter_context(process)
+        self._stack.callback(process.terminate)
+        return Script(process, folder)
+
+
+@contextmanager
+def open_machines(root: Path) -> Iterator[Machines]:
+    """Yield machines whose directories are in `root`, and end their scripts afterwards."""
+    with ExitStack() as stack:
+        yield Machines(root, stack)
