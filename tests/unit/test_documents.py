@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+from itertools import takewhile
 from pathlib import Path
 
 import click
@@ -120,6 +121,8 @@ def _is_command(line: str) -> bool:
         command = command.get_command(context, words.pop(0))
     if command is None:
         return False
+    if command.name == "launch":  # the words after the script's name are the script's own
+        words = list(takewhile(lambda word: not word.endswith(".py"), words))
     known = {option for parameter in command.params for option in parameter.opts}
     known |= {option for parameter in command.params for option in parameter.secondary_opts}
     return all(word in known | {"--help"} for word in words if word.startswith("--"))
