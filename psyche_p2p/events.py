@@ -476,7 +476,10 @@ class Diverged(Event):
 
 @dataclass(frozen=True, slots=True)
 class Traffic(Event):
-    """Network bytes of this peer since its process started; over QUIC, only stream payload."""
+    """The payload of this peer's streams since its process started, over TCP and QUIC.
+
+    Packet headers, retransmissions and the DHT are not counted.
+    """
 
     NAME: ClassVar[str] = "traffic"
     sent_bytes: int

@@ -17,10 +17,10 @@ from psyche_p2p.net.gossip.mesh import Meshes, StreamMesh
 from psyche_p2p.net.gossip.pubsub import Mesh
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.streams.paths import Paths
-from psyche_p2p.net.traffic import TrafficMeter
 from psyche_p2p.wire import PeerRecord
 
-_TRAFFIC_S, _TRAFFIC_REPORT_S = 1.0, 4.5
+_PATHS_POLL_S = 1.0
+_TRAFFIC_REPORT_S = 4.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,25 +113,23 @@ class Libp2pNetwork:
 
 async def report_traffic(paths: Paths, emit: Callable[[events.Event], None]) -> None:
     """Emit changed paths, and the byte counts periodically and on cancellation."""
-    meter, host, reported = TrafficMeter(), paths.host, events.PathsChanged((), ())
+    host = paths.host
+    reported = events.PathsChanged((), ())
     loop = asyncio.get_running_loop()
     report_at_s = loop.time() + _TRAFFIC_REPORT_S
 
     def emit_counts() -> None:
-        sent = meter.sent_bytes + host.quic_sent_bytes
-        received = meter.received_bytes + host.quic_received_bytes
-        emit(events.Traffic(sent, received, paths.hub.forwarded_bytes))
+        emit(events.Traffic(host.sent_bytes, host.received_bytes, paths.hub.forwarded_bytes))
 
     try:
         while True:
-            await asyncio.sleep(_TRAFFIC_S * compute_slowdown(len(host.connections)))
-            if (pid := host.daemon.pid) is not None:
-                meter.sample(pid)  # the node's own TCP serves its trainer and its dashboard
+            await asyncio.sleep(_PATHS_POLL_S * compute_slowdown(len(host.connections)))
             known = sorted(paths.describe().items())
             direct = tuple(peer for peer, path in known if path.hub is None)
             relayed = tuple(peer for peer, path in known if path.hub is not None)
             if (direct, relayed) != (reported.direct, reported.relayed):
-                emit(reported := events.PathsChanged(direct, relayed))
+                reported = events.PathsChanged(direct, relayed)
+                emit(reported)
             if loop.time() >= report_at_s:
                 report_at_s = loop.time() + _TRAFFIC_REPORT_S
                 emit_counts()

@@ -110,10 +110,6 @@ class Daemon:
         return self.config.identity.peer_id
 
     @property
-    def pid(self) -> int | None:
-        return None if self._process is None else self._process.pid
-
-    @property
     def restarts(self) -> int:
         """The number of restarts so far."""
         return max(self.generation, 0)

@@ -47,12 +47,12 @@ class PeerStream(Stream):
         data = await super().read(max_bytes)
         if data:
             self._host.heard.add((self.peer, self.remote))
-            self._host.quic_received_bytes += len(data) * self.remote.is_quic
+            self._host.received_bytes += len(data)
         return data
 
     async def write(self, data: bytes) -> None:
         await super().write(data)
-        self._host.quic_sent_bytes += len(data) * self.remote.is_quic
+        self._host.sent_bytes += len(data)
 
 
 class Host:
@@ -66,8 +66,9 @@ class Host:
         """The remote address of each connected peer, as of the last `refresh`."""
         self.heard: set[tuple[PeerId, Multiaddr]] = set()
         """The connections that delivered bytes since this set was cleared."""
-        self.quic_sent_bytes = self.quic_received_bytes = 0
-        """Stream payload over QUIC, for which the kernel has no counters."""
+        self.sent_bytes = 0
+        """The payload of all streams. Packet headers and DHT calls do not pass through here."""
+        self.received_bytes = 0
         self._handlers: dict[str, tuple[Callable[[PeerStream], Awaitable[None]], CallLimiter]] = {}
         self._warnings = TokenBucket(_WARNINGS_PER_S, 1)
 

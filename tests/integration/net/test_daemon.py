@@ -213,8 +213,8 @@ def short_folder() -> Iterator[Path]:
 
 
 def _pid(daemon: Daemon) -> int:
-    assert daemon.pid is not None
-    return daemon.pid
+    assert daemon._process is not None
+    return daemon._process.pid
 
 
 def _is_alive(pid: int) -> bool:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
-import sys
 import time
 from contextlib import closing
 from functools import partial
@@ -48,7 +46,6 @@ async def test_lan_peers_connect_over_tcp_in_both_directions(host: str) -> None:
         await until(has_path)
         path = alice.paths.describe()[hub.peer]
         assert (path.hub, path.address) == (None, hub.daemon.listen[0])
-        assert alice.paths.host.quic_sent_bytes == 0
 
 
 async def test_the_same_port_takes_quic_and_its_bytes_are_counted() -> None:
@@ -57,8 +54,8 @@ async def test_the_same_port_takes_quic_and_its_bytes_are_counted() -> None:
         await alice.echo(bob, DATA)
         assert alice.paths.host.connections[bob.peer].is_quic
         for host in (alice.paths.host, bob.paths.host):
-            assert len(DATA) <= host.quic_received_bytes < 2 * len(DATA)
-        assert len(DATA) <= alice.paths.host.quic_sent_bytes < 2 * len(DATA)
+            assert len(DATA) <= host.received_bytes < 2 * len(DATA)
+        assert len(DATA) <= alice.paths.host.sent_bytes < 2 * len(DATA)
 
 
 async def test_hole_punch_connects_peers_that_know_no_address_of_each_other() -> None:
@@ -100,29 +97,21 @@ async def test_events_show_direct_and_relayed_paths() -> None:
             pass
 
 
-async def test_traffic_leaves_out_what_the_node_serves_to_its_trainer() -> None:
-    """The data mirror and the dashboard are TCP servers of the node's own process."""
+async def test_traffic_events_count_the_payload_over_tcp() -> None:
     async with open_scene() as scene:
         alice, bob = await scene.public("alice"), await scene.public("bob")
         alice.paths.learn(bob.peer, bob.daemon.listen)
         await until(partial(alice.can_echo, bob))
+        emitted = asyncio.Queue[Event]()
+        reporting = asyncio.create_task(report_traffic(alice.paths, emitted.put_nowait))
+        scene.stack.push_async_callback(cancel_all, [reporting])
         await alice.echo(bob, DATA)
-        with socket.create_server(("127.0.0.1", 0)) as mirror:
-            link = socket.create_connection(mirror.getsockname())
-            reader = "import sys; sys.stdin.buffer.read()"
-            with link:
-                trainer = await asyncio.create_subprocess_exec(
-                    sys.executable, "-c", reader, stdin=link.fileno()
-                )
-            with mirror.accept()[0] as served:
-                served.sendall(100 * DATA)
-                emitted = asyncio.Queue[Event]()
-                reporting = asyncio.create_task(report_traffic(alice.paths, emitted.put_nowait))
-                scene.stack.push_async_callback(cancel_all, [reporting])
-                while not isinstance(event := await emitted.get(), Traffic):
-                    pass
-            await trainer.wait()
-        assert len(DATA) < event.sent_bytes < 10 * len(DATA)
+        assert not alice.paths.host.connections[bob.peer].is_quic
+        await cancel_all([reporting])  # its last event has the final counts
+        *_, last = (emitted.get_nowait() for _ in range(emitted.qsize()))
+        assert isinstance(last, Traffic)
+        assert len(DATA) <= last.sent_bytes < 2 * len(DATA)
+        assert len(DATA) <= last.received_bytes < 2 * len(DATA)
 
 
 async def test_another_hub_takes_over_when_the_one_in_use_dies() -> None:

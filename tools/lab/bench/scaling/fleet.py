@@ -133,7 +133,7 @@ def _write_words(folder: Path, vocabulary: int) -> Path:
 
 
 def list_sent_mb(peer: Peer) -> list[float]:
-    """Return what a peer sent in each round, counted between the quiet midpoints of rounds."""
+    """Return a peer's stream payload in each round, counted between rounds' quiet midpoints."""
     recorded = read_events(peer.events_path)
     counts = [(0, 0)] + [
         (line.time_ms, line.event.sent_bytes)
