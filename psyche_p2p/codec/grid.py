@@ -35,16 +35,18 @@ BLOCK = 256
 MAX_BITS = 8
 _QUARTER_OCTAVES = (1.0, 1.1892071, 1.4142135, 1.6817929)
 STEPS = np.array([math.ldexp(_QUARTER_OCTAVES[i % 4], i // 4 - 44) for i in range(256)], np.float32)
-"""The step that each code stands for: finite, positive and far from subnormal, whatever it is."""
-_HALF_A_CODE = 0.91700404  # 2^(-1/8)
+"""The step of each code. All are finite, positive and normal, so no byte is an invalid code."""
+_HALF_A_CODE = 0.91700404
+"""2^(-1/8). `quantize` takes the next step above a value; this factor makes that the nearest."""
 _FRAME_BYTES = 64
+"""Room for the byte of the bit width, and for zstd's frame header."""
 _ZSTD = zstandard.ZstdCompressionParameters.from_level(1, min_match=7, hash_log=6)
-"""Little but Huffman coding: matches in noise cost more bits than they save."""
+"""Almost only Huffman coding: the integers are noise, in which matches cost more than they save."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Quantized:
-    """Some blocks of an update or a sum."""
+    """Quantized blocks of an update or a sum. A value is its integer times its block's step."""
 
     bits: int
     codes_b: NDArray[np.uint8]
@@ -53,14 +55,17 @@ class Quantized:
 
     @staticmethod
     def decode(data: bytes | memoryview, blocks: int) -> Quantized:
-        """Invert `encode` for so many blocks of untrusted data, or raise WireError."""
+        """Invert `encode` for untrusted data that must hold `blocks` blocks, or raise WireError."""
         if len(data) <= 1 + blocks or not 1 <= data[0] <= MAX_BITS:
             cause = f"not a bit width of 1 to {MAX_BITS} and the scales of {blocks} blocks"
             raise WireError(WireCode.MALFORMED, cause)
-        bits, width = data[0], _choose_width(data[0])
+        bits = data[0]
+        width = _choose_width(bits)
         packed = decompress_exactly(data[1 + blocks :], blocks * BLOCK * width // 8)
         packed_b1k = np.frombuffer(packed, np.int8).reshape(blocks, 1, BLOCK * width // 8)
-        if width < 8:  # a product moves each field to the top, and the shift extends its sign
+        if width < 8:
+            # Each byte holds several integers. Multiplying an int8 by a power of two moves one of
+            # them to the top bits, and the arithmetic shift brings it down with its sign extended.
             lifts = np.array([1 << shift for shift in range(0, 8, width)], np.int8)
             packed_b1k = packed_b1k * lifts[:, None]
             packed_b1k >>= 8 - width
@@ -69,11 +74,16 @@ class Quantized:
 
     def encode(self) -> bytes:
         """Serialize. Narrow integers share a byte, since Huffman codes have whole bits."""
-        width, blocks = _choose_width(self.bits), len(self.codes_b)
-        fields = self.integers_bk.view(np.uint8).reshape(blocks, 8 // width, BLOCK * width // 8)
+        width = _choose_width(self.bits)
+        per_byte = 8 // width
+        blocks = len(self.codes_b)
+        # A block is cut into `per_byte` parts. Byte j gets the j-th integer of each part, and the
+        # first part ends up in the highest bits.
+        fields = self.integers_bk.view(np.uint8).reshape(blocks, per_byte, BLOCK // per_byte)
+        low_bits = np.uint8((1 << width) - 1)
         packed = fields[:, 0]
-        for index in range(1, 8 // width):
-            packed = packed * np.uint8(1 << width) | fields[:, index] & np.uint8((1 << width) - 1)
+        for index in range(1, per_byte):
+            packed = (packed * np.uint8(1 << width)) | (fields[:, index] & low_bits)
         frame = zstandard.ZstdCompressor(compression_params=_ZSTD).compress(packed.tobytes())
         return b"".join((bytes([self.bits]), self.codes_b.tobytes(), frame))
 
@@ -86,7 +96,8 @@ class Quantized:
     def compute_squared_norm(self) -> float:
         """Return the values' sum of squares, which is the same on every machine."""
         integers_bk = self.integers_bk.astype(np.float32)
-        squares_b = np.einsum("bk,bk->b", integers_bk, integers_bk)  # exact: below 2^24
+        # A block's sum is at most 256 * 128^2 = 2^22, which float32 adds exactly in any order.
+        squares_b = np.einsum("bk,bk->b", integers_bk, integers_bk)
         return math.fsum((np.square(STEPS[self.codes_b], dtype=np.float64) * squares_b).tolist())
 
 
@@ -101,14 +112,17 @@ def quantize(
 
     The values are float32, in an array of the library `xp`: numpy, or torch on any device.
     """
-    steps, counts = (xp.asarray(array, device=values_bk.device) for array in (STEPS, counts_b))
-    largest = (1 << _choose_width(bits) - 1) - 1
+    steps = xp.asarray(STEPS, device=values_bk.device)
+    counts = xp.asarray(counts_b, device=values_bk.device)
+    largest = 2 ** (_choose_width(bits) - 1) - 1  # of a signed integer of that width
     if bits == 1:
         least_b = _sum_rows(abs(values_bk)) / counts * _HALF_A_CODE
     else:
         rms_b = xp.sqrt(_sum_rows(values_bk * values_bk)) / xp.sqrt(counts)
         wanted_b = rms_b * math.ldexp(_HALF_A_CODE, 2 - bits)
+        # A block with an outlier gets a coarser step, so that the outlier is not clipped.
         least_b = xp.maximum(wanted_b, xp.amax(abs(values_bk), 1) / largest)
+    # The first step that is at least `least_b`. Leaving out the last one caps the code at 255.
     codes_b = xp.searchsorted(steps[:-1], least_b)
     rounded_bk = xp.sign(values_bk) if bits == 1 else xp.round(values_bk / steps[codes_b][:, None])
     integers_bk = xp.asarray(xp.clip(rounded_bk, -largest, largest), dtype=xp.int8)
@@ -117,12 +131,12 @@ def quantize(
 
 
 def max_encoded_bytes(blocks: int, bits: int) -> int:
-    """Return the size of so many blocks that zstd cannot compress."""
+    """Return the size limit of an encoding of `blocks` blocks, if zstd saves nothing."""
     return _FRAME_BYTES + blocks * (2 + BLOCK * _choose_width(bits) // 8)
 
 
 def _choose_width(bits: int) -> int:
-    """Return the bits of one integer before compression."""
+    """Return the bits of one integer before compression: 2 at one bit, 4 at two, and else 8."""
     return min(1 << bits, 8)
 
 

@@ -1,7 +1,8 @@
 """Stripes: the slices of a model that are quantized, sent and summed one at a time.
 
-Memory thus stays small for any model size and peer count. With G shards, stripe i belongs to shard
-i mod G.
+Memory thus stays small for any model size and peer count. A *strip* is a range of rows of one
+tensor, and a *stripe* is one or more consecutive strips, each of another tensor. With G shards,
+stripe i belongs to shard i mod G.
 
 For the codec a stripe is cut into blocks, none of which spans two tensors or a tier's boundary.
 The blocks of the smallest tier come first, so each tier's blocks are a prefix of the next one's.
@@ -23,10 +24,12 @@ from numpy.typing import NDArray
 from psyche_p2p.codec.grid import BLOCK
 from psyche_p2p.codec.vector import VectorLayout
 
-_STRIP, _MOST_ROWS = 1 << 19, 1 << 12
-"""Maximum elements and rows of a strip of a large tensor (docs/reference/protocol.md)."""
+_STRIP = 1 << 19
+"""The most elements of a strip or stripe, unless a row has more (docs/reference/protocol.md)."""
+_MOST_ROWS = 1 << 12
+"""The most rows of a strip."""
 _STRIPES_A_SHARD = 4
-"""A small model is cut into about so many, so that all shards get a part."""
+"""A small model is cut into about this many stripes for each shard, so that no shard is empty."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,9 +45,15 @@ class _Segment:
     def end(self) -> int:
         return self.begin + len(self.rows) * len(self.columns)
 
+    @property
+    def padding(self) -> int:
+        """The zeros that fill the segment's last block."""
+        return -self.end % BLOCK
+
     def pair(self, strip: Any, blocks_bk: Any) -> tuple[Any, Any]:
         """Return views of the segment in its strip and in the blocks, of numpy or torch."""
-        matrix, rows, columns = strip.reshape(_as_matrix(strip.shape)), self.rows, self.columns
+        matrix = strip.reshape(_as_matrix(strip.shape))
+        rows, columns = self.rows, self.columns
         packed = blocks_bk.reshape(-1)[self.begin : self.end].reshape(len(rows), len(columns))
         return matrix[rows.start : rows.stop, columns.start : columns.stop], packed
 
@@ -61,19 +70,28 @@ class Stripe:
     """The rows that it takes from each tensor."""
 
     def count_blocks(self, tier: int) -> int:
-        return -(-max((segment.end for segment in self._segments[tier][-1:]), default=0) // BLOCK)
+        """Return the number of a tier's blocks; 0 if the tier holds none of the stripe's rows."""
+        segments = self._segments[tier]
+        if not segments:
+            return 0
+        return (segments[-1].end + segments[-1].padding) // BLOCK
 
     def count_values(self, tier: int) -> NDArray[np.float32]:
         """Return the number of parameters in each of a tier's blocks; the rest is padding."""
         counts_b = np.full(self.count_blocks(tier), BLOCK, np.float32)
         for segment in self._segments[tier]:
-            counts_b[(segment.end - 1) // BLOCK] -= -segment.end % BLOCK
+            last_block = (segment.end - 1) // BLOCK
+            counts_b[last_block] -= segment.padding
         return counts_b
 
     def take_strips(self, tensors: Mapping[str, Any]) -> dict[str, Any]:
         """Return the stripe's rows of those of its tensors that are given."""
-        held = {name: tensors[name] for name in self.rows if name in tensors}
-        return {name: held[name][self.rows[name] if held[name].ndim else ...] for name in held}
+        strips = {}
+        for name, rows in self.rows.items():
+            if name in tensors:
+                tensor = tensors[name]
+                strips[name] = tensor[rows] if tensor.ndim else tensor[...]  # a scalar has no rows
+        return strips
 
     def pack(self, strips: Mapping[str, Any], tier: int, blocks_bk: Any) -> None:
         """Copy a tier's strips into its blocks, which are zero and stay so for a missing strip."""
@@ -93,28 +111,36 @@ class Stripe:
 
     @cached_property
     def _segments(self) -> dict[int, list[_Segment]]:
-        by_tier, segments, begin = {}, list[_Segment](), 0
-        smaller = dict.fromkeys(self.rows, (0, 0))
-        for tier in sorted(self.layouts, reverse=True):
+        """Each tier's segments: those of the next smaller tier, followed by what it adds."""
+        by_tier = {}
+        segments: list[_Segment] = []
+        begin = 0
+        smaller = dict.fromkeys(self.rows, (0, 0))  # each strip's shape in the previous tier
+        for tier in sorted(self.layouts, reverse=True):  # the highest tier is the smallest model
             for name, shape in self.layouts[tier].shapes.items():
-                (rows, columns), (had_rows, had_columns) = _as_matrix(shape), smaller[name]
-                added = range(had_rows, rows), range(columns)
+                rows, columns = _as_matrix(shape)
+                had_rows, had_columns = smaller[name]
+                # From one tier to the next, a tensor gains either rows or columns.
                 if rows == had_rows:
-                    added = range(rows), range(had_columns, columns)
-                if all(added):
-                    segments.append(_Segment(name, *added, begin))
-                    begin = segments[-1].end + -segments[-1].end % BLOCK
+                    segment = _Segment(name, range(rows), range(had_columns, columns), begin)
+                else:
+                    segment = _Segment(name, range(had_rows, rows), range(columns), begin)
+                if segment.end > begin:
+                    segments.append(segment)
+                    begin = segment.end + segment.padding
                 smaller[name] = rows, columns
             by_tier[tier] = segments.copy()
         return by_tier
 
 
 def cut_stripes(layouts: Mapping[int, VectorLayout], shards: int = 1) -> Iterator[Stripe]:
-    """Yield the stripes of a round with so many shards; `layouts` has every tier from 0 on."""
-    ends, full = dict.fromkeys(layouts, 0), layouts[0]
+    """Yield the stripes of a round with `shards` shards; `layouts` has every tier from 0 on."""
+    full = layouts[0]  # the cuts follow tier 0, so that all tiers agree on them
+    ends = dict.fromkeys(layouts, 0)
     enough = full.size // (_STRIPES_A_SHARD * shards) if shards > 1 else _STRIP
     for index, rows in enumerate(_group_strips(full.shapes, enough)):
-        cut, parts = {}, {}
+        cut = {}
+        parts = {}
         for tier, layout in layouts.items():
             shapes = {name: _take_rows(layout.shapes[name], part) for name, part in rows.items()}
             cut[tier] = VectorLayout(shapes)
@@ -124,25 +150,34 @@ def cut_stripes(layouts: Mapping[int, VectorLayout], shards: int = 1) -> Iterato
 
 
 def _as_matrix(shape: tuple[int, ...]) -> tuple[int, int]:
-    return shape[0] if shape else 1, math.prod(shape[1:])
+    """Return a tensor's rows and columns. A vector is one column, and a scalar one element."""
+    rows = shape[0] if shape else 1
+    return rows, math.prod(shape[1:])
 
 
 def _group_strips(shapes: Mapping[str, tuple[int, ...]], enough: int) -> Iterator[dict[str, slice]]:
     """Yield the rows that each stripe takes from each tensor; it ends at `enough` elements."""
-    rows, room = dict[str, slice](), _STRIP
+    rows: dict[str, slice] = {}
+    elements = 0
     for name, shape in shapes.items():
         count, width = _as_matrix(shape)
         at_once = max(1, min(_STRIP // width, _MOST_ROWS))
         for begin in range(0, count, at_once):
             size = min(at_once, count - begin) * width
-            if name in rows or (rows and (size > room or _STRIP - room >= enough)):
+            is_full = elements + size > _STRIP or elements >= enough
+            if name in rows or (rows and is_full):
                 yield rows
-                rows, room = {}, _STRIP
-            rows[name], room = slice(begin, begin + at_once), room - size
+                rows = {}
+                elements = 0
+            rows[name] = slice(begin, begin + at_once)
+            elements += size
     if rows:
         yield rows
 
 
 def _take_rows(shape: tuple[int, ...], part: slice) -> tuple[int, ...]:
     """Return the shape of these rows of a tensor; a smaller tier may have none of them."""
-    return (max(0, min(shape[0], part.stop) - part.start), *shape[1:]) if shape else ()
+    if not shape:
+        return ()
+    rows = max(0, min(shape[0], part.stop) - part.start)
+    return (rows, *shape[1:])

@@ -40,7 +40,8 @@ class VectorLayout:
     @cached_property
     def parts(self) -> dict[str, slice]:
         """Each tensor's slice of the vector."""
-        parts, begin = {}, 0
+        parts = {}
+        begin = 0
         for name, shape in self.shapes.items():
             parts[name] = slice(begin, begin + math.prod(shape))
             begin = parts[name].stop
@@ -57,5 +58,6 @@ class VectorLayout:
 
 def take_corner(tensor: NDArray[_ValueT], shape: Iterable[int]) -> NDArray[_ValueT]:
     """Return a view of the leading rows and columns: the part that a smaller tier holds."""
+    # The ellipsis keeps the result an array for a scalar too.
     corner: tuple[slice | EllipsisType, ...] = (*map(slice, shape), ...)
     return tensor[corner]
