@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from psyche_p2p.blobs.folders import hold_lock
 from psyche_p2p.blobs.manifest import CHUNK_BYTES, compute_blob_hash, compute_manifest
-from psyche_p2p.blobs.partial import PartialBlob, open_partial
+from psyche_p2p.blobs.partial import PartialBlob, count_bitmap_bytes, open_partial
 from psyche_p2p.blobs.store import BlobStore, read_manifest, remove_blob
 from psyche_p2p.files import storage_error
 from psyche_p2p.ids import BlobHash, short_id
@@ -63,7 +63,8 @@ def _move_into(store: BlobStore, partial: PartialBlob) -> bool:
     with hold_lock(store.folders.lock_file):
         if not path.exists():
             return False  # evicted, or taken apart by another check
-        bits = bytes([0xFF]) * (-(-len(partial.manifest.chunks) // 8))
+        # Every chunk is marked as present: `PartialBlob.resume` then finds the bad ones.
+        bits = b"\xff" * count_bitmap_bytes(len(partial.manifest.chunks))
         (partial.folder / "have").write_bytes(bits)
         path.chmod(_WRITABLE)
         path.replace(partial.data_path)

@@ -18,7 +18,7 @@ from psyche_p2p.wire import BlobHeader, BlobKind, TensorEntry
 
 Tensor = NDArray[np.generic]
 
-_STEP_ELEMENTS = 1 << 18
+_STEP_ELEMENTS = 1 << 18  # scanned at a time, so that no temporary is as large as a tensor
 _MAX_AXES = 8
 _DTYPES: dict[str, np.dtype[Any]] = {
     "float32": np.dtype("<f4"),

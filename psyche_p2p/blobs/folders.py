@@ -22,7 +22,7 @@ from psyche_p2p.files import storage_error
 from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.ids import BlobHash, RoundIndex
 
-_ROUND_DIGITS = 20
+_ROUND_DIGITS = 20  # a fixed width, so that the order of names is that of rounds
 _MANIFEST_SUFFIX = ".manifest"
 
 
@@ -80,6 +80,7 @@ class StoreFolders:
 
     def pinned(self) -> dict[BlobHash, RoundIndex]:
         """Map every pinned blob to the last round that pins it."""
+        # The rounds are listed in order, so a later one overwrites an earlier one.
         return {
             blob_hash: round_index
             for round_index, folder in self.list_pins()
@@ -123,7 +124,7 @@ def lock_folder(path: Path, *, wait: bool) -> int | None:
             descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | os.O_NOFOLLOW)
         except FileNotFoundError:
             continue
-        if not _take_lock(descriptor, wait):
+        if not _take_lock(descriptor, wait=wait):
             return None
         if _is_same_folder(descriptor, path):
             return descriptor
@@ -151,7 +152,7 @@ def unlock(descriptor: int) -> None:
     os.close(descriptor)
 
 
-def _take_lock(descriptor: int, wait: bool) -> bool:
+def _take_lock(descriptor: int, *, wait: bool) -> bool:
     """Lock a descriptor, or close it and return False if it is busy."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -46,9 +46,15 @@ from psyche_p2p.wire import (
 from psyche_p2p.wire.framing import MAX_VARINT_BYTES, decode_varint
 
 _HASH_STEP_BYTES = 1 << 20
-_HEADER_BYTES = 16 << 10  # without the tensors of a model; targets have a few of their own
-_ENTRY_BYTES = 64  # of a tensor and its section in a header, beside their names
-_VALUE_BITS = 32  # maximum per tensor element
+_HEADER_BYTES = 16 << 10
+"""The size limit of a header, apart from the tensors that its reader expects it to list."""
+_ENTRY_BYTES = 64
+"""The most bytes of one tensor and its section in a header, apart from their names."""
+_VALUE_BITS = 32
+"""The most bits that any codec spends on one element of a tensor."""
+_CACHED_HEADER_BYTES = 16 << 10
+"""Larger headers are not cached, which bounds the cache's memory."""
+_BASE_PRECISIONS = ("", "float32", "bfloat16", "int8", "nf4")
 _UNSEALED = BlobHash(bytes(32))
 _FROM_A_BATCH = (BlobKind.UPDATE, BlobKind.TEACHER_TARGETS)
 STRIPED = (BlobKind.PIECE, BlobKind.SUM)
@@ -74,7 +80,8 @@ class Origin:
 class Expectation:
     """The properties that the block log and the commitment require of a blob.
 
-    None accepts any value, but for `helper`. Callers must skip a check explicitly.
+    None accepts any value, except for `helper`. Most fields have no default, so that a caller
+    cannot skip a check by forgetting it.
     """
 
     max_bytes: int
@@ -127,6 +134,7 @@ class SealedBlob:
     header: BlobHeader
     manifest: ChunkManifest
     pieces: tuple[Buffer, ...]
+    """The framed header, and then each section."""
 
     @property
     def blob_hash(self) -> BlobHash:
@@ -151,15 +159,12 @@ class BlobView:
 
     def sections(self) -> list[memoryview]:
         """Return a view of every section, in header order."""
-        views, begin = [], self.payload_begin
+        views = []
+        begin = self.payload_begin
         for section in self.header.sections:
             views.append(self.data[begin : begin + section.size_bytes])
             begin += section.size_bytes
         return views
-
-
-_CACHED_HEADER_BYTES = 16 << 10
-_BASE_PRECISIONS = ("", "float32", "bfloat16", "int8", "nf4")
 
 
 def draft_header(
@@ -237,9 +242,9 @@ def read_layout(data: Buffer, most_header_bytes: int = max_encoded_bytes(BlobHea
     """Parse an untrusted blob's header and section bounds, or raise BlobError."""
     view = memoryview(data).cast("B")
     begin, end = _find_header(view, most_header_bytes)
+    decode_header = _decode_cached if end - begin <= _CACHED_HEADER_BYTES else _decode_header
     try:
-        is_small = end - begin <= _CACHED_HEADER_BYTES
-        header = (_decode_cached if is_small else _decode_header)(bytes(view[begin:end]))
+        header = decode_header(bytes(view[begin:end]))
     except WireError as error:
         raise BlobError(f"the header: {error}") from error
     if header.version != PROTOCOL_VERSION:
@@ -260,46 +265,57 @@ _decode_cached = lru_cache(maxsize=256)(_decode_header)
 
 def check_kind(header: BlobHeader) -> Iterator[str]:
     """Yield the header fields that are missing, forbidden or out of range for its kind."""
-    comes_from_batch = header.kind in _FROM_A_BATCH
-    has_codec, has_targets = header.codec is not None, header.targets_commitment is not None
-    has_base = bool(header.base_precision)
-    has_begun, has_previous = header.param_round > 0, header.previous is not None
-    is_striped, is_sharded = header.kind in STRIPED, header.shard_count > 0
-    for name, is_there, should_be in (
-        ("batch", header.batch is not None, comes_from_batch),
-        ("producer", header.producer is not None, comes_from_batch),
-        ("codec", has_codec, header.kind is BlobKind.TEACHER_TARGETS),
-        ("targets_commitment", has_targets, has_targets and header.kind is BlobKind.UPDATE),
-        ("base_precision", has_base, has_base and header.kind is BlobKind.UPDATE),
-        ("param_round", has_begun, has_begun and comes_from_batch),
-        ("previous", has_previous, has_previous and header.kind is BlobKind.UPDATE),
-        ("shard_count", is_sharded, is_striped or (is_sharded and header.kind is BlobKind.UPDATE)),
-    ):
-        if is_there != should_be:
-            verb = "needs a" if should_be else "may not have a"
-            yield f"a blob of kind {header.kind.name.lower()} {verb} {name}"
+    yield from _check_presence(header)
+    is_striped = header.kind in STRIPED
     if header.param_round > header.round:
         yield f"param_round {header.param_round} is after round {header.round}"
     if header.base_precision not in _BASE_PRECISIONS:
         yield f"base_precision {header.base_precision[:20]!r} is not one of {_BASE_PRECISIONS[1:]}"
-    if bool(header.tensors) == is_striped:
-        yield "a piece or a sum lists no tensors" if is_striped else "no tensors"
-    if header.shard >= (header.shard_count if is_striped else 1):
+    if is_striped and header.tensors:
+        yield "a piece or a sum lists no tensors"
+    if not is_striped and not header.tensors:
+        yield "no tensors"
+    if header.shard >= (header.shard_count if is_striped else 1):  # other kinds must state 0
         yield f"shard {header.shard} of {header.shard_count}"
     if header.max_tier > (MAX_TIER if header.kind is BlobKind.UPDATE else 0):
         yield f"max_tier {header.max_tier} is not possible"
     if header.tier > MAX_TIER:
         yield f"tier {header.tier}, at most {MAX_TIER} is possible"
-    for what, names in (
-        ("tensor", [tensor.name for tensor in header.tensors]),
-        ("section", [section.name for section in header.sections]),
+    yield from _check_unique("tensor", [tensor.name for tensor in header.tensors])
+    yield from _check_unique("section", [section.name for section in header.sections])
+
+
+def _check_presence(header: BlobHeader) -> Iterator[str]:
+    """Yield the fields that the header's kind requires and it lacks, or forbids and it has."""
+    kind = header.kind
+    update = (BlobKind.UPDATE,)
+    targets = (BlobKind.TEACHER_TARGETS,)
+    # A field, whether it is set, the kinds that require it, and the kinds that allow it.
+    for name, is_set, required_by, allowed_in in (
+        ("batch", header.batch is not None, _FROM_A_BATCH, _FROM_A_BATCH),
+        ("producer", header.producer is not None, _FROM_A_BATCH, _FROM_A_BATCH),
+        ("codec", header.codec is not None, targets, targets),
+        ("targets_commitment", header.targets_commitment is not None, (), update),
+        ("base_precision", bool(header.base_precision), (), update),
+        ("param_round", header.param_round > 0, (), _FROM_A_BATCH),
+        ("previous", header.previous is not None, (), update),
+        ("shard_count", header.shard_count > 0, STRIPED, (*STRIPED, *update)),
     ):
-        (name, times), *_ = Counter(names).most_common(1) or [("", 1)]
+        if not is_set and kind in required_by:
+            yield f"a blob of kind {kind.name.lower()} needs a {name}"
+        if is_set and kind not in allowed_in:
+            yield f"a blob of kind {kind.name.lower()} may not have a {name}"
+
+
+def _check_unique(what: str, names: Sequence[str]) -> Iterator[str]:
+    """Yield a problem for the most repeated name, if any is repeated."""
+    for name, times in Counter(names).most_common(1):
         if times > 1:
             yield f"{what} {name!r} {times} times"
 
 
 def _find_header(view: memoryview, most_bytes: int) -> tuple[int, int]:
+    """Return the offsets at which the header begins and ends, after its length prefix."""
     try:
         prefix = decode_varint(bytes(view[:MAX_VARINT_BYTES]))
     except ValueError as error:

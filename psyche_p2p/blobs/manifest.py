@@ -15,7 +15,9 @@ from psyche_p2p.ids import BlobHash, short_id
 from psyche_p2p.wire import ChunkManifest, decode, encode, max_encoded_bytes
 
 CHUNK_BYTES = 1 << 20
-_HASH_BYTES, _SIZE_BYTES = 34, 10  # in a manifest, with what protobuf puts before them
+# The sizes of a manifest's fields, including the tag and length that protobuf puts before them.
+_HASH_BYTES = 34
+_SIZE_BYTES = 10
 MAX_BLOB_BYTES = (max_encoded_bytes(ChunkManifest) - _SIZE_BYTES) // _HASH_BYTES * CHUNK_BYTES
 """The largest blob that a manifest can describe."""
 Buffer = bytes | bytearray | memoryview
@@ -29,7 +31,7 @@ class BlobError(RemoteError):
 
 def count_chunks(size_bytes: int) -> int:
     """Return the number of chunks in a blob; the last may be short, none is empty."""
-    return -(-size_bytes // CHUNK_BYTES)
+    return (size_bytes + CHUNK_BYTES - 1) // CHUNK_BYTES
 
 
 def chunk_length(manifest: ChunkManifest, index: int) -> int:
@@ -48,7 +50,8 @@ def is_chunk(manifest: ChunkManifest, index: int, data: Buffer) -> bool:
 
 def compute_manifest(pieces: Iterable[Buffer]) -> ChunkManifest:
     """Compute the manifest of a blob in pieces of any size, holding one chunk at a time."""
-    hashes, size_bytes = [], 0
+    hashes = []
+    size_bytes = 0
     for chunk in split_chunks(pieces):
         hashes.append(BlobHash(hash_bytes(chunk)))
         size_bytes += len(chunk)
@@ -82,12 +85,12 @@ def decode_manifest(data: bytes, blob_hash: BlobHash, max_bytes: int) -> ChunkMa
 
 
 def split_chunks(pieces: Iterable[Buffer]) -> Iterator[Buffer]:
-    """Regroup pieces of any size into 1 MiB chunks."""
+    """Regroup pieces of any size into 1 MiB chunks. A chunk within one piece is not copied."""
     pending = bytearray()
     for piece in pieces:
         view = memoryview(piece).cast("B")
         begin = 0
-        if pending:
+        if pending:  # first complete the chunk that earlier pieces began
             begin = min(CHUNK_BYTES - len(pending), len(view))
             pending += view[:begin]
             if len(pending) == CHUNK_BYTES:

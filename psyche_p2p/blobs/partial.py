@@ -28,6 +28,8 @@ from psyche_p2p.ids import BlobHash, short_id
 from psyche_p2p.wire import ChunkManifest, encode
 
 _OPEN_FLAGS = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
+_CLOSED = -1
+"""In place of a file descriptor. Any use raises OSError, as a write after `close` must."""
 _WRITABLE = 0o644
 
 
@@ -38,9 +40,10 @@ class PartialBlob:
         self.folder = folder
         self.manifest = manifest
         self._lock: int | None = lock
-        self._data = -1
-        self._bits = -1
-        self._have = bytearray(-(-len(manifest.chunks) // 8))
+        self._data = _CLOSED
+        self._bits = _CLOSED
+        self._have = bytearray(count_bitmap_bytes(len(manifest.chunks)))
+        """The file `have`: chunk i is bit i % 8, counted from the lowest, of byte i // 8."""
         self._writing = threading.Lock()
 
     @property
@@ -81,11 +84,12 @@ class PartialBlob:
             self._write_manifest()
             self._bits = os.open(self.folder / "have", _OPEN_FLAGS, _WRITABLE)
             marked = os.pread(self._bits, len(self._have) + 1, 0)
-            if len(marked) == len(self._have):
+            if len(marked) == len(self._have):  # a file of any other length counts as empty
                 self._have[:] = marked
             for index in range(len(self.manifest.chunks)):
                 if self.has(index) and not self._is_good(index):
-                    self._have[index // 8] &= ~(1 << index % 8)
+                    byte, bit = divmod(index, 8)
+                    self._have[byte] &= ~(1 << bit)
             _write_at(self._bits, memoryview(self._have), 0)
             os.ftruncate(self._bits, len(self._have))
         except OSError as error:
@@ -118,9 +122,9 @@ class PartialBlob:
         """Release the blob; its chunks stay for the next process that opens it."""
         with self._writing:
             for descriptor in (self._data, self._bits):
-                if descriptor >= 0:
+                if descriptor != _CLOSED:
                     os.close(descriptor)
-            self._data = self._bits = -1
+            self._data = self._bits = _CLOSED
             if self._lock is not None:
                 unlock(self._lock)
             self._lock = None
@@ -143,11 +147,13 @@ class PartialBlob:
 
     def has(self, index: int) -> bool:
         """Return whether a chunk is present."""
-        return bool(self._have[index // 8] >> index % 8 & 1)
+        byte, bit = divmod(index, 8)
+        return bool(self._have[byte] & (1 << bit))
 
     def _mark(self, index: int) -> None:
-        self._have[index // 8] |= 1 << index % 8
-        _write_at(self._bits, memoryview(self._have)[index // 8 : index // 8 + 1], index // 8)
+        byte, bit = divmod(index, 8)
+        self._have[byte] |= 1 << bit
+        _write_at(self._bits, memoryview(self._have)[byte : byte + 1], byte)
 
     def _is_good(self, index: int) -> bool:
         length = chunk_length(self.manifest, index)
@@ -156,6 +162,11 @@ class PartialBlob:
         except OSError:
             return False  # a sector that cannot be read; writing the chunk again may repair it
         return is_chunk(self.manifest, index, data)
+
+
+def count_bitmap_bytes(chunks: int) -> int:
+    """Return the size of a bitmap with one bit for each chunk."""
+    return (chunks + 7) // 8
 
 
 def open_partial(folder: Path, manifest: ChunkManifest, *, wait: bool) -> PartialBlob:
@@ -198,4 +209,5 @@ def _write_at(descriptor: int, data: memoryview, offset: int) -> None:
     """Write all of `data`, retrying the short writes of a nearly full disk."""
     while data:
         written = os.pwrite(descriptor, data, offset)
-        data, offset = data[written:], offset + written
+        data = data[written:]
+        offset += written

@@ -19,6 +19,9 @@ from psyche_p2p.blobs.shards import ROLLOUTS
 from psyche_p2p.config import RunConfig
 from psyche_p2p.ids import BatchInterval
 
+_WORD_BYTES = 4
+_SALT_BYTES = 8
+
 
 class Rollouts(NamedTuple):
     """The rollouts of each sample in turn, and their rewards by sample."""
@@ -27,36 +30,52 @@ class Rollouts(NamedTuple):
     rewards_bg: NDArray[np.float32]
 
     def encode(self, batch: BatchInterval) -> bytes:
-        words = np.concatenate([[*map(len, self.tokens)], *self.tokens]).astype("<u4")
-        salt = batch.start.to_bytes(8, "little")
+        """Return the section's bytes."""
+        lengths = [len(rollout) for rollout in self.tokens]
+        words = np.concatenate([lengths, *self.tokens]).astype("<u4")
+        salt = batch.start.to_bytes(_SALT_BYTES, "little")
         return salt + self.rewards_bg.astype("<f4").tobytes() + words.tobytes()
 
 
 def bound_rollouts_bytes(config: RunConfig, samples: int) -> int:
     """Return the size limit of a batch's rollouts; 0 if the run's updates have none."""
     objective = config.objective
-    words = 2 + samples * objective.num_generations * (2 + objective.max_completion_length)
-    return 4 * words * (objective.name == "grpo")
+    if objective.name != "grpo":
+        return 0
+    words_each = 2 + objective.max_completion_length  # a reward, a length and the tokens
+    return _SALT_BYTES + _WORD_BYTES * samples * objective.num_generations * words_each
 
 
 def decode_rollouts(config: RunConfig, view: BlobView) -> Rollouts:
     """Return an untrusted update's rollouts; raise BlobError unless each has a proper end."""
-    objective, batch, data = config.objective, view.header.batch, view.sections()[-1]
+    objective = config.objective
+    batch = view.header.batch
+    data = view.sections()[-1]
     assert batch is not None, "every update has one"
     count = batch.size * objective.num_generations
-    is_whole = len(data) % 4 == 0 and len(data) >= 8 + 8 * count
+    lengths_begin = _SALT_BYTES + _WORD_BYTES * count
+    tokens_begin = lengths_begin + _WORD_BYTES * count
+    is_whole = len(data) % _WORD_BYTES == 0 and len(data) >= tokens_begin
     if view.header.sections[-1].name != ROLLOUTS or not is_whole:
         raise BlobError(f"the last section does not hold {count} rollouts")
-    rewards, words = np.frombuffer(data, "<f4", count, 8), np.frombuffer(data, "<u4")
-    lengths, tokens = np.split(words[2 + count :].astype(np.int64), [count])
-    if data[:8] != batch.start.to_bytes(8, "little") or lengths.sum() != len(tokens):
+    rewards = np.frombuffer(data[_SALT_BYTES:lengths_begin], "<f4")
+    lengths = np.frombuffer(data[lengths_begin:tokens_begin], "<u4").astype(np.int64)
+    tokens = np.frombuffer(data[tokens_begin:], "<u4").astype(np.int64)
+    has_right_salt = data[:_SALT_BYTES] == batch.start.to_bytes(_SALT_BYTES, "little")
+    if not has_right_salt or lengths.sum() != len(tokens):
         raise BlobError("the rollouts' salt or lengths are wrong")
     if np.isinf(rewards).any() or tokens.max(initial=0) >= config.model.vocab_size:
         raise BlobError("a rollout has an infinite reward, or a token beyond the vocabulary")
-    rollouts, longest = np.split(tokens, np.cumsum(lengths)[:-1]), objective.max_completion_length
-    for rollout in filter(len, rollouts):
-        first_stop = np.append(np.isin(rollout, objective.stop_tokens), True).argmax()
-        has_stopped = first_stop == len(rollout) - 1 < longest
-        if not has_stopped and not first_stop == len(rollout) == longest:
-            raise BlobError("a rollout ends neither at its first stop token nor at the limit")
+    rollouts = np.split(tokens, np.cumsum(lengths)[:-1])
+    if not all(_has_proper_end(config, rollout) for rollout in rollouts if len(rollout)):
+        raise BlobError("a rollout ends neither at its first stop token nor at the limit")
     return Rollouts(rollouts, rewards.reshape(batch.size, -1))
+
+
+def _has_proper_end(config: RunConfig, rollout: NDArray[np.int64]) -> bool:
+    """Return whether a rollout ends where sampling would: at its first stop token, or the limit."""
+    limit = config.objective.max_completion_length
+    is_stop = np.isin(rollout, config.objective.stop_tokens)
+    if len(rollout) > limit or is_stop[:-1].any():
+        return False
+    return bool(is_stop[-1]) or len(rollout) == limit

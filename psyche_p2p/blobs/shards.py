@@ -33,8 +33,13 @@ from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash
 from psyche_p2p.wire import BlobHeader, BlobKind, encode
 
-_INDEX_ENTRY, _TABLE_ENTRY = struct.Struct("<32sQ32sd"), struct.Struct("<I32s")
-_INDEX, _TABLE, _STRIPES, SALT = "pieces", "table", "stripes", "salt"
+_INDEX_ENTRY = struct.Struct("<32sQ32sd")  # the fields of a `PieceEntry`
+_TABLE_ENTRY = struct.Struct("<I32s")  # a stripe's size and hash
+# The names of sections.
+_INDEX = "pieces"
+_TABLE = "table"
+_STRIPES = "stripes"
+SALT = "salt"
 ROLLOUTS = "rollouts"
 """In a run that has rollouts, they are an update's last section, in place of its salt."""
 _MAX_SQUARED_NORM = 1e30  # so that sums of them stay finite
@@ -61,7 +66,7 @@ class Shard:
     stripes: Sequence[Stripe]
 
     def bound_bytes(self, bits: int) -> int:
-        """Return the size limit of a blob of this shard with so many bits a parameter."""
+        """Return the size limit of a piece or sum of this shard, at `bits` bits a parameter."""
         sizes = (max_encoded_bytes(stripe.count_blocks(0), bits) for stripe in self.stripes)
         return HEADER_BYTES + sum(sizes) + len(self.stripes) * _TABLE_ENTRY.size
 
@@ -74,11 +79,14 @@ def encode_stripes(stripes: Sequence[bytes]) -> list[tuple[str, bytes]]:
 
 def encode_index(pieces: Sequence[SealedBlob], squared_norms: Sequence[float]) -> tuple[str, bytes]:
     """Return the section that lists an update's pieces."""
-    entries = (
-        (piece.blob_hash, piece.manifest.size_bytes, hash_bytes(piece.pieces[1]), squared_norm)
-        for piece, squared_norm in zip(pieces, squared_norms, strict=True)
-    )
-    return _INDEX, b"".join(_INDEX_ENTRY.pack(*entry) for entry in entries)
+    entries = []
+    for piece, squared_norm in zip(pieces, squared_norms, strict=True):
+        _header, table, *_ = piece.pieces
+        size_bytes = piece.manifest.size_bytes
+        entries.append(
+            _INDEX_ENTRY.pack(piece.blob_hash, size_bytes, hash_bytes(table), squared_norm)
+        )
+    return _INDEX, b"".join(entries)
 
 
 def seal_piece(origin: Origin, shard: Shard, stripes: Sequence[bytes]) -> SealedBlob:
@@ -93,7 +101,8 @@ def seal_sum(origin: Origin, shard: Shard, stripes: Sequence[bytes]) -> SealedBl
 
 def read_index(view: BlobView) -> list[PieceEntry]:
     """Return the pieces that an index lists, or raise BlobError."""
-    count, names = view.header.shard_count, _list_names(view)
+    count = view.header.shard_count
+    names = _list_names(view)
     if names != [_INDEX, SALT] or count < 2 or len(view.sections()[0]) != count * _INDEX_ENTRY.size:
         raise BlobError(f"the sections are not a list of {count} pieces and a salt")
     entries = [PieceEntry(*entry) for entry in _INDEX_ENTRY.iter_unpack(view.sections()[0])]
@@ -139,13 +148,15 @@ def check_piece(view: BlobView, origin: Origin, shard: Shard, entry: PieceEntry,
 def check_sum(view: BlobView, origin: Origin, shard: Shard, bits: int, max_norm: float) -> None:
     """Raise BlobError unless this is a well-formed sum, which valid updates could have."""
     _require_canonical(view, _draft(BlobKind.SUM, origin, shard))
-    if (norm := math.sqrt(measure_stripes(view, shard, bits))) > max_norm:
+    norm = math.sqrt(measure_stripes(view, shard, bits))
+    if norm > max_norm:
         raise BlobError(f"the sum's norm is {norm:.4g}, valid updates give at most {max_norm:.4g}")
 
 
 def measure_stripes(view: BlobView, shard: Shard, bits: int) -> float:
     """Return the squared norm of a blob's stripes; BlobError unless they decode with these bits."""
-    encoded, squares = map_stripes(view, shard), []
+    encoded = map_stripes(view, shard)
+    squares = []
     for stripe in shard.stripes:
         with as_blob_error():
             part = Quantized.decode(encoded[stripe.index], stripe.count_blocks(view.header.tier))
@@ -173,7 +184,10 @@ def make_excerpt(view: BlobView, place: int) -> bytes:
 
 
 def read_excerpt(excerpt: bytes, entry: PieceEntry, shard: Shard, place: int) -> memoryview:
-    """Return the stripe of an untrusted excerpt, or raise BlobError if the index denies it."""
+    """Return the stripe of an untrusted excerpt, or raise BlobError.
+
+    The update's index has the hash of the table, and the table has the hash of the stripe.
+    """
     end = len(shard.stripes) * _TABLE_ENTRY.size
     table, data = memoryview(excerpt)[:end], memoryview(excerpt)[end:]
     if len(table) != end or hash_bytes(table) != entry.table_hash:
@@ -184,6 +198,7 @@ def read_excerpt(excerpt: bytes, entry: PieceEntry, shard: Shard, place: int) ->
 
 
 def _list_names(view: BlobView) -> list[str]:
+    """List the sections' names, with rollouts counted as the salt that they replace."""
     return [SALT if part.name == ROLLOUTS else part.name for part in view.header.sections]
 
 
@@ -193,7 +208,10 @@ def _draft(kind: BlobKind, origin: Origin, shard: Shard) -> BlobHeader:
 
 
 def _require_canonical(view: BlobView, draft: BlobHeader) -> None:
-    """Require the one header that fits the sections: two valid sums differ in a stripe."""
+    """Raise BlobError unless the header is the only one that fits the sections.
+
+    No field is left to the sender, so two valid sums with different hashes differ in a stripe.
+    """
     expected = replace(
         draft, sections=view.header.sections, payload_hash=hash_payload(view.payload)
     )
@@ -204,7 +222,7 @@ def _require_canonical(view: BlobView, draft: BlobHeader) -> None:
 
 @contextmanager
 def as_blob_error() -> Iterator[None]:
-    """Translate the codec's errors."""
+    """Raise a WireError of the codec as a BlobError."""
     try:
         yield
     except WireError as error:

@@ -39,7 +39,7 @@ _RESERVE = 8  # 1/8 of the budget is reserved for local blobs
 _SPARE = 64  # an eviction frees 1/64 of the budget more than needed
 _OTHERS = 8  # all processes together are assumed to add at most 8 times what this one does
 _LAST_ROUNDS = 4  # the newest rounds with pins are in progress, and never evicted
-_NO_ROUND = -1
+_NO_ROUND = -1  # of a blob without pins, which thus comes first in the order of eviction
 ALWAYS = RoundIndex(10**18)
 """A pseudo-round whose pins are never evicted."""
 _log = get_logger(__name__)
@@ -51,8 +51,10 @@ class BlobStore:
     def __init__(self, folders: StoreFolders, max_bytes: int) -> None:
         self._folders = folders
         self.max_bytes = max_bytes
-        self._counted_bytes, self._added_bytes = max_bytes, 0
-        """The usage at the last scan, and the bytes that this process has added since."""
+        self._counted_bytes = max_bytes
+        """The usage at the last scan. The store counts as full at first, which forces a scan."""
+        self._added_bytes = 0
+        """The bytes that this process has added since that scan."""
 
     @staticmethod
     def open(root: Path, max_bytes: int) -> BlobStore:
@@ -93,8 +95,8 @@ class BlobStore:
     def receive(self, manifest: ChunkManifest) -> PartialBlob | None:
         """Begin or resume fetching a blob; None if it is here already.
 
-        Unavailable if another process is fetching it. Close the partial blob, or `publish` it once
-        nothing is missing.
+        Raises Unavailable if another process is fetching it. The caller must close the partial
+        blob, after `publish` if nothing is missing.
         """
         return self._open(manifest, self.max_bytes - self.max_bytes // _RESERVE, wait=False)
 
@@ -106,6 +108,7 @@ class BlobStore:
         try:
             with hold_lock(self._folders.lock_file):
                 target.parent.mkdir(exist_ok=True)
+                # The data goes last: its file is what makes the blob count as stored.
                 (partial.folder / "manifest").replace(self._folders.manifest(blob_hash))
                 partial.data_path.replace(target)
                 target.chmod(_READ_ONLY)
@@ -179,6 +182,7 @@ class BlobStore:
             remove_blob(self._folders, blob_hash)
 
     def _open(self, manifest: ChunkManifest, max_bytes: int, *, wait: bool) -> PartialBlob | None:
+        """Lock a blob as partial and make room for it within `max_bytes`; None if it is stored."""
         blob_hash = compute_blob_hash(manifest)
         if self.has(blob_hash):
             return None
@@ -199,7 +203,7 @@ class BlobStore:
                 return None
             self._find_room(partial.manifest.size_bytes, max_bytes, blob_hash)
             partial.reserve()
-        partial.resume()
+        partial.resume()  # outside the store's lock: it may hash gigabytes
         return partial
 
     def _find_room(self, wanted: int, max_bytes: int, keep: BlobHash) -> None:
@@ -268,6 +272,7 @@ def _make_room(folders: StoreFolders, wanted: int, max_bytes: int, keep: BlobHas
     excess = held_bytes + wanted - max_bytes
     if excess <= 0:
         return held_bytes
+    # `ALWAYS` is no round: as the newest, it would make the open rounds look old.
     rounds = (holding.last_round for holding in holdings if holding.last_round != ALWAYS)
     newest = max(rounds, default=_NO_ROUND)
     first_kept = max(0, newest + 1 - _LAST_ROUNDS)
@@ -276,14 +281,16 @@ def _make_room(folders: StoreFolders, wanted: int, max_bytes: int, keep: BlobHas
     )
     if excess > sum(holding.size_bytes for holding in candidates):
         raise _no_room(wanted, max_bytes)
+    # Freeing more than is needed saves the next blobs a scan each.
+    goal_bytes = max_bytes - wanted - max_bytes // _SPARE
     for holding in candidates:
-        if excess + max_bytes // _SPARE <= 0:
+        if held_bytes <= goal_bytes:
             break
         if _evict(folders, holding):
-            excess -= holding.size_bytes
-    if excess > 0:  # another process has just locked a candidate
+            held_bytes -= holding.size_bytes
+    if held_bytes + wanted > max_bytes:  # another process has just locked a candidate
         raise _no_room(wanted, max_bytes)
-    return max_bytes + excess - wanted
+    return held_bytes
 
 
 def _is_evictable(folders: StoreFolders, holding: _Holding, first_kept: int) -> bool:
@@ -319,22 +326,23 @@ def _list_holdings(folders: StoreFolders) -> list[_Holding]:
                 status.st_mtime_ns,
                 blob_hash,
                 status.st_size,
-                False,
+                is_partial=False,
             )
             for blob_hash, status in folders.list_blobs()
         ]
-        return complete + [
+        partial = [
             _Holding(
                 pinned.get(blob_hash, _NO_ROUND),
                 status.st_mtime_ns,
                 blob_hash,
                 _partial_size(folders, blob_hash),
-                True,
+                is_partial=True,
             )
             for blob_hash, status in folders.list_partials()
         ]
     except OSError as error:
         raise storage_error("cannot list", folders.root, error) from error
+    return complete + partial
 
 
 def _partial_size(folders: StoreFolders, blob_hash: BlobHash) -> int:

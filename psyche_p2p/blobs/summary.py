@@ -79,7 +79,8 @@ class TargetsSummary:
 
 def summarise_targets(view: BlobView) -> TargetsSummary:
     """Summarise a blob of teacher targets."""
-    top, codec = read_teacher_targets(view), view.header.codec
+    top = read_teacher_targets(view)
+    codec = view.header.codec
     assert codec is not None, "targets without one are not read"
     samples, positions, top_k = top.indices.shape
     sizes = {section.name: section.size_bytes for section in view.header.sections}
@@ -99,7 +100,7 @@ def summarise_targets(view: BlobView) -> TargetsSummary:
 
 def summarise_update(shapes: Mapping[str, tuple[int, ...]], strips: Strips) -> list[UpdateSummary]:
     """Summarise each tensor of an update, and then all of them as `total`."""
-    sums = {name: np.zeros(3) for name in shapes}
+    sums = {name: np.zeros(3) for name in shapes}  # nonzero values, positive values, squares
     for name, values in strips:
         counts = np.count_nonzero(values), np.count_nonzero(np.greater(values, 0))
         sums[name] += np.array([*counts, _summarise_dense(name, values).norm ** 2])
@@ -128,19 +129,25 @@ def compare_updates(first: Strips, second: Strips) -> dict[str, Overlap]:
 
 
 def _compare_signs(first: Tensor, second: Tensor) -> Overlap:
-    products = np.sign(first) * np.sign(second)
-    common, same, left, right = (
-        int(np.count_nonzero(values)) for values in (products, products > 0, first, second)
+    products = np.sign(first) * np.sign(second)  # 0 unless both are nonzero; 1 if the signs agree
+    common = int(np.count_nonzero(products))
+    return Overlap(
+        common=common,
+        same=int(np.count_nonzero(products > 0)),
+        only_first=int(np.count_nonzero(first)) - common,
+        only_second=int(np.count_nonzero(second)) - common,
     )
-    return Overlap(common, same, left - common, right - common)
 
 
 def _summarise_dense(name: str, array: Tensor) -> DenseSummary:
     flat = array.reshape(-1)
-    least, greatest, squares = np.inf, -np.inf, 0.0
+    least = np.inf
+    greatest = -np.inf
+    squares = 0.0
     for begin in range(0, len(flat), _STEP_ELEMENTS):
         step = flat[begin : begin + _STEP_ELEMENTS].astype(np.float64)
-        least, greatest = min(least, float(step.min())), max(greatest, float(step.max()))
+        least = min(least, float(step.min()))
+        greatest = max(greatest, float(step.max()))
         squares += float(step @ step)
     return DenseSummary(
         name, array.shape, array.dtype.name, array.nbytes, least, greatest, squares**0.5

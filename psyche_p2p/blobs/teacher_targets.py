@@ -35,11 +35,14 @@ from psyche_p2p.errors import WireError
 from psyche_p2p.ids import BlobHash
 from psyche_p2p.wire import BlobHeader, BlobKind, CodecParameters, TensorEntry
 
-_ANSWERS, _LOGITS = "answers", "logits"
+_ANSWERS = "answers"
+_LOGITS = "logits"
 _TOKEN_ID = np.dtype("<u4")
-_TRANSFORM, _PAYLOAD = "top_k", "compact"
-_MASS_TOLERANCE = 1e-3  # the encoding keeps the mass, but for half a step of its logsumexp
-_STEP_TOKENS = 1 << 12
+# The header's `CodecParameters`: these two names, the vocabulary's size as `chunk_size`, and k.
+_TRANSFORM = "top_k"
+_PAYLOAD = "compact"
+_MASS_TOLERANCE = 1e-3  # the encoding keeps the mass, apart from half a step of its logsumexp
+_STEP_TOKENS = 1 << 12  # checked at a time, which bounds the size of the float64 copies
 
 
 def seal_teacher_targets(
@@ -75,7 +78,8 @@ def expect_run_targets(
 ) -> Expectation:
     """Return the expectation that a student and its auditor check these targets against."""
     samples = 0 if origin.batch is None else origin.batch.size
-    positions, top_k = config.data.sequence_length, config.distillation.top_k
+    positions = config.data.sequence_length
+    top_k = config.distillation.top_k
     is_on_policy = is_on_policy_round(config.distillation, origin.round)
     return Expectation(
         max_bytes=config.network.max_blob_bytes if max_bytes is None else max_bytes,
@@ -100,7 +104,8 @@ def read_teacher_targets(view: BlobView) -> TopLogits:
     Shapes are [samples, tokens, k] and [samples, tokens].
     """
     vocab_size = _require_codec(view.header).chunk_size
-    shape = samples, positions, top_k = view.header.tensors[0].shape
+    shape = view.header.tensors[0].shape
+    samples, positions, top_k = shape
     names = [section.name for section in view.header.sections]
     sections = dict(zip(names, view.sections(), strict=True))
     sections.pop(_ANSWERS, None)
@@ -121,12 +126,14 @@ def read_rollouts(view: BlobView) -> NDArray[np.int64]:
 
 def check_teacher_targets(view: BlobView, samples: int) -> Iterator[str]:
     """Yield the problems of a batch's targets; raise BlobError if they cannot be decoded."""
-    top, codec = read_teacher_targets(view), _require_codec(view.header)
+    top = read_teacher_targets(view)
+    codec = _require_codec(view.header)
     if len(top.indices) != samples:
         yield f"targets for {len(top.indices)} samples, the batch has {samples}"
     if _has_answers(view.header) and int(read_rollouts(view).max()) >= codec.chunk_size:
         yield f"an answer's token is beyond the vocabulary of {codec.chunk_size}"
-    logits, logsumexp = top.logits.reshape(-1, codec.top_k), top.logsumexp.reshape(-1, 1)
+    logits = top.logits.reshape(-1, codec.top_k)
+    logsumexp = top.logsumexp.reshape(-1, 1)
     for begin in range(0, len(logits), _STEP_TOKENS):
         step = slice(begin, begin + _STEP_TOKENS)
         mass = np.exp(logits[step].astype(np.float64) - logsumexp[step]).sum(axis=1)
@@ -167,9 +174,13 @@ def _require_codec(header: BlobHeader) -> CodecParameters:
         raise BlobError(f"targets of shape {shape!r:.100} with {codec.top_k} logits a token")
     sizes = {section.name: section.size_bytes for section in header.sections}
     tokens = samples * positions
-    if sizes.get(_LOGITS) != tokens * top_k:  # what decoding allocates is in proportion to these
+    # Decoding allocates in proportion to the shape, so the shape must be paid for in bytes.
+    if sizes.get(_LOGITS) != tokens * top_k:
         raise BlobError(f"{tokens} tokens need {tokens * top_k} bytes of logits")
-    needed = samples * (positions + 1) * _TOKEN_ID.itemsize if _has_answers(header) else None
-    if sizes.get(_ANSWERS) != needed or (needed and header.sections[-1].name != _ANSWERS):
-        raise BlobError(f"the last section must be {needed or 0} bytes of answers")
+    if _has_answers(header):
+        needed = samples * (positions + 1) * _TOKEN_ID.itemsize
+        if sizes.get(_ANSWERS) != needed or header.sections[-1].name != _ANSWERS:
+            raise BlobError(f"the last section must be {needed} bytes of answers")
+    elif _ANSWERS in sizes:
+        raise BlobError("the last section must be 0 bytes of answers")
     return codec

@@ -1,8 +1,11 @@
 """Update blobs: a trainer's quantized gradient or local steps for one batch.
 
 With one shard an update holds its stripes. With more it is an index, which lists a piece for each
-shard (`shards.py`). Equal payloads reveal a copied update, so the payload ends with a salt, which
-tells honest zero updates apart: their batch's first sample. In any other update it is empty.
+shard (`shards.py`).
+
+Equal payloads reveal a copied update, but two honest updates that are all zeros would be equal too.
+So the payload ends with a salt: a zero update has its batch's first sample there. In any other
+update the salt must be empty, or a copier could hide behind a salt of its own.
 """
 
 from __future__ import annotations
@@ -43,15 +46,19 @@ def seal_update(
     """Seal all stripes of an update, in the model's order; return its blob and its pieces."""
     frames = list(map_in_threads(Quantized.encode, stripes, threads))
     squares = list(map_in_threads(Quantized.compute_squared_norm, stripes, threads))
-    encoded = [[frames[stripe.index] for stripe in shard.stripes] for shard in shards]
-    norms = [math.fsum(squares[stripe.index] for stripe in shard.stripes) for shard in shards]
-    salt = (ROLLOUTS, rollouts) if rollouts else (SALT, _make_salt(draft, math.fsum(norms)))
+    encoded = []
+    squared_norms = []
+    for shard in shards:
+        encoded.append([frames[stripe.index] for stripe in shard.stripes])
+        squared_norms.append(math.fsum(squares[stripe.index] for stripe in shard.stripes))
+    # Rollouts begin with a salt of their own, and take the place of that section.
+    last = (ROLLOUTS, rollouts) if rollouts else (SALT, _make_salt(draft, math.fsum(squared_norms)))
     if len(shards) == 1:
-        return seal_blob(draft, [*encode_stripes(encoded[0]), salt]), []
+        return seal_blob(draft, [*encode_stripes(encoded[0]), last]), []
     origin = Origin(draft.run_id, draft.epoch, draft.round, draft.tier, draft.schema_hash)
     pieces = [seal_piece(origin, *pair) for pair in zip(shards, encoded, strict=True)]
     index = replace(draft, shard_count=len(shards))
-    return seal_blob(index, [encode_index(pieces, norms), salt]), pieces
+    return seal_blob(index, [encode_index(pieces, squared_norms), last]), pieces
 
 
 def check_update_layout(view: BlobView) -> None:
@@ -73,7 +80,8 @@ def check_update_values(view: BlobView, whole: Shard, bits: int, max_norm: float
         squared_norm = math.fsum(entry.squared_norm for entry in read_index(view))
     else:
         squared_norm = measure_stripes(view, whole, bits)
-    if (norm := math.sqrt(squared_norm)) > max_norm:
+    norm = math.sqrt(squared_norm)
+    if norm > max_norm:
         raise BlobError(f"the update's norm is {norm:.4g}, at most {max_norm:.4g} is allowed")
     has_salt = view.header.sections[-1].name == SALT
     if has_salt and view.sections()[-1] != _make_salt(view.header, squared_norm):

@@ -88,9 +88,11 @@ def validate_blob(
 
 def _read_payload(view: BlobView, on_tensor: OnTensor) -> tuple[BlobHash, list[str]]:
     """Return the payload hash, and a problem for each dense tensor with non-finite values."""
-    if any(check_dense_layout(view.header)):
+    is_dense = not any(check_dense_layout(view.header))
+    if not is_dense:  # another kind of blob, or a broken one: `_check_content` tells which
         return hash_payload(view.payload), []
-    hasher, problems = blake3(), list[str]()
+    hasher = blake3()
+    problems: list[str] = []
     for section, (name, tensor) in zip(view.sections(), read_dense(view).items(), strict=True):
         add_to_hash(hasher, section)
         problems += check_finite(name, tensor)
@@ -100,9 +102,11 @@ def _read_payload(view: BlobView, on_tensor: OnTensor) -> tuple[BlobHash, list[s
 
 def _check_expected(header: BlobHeader, expected: Expectation) -> Iterator[Reason]:
     for name in _COMPARED:
-        wanted, actual = getattr(expected, name), getattr(header, name)
+        wanted = getattr(expected, name)
+        actual = getattr(header, name)
         if wanted is not None and actual != wanted:
             yield Reason(Flaw.UNEXPECTED, f"{name} {_show(actual)}, expected {_show(wanted)}")
+    # For `helper`, None is a value to expect, so `tier` says whether it is checked.
     if expected.tier is not None and header.helper != expected.helper:
         yield Reason(Flaw.UNEXPECTED, f"helper {header.helper}, expected {expected.helper}")
     if expected.tensors is not None and header.tensors != expected.tensors:
@@ -139,6 +143,7 @@ def _show(value: Any) -> str:
     return f"{value}"[:200]
 
 
+# The fields that `Expectation` and `BlobHeader` have in common, and that are compared as they are.
 _COMPARED = (
     "kind",
     "run_id",
