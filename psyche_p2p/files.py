@@ -23,6 +23,7 @@ from typing import BinaryIO
 
 from psyche_p2p.errors import DiskFull, StorageError
 
+# Arguments of renameat2, from <fcntl.h> and <linux/fs.h>.
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2
 _MOST_OPEN_FILES = 1 << 16
@@ -33,7 +34,7 @@ _CURES = {
     errno.EROFS: "choose a writable directory",
     errno.EACCES: "choose a writable directory, or fix its permissions",
     errno.EPERM: "choose a writable directory, or fix its permissions",
-    errno.ENOENT: "create the directory first",
+    errno.ENOENT: "check the path, or create the directory first",
     errno.ENOTDIR: "choose a path whose parents are directories",
     errno.EEXIST: "choose another name, or move the old file away",
     errno.EISDIR: "choose the name of a file, not of a directory",
@@ -67,7 +68,7 @@ def write_atomically(
         if replace:
             temporary.replace(path)
         else:
-            path.hardlink_to(temporary)
+            path.hardlink_to(temporary)  # atomic like a rename, but it fails if the name exists
         sync_folder(path.parent)
     except OSError as error:
         raise storage_error("cannot write", path, error) from error
@@ -82,7 +83,8 @@ def new_folder(target: Path, *, replace: bool = False) -> Iterator[Path]:
         raise StorageError(f"{str(target)!r} exists already", "choose another name, or --replace")
     partial = target.parent / f".{target.name}.partial"
     try:
-        lock, is_placed = _claim(partial), False
+        lock = _claim(partial)
+        is_placed = False
         try:
             yield partial
             _sync_files(partial)
@@ -118,6 +120,7 @@ def link_or_copy(source: Path, target: Path) -> None:
 
 def open_regular_file(path: Path) -> BinaryIO:
     """Open an untrusted path for reading. Raises OSError for a FIFO or device, which may block."""
+    # Without O_NONBLOCK, opening a FIFO would wait for a writer.
     descriptor = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     if not stat.S_ISREG(os.fstat(descriptor).st_mode):
         os.close(descriptor)
@@ -161,12 +164,11 @@ def allow_open_files() -> None:
 
 def storage_error(action: str, path: Path, error: OSError | ValueError) -> StorageError:
     """Translate an OSError, or the ValueError of a NUL in a path, into a StorageError."""
-    reason = os.strerror(error.errno) if isinstance(error, OSError) and error.errno else str(error)
     code = error.errno if isinstance(error, OSError) else None
-    is_missing = code == errno.ENOENT and action.startswith("cannot read")
-    cure = "check the path" if is_missing else _CURES.get(code or 0, "")
+    if not code:
+        return StorageError(f"{action} {str(path)!r}: {error}")
     kind = DiskFull if code in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG) else StorageError
-    return kind(f"{action} {str(path)!r}: {reason}", cure)
+    return kind(f"{action} {str(path)!r}: {os.strerror(code)}", _CURES.get(code, ""))
 
 
 def _claim(partial: Path) -> int:
@@ -202,7 +204,11 @@ def _sync_files(folder: Path) -> None:
 
 
 def _replace(partial: Path, target: Path) -> None:
-    """Exchange the two and remove the old one, which no other writer can claim meanwhile."""
+    """Exchange the two directories, and remove the old one.
+
+    The exchange gives the old directory the partial name. It is locked first, so that no other
+    writer can claim it under that name while it is being removed.
+    """
     old = os.open(target, os.O_RDONLY | os.O_DIRECTORY)
     try:
         fcntl.flock(old, fcntl.LOCK_EX | fcntl.LOCK_NB)
