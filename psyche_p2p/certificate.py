@@ -42,7 +42,8 @@ class TlsCertificate:
 def make_certificate(identity: Identity, not_before_s: int, not_after_s: int) -> TlsCertificate:
     """Derive an identity's certificate for a validity period, deterministically."""
     secret = int.from_bytes(identity.derive_secret("tls-key", _WIDE_SECRET_BYTES), "big")
-    private_key = ec.derive_private_key(secret % (_P256_ORDER - 1) + 1, ec.SECP256R1())
+    scalar = secret % (_P256_ORDER - 1) + 1  # from 1 to the order minus 1
+    private_key = ec.derive_private_key(scalar, ec.SECP256R1())
     certificate = _self_signed(identity.peer_id, private_key, not_before_s, not_after_s)
     der = certificate.public_bytes(Encoding.DER)
     fingerprint = certificate_fingerprint(der)
@@ -89,6 +90,7 @@ def _self_signed(
         .not_valid_before(epoch + timedelta(seconds=not_before_s))
         .not_valid_after(epoch + timedelta(seconds=not_after_s))
         .add_extension(x509.SubjectAlternativeName([x509.DNSName(TLS_SERVER_NAME)]), critical=False)
+        # The certificate is its own trust root, with no intermediate CA below it.
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     )
     # RFC 6979 nonces: the certificate, and so its fingerprint, is a function of its arguments.
@@ -98,4 +100,5 @@ def _self_signed(
 def _serial_number(peer: PeerId, not_before_s: int, not_after_s: int) -> int:
     """Derive a serial number that differs for each validity period."""
     validity = f"{not_before_s} {not_after_s}".encode()
-    return int.from_bytes(hash_parts("certificate-serial", peer.encode(), validity)[:16], "big") | 1
+    digest = hash_parts("certificate-serial", peer.encode(), validity)
+    return int.from_bytes(digest[:16], "big") | 1  # X.509 forbids the serial number 0

@@ -34,6 +34,7 @@ if __name__ == "__main__":
 def limit_memory(further_bytes: int) -> None:
     """Let the address space grow by `further_bytes`; only Linux enforces such a limit."""
     try:
+        # The first field is the size of the address space, in pages.
         pages = int(Path("/proc/self/statm").read_text().split()[0])
     except FileNotFoundError:
         return

@@ -7,7 +7,7 @@ from random import SystemRandom
 from typing import Protocol
 
 SYSTEM_ENTROPY = SystemRandom()
-"""The operating system's generator, which is fit for secrets. A peer uses its host's."""
+"""The operating system's generator, which is fit for secrets. Simulations pass a seeded one."""
 _SUSPEND_AWARE = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 """A monotonic clock that keeps running while the machine is suspended, where there is one."""
 

@@ -133,6 +133,7 @@ class ResourceError(LocalError):
     exit_code = ExitCode.RESOURCES
 
 
+# The error that each exit code of a child process stands for.
 _KINDS: dict[ExitCode, type[LocalError]] = {
     kind.exit_code: kind
     for kind in (

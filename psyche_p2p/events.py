@@ -575,6 +575,7 @@ def _decoders_of(name: str) -> tuple[tuple[str, Callable[[Any], Any]], ...]:
 
 
 def _decoder_of(hint: Any) -> Callable[[Any], Any]:
+    """Return the function that checks and converts a JSON value for a field of this type."""
     if hint == float | None:
         return lambda value: None if value is None else _decode_number(value)
     if get_origin(hint) is tuple:
@@ -583,9 +584,8 @@ def _decoder_of(hint: Any) -> Callable[[Any], Any]:
         return _decode_numbers
     if get_origin(hint) is Literal:
         return partial(_decode_literal, get_args(hint))
-    return {int: _decode_integer, float: _decode_number, str: _decode_text}[
-        str if hint is PeerId else hint
-    ]
+    plain = {int: _decode_integer, float: _decode_number, str: _decode_text, PeerId: _decode_text}
+    return plain[hint]
 
 
 def _decode_tuple(decode: Callable[[Any], Any], value: Any) -> tuple[Any, ...]:
@@ -607,13 +607,13 @@ def _decode_literal(words: tuple[str, ...], value: Any) -> Any:
 
 
 def _decode_integer(value: Any) -> int:
-    if type(value) is not int:
+    if type(value) is not int:  # `isinstance` would accept a bool
         raise ValueError(f"{value!r} is no whole number")
     return value
 
 
 def _decode_number(value: Any) -> float:
-    if value is None:
+    if value is None:  # `encode_event` writes null for a float that is not finite
         return math.nan
     if type(value) not in (int, float):
         raise ValueError(f"{value!r} is no number")

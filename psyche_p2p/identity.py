@@ -50,7 +50,7 @@ _SIGNING_PREFIX = b"psyche-p2p/v1 "
 _MAX_CONTEXT_BYTES = 255
 _MAX_SEEN = 4096
 _verified: OrderedDict[bytes, None] = OrderedDict()
-"""An LRU cache of verified signatures: a statement arrives by gossip and again in a block."""
+"""The latest verified signatures, oldest first: a statement arrives by gossip, then in a block."""
 # The points of order 1, 2, 4 and 8, in every encoding OpenSSL accepts, without the sign bit. Under
 # such a key one signature can be made to fit many messages, so it authenticates nothing.
 _SMALL_ORDER_KEYS = frozenset(
@@ -65,8 +65,10 @@ _SMALL_ORDER_KEYS = frozenset(
         "ee" + "ff" * 30 + "7f",
     )
 )
-_ED25519_PREFIX = bytes.fromhex("08011240")
-_SHORT_FORM_PREFIX = bytes.fromhex("08011220")
+# A key file in protobuf: field 1 (0x08) is the key's type, and field 2 (0x12) its length and data.
+_TYPE_FIELD = 0x08
+_ED25519_PREFIX = bytes.fromhex("08011240")  # type 1, and 64 bytes
+_SHORT_FORM_PREFIX = bytes.fromhex("08011220")  # type 1, and 32 bytes
 _OTHER_KEY_TYPES = {0: "an RSA", 2: "a Secp256k1", 3: "an ECDSA"}
 _NEW_KEY = "make one with: psyche-peer inspect key --new FILE"
 
@@ -91,7 +93,7 @@ class Identity:
 
     @classmethod
     def generate(cls, entropy: Random = SYSTEM_ENTROPY) -> Identity:
-        """A new identity from the system's entropy."""
+        """Draw a new identity, by default from the system's entropy."""
         return cls.from_seed(entropy.randbytes(SEED_BYTES))
 
     def sign(self, context: str, message: bytes) -> Signature:
@@ -130,6 +132,7 @@ def verify(signer: PeerId | PublicKey, context: str, message: bytes, signature: 
     if len(signature) != count_signature_bytes(context) or not is_acceptable_key(raw):
         return False
     signed = _signed_bytes(context, message)
+    # The entry covers key, signature and message, so it vouches for no other combination.
     seen = hash_bytes(raw + bytes([len(signature)]) + signature + signed)
     if seen in _verified:
         return True
@@ -151,7 +154,7 @@ def is_acceptable_key(public_key: bytes) -> bool:
     """Return True for a 32-byte public key that is not a point of small order."""
     if len(public_key) != PUBLIC_KEY_BYTES:
         return False
-    without_sign = public_key[:31] + bytes([public_key[31] & 0x7F])
+    without_sign = public_key[:31] + bytes([public_key[31] & 0x7F])  # the top bit is the sign of x
     return without_sign not in _SMALL_ORDER_KEYS
 
 
@@ -162,7 +165,7 @@ def encode_key(identity: Identity) -> bytes:
 
 def decode_key(data: bytes, source: str) -> Identity:
     """The identity in a key file's bytes; an IdentityError naming `source` for anything else."""
-    if len(data) > 1 and data[0] == 0x08 and data[1] in _OTHER_KEY_TYPES:
+    if len(data) > 1 and data[0] == _TYPE_FIELD and data[1] in _OTHER_KEY_TYPES:
         kind = _OTHER_KEY_TYPES[data[1]]
         raise IdentityError(f"{source} holds {kind} key, an Ed25519 key is needed", _NEW_KEY)
     if data.startswith(_SHORT_FORM_PREFIX):
@@ -195,6 +198,7 @@ def load_key(path: Path) -> Identity:
         raise storage_error("cannot read key file", path, error) from error
     try:
         _require_private(os.fstat(descriptor), path, source)
+        # One byte more than a key has, so that a longer file is refused.
         return decode_key(os.read(descriptor, KEY_FILE_BYTES + 1), source)
     finally:
         os.close(descriptor)
@@ -218,9 +222,9 @@ def _signed_bytes(context: str, message: bytes) -> bytes:
 def _require_private(status: os.stat_result, path: Path, source: str) -> None:
     if not stat.S_ISREG(status.st_mode):
         raise IdentityError(f"{source} is not a regular file", _NEW_KEY)
-    if status.st_uid not in (os.geteuid(), 0):
+    if status.st_uid not in (os.geteuid(), 0):  # root can read every key anyway
         raise IdentityError(f"{source} belongs to another user", "take it over with chown, or copy")
-    if stat.S_IMODE(status.st_mode) & 0o077:
-        mode = stat.S_IMODE(status.st_mode)
+    mode = stat.S_IMODE(status.st_mode)
+    if mode & (stat.S_IRWXG | stat.S_IRWXO):
         cause = f"{source} can be read by others (mode {mode:04o})"
         raise IdentityError(cause, f"close it with: chmod 600 {path}")

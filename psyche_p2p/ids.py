@@ -30,6 +30,7 @@ Tier = NewType("Tier", int)
 PUBLIC_KEY_BYTES = 32
 SIGNATURE_BYTES = 64
 MAX_TIER = 7
+"""Tier 0 is the whole model, and each higher tier a narrower one inside it."""
 
 # identity multihash (code 0x00, length 0x24) of PublicKey{type: Ed25519, data: 32 bytes}
 _PEER_ID_PREFIX = bytes.fromhex("002408011220")
@@ -103,6 +104,7 @@ def peer_id_from_bytes(raw: bytes) -> PeerId:
 
 def short_id(value: str | bytes) -> str:
     """Abbreviate an id for display: the end of a PeerId, or the start of a hash."""
+    # All PeerIds begin alike, with the multihash's prefix.
     return value.hex()[:10] if isinstance(value, bytes) else value[-8:]
 
 
@@ -113,6 +115,7 @@ def base58_encode(raw: bytes) -> str:
     while number:
         number, digit = divmod(number, 58)
         digits.append(_BASE58[digit])
+    # The number loses leading zero bytes, so each is written as the digit for 0, which is "1".
     leading_zeros = len(raw) - len(raw.lstrip(b"\0"))
     return "1" * leading_zeros + "".join(reversed(digits))
 

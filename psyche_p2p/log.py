@@ -58,7 +58,7 @@ class Logger:
         self._emit(logging.ERROR, event, fields, exc_info=True)
 
     def _emit(
-        self, level: int, event: str, fields: Mapping[str, Any], exc_info: bool = False
+        self, level: int, event: str, fields: Mapping[str, Any], *, exc_info: bool = False
     ) -> None:
         if self._logger.isEnabledFor(level):
             self._logger.log(level, "%s", event, exc_info=exc_info, extra={"fields": fields})
@@ -71,10 +71,10 @@ def get_logger(name: str) -> Logger:
 
 @dataclass(slots=True, eq=False)
 class Activity:
-    """A slow step of this process. `total` is 0 while its size is unknown."""
+    """A slow step of this process. `total` is None while its size is unknown."""
 
     what: str
-    total: int = 0
+    total: int | None = None
     unit: str = ""
     done: int = 0
     began_s: float = field(default_factory=time.monotonic)
@@ -86,7 +86,10 @@ _collected: ContextVar[list[Activity]] = ContextVar("collected")
 
 @contextmanager
 def collect_activities() -> Iterator[Sequence[Activity]]:
-    """Yield the running steps of this block and its tasks alone: a process may have two peers."""
+    """Yield a live list of the steps that run inside this block, or in tasks that it starts.
+
+    A process may hold two peers, and each must see only its own steps.
+    """
     token = _collected.set([])
     try:
         yield _collected.get()
@@ -95,9 +98,10 @@ def collect_activities() -> Iterator[Sequence[Activity]]:
 
 
 @contextmanager
-def activity(what: str, total: int = 0, unit: str = "") -> Iterator[Activity]:
+def activity(what: str, total: int | None = None, unit: str = "") -> Iterator[Activity]:
     """Name the step that the block performs; the caller may update the yielded progress."""
-    _activities.append(current := Activity(what, total, unit))
+    current = Activity(what, total, unit)
+    _activities.append(current)
     collected = _collected.get([])
     collected.append(current)
     try:
@@ -114,7 +118,11 @@ def current_activity() -> Activity | None:
 
 def choose_activity(activities: Sequence[Activity]) -> Activity | None:
     """Return the newest step, preferring one of known size."""
-    return max(activities[::-1], key=lambda running: running.total > 0, default=None)
+    newest_first = activities[::-1]  # a copy: other threads may change the list meanwhile
+    for running in newest_first:
+        if running.total:
+            return running
+    return newest_first[0] if newest_first else None
 
 
 class JsonFormatter(logging.Formatter):
@@ -182,6 +190,7 @@ def _plain(value: Any) -> str:
 
 
 def _one_line(value: Any) -> str:
+    """Quote a value that has spaces, and escape one that could forge a line or steer a terminal."""
     text = _plain(value)
     if not is_printable(text):
         return json.dumps(text)

@@ -33,29 +33,38 @@ class Worker:
     """
 
     def __init__(self, module: str, greeting: bytes = b"") -> None:
-        self._command, self._greeting = module_command(module), greeting
+        self._command = module_command(module)
+        self._greeting = greeting
         self._lock = threading.Lock()
         self._running: list[subprocess.Popen[bytes]] = []
+        """At most one process. The finalizer shares this list, since it must not hold `self`."""
         weakref.finalize(self, _stop, self._running)
 
     def call(self, request: Any) -> Any:
         """Return the reply to a request, or raise WorkerEnded."""
         with self._lock:
-            data, line = json.dumps(request).encode() + b"\n", b""
+            data = json.dumps(request).encode() + b"\n"
             if not self._running:
-                pipe, quiet = subprocess.PIPE, subprocess.DEVNULL
-                self._running.append(subprocess.Popen(self._command, -1, None, pipe, pipe, quiet))
+                started = subprocess.Popen(
+                    self._command,
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    stderr=subprocess.DEVNULL,
+                )
+                self._running.append(started)
                 data = self._greeting + data
             (process,) = self._running
             assert process.stdin is not None
             assert process.stdout is not None
+            line = b""
             try:
                 with suppress(BrokenPipeError):
                     process.stdin.write(data)
                     process.stdin.flush()
                     line = process.stdout.readline()
             finally:
-                if not line.endswith(b"\n"):  # also after Ctrl-C, or its reply would come later
+                # Also after Ctrl-C: the next call would otherwise read the reply to this one.
+                if not line.endswith(b"\n"):
                     _stop(self._running)
             if not line.endswith(b"\n"):
                 raise WorkerEnded(process.returncode)
@@ -71,6 +80,8 @@ def _stop(running: list[subprocess.Popen[bytes]]) -> None:
 
 def serve(respond: Callable[[Any], Any]) -> None:
     """In the child: answer requests until the parent is gone. What is printed is discarded."""
+    # Replies use a copy of standard output, and standard output itself then leads to standard
+    # error, so that a `print` in the served code cannot corrupt a reply.
     with os.fdopen(os.dup(1), "w") as replies:
         os.dup2(2, 1)
         for line in sys.stdin.buffer:

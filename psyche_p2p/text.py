@@ -12,11 +12,13 @@ _UNPRINTABLE = re.compile(
 )
 """Line breaks, bidirectional and invisible controls, space look-alikes, and private use."""
 _TERMINAL_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+"""The C0 and C1 control characters and DEL, except for tab and line feed."""
 
 
 def round_off(number: float) -> str:
     """Format a number with two significant digits and no exponent."""
-    return f"{float(f'{number:.2g}'):,.10g}"
+    rounded = float(f"{number:.2g}")
+    return f"{rounded:,.10g}"
 
 
 def show_duration(seconds: float) -> str:
@@ -29,7 +31,7 @@ def show_duration(seconds: float) -> str:
 
 def show_count(number: float) -> str:
     """Format a count with three significant digits and a suffix, such as 61.4k."""
-    number = float(f"{number:.3g}")
+    number = float(f"{number:.3g}")  # first, so that 999,999 becomes 1M and not 1000k
     for size, suffix in ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k")):
         if number >= size:
             return f"{number / size:g}{suffix}"
@@ -49,7 +51,8 @@ def show_some(items: Iterable[str], most: int) -> str:
     """Join the first `most` items with commas, and count the rest."""
     listed = list(items)
     more = len(listed) - most
-    return ", ".join(listed[:most]) + (f" and {more} more" if more > 0 else "")
+    shown = ", ".join(listed[:most])
+    return f"{shown} and {more} more" if more > 0 else shown
 
 
 def make_printable(text: str) -> str:

@@ -25,7 +25,7 @@ def map_in_threads(
         pending = deque[Future[_ResultT]]()
         for item in items:
             pending.append(pool.submit(function, item))
-            if len(pending) > 2 * threads:
+            if len(pending) > 2 * threads:  # enough to keep all threads busy while the reader works
                 yield pending.popleft().result()
         while pending:
             yield pending.popleft().result()

@@ -13,11 +13,15 @@ from nacl import bindings as sodium
 from nacl.exceptions import CryptoError
 
 PROOF_BYTES = 80
-_POINT_BYTES, _CHALLENGE_BYTES = 32, 16
-_SUITE, _TO_POINT, _TO_CHALLENGE = b"\x03", b"\x01", b"\x02"
-_COFACTOR_BITS = 3
+_POINT_BYTES = 32
+_CHALLENGE_BYTES = 16
+# The RFC's suite string, and the domain separators of its two hashes.
+_SUITE = b"\x03"
+_TO_POINT = b"\x01"
+_TO_CHALLENGE = b"\x02"
+_COFACTOR_BITS = 3  # the curve's cofactor is 8
 
-# both raise where a point is not of prime order, or has another encoding
+# libsodium raises for a point that is not of prime order, or not in its shortest encoding.
 _multiply = sodium.crypto_scalarmult_ed25519_noclamp
 _multiply_base = sodium.crypto_scalarmult_ed25519_base_noclamp
 
@@ -25,23 +29,31 @@ _multiply_base = sodium.crypto_scalarmult_ed25519_base_noclamp
 def prove(seed: bytes, message: bytes) -> bytes:
     """Return the VRF proof of a message under an Ed25519 seed: Gamma, then c and s."""
     expanded = sha512(seed).digest()
-    secret = _reduce(bytes([expanded[0] & 0xF8, *expanded[1:31], expanded[31] & 0x7F | 0x40]))
-    key = _multiply_base(secret)
-    point = _hash_to_point(key, message)
-    value, nonce = _multiply(secret, point), _reduce(sha512(expanded[32:] + point).digest())
+    # Ed25519's clamping (RFC 8032, 5.1.5): clear the three lowest bits and bit 255, set bit 254.
+    clamped = bytes([expanded[0] & 0xF8, *expanded[1:31], (expanded[31] & 0x7F) | 0x40])
+    # The comments give the RFC's names; B is the base point.
+    secret = _reduce(clamped)  # x
+    key = _multiply_base(secret)  # Y = x B
+    point = _hash_to_point(key, message)  # H
+    value = _multiply(secret, point)  # Gamma = x H
+    nonce = _reduce(sha512(expanded[32:] + point).digest())  # k
     challenge = _make_challenge(key, point, value, _multiply_base(nonce), _multiply(nonce, point))
     product = sodium.crypto_core_ed25519_scalar_mul(_reduce(challenge), secret)
-    return value + challenge + sodium.crypto_core_ed25519_scalar_add(nonce, product)
+    answer = sodium.crypto_core_ed25519_scalar_add(nonce, product)  # s = k + c x
+    return value + challenge + answer
 
 
 def is_proven(key: bytes, message: bytes, proof: bytes) -> bool:
     """Verify a VRF proof for a key and a message. Never raises for bad input."""
     value, rest = proof[:_POINT_BYTES], proof[_POINT_BYTES:]
     challenge, answer = rest[:_CHALLENGE_BYTES], rest[_CHALLENGE_BYTES:]
+    # An s that is not reduced would be a second encoding of the same proof.
     if len(proof) != PROOF_BYTES or _reduce(answer) != answer:
         return False
     try:
-        point, factor = _hash_to_point(key, message), _reduce(challenge)
+        point = _hash_to_point(key, message)
+        factor = _reduce(challenge)
+        # For an honest proof, s B - c Y and s H - c Gamma are the prover's k B and k H.
         first = sodium.crypto_core_ed25519_sub(_multiply_base(answer), _multiply(factor, key))
         second = sodium.crypto_core_ed25519_sub(_multiply(answer, point), _multiply(factor, value))
     except CryptoError:
@@ -55,9 +67,10 @@ def read_value(proof: bytes) -> bytes:
 
 
 def _hash_to_point(key: bytes, message: bytes) -> bytes:
+    """Hash to the curve by try-and-increment, and multiply by the cofactor by doubling."""
     for attempt in range(256):
         point = _hash(_TO_POINT, key, message, bytes([attempt]))[:_POINT_BYTES]
-        with suppress(CryptoError):  # every other one is not on the curve
+        with suppress(CryptoError):  # about half of all hashes are not on the curve
             for _ in range(_COFACTOR_BITS):
                 point = sodium.crypto_core_ed25519_add(point, point)
             return point
