@@ -76,7 +76,8 @@ async def examine_network(code: str) -> AsyncIterator[Finding]:
         except PsycheError as error:
             yield Finding("network", error.cause, error.cure or "ask for a new invite code")
             return
-        yield Finding("clock", f"{abs(discovery.clock_offset_s):.1f} s from the other peers'")
+        if discovery.clock_offset_s is not None:
+            yield Finding("clock", f"{abs(discovery.clock_offset_s):.1f} s from the other peers'")
         yield await _examine_nat(discovery.paths)
         if not peers:
             yield Finding("run", "none of its peers is online", "ask its owner to start one")

@@ -29,9 +29,12 @@ class Attempt:
     """Each reached peer's clock minus ours."""
 
     @property
-    def clock_offset_s(self) -> float:
-        """The offset of least magnitude, so that one Byzantine peer cannot fail the check."""
-        return min(self.clock_offsets_s, key=abs, default=0.0)
+    def clock_offset_s(self) -> float | None:
+        """The offset of least magnitude, so that one Byzantine peer cannot fail the check.
+
+        None if no peer was reached.
+        """
+        return min(self.clock_offsets_s, key=abs, default=None)
 
 
 async def try_addresses(
@@ -60,6 +63,7 @@ async def try_addresses(
 
 
 def _find_patience_s(answers: Answers[PeerId, float]) -> float:
+    """Wait for all peers until one agrees with our clock: a liar may be the first to answer."""
     confirms_clock = any(abs(offset) <= CLOCK_TOLERANCE_S for offset in answers.results.values())
     return _STRAGGLER_S if confirms_clock else math.inf
 
@@ -73,6 +77,7 @@ async def _try_one(
     asked_at_s = clock.time_ms() / 1000
     its_time_s = await dht.meet(peer)
     answered_at_s = clock.time_ms() / 1000
+    # As in NTP, the peer is assumed to have read its clock halfway through the call.
     return its_time_s - (asked_at_s + answered_at_s) / 2
 
 
@@ -92,7 +97,7 @@ def bootstrap_error(failures: Sequence[PsycheError]) -> PsycheError:
 def require_clock(attempt: Attempt) -> None:
     """Raise ResourceError if the local clock is too far from those of the reached peers."""
     offset_s = attempt.clock_offset_s
-    if abs(offset_s) > CLOCK_TOLERANCE_S:
+    if offset_s is not None and abs(offset_s) > CLOCK_TOLERANCE_S:
         direction = "behind" if offset_s > 0 else "ahead of"
         peers = ", ".join(short_id(peer) for peer in attempt.reached)
         raise ResourceError(

@@ -68,8 +68,8 @@ class _Announcement:
     record: PeerRecord
     name: str
     life_s: float
-    expires_at_s: float = 0.0
-    """Expiry of our last published record; a record that expires later was written after it."""
+    expires_at_s: float | None = None
+    """Expiry of our last published record, if any. One that expires later was written after it."""
 
 
 class Discovery:
@@ -91,14 +91,15 @@ class Discovery:
         self._met_before = tuple(a for a in met_before if a.peer != daemon.peer_id)
         self._on_met = on_met
         self._ourselves = tuple(a for a in bootstrap if a.peer == daemon.peer_id)
-        self._is_seed = len(self._bootstrap) < len(bootstrap) or not bootstrap
+        self._is_seed = bool(self._ourselves) or not bootstrap
         self._clock = clock or SystemClock()
-        self.clock_offset_s = 0.0
-        """The bootstrap peers' clock minus ours, as measured on joining."""
+        self.clock_offset_s: float | None = None
+        """The bootstrap peers' clock minus ours, as measured on joining; None if none answered."""
         self._redial_interval_s = redial_interval_s
         self._validator = RecordValidator(daemon.config.identity, self._clock)
         self._announcements: dict[RunId, _Announcement] = {}
         self._due_at: dict[RunId, float] = {}
+        """When each run's record must be published again, in monotonic seconds; 0 is at once."""
         self._redial_known_at = 0.0
         self._stack = AsyncExitStack()
         self._dht: Dht | None = None
@@ -165,9 +166,8 @@ class Discovery:
     async def lookup(self, run_id: RunId) -> dict[PeerId, FoundPeer]:
         """Return the records of a run's peers, including our own, and tell `paths` of them."""
         peers = {}
-        for subkey, (value, expires_at_s) in (
-            await self._require_dht().get(run_key(run_id))
-        ).items():
+        entries = await self._require_dht().get(run_key(run_id))
+        for subkey, (value, expires_at_s) in entries.items():
             peer = owner_of(subkey)
             if peer is None or not isinstance(value, bytes):
                 continue
@@ -189,7 +189,8 @@ class Discovery:
     async def _join_with_retries(self, dht: Dht) -> Attempt:
         """Dial all bootstrap addresses with backoff, until one works or the timeout expires."""
         clock = asyncio.get_running_loop().time
-        deadline, backoff_s = clock() + JOIN_TIMEOUT_S, _FIRST_BACKOFF_S
+        deadline = clock() + JOIN_TIMEOUT_S
+        backoff_s = _FIRST_BACKOFF_S
         # libp2p reports the real cause once, then only "dial backoff" for 5 s
         failures: tuple[PsycheError, ...] = ()
         while True:
@@ -269,6 +270,7 @@ class Discovery:
             await asyncio.sleep(pause_s)
 
     def _pause_s(self) -> float:
+        """Return the time until the next redial or publication, whichever is due first."""
         now = self._clock.monotonic_s()
         slowdown = compute_slowdown(len(self.paths.host.connections))
         due_in = [due_at - now for due_at in self._due_at.values()]
@@ -276,7 +278,8 @@ class Discovery:
 
     async def _redial(self) -> None:
         """Redial disconnected bootstrap peers; on success, merge with their swarm."""
-        dht, connected = self._require_dht(), frozenset(await self.paths.host.refresh())
+        dht = self._require_dht()
+        connected = frozenset(await self.paths.host.refresh())
         if await dht.set_client_mode(self.paths.own.is_hidden):
             await dht.explore()
         if dht.is_alone:  # the DHT dropped them as unresponsive, although still connected
@@ -340,16 +343,19 @@ class Discovery:
     def _is_overwritten(self, run_id: RunId, ours: FoundPeer) -> bool:
         """Return whether another process overwrote our record; an older one is our own."""
         announcement = self._announcements[run_id]
-        is_later = 0 < announcement.expires_at_s < ours.expires_at_s
+        if announcement.expires_at_s is None:
+            return False
+        is_later = announcement.expires_at_s < ours.expires_at_s
         return is_later and ours.record.instance != announcement.record.instance
 
     async def _publish(self, run_id: RunId) -> None:
         announcement = self._announcements[run_id]
-        life_s, name = announcement.life_s, announcement.name
+        life_s = announcement.life_s
+        name = announcement.name
         expires_at_s = self._clock.time_ms() / 1000 + life_s
         if not await self._store(run_key(run_id), announcement.record, life_s):
             raise Unavailable("no DHT node stored our record", "it is republished automatically")
-        announcement = self._announcements[run_id]
+        announcement = self._announcements[run_id]  # `revise` may have replaced it meanwhile
         self._announcements[run_id] = replace(announcement, expires_at_s=expires_at_s)
         if name:
             await self._store(RUNS_KEY, RunListing(run_id, name), life_s)
@@ -365,10 +371,12 @@ class Discovery:
 
         Random others replace unreachable ones: an attacker may have published hundreds of records.
         """
-        connected, others = await self.paths.host.refresh(), self._rank_others(peers)
+        connected = await self.paths.host.refresh()
+        others = self._rank_others(peers)
         reached = await asyncio.gather(*map(self.paths.connect, others[:NEIGHBOURS]))
         rest = [peer for peer in others[NEIGHBOURS:] if peer not in connected]
-        stand_ins = random.SystemRandom().sample(rest, min(len(rest), reached.count(False)))
+        unreached = len(reached) - sum(reached)
+        stand_ins = random.SystemRandom().sample(rest, min(len(rest), unreached))
         await asyncio.gather(*map(self.paths.connect, stand_ins))
 
     def _rank_others(self, peers: Iterable[PeerId]) -> list[PeerId]:
@@ -380,6 +388,7 @@ class Discovery:
         )
 
     async def _require_identity_free(self, run_id: RunId, record: PeerRecord) -> None:
+        """Raise ResourceError if a record under our key is that of another, living process."""
         ours = (await self.lookup(run_id)).get(self._daemon.peer_id)
         if ours is None or ours.record.instance == record.instance:
             return
@@ -387,7 +396,9 @@ class Discovery:
 
     async def _require_no_duplicate_host(self, addresses: Iterable[Multiaddr]) -> None:
         """Raise ResourceError if a host with our key answers at one of our listed addresses."""
-        us, ports_here = self._daemon.peer_id, {address.port for address in self._daemon.listen}
+        us = self._daemon.peer_id
+        # At one of our own ports, the host that answers could be this very process.
+        ports_here = {address.port for address in self._daemon.listen}
         for address in addresses:
             if address.port not in ports_here and await may_be_at(us, address, _PROBE_TIMEOUT_S):
                 raise ResourceError(

@@ -78,7 +78,8 @@ _client = _load("hivemind.p2p.p2p_daemon_bindings.p2pclient")
 dht_pb2 = _load("hivemind.proto.dht_pb2")
 use_hivemind_log_handler = _load("hivemind.utils.logging").use_hivemind_log_handler
 HivemindMultiaddr = _load("hivemind.utils.multiaddr").Multiaddr
-P2P, PeerID = _p2p.P2P, _p2p.PeerID
+P2P = _p2p.P2P
+PeerID = _p2p.PeerID
 
 START_TIMEOUT_S = 15.0
 RPC_TIMEOUT_S = 3.0
@@ -86,7 +87,7 @@ CALL_TIMEOUT_S = 20 * RPC_TIMEOUT_S
 """A search waits out every slow or dead node on its way, only a few of them at a time."""
 MAX_KEYS_PER_CALL = 8
 """A lookup names one key; the response holds all entries under it, up to 2 MiB."""
-_NEVER_SUFFICIENT = math.nan
+_NEVER_SUFFICIENT = math.nan  # no expiry is at least NaN, not even an infinite one
 T = TypeVar("T")
 
 
@@ -129,7 +130,8 @@ class DHTProtocol(_node.DHTProtocol):  # type: ignore[misc,name-defined]
             _forget_nodes(table, [former])
         await super().update_routing_table(node_id, peer_id, responded)
         for bucket in table.buckets:
-            _forget_nodes(table, [*bucket.replacement_nodes][: -bucket.size])
+            all_but_newest = list(bucket.replacement_nodes)[: -bucket.size]
+            _forget_nodes(table, all_but_newest)
 
 
 def _forget_nodes(table: Any, nodes: Iterable[Any]) -> None:
@@ -152,8 +154,11 @@ class _Connector(_client.DaemonConnector):  # type: ignore[misc,name-defined]
         return reader, writer
 
 
-_node.DHTProtocol, _client.DaemonConnector = DHTProtocol, _Connector
-DHTNode, DHTID = _node.DHTNode, _node.DHTID
+# hivemind creates both objects itself, so our subclasses replace its classes in its modules.
+_node.DHTProtocol = DHTProtocol
+_client.DaemonConnector = _Connector
+DHTNode = _node.DHTNode
+DHTID = _node.DHTID
 
 
 class Dht:
@@ -217,6 +222,7 @@ class Dht:
 
     async def _meet(self, peer: Any) -> float:
         protocol = self._node.protocol
+        # The first ping reads the peer's clock, and the second adds the peer to the routing table.
         request = dht_pb2.PingRequest(peer=protocol.node_info, validate=False)
         response = await protocol.get_stub(peer).rpc_ping(request, timeout=RPC_TIMEOUT_S)
         await protocol.call_ping(peer)
@@ -248,7 +254,7 @@ class Dht:
 
     async def get(self, key: str) -> dict[bytes, tuple[bytes, float]]:
         """Return all live entries under a key, as a map from subkey to (value, expiry)."""
-        # Not `latest`: that search ends with the first node that claims an infinite expiry.
+        # hivemind's `get(latest=True)` would end at the first node that claims an infinite expiry.
         search = self._node.get_many([key], sufficient_expiration_time=_NEVER_SUFFICIENT)
         result = (await self._unless_gone(search))[key]
         entries = result.value if result is not None and isinstance(result.value, dict) else {}

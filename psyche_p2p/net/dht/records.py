@@ -40,8 +40,9 @@ _CACHE_SIZE = 4096
 _SUBKEY_PREFIX = b"ed25519:"
 _SUBKEY_BYTES = len(_SUBKEY_PREFIX) + PUBLIC_KEY_BYTES
 # hivemind shows subkeys and values as MessagePack wrote them: a type, a length, the bytes.
-_PACKED_SUBKEY = bytes([0xC4, _SUBKEY_BYTES]) + _SUBKEY_PREFIX
-_BIN8, _BIN16 = 0xC4, 0xC5
+_BIN8 = 0xC4  # the type of bytes whose length takes one byte
+_BIN16 = 0xC5  # and two
+_PACKED_SUBKEY = bytes([_BIN8, _SUBKEY_BYTES]) + _SUBKEY_PREFIX
 
 
 class DhtRecord(Protocol):
@@ -93,10 +94,14 @@ class FoundPeer:
 def parse_peer_record(peer: PeerId, value: bytes, expires_at_s: float) -> FoundPeer:
     """Decode a peer record; raise RemoteError if it is malformed or has a foreign certificate."""
     record = decode(PeerRecord, value)
-    certificate, signature = record.certificate, record.certificate_signature
+    certificate = record.certificate
+    signature = record.certificate_signature
     if certificate and not _is_certificate_of(peer, certificate, signature):
         raise RemoteError("the certificate in the record is not the peer's")
-    addresses = [usable for text in record.addresses if (usable := _address_or_none(text))]
+    addresses = []
+    for text in record.addresses:
+        with suppress(ValueError):  # malformed, or of a transport that this peer lacks
+            addresses.append(parse_multiaddr(text))
     return FoundPeer(peer, record, tuple(addresses), expires_at_s)
 
 
@@ -159,7 +164,7 @@ class RecordValidator:
     def _owner(self, record: DhtRecord) -> PeerId | None:
         if not record.subkey.startswith(_PACKED_SUBKEY):
             return None
-        return owner_of(record.subkey[2:])
+        return owner_of(record.subkey[2:])  # without MessagePack's type and length
 
 
 # The same records are read every few seconds, from several nodes.
@@ -172,6 +177,7 @@ def _is_signed(owner: PeerId, signed: bytes, signature: bytes) -> bool:
 
 
 def _signed_part(record: DhtRecord, value: bytes) -> bytes:
+    """Hash all of a record, so that its value cannot be replayed under another key or expiry."""
     expiry = struct.pack("<d", record.expiration_time)
     return hash_parts(RECORD_CONTEXT, record.key, record.subkey, value, expiry)
 
@@ -187,10 +193,3 @@ def _is_packed_value(value: bytes) -> bool:
         size = int.from_bytes(value[1:3], "big")
         return len(value) - 3 == size <= max_encoded_bytes(PeerRecord)
     return False
-
-
-def _address_or_none(text: str) -> Multiaddr | None:
-    try:
-        return parse_multiaddr(text)
-    except ValueError:
-        return None

@@ -37,16 +37,17 @@ class BoundedStorage:
         self._own = own
         self._secret = secrets.token_bytes(16)
         self._storage = storage
-        self._get, self._store, self._store_subkey = (
-            storage.get,
-            storage.store,
-            storage.store_subkey,
-        )
-        storage.get, storage.store_subkey = self.get, self.store_subkey
+        # Keep hivemind's own methods, and then put ours in their place.
+        self._get = storage.get
+        self._store = storage.store
+        self._store_subkey = storage.store_subkey
+        storage.get = self.get
+        storage.store_subkey = self.store_subkey
 
     def get(self, key: Any) -> Any:
         """Return a copy of a key's entries, because a lookup merges remote responses into it."""
         stored = self._get(key)
+        # hivemind stores either plain bytes under a key, or a table of entries by subkey.
         if stored is None or isinstance(stored.value, bytes):
             return stored
         _drop_postdated(stored.value)
@@ -78,7 +79,7 @@ class BoundedStorage:
         """Return whether an entry gets a slot, evicting another if the key is full."""
         if subkey in entries or len(entries) < MAX_ENTRIES:
             return True
-        late = list(entries.data)[MAX_ENTRIES // 2 :]
+        late = list(entries.data)[MAX_ENTRIES // 2 :]  # the dict is in the order of arrival
         return self._replace_one(entries, late, subkey, is_ours=subkey == self._own)
 
     def _has_slot_for_key(self, key: int, subkey: bytes) -> bool:
@@ -104,6 +105,7 @@ class BoundedStorage:
         return True
 
     def _rank(self, name: bytes | int) -> bytes:
+        """Return the rank by which late arrivals are evicted, highest first; ours is the lowest."""
         if name == self._own:
             return b""
         return hash_bytes(self._secret + (name if isinstance(name, bytes) else b"%d" % name))

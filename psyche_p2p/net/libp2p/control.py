@@ -20,6 +20,7 @@ from psyche_p2p.wire.framing import encode_frame, read_frame
 MAX_FRAME_BYTES = 4 << 20  # as much as the daemon takes over its socket
 CALL_TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 10
+# Parts of go-libp2p's error texts, with a plainer wording. The daemon sends no error codes.
 _DIAL_FAILURES = {
     "dial to self attempted": "that is this peer itself",
     "connection refused": "connection refused",
@@ -77,7 +78,7 @@ class ControlSocket:
         raw = [address.without_peer.to_bytes() for address in addresses]
         request = control.connect_request(peer, raw, timeout_s)
         try:
-            await self.ask(request, timeout_s + 2.0)
+            await self.ask(request, timeout_s + 2.0)  # the daemon's own timeout names the cause
         except Unavailable as error:
             raise _connect_error(peer, addresses, error) from error
 

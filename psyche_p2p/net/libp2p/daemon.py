@@ -47,6 +47,7 @@ _FOLDER = "psyche-"
 FIRST_BACKOFF_S = 0.1
 LONGEST_BACKOFF_S = 30.0
 STEADY_AFTER_S = 30.0
+"""A daemon that has run this long counts as healthy, and its death starts the backoff anew."""
 PROBE_EVERY_S = 10.0
 MAX_MEMORY_BYTES = 1 << 30
 """The daemon normally needs under 100 MB, but a remote peer can make its old quic-go hoard more."""
@@ -95,6 +96,7 @@ class Daemon:
         self.listen: tuple[Multiaddr, ...] = ()
         """The listen addresses, with ports resolved."""
         self.generation = -1
+        """The number of the current or latest process, from 0 on; -1 before the first start."""
         self._on_died = on_died
         self._folder: Path | None = None
         self._folder_lock: int | None = None
@@ -184,7 +186,7 @@ class Daemon:
             self._output = asyncio.create_task(self._drain_output(self._process, ready))
             await self._await_ready(ready)
         finally:
-            key.unlink(missing_ok=True)
+            key.unlink(missing_ok=True)  # the daemon reads it only at its start
         await self._announce(is_running=True)
 
     async def _await_ready(self, ready: asyncio.Event) -> None:
@@ -212,6 +214,7 @@ class Daemon:
             *lines, unfinished = (unfinished + data.decode(errors="replace")).split("\n")
             unfinished = unfinished[-_MAX_LINE:]
             self._lines.extend(line for line in lines if line.strip())
+            # p2pd has no other signal of readiness than printing its identity.
             if any(line.startswith("Peer ID:") for line in lines):
                 ready.set()
 
@@ -267,7 +270,8 @@ class Daemon:
         self._lines.clear()
         async with self._changed:
             self._is_running = is_running
-            self.generation += is_running
+            if is_running:
+                self.generation += 1
             self._changed.notify_all()
 
     async def _shut_down(self) -> None:
@@ -335,6 +339,8 @@ def _command(
 ) -> list[str]:
     # libp2p dials QUIC first wherever it knows of it, so a LAN learns only the TCP addresses
     announced = (*own, *(address.as_quic for address in own if address.is_public))
+    # Gossip, port mapping, dial-back and relaying are off: this package has its own
+    # (docs/internals/decisions.md, "Networking").
     options = {
         "listen": f"/unix{folder}/{_CONTROL_SOCKET}",
         "f": str(folder / _CONFIG_FILE),
@@ -342,8 +348,8 @@ def _command(
         "hostAddrs": _joined((*listen, *(address.as_quic for address in listen))),
         "announceAddrs": _joined(announced),
         "pubsub": "0",
-        "dhtServer": str(int(not config.is_private)),
-        "dhtClient": str(int(config.is_private)),
+        "dhtServer": "0" if config.is_private else "1",
+        "dhtClient": "1" if config.is_private else "0",
         "connManager": "1",
         "natPortMap": "0",
         "autonat": "0",

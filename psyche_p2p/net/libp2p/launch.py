@@ -20,7 +20,8 @@ def with_parent_death_signal(command: list[str]) -> list[str]:
 
 
 def main(parent: int, command: list[str]) -> None:
-    if (prctl := getattr(ctypes.CDLL(None), "prctl", None)) is not None:  # of Linux
+    prctl = getattr(ctypes.CDLL(None), "prctl", None)
+    if prctl is not None:  # only Linux has it
         prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         if os.getppid() != parent:  # it died before the request took effect
             sys.exit(1)

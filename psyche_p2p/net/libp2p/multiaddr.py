@@ -24,7 +24,7 @@ _UNIX_CODE = 400
 class _Protocol:
     code: int
     size_bytes: int | None
-    """None: the value is preceded by its length; 0: there is no value."""
+    """The size of the binary value: 0 if there is none, and None if its length precedes it."""
     to_bytes: Callable[[str], bytes]
     to_text: Callable[[bytes], str]
 
@@ -57,6 +57,7 @@ def _flag(code: int) -> _Protocol:
     return _Protocol(code, 0, lambda _: b"", lambda _: "")
 
 
+# The codes are those of the multicodec table (https://github.com/multiformats/multicodec).
 _PROTOCOLS = {
     "ip4": _Protocol(
         4, 4, lambda t: ipaddress.IPv4Address(t).packed, lambda b: str(ipaddress.IPv4Address(b))
@@ -163,10 +164,12 @@ def parse_multiaddr(text: str) -> Multiaddr:
         protocol = _PROTOCOLS.get(name)
         if protocol is None:
             raise ValueError(f"{name[:40]!r} is not a protocol this peer speaks")
-        value = "" if protocol.size_bytes == 0 else (segments.pop(0) if segments else "")
-        if protocol.size_bytes != 0 and not value:
-            raise ValueError(f"nothing follows /{name}")
-        protocol.to_bytes(value)
+        value = ""
+        if protocol.size_bytes != 0:
+            if not segments or not segments[0]:
+                raise ValueError(f"nothing follows /{name}")
+            value = segments.pop(0)
+        protocol.to_bytes(value)  # raises if the value is invalid
         parts.append((name, value))
     return _require_shape(Multiaddr(tuple(parts)))
 
@@ -215,6 +218,7 @@ def require_peer_address(text: str) -> Multiaddr:
 
 
 def _require_shape(address: Multiaddr) -> Multiaddr:
+    """Require a host and then a port, on which the properties of `Multiaddr` rely."""
     names = [name for name, _ in address.parts]
     if len(names) < 2 or names[0] not in _HOSTS or names[1] not in _TRANSPORTS:
         raise ValueError("it needs an IP address or a name, then /tcp or /udp with a port")

@@ -34,21 +34,22 @@ def reserve_ports(addresses: Sequence[Multiaddr]) -> tuple[Multiaddr, ...]:
     for _ in range(_PORT_DRAWS):
         with suppress(ResourceError):  # the number drawn for TCP may be taken for UDP or IPv6
             return _reserve(addresses)
-    return _reserve(addresses)
+    return _reserve(addresses)  # the last draw's error reaches the caller
 
 
 def _reserve(addresses: Sequence[Multiaddr]) -> tuple[Multiaddr, ...]:
     reserved: list[Multiaddr] = []
     missing: list[Multiaddr] = []
-    drawn = 0
+    drawn = 0  # the kernel draws a port for the first address that has 0, and the others share it
     for address in addresses:
         port = _free_port(address.with_port(address.port or drawn))
         if port is None:
             missing.append(address.with_port(0))
             continue
-        _free_port(address.as_quic.with_port(port))
+        _free_port(address.as_quic.with_port(port))  # raises if the UDP port is taken
         reserved.append(address.with_port(port))
-        drawn = drawn if address.port else port
+        if address.port == 0:
+            drawn = port
     if not reserved:
         named = ", ".join(str(address) for address in missing) or "nothing"
         raise ConfigError(
@@ -89,14 +90,17 @@ def expand_wildcards(listen: Sequence[Multiaddr]) -> tuple[Multiaddr, ...]:
     has_wildcard = any(address.ip and address.ip.is_unspecified for address in listen)
     adapters = ifaddr.get_adapters() if has_wildcard else ()
     named = (ip.ip for adapter in adapters for ip in adapter.ips)
+    # ifaddr gives an IPv6 address as a tuple, with its flow info and scope id.
     own = [ip_address(name if isinstance(name, str) else name[0]) for name in named]
     expanded = []
     for address in listen:
         if address.ip is None or not address.ip.is_unspecified:
             expanded.append(address)
             continue
-        usable = (ip for ip in own if ip.version == address.ip.version and not ip.is_link_local)
-        expanded += [Multiaddr(((f"ip{ip.version}", str(ip)), *address.parts[1:])) for ip in usable]
+        for ip in own:
+            if ip.version == address.ip.version and not ip.is_link_local:
+                host = (f"ip{ip.version}", str(ip))
+                expanded.append(Multiaddr((host, *address.parts[1:])))
     return tuple(sorted(expanded, key=lambda address: bool(address.ip and address.ip.is_loopback)))
 
 
