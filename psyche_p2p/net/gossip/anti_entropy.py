@@ -91,12 +91,14 @@ class AntiEntropy:
 
     def on_failure(self, peer: PeerId, now: float) -> None:
         """Count a failed exchange; repeated failures put the member in exponential backoff."""
-        strikes = self._strikes[peer] = self._strikes.get(peer, 0) + 1
+        strikes = self._strikes.get(peer, 0) + 1
+        self._strikes[peer] = strikes
         if strikes >= _STRIKES:  # and again with every failure, until it answers
             self._backoff_until = {
                 other: until for other, until in self._backoff_until.items() if until > now
             }
-            penalty_s = _PENALTY_S * 2.0 ** min(strikes - _STRIKES, 10)
+            doublings = min(strikes - _STRIKES, 10)  # capped, or the power would overflow one day
+            penalty_s = _PENALTY_S * 2.0**doublings
             self._backoff_until[peer] = now + min(penalty_s, _LONGEST_PENALTY_S)
 
     def on_success(self, peer: PeerId) -> None:
@@ -158,6 +160,7 @@ class Reconciler:
         if exchange.first_block is not None:
             blocks = await self._client.log(contact, exchange.first_block, exchange.block_count)
             self._on_blocks(contact.peer, blocks)
+        # A recovering peer may have voted above its height, so its height is no evidence.
         if not theirs.is_recovering:
             self._on_height(contact.peer, Height(theirs.height + 1))
         if exchange.pull is not None:

@@ -21,15 +21,20 @@ _LOOKUP_S = 3.0
 
 
 async def carry_runs(discovery: Discovery) -> None:
-    """Carry the listed runs until cancelled. A run keeps its slot: listings are free to forge."""
-    meshes, carried = Meshes(discovery.paths), dict[RunId, asyncio.Task[None]]()
+    """Carry the runs that the DHT lists, until cancelled.
+
+    Any peer can forge listings, so a new run never displaces one that is being carried.
+    """
+    meshes = Meshes(discovery.paths)
+    carried: dict[RunId, asyncio.Task[None]] = {}
     try:
         while True:
             with suppress(PsycheError):
                 listed = dict.fromkeys(run.run_id for run in await discovery.find_runs())
                 over = [run for run, task in carried.items() if run not in listed or task.done()]
                 await cancel_all([carried.pop(run) for run in over])
-                for run in [run for run in listed if run not in carried][: MAX_RUNS - len(carried)]:
+                new = [run for run in listed if run not in carried]
+                for run in new[: MAX_RUNS - len(carried)]:
                     carried[run] = asyncio.create_task(_carry(meshes, discovery, run))
             await asyncio.sleep(_POLL_S)
     finally:
@@ -45,11 +50,12 @@ async def _carry(meshes: Meshes, discovery: Discovery, run_id: RunId) -> None:
                 await discovery.lookup(run_id)
             await asyncio.sleep(_LOOKUP_S)
 
-    mesh, me = StreamMesh(meshes, run_id, is_eager=False), discovery.paths.host.daemon.peer_id
+    mesh = StreamMesh(meshes, run_id, is_eager=False)
+    me = discovery.paths.host.daemon.peer_id
     looking = asyncio.create_task(look_up())
     try:
         async with Gossip(mesh, me, run_id, lambda _: ACCEPTED) as gossip:
             while True:
-                await gossip.receive()
+                await gossip.receive()  # and discard it: a full inbox would stop the forwarding
     finally:
         await cancel_all([looking])

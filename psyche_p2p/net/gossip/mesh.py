@@ -48,16 +48,23 @@ STRANGER_LIMITS = CallLimits(
 MAX_STRANGERS = 256
 """Subscriptions at such peers. The oldest makes room, so that a joining peer is always heard."""
 _FRAME_COST_BYTES = 4096  # a small frame costs as much CPU as so many bytes
-_MAX_HEARD, _READ_BYTES = 512, 1 << 14
-_QUEUED_FRAMES, _MAX_SEEN = 1024, 1 << 16
-_TICK_S, _FIRST_RETRY_S, _LAST_RETRY_S = 0.25, 0.5, 8.0
+_MAX_HEARD = 512  # peers that one subscription names
+_READ_BYTES = 1 << 14
+_QUEUED_FRAMES = 1024  # for each subscriber
+_MAX_SEEN = 1 << 16
+_TICK_S = 0.25
+_FIRST_RETRY_S = 0.5
+_LAST_RETRY_S = 8.0
 _CONTEXT = "gossip"
 _log = get_logger(__name__)
 
 
 @dataclass(eq=False, slots=True)
 class _Subscriber:
+    """A peer that has subscribed at this one."""
+
     heard: frozenset[PeerId]
+    """The authors whose messages it gets directly, and which need no forwarding to it."""
     frames: deque[bytes] = field(default_factory=lambda: deque(maxlen=_QUEUED_FRAMES))
     """A slow reader loses the oldest, which anti-entropy recovers."""
     has_frames: asyncio.Event = field(default_factory=asyncio.Event)
@@ -74,6 +81,7 @@ class _Source:
     task: asyncio.Task[None] | None = None
     is_accepted: bool = False
     has_news: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set when the peers that we hear have changed, which this source must be told."""
     retry_s: float = _FIRST_RETRY_S
     retry_at_s: float = 0.0
 
@@ -85,13 +93,15 @@ class Meshes:
         self.paths = paths
         self.clock = SystemClock()
         self.open: dict[RunId, StreamMesh] = {}
-        self.reading, self.writing = CallLimiter(STRANGER_LIMITS), CallLimiter(STRANGER_LIMITS)
+        self.reading = CallLimiter(STRANGER_LIMITS)
+        self.writing = CallLimiter(STRANGER_LIMITS)
         paths.host.handle(GOSSIP_PROTOCOL, self._on_stream, self.reading)
 
     async def pace(self, limiter: CallLimiter, stream: PeerStream, size_bytes: int) -> None:
         """Delay a stranger's stream, and so the stranger, to its share of the limits."""
         if not self.paths.is_trusted(stream.peer):
-            cost, now_s = max(size_bytes, _FRAME_COST_BYTES), asyncio.get_running_loop().time()
+            cost = max(size_bytes, _FRAME_COST_BYTES)
+            now_s = asyncio.get_running_loop().time()
             await asyncio.sleep(limiter.spend_bytes(stream.source, cost, now_s))
 
     async def _on_stream(self, stream: PeerStream) -> None:
@@ -101,7 +111,11 @@ class Meshes:
 
 
 class StreamMesh:
-    """One run's `Mesh`. Unless it `is_eager`, it subscribes only at subscribers and seeds."""
+    """One run's `Mesh`.
+
+    It subscribes at every connected peer if it `is_eager`, and else only at its own subscribers and
+    at trusted peers. The latter suits a bootstrap peer, whose connections belong to many runs.
+    """
 
     def __init__(self, meshes: Meshes, run_id: RunId, *, is_eager: bool = True) -> None:
         self._meshes = meshes
@@ -116,7 +130,8 @@ class StreamMesh:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def publish(self, data: bytes) -> None:
-        identity, time_ms = self._host.daemon.config.identity, self._meshes.clock.time_ms()
+        identity = self._host.daemon.config.identity
+        time_ms = self._meshes.clock.time_ms()
         signature = identity.sign(_CONTEXT, self._make_signed(time_ms, data))
         frame = encode_frame(encode(GossipFrame(identity.peer_id, time_ms, data, signature)))
         for subscriber in self._subscribers.values():
@@ -148,22 +163,24 @@ class StreamMesh:
     async def serve(self, stream: PeerStream, first: Subscription) -> None:
         """Send a subscriber its frames, until its stream or this mesh ends."""
         subscriber = self._subscribers[stream.peer] = _Subscriber(frozenset(first.heard))
-        subscriber.send(encode_frame(b""))  # accepted
-        self._subscribe(stream.peer, is_due=True)
+        subscriber.send(encode_frame(b""))  # an empty frame accepts the subscription
+        self._subscribe(stream.peer, is_due=True)  # it has this mesh, so skip any backoff
         halves = [self._spawn(work(stream, subscriber)) for work in (self._write, self._read_news)]
         try:
             await asyncio.wait(halves, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            if self._subscribers.get(stream.peer) is subscriber:
+            if self._subscribers.get(stream.peer) is subscriber:  # else a newer stream replaced it
                 del self._subscribers[stream.peer]
             await cancel_all(halves)
 
     async def _write(self, stream: PeerStream, subscriber: _Subscriber) -> None:
         with suppress(*STREAM_ERRORS):
-            while await subscriber.has_frames.wait():
+            while True:
+                await subscriber.has_frames.wait()
                 subscriber.has_frames.clear()
                 while subscriber.frames:
-                    await stream.write(frame := subscriber.frames.popleft())
+                    frame = subscriber.frames.popleft()
+                    await stream.write(frame)
                     await self._meshes.pace(self._meshes.writing, stream, len(frame))
 
     async def _read_news(self, stream: PeerStream, subscriber: _Subscriber) -> None:
@@ -172,20 +189,24 @@ class StreamMesh:
                 subscriber.heard = frozenset(decode(Subscription, raw).heard)
 
     def _forward(self, frame: GossipFrame) -> None:
-        encoded = b""
+        """Pass a validated frame on to the subscribers that do not hear its author."""
+        encoded = None  # on demand: in a small run, all peers hear the author
         for peer, subscriber in self._subscribers.items():
-            heard = subscriber.heard
-            is_lacking = peer != frame.author and frame.author not in heard
-            if is_lacking and (
-                len(heard) <= COPIES or SYSTEM_ENTROPY.randrange(len(heard)) < COPIES
-            ):
-                subscriber.send(encoded := encoded or encode_frame(encode(frame)))
+            if peer == frame.author or frame.author in subscriber.heard:
+                continue
+            # Each of the subscriber's sources draws alike, so it gets about `COPIES` copies.
+            sources = len(subscriber.heard)
+            if sources <= COPIES or SYSTEM_ENTROPY.randrange(sources) < COPIES:
+                if encoded is None:
+                    encoded = encode_frame(encode(frame))
+                subscriber.send(encoded)
 
     # Subscribing
 
     async def _keep_subscribed(self) -> None:
         while True:
-            connected, is_trusted = self._host.connections, self._meshes.paths.is_trusted
+            connected = self._host.connections
+            is_trusted = self._meshes.paths.is_trusted
             for peer, source in list(self._sources.items()):
                 if peer not in connected and (source.task is None or source.task.done()):
                     del self._sources[peer]
@@ -201,6 +222,7 @@ class StreamMesh:
             source.task = self._spawn(self._hear(peer, source))
 
     async def _hear(self, peer: PeerId, source: _Source) -> None:
+        """Subscribe at a peer and receive its frames, until the stream ends."""
         try:
             with closing(await self._host.open(peer, GOSSIP_PROTOCOL)) as stream:
                 telling = self._spawn(self._tell_heard(stream, source))
@@ -220,10 +242,16 @@ class StreamMesh:
             self._set_accepted(source, is_accepted=False)
 
     def _on_accepted(self, peer: PeerId, source: _Source) -> None:
-        source.retry_s, self._sources[peer] = _FIRST_RETRY_S, self._sources.pop(peer)  # the newest
+        """Note that a peer has accepted our subscription, and end the oldest at strangers."""
+        source.retry_s = _FIRST_RETRY_S
+        self._sources[peer] = self._sources.pop(peer)  # move it to the end, as the newest
         self._set_accepted(source, is_accepted=True)
         is_trusted = self._meshes.paths.is_trusted
-        strangers = [s for p, s in self._sources.items() if s.is_accepted and not is_trusted(p)]
+        strangers = [
+            other
+            for other_peer, other in self._sources.items()
+            if other.is_accepted and not is_trusted(other_peer)
+        ]
         for oldest in strangers[:-MAX_STRANGERS]:
             assert oldest.task is not None, "it has been accepted"
             oldest.retry_s = _LAST_RETRY_S
@@ -242,16 +270,15 @@ class StreamMesh:
                 heard = [peer for peer, other in self._sources.items() if other.is_accepted]
                 await stream.send(Subscription(self._run_id, tuple(heard[:_MAX_HEARD])))
                 await source.has_news.wait()
+                # Changes are batched, and for longer in a large run, where each goes to more peers.
                 await asyncio.sleep(_TICK_S * max(1, len(heard) / COPIES))
 
     def _open_frame(self, raw: bytes, source: PeerId) -> GossipFrame | None:
         """Return a frame that is fresh and new; raise WireError if its author did not sign it."""
-        frame, now_ms = decode(GossipFrame, raw), self._meshes.clock.time_ms()
-        while self._seen and (
-            next(iter(self._seen.values())) < now_ms - 2 * FRESH_MS or len(self._seen) > _MAX_SEEN
-        ):
-            self._seen.popitem(last=False)
-        # from its author it is no replay, whatever the two clocks say
+        frame = decode(GossipFrame, raw)
+        now_ms = self._meshes.clock.time_ms()
+        self._forget_old_frames(now_ms)
+        # A frame that comes from its author is no replay, whatever the two clocks say.
         is_stale = frame.author != source and abs(now_ms - frame.time_ms) > FRESH_MS
         if is_stale or frame.signature in self._seen:
             return None
@@ -260,6 +287,15 @@ class StreamMesh:
             raise WireError(WireCode.BAD_SIGNATURE, "a frame that its author did not sign")
         self._seen[frame.signature] = now_ms
         return frame
+
+    def _forget_old_frames(self, now_ms: int) -> None:
+        # A frame is fresh from `FRESH_MS` before its timestamp until as long after it. So it can
+        # be replayed for up to twice that time after its first arrival.
+        while self._seen:
+            oldest_ms = next(iter(self._seen.values()))
+            if oldest_ms >= now_ms - 2 * FRESH_MS and len(self._seen) <= _MAX_SEEN:
+                break
+            self._seen.popitem(last=False)
 
     def _make_signed(self, time_ms: int, data: bytes) -> bytes:
         return self._run_id + time_ms.to_bytes(8, "big") + data

@@ -171,6 +171,7 @@ class Gossip:
         await self._mesh.listen(self._on_message)
 
     async def _on_message(self, author: PeerId, data: bytes) -> bool:
+        """Validate a message and queue it for `receive`; return whether the mesh forwards it."""
         if author == self._me:
             return False
         now = asyncio.get_running_loop().time()
@@ -218,8 +219,11 @@ class GossipFilter:
         self._members: OrderedDict[PeerId, _Budget] = OrderedDict()
         self._non_members = _Budget(limits)
         self._strikes: OrderedDict[PeerId, tuple[float, float]] = OrderedDict()
+        """Each author's strikes, and the time of the last one."""
         self._banned: OrderedDict[PeerId, float] = OrderedDict()
+        """The time at which each ban ends."""
         self._seen: OrderedDict[bytes, float] = OrderedDict()
+        """The time at which each message was last accepted, by its hash."""
 
     def on_message(
         self, author: PeerId, data: bytes, now: float
@@ -251,7 +255,7 @@ class GossipFilter:
         self, author: PeerId, data: bytes, now: float
     ) -> tuple[Validation, Envelope | None]:
         """Run all checks, cheapest first; a message counts as seen only after passing them."""
-        if self._banned.get(author, now) > now:
+        if author in self._banned and now < self._banned[author]:
             return ignore("its author is banned"), None
         if len(data) > MAX_ENVELOPE_BYTES:
             return reject(f"{len(data)} bytes, at most {MAX_ENVELOPE_BYTES} are allowed"), None
@@ -264,8 +268,9 @@ class GossipFilter:
         try:
             envelope = open_envelope(data, self._run_id)
         except WireError as error:
-            is_fault = error.code not in _UNPENALIZED
-            return (reject if is_fault else ignore)(error.cause), None
+            if error.code in _UNPENALIZED:
+                return ignore(error.cause), None
+            return reject(error.cause), None
         validation = self._validator(envelope)
         if validation.outcome is not Outcome.ACCEPT:
             return validation, None
@@ -283,6 +288,7 @@ class GossipFilter:
         return budget
 
     def _strike(self, author: PeerId, weight: float, now: float) -> None:
+        """Add to an author's strikes, which lapse at a constant rate, and ban it at the limit."""
         strikes, since = self._strikes.pop(author, (0.0, now))
         forgiven = (now - since) * self._limits.forgiven_per_s
         strikes = max(0.0, strikes - forgiven) + weight

@@ -69,10 +69,13 @@ class Frontier:
 
 @dataclass(slots=True)
 class _Set:
+    """The statements of one `SetKey`, and what each sender has used of its quota."""
+
     held: dict[BlobHash, bytes] = field(default_factory=dict)
     per_sender: Counter[PeerId] = field(default_factory=Counter)
     bytes_per_sender: Counter[PeerId] = field(default_factory=Counter)
     digest: BlobHash | None = None
+    """The cached hash of `held`; None after a change."""
 
 
 class StatementPool:
@@ -136,7 +139,8 @@ class StatementPool:
 
     def differing(self, theirs: AntiEntropyDigest) -> PullRequest:
         """Build a pull request for the sets whose digests differ from the remote ones."""
-        ours, different = self.digest(), []
+        ours = self.digest()
+        different = []
         if theirs.height == ours.height and theirs.votes != ours.votes:
             different.append(_votes_for(ours.height + 1))
         our_rounds = {(digest.epoch, digest.round): digest for digest in ours.rounds}
@@ -156,11 +160,12 @@ class StatementPool:
 
     def wanted(self, theirs: PullRequest) -> PullRequest:
         """Return the ids in the remote sets that are missing locally."""
-        sets = [
-            replace(remote, ids=tuple(known for known in remote.ids if known not in held))
-            for remote, held in self._shared(theirs)
-        ]
-        return PullRequest(tuple(missing for missing in sets if missing.ids))
+        sets = []
+        for remote, held in self._shared(theirs):
+            missing = tuple(id_ for id_ in remote.ids if id_ not in held)
+            if missing:
+                sets.append(replace(remote, ids=missing))
+        return PullRequest(tuple(sets))
 
     def named(self, wanted: PullRequest) -> list[bytes]:
         """Return the envelopes that a peer requested by id."""
@@ -192,7 +197,8 @@ class StatementPool:
             return False
         if not self._is_member(opened.sender):
             return False
-        bucket, sender = self._sets[key], opened.sender
+        bucket = self._sets[key]
+        sender = opened.sender
         size_bytes = bucket.bytes_per_sender[sender] + len(opened.raw)
         is_full = bucket.per_sender[sender] >= _MAX_PER_SENDER[key.topic]
         if is_full or size_bytes > MAX_BYTES_PER_SENDER or len(bucket.held) >= _MAX_IDS:
@@ -223,6 +229,7 @@ class StatementPool:
 
 
 def _votes_for(height: int) -> SetKey:
+    """Return the key of a height's votes. Heights run on across epochs, so its epoch is 0."""
     return SetKey(Topic.VOTES, EpochIndex(0), height)
 
 

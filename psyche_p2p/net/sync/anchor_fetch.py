@@ -45,14 +45,17 @@ async def fetch_epochs(
     The block at `kept_height` is not skipped. Sources take turns, so a slow one costs only its own;
     one that sends an invalid anchor is dropped.
     """
-    sources, checker = await _find_sources(client, contacts, start), SignatureChecker(start.genesis)
+    sources = await _find_sources(client, contacts, start)
+    checker = SignatureChecker(start.genesis)
     while sources:
-        contact, before = sources.popleft(), start
+        contact = sources.popleft()
+        before = start
         try:
             request = client.anchors(contact, Height(start.height + 1), MAX_ANCHORS_PER_CALL)
             for anchor in await asyncio.wait_for(request, _CALL_S):
                 is_kept = start.height < kept_height < anchor.block.height
-                if is_kept or anchor.start_height > start.height:
+                is_after_gap = anchor.start_height > start.height
+                if is_kept or is_after_gap:  # this epoch needs its blocks; then ask anew
                     epoch = await _fetch_blocks(client, contacts, start)
                     yield epoch
                     start = epoch.end
@@ -63,7 +66,8 @@ async def fetch_epochs(
             cause = str(error) or f"no answer within {_CALL_S:g} s"
             _log.warning("source of anchors dropped", peer=short_id(contact.peer), cause=cause)
         else:
-            sources.extend([contact] if start is not before else [])
+            if start is not before:  # a source that had nothing new gets no further turn
+                sources.append(contact)
 
 
 async def fetch_old_epochs(
@@ -98,7 +102,9 @@ async def _find_sources(
 
 
 async def _fetch_blocks(client: BulkClient, contacts: Sequence[Contact], start: State) -> Epoch:
-    entries, state = [], start
+    """Fetch and verify the blocks from `start` to the end of its epoch."""
+    entries = []
+    state = start
     async with aclosing(fetch_log(client, contacts, start)) as blocks:
         async for decided, state in blocks:
             entries.append(decided)

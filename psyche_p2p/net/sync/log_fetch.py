@@ -43,7 +43,8 @@ async def fetch_log(
     Raises:
         Unavailable: All contacts were dropped; the message gives the reason for each.
     """
-    follower, checker = make_follower(start), SignatureChecker(start.genesis)
+    follower = make_follower(start)
+    checker = SignatureChecker(start.genesis)
     sources = _Sources(client, contacts)
     while (found := await sources.fetch(follower.height)) is not None:
         source, blocks = found
@@ -70,17 +71,22 @@ class _Sources:
 
     async def fetch(self, first: Height) -> tuple[Contact, list[DecidedBlock]] | None:
         """Return unverified blocks from `first` on with their source; None at the log's end."""
-        while ahead := [c for c in self._contacts if self._ends.get(c, math.inf) > first]:
+        while ahead := self._list_ahead(first):
             is_serving = self._current in ahead
-            answers = await (self._ask_current if is_serving else self._ask_all)(ahead, first)
+            if is_serving:
+                answers = await self._ask_current(ahead, first)
+            else:
+                answers = await self._ask_all(ahead, first)
             for contact, error in answers.errors.items():
                 self.drop(contact, str(error))
-            self._contacts.sort(key=answers.pending.__contains__)  # the overtaken go last
-            self._current = next((c for c, blocks in answers.results.items() if blocks), None)
+            self._move_to_end(answers.pending)  # they were overtaken
+            holders = [contact for contact, blocks in answers.results.items() if blocks]
+            self._current = holders[0] if holders else None
             if self._current is not None:
                 return self._current, answers.results[self._current]
-            for contact in () if is_serving else answers.pending:
-                self.drop(contact, "it did not answer")
+            if not is_serving:  # all were asked, and these let `END_GRACE_S` pass
+                for contact in answers.pending:
+                    self.drop(contact, "it did not answer")
         if not self._contacts:
             cause = "; ".join(self._faults) or "no peer is known to have it"
             raise Unavailable(
@@ -95,6 +101,13 @@ class _Sources:
         self._faults.append(f"peer {short_id(contact.peer)}: {reason}")
         _log.warning("source of the log dropped", peer=short_id(contact.peer), cause=reason)
 
+    def _list_ahead(self, first: Height) -> list[Contact]:
+        """List the sources that may have block `first`: they have not said that they lack it."""
+        return [contact for contact in self._contacts if self._ends.get(contact, math.inf) > first]
+
+    def _move_to_end(self, contacts: Sequence[Contact]) -> None:
+        self._contacts.sort(key=lambda contact: contact in contacts)
+
     async def _ask_all(
         self, ahead: list[Contact], first: Height
     ) -> Answers[Contact, list[DecidedBlock]]:
@@ -104,6 +117,7 @@ class _Sources:
             if any(answers.results.values()):
                 return 0
             is_end_reported = first in self._ends.values()
+            # A source that has answered before is waited for. One that never did may be dead.
             are_all_silent = self._ends.keys().isdisjoint(answers.pending)
             return END_GRACE_S if is_end_reported and are_all_silent else math.inf
 

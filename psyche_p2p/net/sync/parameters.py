@@ -65,6 +65,7 @@ class ParameterOffers:
         others = [offer for offer in self._offers.get(new.tier, ()) if offer != new]
         newest_first = sorted([new, *others], key=lambda offer: offer.param_round, reverse=True)
         self._offers[new.tier] = tuple(newest_first[:KEPT_PER_TIER])
+        # A blob must stay if another offer still names it.
         return tuple(
             offer for offer in newest_first[KEPT_PER_TIER:] if not self.is_public(offer.blob_hash)
         )
@@ -160,7 +161,8 @@ class ParameterFetcher:
             Unavailable: No offer succeeded; the message lists each offer's backers and failure.
             Outnumbered: A better-backed offer appeared during the download.
         """
-        problems, descriptions = [], await ask()
+        problems = []
+        descriptions = await ask()
         backers = self._count_backers(find_wanted, descriptions)
         begun = await asyncio.to_thread(self._swarm.store.incomplete)
         for offer in _choose(backers, frozenset(begun) - self._abandoned):
@@ -189,10 +191,9 @@ class ParameterFetcher:
         self, find_wanted: FindWanted, descriptions: Sequence[Description]
     ) -> dict[ParameterOffer, int]:
         """Count each usable offer's backers, excluding peers that made an invalid offer."""
-        misleading = frozenset[PeerId]().union(
-            *(refusal.backers for refusal in self.refused.values())
-        )
-        wanted, backers = find_wanted(), dict[ParameterOffer, set[PeerId]]()
+        misleading = {peer for refusal in self.refused.values() for peer in refusal.backers}
+        wanted = find_wanted()
+        backers: dict[ParameterOffer, set[PeerId]] = {}
         for description in descriptions:
             for offer in filter(wanted.fits, description.offers):
                 backers.setdefault(offer, set()).add(description.contact.peer)
@@ -279,9 +280,10 @@ class _OfferWatcher:
         if clock() < self._ask_at:
             return
         descriptions = await self._ask()
-        backers, fault_bound = self._count_backers(descriptions), _fault_bound(descriptions)
+        backers = self._count_backers(descriptions)
+        fault_bound = _fault_bound(descriptions)
         if backers.get(self._offer, 0) > fault_bound:
-            self._ask_at = math.inf
+            self._ask_at = math.inf  # an honest peer backs it now, so stop watching
         elif max(backers.values(), default=0) > fault_bound:
             raise Outnumbered("more peers make other parameters by now", "begin with those")
         else:
@@ -314,7 +316,8 @@ class _SnapshotSources:
             await self._watcher.poll()
         honest = [donor for donor in self._donors if donor.peer not in self._book.banned]
         now = asyncio.get_running_loop().time()
-        # a longer gap between polls is local work: verifying the stored part of the blob
+        # One gap between polls counts only up to a limit. A longer one is no fault of the sources:
+        # this peer was verifying the stored part of the blob.
         self._stalled_s += min(now - self._polled_at, self._stall_s / _MIN_POLLS)
         self._polled_at = now
         if not honest or self._stalled_s > self._stall_s:

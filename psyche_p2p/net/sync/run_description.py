@@ -54,11 +54,10 @@ async def fetch_description(
     _require_possible_size(contact, described, config)
     # in a thread: a hostile founder's genesis may hold hundreds of signed joins
     head = await asyncio.to_thread(_read_head, contact, described, config, run_id)
-    if len(described.offers) > MAX_OFFERS or any(
-        offer.tier > MAX_TIER for offer in described.offers
-    ):
+    has_impossible_tier = any(offer.tier > MAX_TIER for offer in described.offers)
+    if len(described.offers) > MAX_OFFERS or has_impossible_tier:
         raise _misbehaviour(contact, "offers of parameters that no run has")
-    if len(described.losses) > MAX_TIER + 2:
+    if len(described.losses) > MAX_TIER + 2:  # the training loss, and one for each tier from 0 on
         raise _misbehaviour(contact, "more losses than a run has")
     return Description(contact, config, head, described.height, described.offers, described.losses)
 
@@ -66,8 +65,9 @@ async def fetch_description(
 def median_losses(descriptions: Sequence[Description]) -> tuple[LossReport, ...]:
     """Return the median reported losses, training loss first; the median resists false reports."""
     by_tier: dict[Tier | None, list[LossReport]] = {}
-    for report in (report for description in descriptions for report in description.losses):
-        by_tier.setdefault(report.tier, []).append(report)
+    for description in descriptions:
+        for report in description.losses:
+            by_tier.setdefault(report.tier, []).append(report)
     return tuple(
         LossReport(
             tier,
@@ -90,11 +90,12 @@ def most_common_head(descriptions: Sequence[Description]) -> LogHead | None:
             by_genesis.setdefault(genesis_hash(description.head.genesis), []).append(description)
     if not by_genesis:
         return None
-    winner = max(
-        by_genesis,
-        key=lambda key: (len(by_genesis[key]), max(other.height for other in by_genesis[key]), key),
-    )
-    return by_genesis[winner][0].head
+
+    def rank(genesis: BlockHash) -> tuple[int, Height, BlockHash]:
+        backers = by_genesis[genesis]
+        return len(backers), max(backer.height for backer in backers), genesis
+
+    return by_genesis[max(by_genesis, key=rank)][0].head
 
 
 def _require_config(contact: Contact, config: bytes, run_id: RunId) -> None:
@@ -108,10 +109,8 @@ def _require_config(contact: Contact, config: bytes, run_id: RunId) -> None:
 
 def _require_possible_size(contact: Contact, described: RunDescription, config: RunConfig) -> None:
     """Check the size of a genesis first: decoding it costs 1,000 times as much as sending it."""
-    size_bytes, limit = (
-        len(described.genesis or b""),
-        config.members.max_members * MAX_ADMIT_BYTES,
-    )
+    size_bytes = len(described.genesis or b"")
+    limit = config.members.max_members * MAX_ADMIT_BYTES
     if size_bytes > limit:
         cause = f"a genesis that cannot be read: {size_bytes} bytes, at most {limit} are possible"
         raise _misbehaviour(contact, cause)

@@ -16,6 +16,7 @@ from random import Random
 
 from psyche_p2p.blobs import CHUNK_BYTES, BlobError, BlobStore, PartialBlob, decode_manifest
 from psyche_p2p.blobs.manifest import compute_blob_hash, compute_manifest
+from psyche_p2p.blobs.partial import count_bitmap_bytes
 from psyche_p2p.clock import Clock
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.errors import PsycheError, RemoteError, StorageError, Unavailable
@@ -171,7 +172,7 @@ class Swarm:
         waiting = self._waiting.setdefault(blob_hash, [])
         waiting.append(size_bytes)
         try:
-            await asyncio.shield(task)
+            await asyncio.shield(task)  # other callers may still want it if this one is cancelled
         finally:
             waiting.remove(size_bytes)
             if not waiting:
@@ -195,8 +196,14 @@ class Swarm:
         await cancel_all([*self._running.values(), *self._abandoned])
 
     async def _fetch(self, wanted: _Wanted) -> None:
+        """Find a blob's manifest, and then fetch its chunks.
+
+        A blob of one chunk comes from the source that answered. A larger one, or one that this
+        source fails to deliver, comes from all sources by a `SwarmPlan`.
+        """
         async with self._window.enter() as release:
-            blob_hash, begun_at = wanted.blob_hash, self._clock.monotonic_s()
+            blob_hash = wanted.blob_hash
+            begun_at = self._clock.monotonic_s()
             deadline = begun_at + wanted.deadline_s
             if self._abandoned:  # one of them may still hold the file
                 await asyncio.wait(set(self._abandoned))
@@ -210,14 +217,23 @@ class Swarm:
             else:
                 await asyncio.to_thread(self._keep, found.manifest, chunk)
                 if wanted.on_progress is not None:
-                    wanted.on_progress(FetchProgress(blob_hash, 1, 1, 1, found.source.peer))
+                    done = FetchProgress(
+                        blob_hash,
+                        chunks_here=1,
+                        chunks_total=1,
+                        sources=1,
+                        source=found.source.peer,
+                    )
+                    wanted.on_progress(done)
         took_s = self._clock.monotonic_s() - begun_at
         _log.debug("blob fetched", blob=short_id(blob_hash), seconds=round(took_s, 3))
 
     async def _download(self, wanted: _Wanted, manifest: ChunkManifest, deadline: float) -> None:
         """Fetch a blob's chunks from all of its sources."""
-        blob_hash, loop = wanted.blob_hash, asyncio.get_running_loop()
-        writers, opened = ThreadPoolExecutor(_WRITERS, "blob-writer"), ExitStack()
+        blob_hash = wanted.blob_hash
+        loop = asyncio.get_running_loop()
+        writers = ThreadPoolExecutor(_WRITERS, "blob-writer")
+        opened = ExitStack()
 
         def receive() -> PartialBlob | None:
             """Open the blob so that it is closed even if the wait for it is cancelled."""
@@ -245,7 +261,8 @@ class Swarm:
     def _require_promised(self, manifest: ChunkManifest, blob_hash: BlobHash) -> None:
         """Raise BlobError if every waiting caller expects a different size."""
         promised = self._waiting.get(blob_hash, [])
-        if promised and not {None, manifest.size_bytes}.intersection(promised):
+        is_expected = any(size is None or size == manifest.size_bytes for size in promised)
+        if promised and not is_expected:
             sizes = ", ".join(map(str, promised))
             raise BlobError(f"size: a blob of {manifest.size_bytes} bytes, promised were {sizes}")
 
@@ -269,7 +286,8 @@ class Swarm:
     async def _fetch_first_chunk(self, source: Contact, blob_hash: BlobHash) -> bytes:
         began_s = self._clock.monotonic_s()
         (chunk,) = [data async for data in self._client.fetch(source, blob_hash, [0])]
-        self.book.note_speed(source.peer, len(chunk) or 1, self._clock.monotonic_s() - began_s)
+        size_bytes = max(len(chunk), 1)  # a faulty source may send an empty chunk
+        self.book.note_speed(source.peer, size_bytes, self._clock.monotonic_s() - began_s)
         return chunk
 
     def _note_error(self, source: Contact, error: PsycheError | asyncio.TimeoutError) -> None:
@@ -306,7 +324,8 @@ class Swarm:
 
     async def _ask_hedged(self, contacts: Sequence[Contact], blob_hash: BlobHash) -> _Found | None:
         """Ask one source after another for the blob, hedging with backoff when one is slow."""
-        now, hedge_s = self._clock.monotonic_s(), _HEDGE_S * compute_slowdown(len(contacts))
+        now = self._clock.monotonic_s()
+        hedge_s = _HEDGE_S * compute_slowdown(len(contacts))
         usable = [contact for contact in contacts if self.book.is_usable(contact.peer, now)]
         answers = await ask_peers(
             _sample(usable, self._client.entropy),
@@ -315,7 +334,7 @@ class Swarm:
             hedge_s=hedge_s,
         )
         for error in answers.errors.values():
-            raise error  # the blob's own: `_ask` handles those of a source
+            raise error  # the blob itself is invalid; `_ask` handles the errors of a source
         return next(filter(None, answers.results.values()), None)
 
     async def _ask(self, source: Contact, blob_hash: BlobHash) -> _Found | None:
@@ -328,7 +347,8 @@ class Swarm:
                 manifest = compute_manifest([chunk])
                 if chunk and compute_blob_hash(manifest) == blob_hash:
                     return _Found(source, manifest, chunk)
-            # only the manifest tells a false chunk from a false promise
+            # If the chunk is not the blob, either the source lied or the promised size did. Only
+            # the manifest tells which, and an honest source must not be banned for the latter.
             raw = await self._client.manifest(source, blob_hash)
         except PsycheError as error:
             self._note_error(source, error)
@@ -337,7 +357,8 @@ class Swarm:
             self.book.ban(source.peer, "it gave a manifest that is not the blob's")
             return None
         # Any further error is the blob's own: every source would serve the same manifest.
-        most_bytes = max([self._limits.max_blob_bytes, *(size or 0 for size in promised)])
+        known_sizes = [size for size in promised if size is not None]
+        most_bytes = max([self._limits.max_blob_bytes, *known_sizes])
         manifest = decode_manifest(raw, blob_hash, most_bytes)
         if is_small and len(manifest.chunks) == 1:  # it has sent something else for this chunk
             self.book.ban(source.peer, f"not chunk 0 of blob {short_id(blob_hash)}")
@@ -347,9 +368,11 @@ class Swarm:
 
 def _sample(contacts: list[Contact], entropy: Random) -> list[Contact]:
     """Return the first sources, which are the likely ones, and a few random others."""
-    likely, others = contacts[: _ASKED_SOURCES // 2], contacts[_ASKED_SOURCES // 2 :]
+    half = _ASKED_SOURCES // 2
+    likely = contacts[:half]
+    others = contacts[half:]
     if len(contacts) > _ASKED_SOURCES:
-        others = entropy.sample(others, _ASKED_SOURCES // 2)
+        others = entropy.sample(others, half)
     return likely + others
 
 
@@ -425,16 +448,18 @@ class _Download:
         try:
             while True:
                 now = self._clock.monotonic_s()
-                for contact in (contacts := await self._wanted.find_sources()):
+                contacts = await self._wanted.find_sources()
+                for contact in contacts:
                     self._introduce(contact, now)
                 await asyncio.sleep(REFRESH_S * compute_slowdown(len(contacts)))
         finally:
             self._wake.set()
 
     def _introduce(self, contact: Contact, now: float) -> None:
+        """Take a contact as a source, and ask which chunks it holds unless it has them all."""
         peer = contact.peer
-        is_new = peer not in self._contacts and len(self._contacts) < MAX_SOURCES
-        if not (is_new or peer in self._contacts) or not self._book.is_usable(peer, now):
+        has_place = peer in self._contacts or len(self._contacts) < MAX_SOURCES
+        if not has_place or not self._book.is_usable(peer, now):
             return
         self._contacts[peer] = contact
         if peer not in self._asking and not self._plan.has_all(peer):
@@ -455,14 +480,17 @@ class _Download:
     def _held_chunks(self, holding: Holding) -> set[int] | None:
         """Decode a holding into chunk indices; None means all chunks."""
         count = len(self._partial.manifest.chunks)
-        bits = int.from_bytes(holding.chunks[: -(-count // 8)], "little") & ((1 << count) - 1)
-        if bits == (1 << count) - 1:
+        every_chunk = (1 << count) - 1
+        # Bit i stands for chunk i. The source's bitmap is untrusted, and may have any length.
+        bits = int.from_bytes(holding.chunks[: count_bitmap_bytes(count)], "little") & every_chunk
+        if bits == every_chunk:
             return None
-        return {index for index in range(count) if bits >> index & 1}
+        return {index for index in range(count) if (bits >> index) & 1}
 
     async def _execute(self, order: Order) -> None:
-        """Fetch an order's chunks, overlapping each write with the next receive."""
-        contact, peer = self._contacts[order.source], order.source
+        """Fetch an order's chunks, and ban, back off from or drop its source if that fails."""
+        peer = order.source
+        contact = self._contacts[peer]
         try:
             await self._receive(order, contact)
         except (BlobError, Misbehaviour) as error:
@@ -481,6 +509,7 @@ class _Download:
             self._wake.set()
 
     async def _receive(self, order: Order, contact: Contact) -> None:
+        """Receive and write an order's chunks, overlapping each write with the next receive."""
         writing: asyncio.Future[None] | None = None
         # The plan knows the source's speed, and cancels a stalled order sooner.
         incoming = self._client.fetch(
@@ -512,7 +541,8 @@ class _Download:
                 self._fetching[number].cancel()
         if is_new and self._wanted.on_progress is not None:
             total = len(self._partial.manifest.chunks)
-            here, sources = total - len(self._plan.missing), len(self._plan.sources())
+            here = total - len(self._plan.missing)
+            sources = len(self._plan.sources())
             self._wanted.on_progress(
                 FetchProgress(self._wanted.blob_hash, here, total, sources, order.source)
             )

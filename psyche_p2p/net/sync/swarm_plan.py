@@ -33,7 +33,7 @@ class SourceRecord:
     bytes_per_s: float | None = None
     failures: int = 0
     retry_at: float = 0.0
-    last_problem: str = ""
+    last_problem: str | None = None
 
 
 @dataclass(slots=True)
@@ -49,6 +49,7 @@ class SourceBook:
     """Called once for each peer that is banned."""
 
     def of(self, peer: PeerId) -> SourceRecord:
+        """Return a peer's record, and mark it as most recently used; the oldest are forgotten."""
         record = self.records.pop(peer, None) or SourceRecord()
         self.records[peer] = record
         if len(self.records) > MAX_REMEMBERED:
@@ -61,12 +62,14 @@ class SourceBook:
 
     def note_speed(self, peer: PeerId, size_bytes: int, seconds: float) -> None:
         """Update a peer's EMA of seconds per byte with a chunk's inter-arrival time."""
-        record, measured_s = self.of(peer), max(seconds, 1e-9) / size_bytes
+        record = self.of(peer)
+        measured_s = max(seconds, 1e-9) / size_bytes
         known_s = measured_s if record.bytes_per_s is None else 1 / record.bytes_per_s
         # Average times, not speeds: if two chunks arrive back to back, the second would seem
         # infinitely fast.
         record.bytes_per_s = 1 / (known_s + _SMOOTHING * (measured_s - known_s))
-        record.failures, record.last_problem = 0, ""
+        record.failures = 0
+        record.last_problem = None
 
     def note_stall(self, peer: PeerId, size_bytes: int, seconds: float) -> None:
         """Record that a chunk has taken at least so long, which gives the next attempt more time.
@@ -102,7 +105,9 @@ class SourceBook:
     def forgive(self, peer: PeerId) -> None:
         """Reset a peer's backoff and bandwidth estimate, because its route has changed."""
         record = self.of(peer)
-        record.failures, record.retry_at, record.bytes_per_s = 0, 0.0, None
+        record.failures = 0
+        record.retry_at = 0.0
+        record.bytes_per_s = None
 
     def explain(self, peer: PeerId) -> str:
         """Return the reason why a peer is not being used."""
@@ -208,6 +213,7 @@ class SwarmPlan:
         order = self._orders.get(number)
         if order is not None:
             self._book.note_speed(order.source, self._chunk_bytes, now - order.last_progress_at)
+            # The source's other orders were queued behind this chunk, and have not stalled.
             for waiting in self._sources[order.source].orders.values():
                 waiting.last_progress_at = now
             if chunk in order.remaining:
@@ -254,6 +260,7 @@ class SwarmPlan:
             self._unrequested if source.chunks is None else self._unrequested & source.chunks
         )
         size = min(self._order_size(peer), self._share(peer, len(candidates)))
+        # If all sources hold everything, no chunk is rarer than another.
         if all(other.chunks is None for other in self._sources.values()):
             return tuple(nsmallest(size, candidates))
         return tuple(nsmallest(size, candidates, key=lambda chunk: (self._rarity(chunk), chunk)))
@@ -261,22 +268,19 @@ class SwarmPlan:
     def _choose_endgame(self, peer: PeerId, now: float) -> tuple[int, ...]:
         """Choose the in-flight chunk that is expected last, if this peer should be faster."""
         source = self._sources[peer]
-        if source.orders:
+        if source.orders:  # only an idle source duplicates, so all open orders are others'
             return ()
-        late = max(
-            (
-                (self._expected_in_s(order, position, now), -chunk)
-                for order in self._orders.values()
-                if order.source != peer
-                for position, chunk in enumerate(order.remaining)
-                if source.has(chunk) and self._may_copy(chunk)
-            ),
-            default=None,
-        )
-        if late is None:
+        expected = []
+        for order in self._orders.values():
+            for position, chunk in enumerate(order.remaining):
+                if source.has(chunk) and self._may_copy(chunk):
+                    expected.append((self._expected_in_s(order, position, now), chunk))
+        if not expected:
             return ()
-        is_gain = self._chunk_s(peer) < late[0] * _HEDGE_GAIN
-        return (-late[1],) if is_gain else ()
+        latest_s = max(wait_s for wait_s, _ in expected)
+        latest = min(chunk for wait_s, chunk in expected if wait_s == latest_s)
+        is_gain = self._chunk_s(peer) < latest_s * _HEDGE_GAIN
+        return (latest,) if is_gain else ()
 
     def _may_copy(self, chunk: int) -> bool:
         return chunk in self._missing and self._copies.get(chunk, 0) < self._rules.copies
@@ -292,13 +296,17 @@ class SwarmPlan:
         return order
 
     def _count_orders(self, peer: PeerId) -> int:
-        """Return the orders that a source may have at once. Two double the time of each chunk."""
+        """Return how many orders a source may have at once.
+
+        Two orders share the link, which doubles the time of each chunk. A slow source would then
+        seem to stall, so it gets one.
+        """
         is_slow = 2 * self._chunk_s(peer) > self._rules.stall_s
         return 1 if is_slow else self._rules.orders_per_source
 
     def _order_size(self, peer: PeerId) -> int:
         known = self._book.of(peer).bytes_per_s
-        if known is None:
+        if known is None:  # a short first order measures the source
             return 2
         wanted = int(known * self._rules.order_s / self._chunk_bytes)
         return max(1, min(wanted, self._rules.max_order_chunks))
