@@ -14,7 +14,7 @@ _M_TRIM_THRESHOLD = -1  # <malloc.h>
 _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
 _KEPT_BYTES = 128 << 20
-_LARGEST_KEPT_BYTES = 5 << 18  # a chunk and its envelope
+_LARGEST_KEPT_BYTES = 1280 << 10  # a chunk of 1 MiB, with room for the message around it
 _ARENAS = 2
 
 

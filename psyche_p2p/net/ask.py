@@ -57,15 +57,20 @@ async def ask_peers(
     try:
         while waiting and not hedge_s:
             call_next()
-        while (wait_s := patience_s(answers := _collect(calls))) > 0:
+        while True:
+            answers = _collect(calls)
+            wait_s = patience_s(answers)
+            if wait_s <= 0:
+                return answers
             running = [calls[peer] for peer in answers.pending]
             if running and await _wait_for_one(running, hedge_s if waiting else wait_s):
                 continue
+            # No call is left, or none has answered in time.
             if not waiting:
-                break
-            hedge_s *= backoff if running else 1
+                return answers
+            if running:
+                hedge_s *= backoff
             call_next()
-        return answers
     finally:
         await cancel_all(calls.values())
 
@@ -74,7 +79,8 @@ async def _call(
     ask: Callable[[PeerT], Awaitable[ResultT]], peer: PeerT, timeout_s: float | None
 ) -> ResultT | PsycheError:
     async def answer() -> ResultT | PsycheError:
-        # within `wait_for`, which before Python 3.12 leaves a cancelled call's error unretrieved
+        # The error is caught inside `wait_for`: before Python 3.12, that leaves the error of a
+        # cancelled call unretrieved, and asyncio logs it.
         try:
             return await ask(peer)
         except PsycheError as error:

@@ -64,7 +64,7 @@ class TokenBucket:
         return max(0.0, -self._tokens / self._rate_per_s)
 
     def _refill(self, now: float) -> None:
-        if self._rate_per_s == float("inf"):
+        if self._rate_per_s == float("inf"):  # times an elapsed time of 0, it would give NaN
             self._tokens = self._capacity
             return
         elapsed_s = 0.0 if self._updated_s is None else max(0.0, now - self._updated_s)
@@ -81,6 +81,7 @@ class CallerBuckets:
         self._buckets: OrderedDict[str, TokenBucket] = OrderedDict()
 
     def of(self, caller: str) -> TokenBucket:
+        """Return a caller's bucket, a full one if it is new, and mark it as most recently used."""
         bucket = self._buckets.pop(caller, None) or TokenBucket(self._rate_per_s, self._capacity)
         self._buckets[caller] = bucket
         if len(self._buckets) > MAX_REMEMBERED_CALLERS:
@@ -112,6 +113,7 @@ class CallLimiter:
         )
         self._running: Counter[str] = Counter()
         self._guests = 0
+        """Running calls of guests. Identities are free, so guests get only half the slots."""
 
     @contextmanager
     def enter(self, caller: str, now: float, *, is_guest: bool = False) -> Iterator[None]:
@@ -124,11 +126,13 @@ class CallLimiter:
         if is_full or (is_guest and self._guests >= self.limits.total_calls // 2):
             raise Unavailable("this peer is busy", "ask another, or later")
         self._running[caller] += 1
-        self._guests += is_guest
+        if is_guest:
+            self._guests += 1
         try:
             yield
         finally:
-            self._guests -= is_guest
+            if is_guest:
+                self._guests -= 1
             self._running[caller] -= 1
             if not self._running[caller]:
                 del self._running[caller]
@@ -145,6 +149,7 @@ def source_key(host: str) -> str:
     if not isinstance(address, IPv6Address):
         return host
     network = IPv6Network((int(address), _IPV6_NETWORK_BITS), strict=False)
+    # An IPv4 caller of a dual-stack socket appears as ::ffff:a.b.c.d, all of which share one /64.
     return str(address.ipv4_mapped or network)
 
 

@@ -22,8 +22,8 @@ _DUMMY_ADDRESS = ("127.0.0.1", 9)  # required by DNS-SD; the real addresses are 
 _PIECE = 200  # a TXT entry has at most 255 bytes
 _MAX_PIECES = 8
 _MAX_PEERS = 64
-_FIRST_S = 5.0
-_OTHERS_S = 1.0
+_FIRST_S = 5.0  # the wait for the first answer
+_OTHERS_S = 1.0  # the wait for the others, from then on
 _RESOLVE_MS = 1000
 _NO_NETWORK = (OSError, RuntimeError)  # zeroconf raises RuntimeError if there is no interface
 _log = get_logger(__name__)
@@ -85,6 +85,7 @@ async def _advertise(multicast: AsyncZeroconf, peer: PeerId, texts: asyncio.Queu
     is_registered = False
     while True:
         info = _describe(peer, await texts.get())
+        # Each call returns an awaitable of its own, which ends once the announcements are sent.
         try:
             if is_registered:
                 await (await multicast.async_update_service(info))

@@ -33,6 +33,7 @@ class Location:
     is_hub: bool
     """True if any peer can dial one of `addresses`."""
     hubs: tuple[Multiaddr, ...] = ()
+    """Other peers through which this one can be found, each address with its peer id."""
 
     @property
     def multiaddrs(self) -> tuple[Multiaddr, ...]:
@@ -94,15 +95,18 @@ class Libp2pNetwork:
         return StreamMesh(self._meshes, run_id)
 
     def locate(self) -> Location:
-        peer, own, hubs = (
-            self._paths.host.daemon.peer_id,
-            self._paths.own,
-            self._paths.hub_addresses(),
+        own = self._paths.own
+        return Location(
+            peer=self._paths.host.daemon.peer_id,
+            addresses=own.addresses(),
+            port=own.port,
+            is_hub=own.is_hub,
+            hubs=tuple(self._paths.hub_addresses()),
         )
-        return Location(peer, tuple(own.addresses()), own.port, own.is_hub, tuple(hubs))
 
     def prefer(self, members: frozenset[PeerId], admitted: frozenset[PeerId] | None) -> None:
-        self._paths.host.members, self._paths.admitted = members, admitted
+        self._paths.host.members = members
+        self._paths.admitted = admitted
 
     def watch_paths(self, on_new_path: Callable[[PeerId], None]) -> None:
         self._paths.on_new_path.append(on_new_path)

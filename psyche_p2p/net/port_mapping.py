@@ -33,15 +33,25 @@ from psyche_p2p.net.tasks import cancel_all, report_bug
 
 _GATEWAY = "urn:schemas-upnp-org:device:InternetGatewayDevice:1"  # later versions answer too
 _SEARCH_S = 2
-_ATTEMPT_S, _REMOVE_S = 15.0, 2.0
-_RENEW_S, _RETRY_S = 60.0, 300.0
+_ATTEMPT_S = 15.0
+_REMOVE_S = 2.0
+_RENEW_S = 60.0
+_RETRY_S = 300.0
 _LEASE_S = 3600
 _PORTS_TRIED = 4
 _ANY_HOST = ""  # the library's IGD profile can only say 0.0.0.0, which routers take literally
 _ACTIONS = {"GetExternalIPAddress", "AddPortMapping", "DeletePortMapping"}
-_ROUTES, _UNSET = Path("/proc/net/route"), "00000000"
-_PMP_PORT, _PMP_TIMEOUTS_S = 5351, (0.25, 0.5)
+_ROUTES = Path("/proc/net/route")
+_UNSET = (
+    "00000000"  # 0.0.0.0 in that file, whose addresses are hexadecimal in the host's byte order
+)
+_PMP_PORT = 5351
+_PMP_TIMEOUTS_S = (0.25, 0.5)
+_PMP_VERSION = 0
+_PMP_ADDRESS_OPCODE = 0
 _PMP_OPCODES = {"UDP": 1, "TCP": 2}
+_PMP_REPLY = 128  # added to the request's opcode
+_PMP_RESERVED = bytes(2)
 _PMP_MAPPING = struct.Struct("!HHI")  # inner port, outer port, lease in seconds
 _FAILURES = (UpnpError, Unavailable, OSError, ValueError, asyncio.TimeoutError)
 _log = get_logger(__name__)
@@ -61,7 +71,8 @@ class UpnpGateway:
         locations: list[str] = []
 
         async def on_response(headers: CaseInsensitiveDict) -> None:
-            location, sender = headers.get("location", ""), headers["_host"]
+            location = headers.get("location", "")
+            sender = headers["_host"]
             if urlsplit(location).hostname == sender:  # a device may not send us to another host
                 locations.append(location)
 
@@ -115,21 +126,21 @@ class NatPmpGateway:
     async def find(cls) -> Self:
         """Ask the default route's router for its public address."""
         inside = _read_default_router()
-        return cls(inside, IPv4Address(await _ask_nat_pmp(inside, 0, b"")))
+        return cls(inside, IPv4Address(await _ask_nat_pmp(inside, _PMP_ADDRESS_OPCODE, b"")))
 
     async def forward(self, protocol: str, inner: int, outer: int) -> bool:
         """Request a mapping, and return whether it was granted with that outer port."""
         request = _PMP_MAPPING.pack(inner, outer, _LEASE_S)
-        reply = await _ask_nat_pmp(self.inside, _PMP_OPCODES[protocol], bytes(2) + request)
-        is_granted = reply[:4] == request[:4]
+        reply = await _ask_nat_pmp(self.inside, _PMP_OPCODES[protocol], _PMP_RESERVED + request)
+        is_granted = reply[:4] == request[:4]  # the two ports; the lease may be another
         if not is_granted:  # the router chose another port, but TCP and QUIC need the same
             await self.remove(protocol, inner, outer)
         return is_granted
 
     async def remove(self, protocol: str, inner: int, _outer: int) -> None:
         """Delete a mapping."""
-        request = _PMP_MAPPING.pack(inner, 0, 0)
-        await _ask_nat_pmp(self.inside, _PMP_OPCODES[protocol], bytes(2) + request)
+        request = _PMP_MAPPING.pack(inner, 0, 0)  # a lease of 0 s deletes it
+        await _ask_nat_pmp(self.inside, _PMP_OPCODES[protocol], _PMP_RESERVED + request)
 
 
 Gateway = UpnpGateway | NatPmpGateway
@@ -147,13 +158,14 @@ async def _ask_nat_pmp(router: IPv4Address, opcode: int, body: bytes) -> bytes:
     """Send a request until it is answered, and return the reply after its header."""
     loop = asyncio.get_running_loop()
     with socket.socket(type=socket.SOCK_DGRAM) as channel:
-        channel.setblocking(False)
+        channel.settimeout(0)  # non-blocking
         channel.connect((str(router), _PMP_PORT))  # which also drops other senders' datagrams
         for timeout_s in _PMP_TIMEOUTS_S:
-            channel.send(bytes((0, opcode)) + body)
+            channel.send(bytes((_PMP_VERSION, opcode)) + body)
             with suppress(asyncio.TimeoutError, ConnectionRefusedError):
                 reply = await asyncio.wait_for(loop.sock_recv(channel, 16), timeout_s)
-                if reply[:4] != bytes((0, 128 + opcode, 0, 0)):
+                # The header: version, opcode, a 16-bit result that is 0 for success, and an uptime.
+                if reply[:4] != bytes((_PMP_VERSION, _PMP_REPLY + opcode, 0, 0)):
                     raise Unavailable("the router refuses")
                 return reply[8:]
     raise Unavailable("no router answers")
@@ -192,7 +204,8 @@ async def _maintain(own: OwnAddress, has_tried: asyncio.Event) -> None:
     """Renew the mapping often: a router forgets it on a restart, and its address may change."""
     if own.is_hub:
         return
-    inner, gateway = own.port, None
+    inner = own.port  # read once: with a mapping, `own.port` is the outer port
+    gateway = None
     try:
         while True:
             try:

@@ -74,6 +74,7 @@ class Watchdog:
     def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         if self._timer is not None:
             self._timer.cancel()
+        # Turn our own cancellation into a timeout; any other passes through.
         if self._has_fired and isinstance(error, asyncio.CancelledError):
             if self._task is not None and hasattr(self._task, "uncancel"):  # since Python 3.11
                 self._task.uncancel()
@@ -83,6 +84,7 @@ class Watchdog:
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._check)
 
     def _check(self) -> None:
+        """Cancel the task if the limit has passed. `reset` moves no timer, so else wait again."""
         left_s = self._reset_at + self._limit_s - asyncio.get_running_loop().time()
         if left_s > 0:
             self._arm(min(left_s, self._limit_s))

@@ -18,6 +18,7 @@ from psyche_p2p.blobs import (
     read_layout,
 )
 from psyche_p2p.blobs.manifest import chunk_length, is_chunk
+from psyche_p2p.blobs.partial import count_bitmap_bytes
 from psyche_p2p.blobs.shards import HEADER_BYTES, make_excerpt
 from psyche_p2p.errors import StorageError
 from psyche_p2p.files import storage_error
@@ -46,6 +47,7 @@ class OpenBlob:
         self._descriptor = descriptor
         self._partial = partial
         self._checked = bytearray(len(manifest.chunks))
+        # Closed with the last reference: a call may still read a blob that has left the LRU list.
         weakref.finalize(self, os.close, descriptor)
 
     @property
@@ -102,9 +104,11 @@ class ChunkReader:
         count = len(manifest.chunks)
         partial = self._partials.get(blob_hash)
         missing = partial.missing() if partial is not None else []
-        bits = bytearray(b"\xff" * (count // 8) + bytes([(1 << count % 8) - 1] * (count % 8 > 0)))
+        # Chunk i is bit i % 8 of byte i // 8. Set all `count` bits, then clear the missing ones.
+        bits = bytearray(((1 << count) - 1).to_bytes(count_bitmap_bytes(count), "little"))
         for index in missing:
-            bits[index // 8] &= ~(1 << index % 8)
+            byte, bit = divmod(index, 8)
+            bits[byte] &= ~(1 << bit)
         return Holding(count, bytes(bits))
 
     def open(self, blob_hash: BlobHash) -> OpenBlob:
@@ -172,4 +176,5 @@ class ChunkCache:
         self._chunks[key] = chunk
         self._size_bytes += len(chunk) - len(before)
         while self._size_bytes > self._max_bytes:
-            self._size_bytes -= len(self._chunks.popitem(last=False)[1])
+            _, oldest = self._chunks.popitem(last=False)
+            self._size_bytes -= len(oldest)

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequen
 from contextlib import aclosing, contextmanager
 from dataclasses import dataclass
 from functools import partial
-from itertools import groupby, islice
+from itertools import islice
 from random import Random
 from typing import Any, Protocol, TypeAlias, TypeVar
 
@@ -143,7 +143,8 @@ class BulkClient:
 
         `stall_s` replaces this client's longest wait for a chunk.
         """
-        request, count = encode(ChunkRequest(blob_hash, tuple(compress_ranges(indices)))), 0
+        request = encode(ChunkRequest(blob_hash, tuple(compress_ranges(indices))))
+        count = 0
         chunks = self._stream(contact, "Fetch", request, len(indices), stall_s)
         async with aclosing(chunks):
             async for chunk in chunks:
@@ -185,6 +186,7 @@ class BulkClient:
         response = await self._call_in_pieces(
             contact, "Describe", DescribeRequest(run_id, tier), limit
         )
+        # The version is checked first: this software may be unable to decode the rest.
         config = peek_described_config(response)
         if hash_bytes(config) == run_id:
             require_config_version(config, f"run {short_id(run_id)}")
@@ -229,7 +231,9 @@ class BulkClient:
     async def pull(self, contact: Contact, ours: PullRequest) -> tuple[PullRequest, list[bytes]]:
         """Return the ids of statements that the peer lacks, and the envelopes that we lack."""
         wanted: PullRequest | None = None
-        envelopes, size_bytes = [], 0
+        envelopes = []
+        size_bytes = 0
+        # The first message lists what the peer wants, and each further one is an envelope.
         async for raw in self._stream(contact, "Pull", encode(ours), 1 + MAX_PULLED_STATEMENTS):
             if wanted is None:
                 wanted = _decode(contact, PullRequest, raw)
@@ -257,13 +261,14 @@ class BulkClient:
     async def _call_in_pieces(
         self, contact: Contact, method: str, request: object, limit: int
     ) -> bytes:
+        """Return a response that is streamed in at most `limit` pieces, which bounds its size."""
         pieces = self._stream(contact, method, encode(request), limit)
         return b"".join([piece async for piece in pieces])
 
     async def _call(self, contact: Contact, method: str, request: bytes) -> bytes:
         try:
             return await self._call_once(contact, method, request)
-        except Renewing:
+        except Renewing:  # the peer has just replaced its server, and the new one answers
             return await self._call_once(contact, method, request)
 
     async def _call_once(self, contact: Contact, method: str, request: bytes) -> bytes:
@@ -299,6 +304,7 @@ class BulkClient:
             call.cancel()
 
     def _method(self, contact: Contact, kind: str, method: str) -> Any:
+        """Return the callable of a method; `kind` is gRPC's name for its form, as `unary_unary`."""
         call = getattr(self._channels.find(contact), kind)(f"/{self._service}/{method}")
         if self._make_pass is None:
             return call
@@ -320,9 +326,13 @@ class BulkClient:
 
 def compress_ranges(indices: Sequence[int]) -> list[ChunkRange]:
     """Run-length encode chunk indices, preserving their order."""
-    runs = groupby(enumerate(indices), lambda pair: pair[1] - pair[0])
-    spans = ([index for _, index in run] for _, run in runs)
-    return [ChunkRange(span[0], len(span)) for span in spans]
+    ranges: list[ChunkRange] = []
+    for index in indices:
+        if ranges and index == ranges[-1].first + ranges[-1].count:
+            ranges[-1] = ChunkRange(ranges[-1].first, ranges[-1].count + 1)
+        else:
+            ranges.append(ChunkRange(index, 1))
+    return ranges
 
 
 def _decode(contact: Contact, message_type: type[ItemT], raw: bytes) -> ItemT:

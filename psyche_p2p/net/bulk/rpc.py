@@ -86,9 +86,12 @@ class StreamRpc:
         trust: MemberTrust | None,
         limits: ServerLimits,
     ) -> BulkServer:
-        service, credentials = Service.JOINERS, partial(joiner_server_credentials, own)
-        if trust is not None:
-            service, credentials = Service.MEMBERS, partial(member_server_credentials, own, trust)
+        if trust is None:
+            service = Service.JOINERS
+            credentials = partial(joiner_server_credentials, own)
+        else:
+            service = Service.MEMBERS
+            credentials = partial(member_server_credentials, own, trust)
         return BulkServer(self._transport, service, credentials, methods, limits)
 
 
@@ -105,6 +108,7 @@ class ChannelPool:
         self._closing: set[asyncio.Task[None]] = set()
 
     def find(self, contact: Contact) -> grpc.aio.Channel:
+        """Return the channel to a peer, and close the least recently used if there are too many."""
         entry = self._channels.pop(contact, None) or self._open_channel(contact)
         self._channels[contact] = entry
         if len(self._channels) > MAX_CHANNELS:
@@ -137,7 +141,9 @@ class ChannelPool:
         return open_channel(f"unix:{path}", contact.certificate, self._own), listener
 
     async def _forward(self, contact: Contact, connection: socket.socket) -> None:
-        # once per connection: gRPC fails calls at once for as long as it is reconnecting
+        """Carry one of gRPC's connections to the peer, in a new stream."""
+        # A broken channel is reported here, once per connection, and not for each call: gRPC fails
+        # every call at once for as long as it is reconnecting.
         if contact in self._broken:
             self._transport.suspect(contact.peer)
         try:

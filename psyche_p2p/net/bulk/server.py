@@ -89,8 +89,9 @@ class BulkServer:
         clock = asyncio.get_running_loop().time
         began_s = clock()
         await splice(stream, Stream(connect_unix(self._path, name)))
-        # No longer than the connection has lasted: only its end tells a joiner that it was refused,
-        # and until then its calls wait, even if it has become a member.
+        # Linger no longer than the connection has lasted. A caller whose handshake was refused
+        # learns that only when the stream ends, and its calls wait until then, even if it has
+        # become a member meanwhile.
         await stream.linger(min(self._limits.linger_s, clock() - began_s))
 
     async def renew(self) -> None:
@@ -120,7 +121,8 @@ class BulkServer:
                 f"cannot listen on {path}", "raise the limit of open files"
             ) from error
         await server.start()
-        self._server, self._path = server, path
+        self._server = server
+        self._path = path
 
     async def _drain(self, server: Any, stopped: asyncio.Event) -> None:
         """Stop listening immediately, and shut down once the calls in progress have ended."""
@@ -178,6 +180,7 @@ class CallWrapper:
         return grpc.stream_unary_rpc_method_handler(handle)
 
     async def _serve(self, context: Any, run: Callable[[Call], Awaitable[ItemT]]) -> ItemT | None:
+        """Run one call within its gate, limits and deadlines; an error becomes its status."""
         is_stuck = False
         try:
             with Watchdog(self.limiter.limits.max_call_s), self._admitted(context) as call:
@@ -213,6 +216,7 @@ class Call:
     context: Any
     watchdog: Watchdog
     is_writing: bool = False
+    """True during a write. It stays True if a timeout interrupts the write."""
 
     @property
     def now(self) -> float:

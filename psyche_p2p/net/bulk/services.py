@@ -137,6 +137,7 @@ class BlobMethods:
         query = decode(ChunkRequest, request)
         indices = list(expand_ranges(query.ranges))
         blob = await self._open(query.blob_hash)
+        # A call for a missing chunk fails before any of its bytes are sent.
         for index in indices:
             blob.require(index)
         try:
@@ -152,7 +153,7 @@ class BlobMethods:
 
     async def excerpt(self, call: Call, request: bytes) -> None:
         query = decode(ExcerptRequest, request)
-        await self._open(query.blob_hash)
+        await self._open(query.blob_hash)  # raises unless this service shows the blob
         excerpt = await asyncio.to_thread(self._reader.read_excerpt, query.blob_hash, query.place)
         await _send_in_pieces(call, excerpt)
 
@@ -178,14 +179,15 @@ class LogMethods:
     async def blocks(self, call: Call, request: bytes) -> None:
         query = decode(LogRequest, request)
         count = min(query.count, MAX_BLOCKS_PER_CALL)
-        for offset in range(count):
+        for offset in range(count):  # one at a time, so that a slow caller holds one in memory
             blocks = self._log.blocks(Height(query.first_height + offset), 1)
             if not blocks:
                 return
             await call.send(encode(blocks[0]))
 
     async def anchors(self, call: Call, request: bytes) -> None:
-        query, frames = decode(LogRequest, request), b""
+        query = decode(LogRequest, request)
+        frames = b""
         count = min(query.count, MAX_ANCHORS_PER_CALL)
         for anchor in islice(self._log.anchors(query.first_height), count):
             frames += encode_frame(anchor)
@@ -198,7 +200,10 @@ class DescribeMethods:
     """Describe, DataFiles and Schema: the first calls of a joining peer."""
 
     def __init__(self, described: DescriptionSource | None, *, takes_orders: bool = False) -> None:
-        """Only a member's call `takes_orders` for a snapshot, which costs the trainer's time."""
+        """With `takes_orders`, a caller may request a snapshot.
+
+        That costs the trainer's time, so only the service for members allows it.
+        """
         self._described = described
         self._takes_orders = takes_orders
         self._last: RunDescription | None = None
@@ -228,7 +233,8 @@ class DescribeMethods:
     def _encode(self, description: RunDescription) -> bytes:
         """Encode a description, cached until it changes: many may request a large genesis."""
         if description != self._last:
-            self._last, self._encoded = description, encode(description)
+            self._encoded = encode(description)
+            self._last = description
         return self._encoded
 
 
@@ -253,7 +259,7 @@ class StatementMethods:
         self._statements = statements
 
     async def compare(self, _: Call, request: bytes) -> bytes:
-        decode(AntiEntropyDigest, request)
+        decode(AntiEntropyDigest, request)  # only validated: the caller does the comparing
         return encode(self._statements.digest())
 
     async def pull(self, call: Call, request: bytes) -> None:
@@ -272,7 +278,8 @@ class StatementMethods:
             seen += 1
             if len(envelope) > MAX_ENVELOPE_BYTES or seen > MAX_PULLED_STATEMENTS:
                 raise WireError(WireCode.TOO_LARGE, "more than one push may carry")
-            taken += self._statements.accept(envelope)
+            if self._statements.accept(envelope):
+                taken += 1
         return encode(PushReply(taken, seen - taken))
 
 
@@ -286,10 +293,8 @@ def member_service(
     pace: BlobRateLimiter | None = None,
 ) -> grpc.GenericRpcHandler:
     """Build the service that members offer each other; `described` is None outside a run."""
-    blobs, anti_entropy = (
-        BlobMethods(reader, lambda _: True, cache, pace),
-        StatementMethods(statements),
-    )
+    blobs = BlobMethods(reader, is_shown=lambda _: True, cache=cache, pace=pace)
+    anti_entropy = StatementMethods(statements)
     return grpc.method_handlers_generic_handler(
         MEMBER_SERVICE,
         {

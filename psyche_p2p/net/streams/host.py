@@ -25,7 +25,8 @@ from psyche_p2p.net.tasks import Watchdog, cancel_all
 from psyche_p2p.wire import control, encode_frame
 from psyche_p2p.wire.framing import read_frame
 
-_LAN_HEAD_START_S, _QUIC_HEAD_START_S = 0.25, 2.0
+_LAN_HEAD_START_S = 0.25
+_QUIC_HEAD_START_S = 2.0
 _WARNINGS_PER_S = 0.1
 _REGISTER_TIMEOUT_S = 120.0
 _log = get_logger(__name__)
@@ -121,6 +122,8 @@ class Host:
             results = await asyncio.gather(*reversed(dials), return_exceptions=True)
         finally:
             await cancel_all(dials)
+        # Report the latest dial's failure. A ConfigError makes callers give up, so it is raised
+        # only if no dial failed for a reason that may pass.
         failures = [result for result in results if isinstance(result, PsycheError)]
         unknown = Unavailable(f"peer {short_id(peer)} is not connected at any known address")
         raise min(failures, key=lambda error: isinstance(error, ConfigError), default=unknown)
@@ -136,6 +139,7 @@ class Host:
             answer = control.decode_response(await read_frame(daemon.read_exactly, MAX_FRAME_BYTES))
             if answer.stream is None:
                 raise Unavailable(f"no stream to peer {short_id(peer)}: {answer.error}"[:300])
+            # After the daemon's answer, this same connection carries the stream's bytes.
             stream = PeerStream(connection, answer.stream, self)
             undo.pop_all()
         return stream
@@ -143,7 +147,8 @@ class Host:
     @contextmanager
     def admitting(self, limiter: CallLimiter, source: str, peer: PeerId | None) -> Iterator[None]:
         """Hold one of the limiter's slots for a stream; raise Unavailable if none is free."""
-        now, is_guest = asyncio.get_running_loop().time(), peer not in self.members
+        now = asyncio.get_running_loop().time()
+        is_guest = peer not in self.members
         with ExitStack() as slot:
             try:
                 slot.enter_context(limiter.enter(self.key_of(source, peer), now, is_guest=is_guest))
@@ -158,6 +163,7 @@ class Host:
         return peer if peer is not None and peer in self.members else source
 
     async def _on_connection(self, connection: socket.socket) -> None:
+        """Serve an incoming stream. The daemon opens a connection for each, and names it first."""
         try:
             header = await read_frame(Stream(connection).read_exactly, MAX_FRAME_BYTES)
             info = control.decode_stream_info(header)

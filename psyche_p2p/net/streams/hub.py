@@ -19,8 +19,13 @@ from psyche_p2p.net.streams.host import Host, PeerStream
 from psyche_p2p.net.streams.stream import splice
 from psyche_p2p.wire.requests import HubReply, HubRequest, Introduction
 
-PUNCH, SPLICE, DIAL_BACK = (f"/psyche/hub/{name}/1" for name in ("punch", "splice", "dial-back"))
-INTRODUCE_PUNCH, INTRODUCE_SPLICE = "/psyche/punch/1", "/psyche/spliced/1"
+# From a caller to a hub.
+PUNCH = "/psyche/hub/punch/1"
+SPLICE = "/psyche/hub/splice/1"
+DIAL_BACK = "/psyche/hub/dial-back/1"
+# From a hub to the peer that the caller wants to reach.
+INTRODUCE_PUNCH = "/psyche/punch/1"
+INTRODUCE_SPLICE = "/psyche/spliced/1"
 HUB_PROTOCOLS = (PUNCH, SPLICE, DIAL_BACK, INTRODUCE_PUNCH, INTRODUCE_SPLICE)
 PUNCH_LIMITS = CallLimits(calls_per_s=10.0, burst_s=5.0, concurrent_calls=32, total_calls=256)
 SPLICE_LIMITS = CallLimits(
@@ -40,7 +45,7 @@ class Hub:
     """The service that a peer offers to pairs of peers that are both connected to it."""
 
     def __init__(self, host: Host, is_listed: Callable[[PeerId], bool]) -> None:
-        """`is_listed` says whether a peer is in one of this peer's runs, as one of a pair must."""
+        """A pair is served only if one of the two `is_listed`: is in one of this peer's runs."""
         self._host = host
         self._is_listed = is_listed
         self._splices = CallLimiter(SPLICE_LIMITS)
@@ -58,7 +63,8 @@ class Hub:
             await asyncio.gather(caller.linger(), callee.linger())
 
     async def _on_splice(self, caller: PeerStream) -> None:
-        key, clock = self._host.key_of(caller.source, caller.peer), asyncio.get_running_loop().time
+        key = self._host.key_of(caller.source, caller.peer)
+        clock = asyncio.get_running_loop().time
 
         def meter(size_bytes: int) -> float:
             self.forwarded_bytes += size_bytes
@@ -86,10 +92,10 @@ class Hub:
     async def _on_dial_back(self, caller: PeerStream) -> None:
         """Check for a libp2p host on the named TCP port of the caller's own source address."""
         port = (await caller.receive(HubRequest)).port
-        is_reached = 0 < port < 1 << 16 and await is_libp2p_at(
-            caller.remote.as_tcp.with_port(port), _DIAL_BACK_S
-        )
-        await caller.send(HubReply(caller.remote.to_bytes(), is_reached))
+        is_reached = False
+        if 0 < port <= 0xFFFF:
+            is_reached = await is_libp2p_at(caller.remote.as_tcp.with_port(port), _DIAL_BACK_S)
+        await caller.send(HubReply(caller.remote.to_bytes(), is_granted=is_reached))
         await caller.linger()
 
 
@@ -115,6 +121,7 @@ def require_observable(address: bytes, hub: PeerStream) -> Multiaddr:
         observed = decode_multiaddr(address)
     except ValueError as error:
         raise RemoteError(f"hub {short_id(hub.peer)} states a malformed address") from error
+    # Only an IP address and a port: no name to resolve, and no further hop.
     is_plain = observed.ip is not None and observed in (observed.as_tcp, observed.as_quic)
     if not is_plain or (hub.remote.is_public and not observed.is_public):
         raise RemoteError(f"hub {short_id(hub.peer)} states an address that it cannot observe")

@@ -16,6 +16,7 @@ from psyche_p2p.wire.requests import HubRequest
 
 _CHECK_S = 2.0
 _RETEST_S = {True: 600.0, False: 60.0, None: 10.0}
+"""The time until the next dial-back, after one that succeeded, failed, or got no answer."""
 _HELPERS = 2
 _log = get_logger(__name__)
 
@@ -38,7 +39,9 @@ class OwnAddress:
     def port(self) -> int:
         """The port that peers outside this machine's network dial."""
         daemon = self._host.daemon
-        return (self.mapped or (*daemon.config.announce, *daemon.listen)[0]).port
+        if self.mapped is not None:
+            return self.mapped.port
+        return (daemon.config.announce or daemon.listen)[0].port
 
     def addresses(self) -> tuple[Multiaddr, ...]:
         """Return the addresses for peer records and invite codes, public ones first."""
@@ -53,8 +56,10 @@ class OwnAddress:
     def is_hub(self) -> bool:
         """True if other peers can dial this one. Until that is tested, its addresses decide."""
         config = self._host.daemon.config
-        if config.is_private or config.announce:
-            return not config.is_private
+        if config.is_private:
+            return False
+        if config.announce:
+            return True
         if self.is_reached is not None:
             return self.is_reached
         # a home router gives out public IPv6 addresses, and blocks connections to them
@@ -66,7 +71,9 @@ class OwnAddress:
         if self._host.daemon.config.is_private:
             return True
         is_online = any(address.is_public for address in self._host.connections.values())
-        return not self._is_seed and (is_online or self.is_reached is False) and not self.is_hub
+        # In a LAN, peers can dial each other although none is a hub, unless a dial-back failed.
+        may_be_behind_nat = is_online or self.is_reached is False
+        return not self._is_seed and may_be_behind_nat and not self.is_hub
 
     async def run(self) -> None:
         """Repeat the dial-back when it is due or the addresses have changed, until cancelled."""
@@ -79,7 +86,8 @@ class OwnAddress:
             situation = (self._host.daemon.addresses(), self.mapped, is_online)
             if helpers and (situation != tested or clock() >= due_s):
                 is_reached = await self.dial_back(list(helpers))
-                tested, due_s = situation, clock() + _RETEST_S[is_reached]
+                tested = situation
+                due_s = clock() + _RETEST_S[is_reached]
             await asyncio.sleep(_CHECK_S)
 
     async def dial_back(self, helpers: list[PeerId]) -> bool | None:
@@ -110,9 +118,8 @@ class OwnAddress:
             if self._is_known(peer) and address.ip and not address.ip.is_loopback
         ]
         public = [entry for entry in connections if entry[1].is_public]
-        chosen = (
-            [entry for entry in public if entry[1].parts[0][0] == "ip4"] or public or connections
-        )
+        public_ip4 = [entry for entry in public if entry[1].parts[0][0] == "ip4"]
+        chosen = public_ip4 or public or connections
         return dict(random.SystemRandom().sample(chosen, min(_HELPERS, len(chosen))))
 
     def _report(self) -> None:

@@ -35,8 +35,8 @@ from psyche_p2p.net.tasks import cancel_all, report_bug, spawn
 from psyche_p2p.wire.requests import GOSSIP_PROTOCOL, HubRequest, Introduction, Service
 
 TICK_S = 1.0
-SILENT_TICKS = {True: 7, False: 30}
-"""Ticks without a byte after which a connection is dead, over QUIC and over TCP.
+SILENT_TICKS = {"quic": 7, "tcp": 30}
+"""Ticks without a byte after which a connection is dead, by its transport.
 
 A tick needs this peer's event loop and its daemon, so a stall of either kills no connection. Over
 TCP a ping waits behind queued data, and a lost NAT mapping resets the connection anyway.
@@ -44,16 +44,23 @@ TCP a ping waits behind queued data, and a lost NAT mapping resets the connectio
 MAX_ADDRESSES = 8
 """The addresses of one record that are dialed."""
 _SERVICES = {service: f"/psyche/{service.name.lower()}/1" for service in Service}
-_PING, _PING_BYTES, _PING_S = "/ipfs/ping/1.0.0", 32, 2.0  # answered by the other daemon itself
+_PING = "/ipfs/ping/1.0.0"  # libp2p's echo, which the other daemon answers by itself
+_PING_BYTES = 32
+_PING_S = 2.0
 _MEASURED_BYTES = 1 << 20
 _MAX_LISTED = 4096
-_KEPT_HUBS = _ASKED_HUBS = 4
-_DIAL_HEAD_START_S = 0.3
+_KEPT_HUBS = 4  # to which this peer stays connected
+_ASKED_HUBS = 4  # for one punch or splice
+_DIAL_HEAD_START_S = 0.3  # before a hole punch is tried as well
 _PUNCH_TIMEOUT_S = 4  # after 5 s libp2p would refuse to dial the address again for a while
-_SPLICE_AFTER_S = 1.5
-_MAX_RETRY_S, _MAX_UPGRADE_S = 4.0, 30.0
-_SUSPECT_AFTER_S = 5.0
-_STALE_S, _FORGET_S = 60.0, 600.0
+_SPLICE_AFTER_S = 1.5  # the wait for a direct connection, if a hub could be used instead
+# The backoff between attempts at a direct connection. With a spliced path there is less hurry.
+_FIRST_RETRY_S = 0.5
+_MAX_RETRY_S = 4.0
+_MAX_UPGRADE_S = 30.0
+_SUSPECT_AFTER_S = 5.0  # a newer hub is not blamed for a failed call
+_STALE_S = 60.0  # a hub that no lookup has found for so long is chosen last
+_FORGET_S = 600.0  # an unused route is then deleted
 _SPLICED_LIMITS = CallLimits(burst_s=5.0, concurrent_calls=512, total_calls=4096)
 _log = get_logger(__name__)
 
@@ -82,14 +89,19 @@ class _Route:
     """The state of the path to one peer."""
 
     attempt: asyncio.Task[None] | None = None
-    retry_s: float = 0.5
+    """The latest attempt at a direct connection; the next may begin at `retry_at_s`."""
+    retry_s: float = _FIRST_RETRY_S
     retry_at_s: float = 0.0
     hub: PeerId | None = None
+    """The hub that splices the streams to this peer, while there is no direct connection."""
     spliced: WeakSet[Stream] = field(default_factory=WeakSet)
     spliced_at_s: float = 0.0
     failed_as_hub_at_s: float = -math.inf
+    """When this peer last failed as a hub to others. Hubs are asked in this order."""
     pinging: asyncio.Task[None] | None = None
+    """None while the peer is not connected."""
     pinged: Multiaddr | None = None
+    """The remote address of the connection that carries the pings."""
     silent_ticks: int = 0
 
     def leave_hub(self) -> None:
@@ -117,7 +129,7 @@ class Paths:
         self.on_new_path: list[Callable[[PeerId], None]] = []
         """Called when a peer is reached anew, so that earlier failures no longer count."""
         self.lost = set(self._seeds)
-        """Bootstrap peers that have been disconnected since they were removed from this set."""
+        """Bootstrap peers whose connection has broken. `Discovery` removes those it meets again."""
 
     async def __aenter__(self) -> Self:
         self.hub.start()
@@ -139,6 +151,7 @@ class Paths:
 
     async def open(self, peer: PeerId, service: Service) -> Stream:
         route = self._route(peer)
+        # Without a path, give a direct connection a moment, or all its time if there is no hub.
         if peer not in await self.host.refresh() and route.hub is None:
             route.retry_at_s = min(route.retry_at_s, _now() + _MAX_RETRY_S)
             timeout_s = _SPLICE_AFTER_S if self._rank_hubs(peer) else None
@@ -146,7 +159,9 @@ class Paths:
         if peer not in self.host.connections:
             with suppress(Unavailable):
                 return await self._open_spliced(peer, service)
-            route.hub = route.hub if route.spliced else None
+            # No hub reaches the peer, so wait for the direct attempt after all.
+            if not route.spliced:
+                route.hub = None
             if not await self.connect(peer):
                 raise Unavailable(f"peer {short_id(peer)} cannot be dialed, and no hub reaches it")
         return await self.host.open(peer, _SERVICES[service])
@@ -161,7 +176,7 @@ class Paths:
             return
         _log.warning("calls through a hub fail", hub=short_id(route.hub), peer=short_id(peer))
         self._route(route.hub).failed_as_hub_at_s = route.spliced_at_s = _now()
-        if self._rank_hubs(peer)[:1] != [route.hub]:
+        if self._rank_hubs(peer)[:1] != [route.hub]:  # a suspect hub is still better than none
             route.leave_hub()
 
     # Known peers
@@ -169,8 +184,9 @@ class Paths:
     def learn(self, peer: PeerId, addresses: Sequence[Multiaddr], *, is_hub: bool = False) -> None:
         """Take note of a peer's record in one of this peer's runs."""
         listing = _Listing(tuple(addresses[:MAX_ADDRESSES]), is_hub, _now())
-        if self._listed.pop(peer, None) != listing and peer in self._routes:
-            self._routes[peer].retry_at_s = 0.0
+        earlier = self._listed.pop(peer, None)  # inserted again below, as the most recent
+        if earlier != listing and peer in self._routes:
+            self._routes[peer].retry_at_s = 0.0  # new addresses are worth a try at once
         if peer != self.host.daemon.peer_id:
             self._listed[peer] = listing
         if len(self._listed) > _MAX_LISTED:
@@ -184,11 +200,13 @@ class Paths:
 
     def describe(self) -> dict[PeerId, PeerPath]:
         """Return the path to each known peer that is connected, or reached through a hub."""
-        connections, paths = self.host.connections, {}
+        connections = self.host.connections
+        paths = {}
         for peer, route in self._routes.items():
-            end = peer if peer in connections else route.hub
-            if end is not None and end in connections:
-                paths[peer] = PeerPath(connections[end], None if end == peer else end)
+            if peer in connections:
+                paths[peer] = PeerPath(connections[peer], hub=None)
+            elif route.hub is not None and route.hub in connections:
+                paths[peer] = PeerPath(connections[route.hub], route.hub)
         return paths
 
     async def measure(self, peer: PeerId) -> tuple[float, float]:
@@ -227,12 +245,13 @@ class Paths:
 
     def _choose_hubs(self) -> list[PeerId]:
         """Choose the hubs to stay connected to, in an order that all peers of a run share."""
-        ranked = sorted(
-            (_now() > listing.seen_s + _STALE_S, peer not in self.host.members, peer)
-            for peer, listing in self._listed.items()
-            if listing.is_hub
-        )
-        return [peer for *_, peer in ranked[:_KEPT_HUBS]]
+
+        def rank(peer: PeerId) -> tuple[bool, bool, PeerId]:
+            is_stale = _now() > self._listed[peer].seen_s + _STALE_S
+            return is_stale, peer not in self.host.members, peer
+
+        listed_hubs = [peer for peer, listing in self._listed.items() if listing.is_hub]
+        return sorted(listed_hubs, key=rank)[:_KEPT_HUBS]
 
     def _rank_hubs(self, target: PeerId) -> list[PeerId]:
         """Return the connected peers to ask for a path to `target`, the most promising first."""
@@ -284,6 +303,8 @@ class Paths:
         named = [address.without_peer for address in self._bootstrap if address.peer == peer]
         listed = self._listed[peer].addresses if peer in self._listed else ()
         is_online = any(address.is_public for address in self.host.connections.values())
+        # Across the internet, a peer that is no hub is probably behind NAT. A long dial would
+        # only delay the next hole punch.
         timeout_s = _PUNCH_TIMEOUT_S if is_online and not self._is_hub(peer) else CONNECT_TIMEOUT_S
         try:
             await self.host.dial(peer, [*dict.fromkeys((*named, *listed))], timeout_s)
@@ -291,7 +312,7 @@ class Paths:
             _log.debug("no direct connection", peer=short_id(peer), cause=error.cause)
 
     async def _punch(self, peer: PeerId, observed: Multiaddr) -> None:
-        """Dial a peer where a hub sees it, while it does the same; TCP cannot cross NAT so."""
+        """Dial a peer where a hub sees it, while it does the same. Only QUIC crosses NAT so."""
         address = observed.as_quic if observed.is_public else observed
         await self.host.dial(peer, [address], _PUNCH_TIMEOUT_S)
 
@@ -330,14 +351,20 @@ class Paths:
             _log.info(
                 "reaching a peer through a hub", peer=short_id(peer), hub=short_id(stream.peer)
             )
-            route.hub, route.spliced_at_s = stream.peer, _now()
+            route.hub = stream.peer
+            route.spliced_at_s = _now()
             self._notify(peer)
         route.spliced.add(stream)
         return stream
 
     async def _on_spliced(self, stream: PeerStream) -> None:
-        """Serve a stream from a hub. Any peer can pose as one, so most are not believed."""
-        introduction, caller = await stream.receive(Introduction), None
+        """Serve a stream that a hub has spliced.
+
+        Any peer can pose as a hub, and invent callers to get a rate limit for each. So only a
+        trusted hub is believed about its caller; other streams count against the hub's own limits.
+        """
+        introduction = await stream.receive(Introduction)
+        caller = None
         if introduction.service not in self._services:
             return
         if self.is_trusted(stream.peer):
@@ -360,16 +387,20 @@ class Paths:
 
     async def _tick(self) -> None:
         connections = await self.host.refresh()
-        known = filter(self._is_known, connections)
-        dead = [peer for peer in known if not self._watch(peer, connections[peer])]
+        dead = []
+        for peer, address in connections.items():
+            if self._is_known(peer) and not self._watch(peer, address):
+                dead.append(peer)
         self.host.heard.clear()
-        needed = {*self._seeds, *(self._choose_hubs() if self._services else ())}
+        needed = set(self._seeds)
+        if self._services:  # a peer that serves nothing need not be reachable through hubs
+            needed.update(self._choose_hubs())
         for peer in (needed | self._routes.keys()) - connections.keys():
             self._repair(peer, is_needed=peer in needed)
         for peer in dead:
             _log.info("a connection went silent; reconnecting", peer=short_id(peer))
             await self.host.daemon.control.disconnect(peer)
-        if dead:
+        if dead:  # reconnect without waiting for the next tick
             await self._tick()
 
     def _watch(self, peer: PeerId, address: Multiaddr) -> bool:
@@ -378,33 +409,42 @@ class Paths:
         if route.hub is not None:
             _log.info("the path to a peer is now direct", peer=short_id(peer))
             route.leave_hub()
-        if route.pinging is None:
+        if route.pinging is None:  # newly connected
             self._notify(peer)
         if route.pinging is None or route.pinging.done():
             route.pinging = self._spawn(self._ping(peer, route))
         # a new connection does not vouch for an old one, which libp2p would go on preferring
         address = route.pinged or address
-        route.silent_ticks = 0 if (peer, address) in self.host.heard else route.silent_ticks + 1
-        is_alive = route.silent_ticks <= SILENT_TICKS[address.is_quic]
-        route.retry_s, route.retry_at_s = 0.5, 0.0
+        if (peer, address) in self.host.heard:
+            route.silent_ticks = 0
+        else:
+            route.silent_ticks += 1
+        is_alive = route.silent_ticks <= SILENT_TICKS["quic" if address.is_quic else "tcp"]
+        route.retry_s = _FIRST_RETRY_S
+        route.retry_at_s = 0.0
         if not is_alive:
             route.silent_ticks = 0
-            self.lost |= self._seeds & {peer}
+            if peer in self._seeds:
+                self.lost.add(peer)
         return is_alive
 
     def _repair(self, peer: PeerId, *, is_needed: bool) -> None:
         """Reconnect to a peer that is not connected, or forget one that is no longer used."""
         route = self._route(peer)
         was_connected = route.pinging is not None
-        self.lost |= self._seeds & {peer}
+        if peer in self._seeds:
+            self.lost.add(peer)
         if route.pinging is not None:
             route.pinging.cancel()
-            route.pinging, route.pinged, route.silent_ticks = None, None, 0
+            route.pinging = None
+            route.pinged = None
+            route.silent_ticks = 0
         if route.hub not in self.host.connections:
             route.leave_hub()
+        is_attempting = route.attempt is not None and not route.attempt.done()
         if is_needed or route.spliced or (was_connected and peer in self.host.members):
             self._attempt(peer)
-        elif _now() > route.retry_at_s + _FORGET_S and (not route.attempt or route.attempt.done()):
+        elif _now() > route.retry_at_s + _FORGET_S and not is_attempting:
             del self._routes[peer]
 
     async def _ping(self, peer: PeerId, route: _Route) -> None:
@@ -413,8 +453,9 @@ class Paths:
             while True:
                 await stream.write(bytes(_PING_BYTES))
                 await stream.read_exactly(_PING_BYTES)
-                peers = 0 if stream.remote.is_quic else len(self.host.connections)
-                await asyncio.sleep(_PING_S * compute_slowdown(peers))
+                # In a large run pings are rarer, but not over QUIC: its limit of silence is short.
+                slowdown = compute_slowdown(len(self.host.connections))
+                await asyncio.sleep(_PING_S if stream.remote.is_quic else _PING_S * slowdown)
 
 
 def _now() -> float:

@@ -36,7 +36,7 @@ class Stream:
     """A bidirectional byte stream without half-close, which the libp2p daemon lacks."""
 
     def __init__(self, connection: socket.socket, source: str = "") -> None:
-        connection.setblocking(False)
+        connection.settimeout(0)  # non-blocking
         self._socket = connection
         self.source = source
         """The rate-limit key of the other end, derived from its network address."""
@@ -111,7 +111,7 @@ def connect_unix(path: Path, own_name: Path | None = None) -> socket.socket:
     """Connect to a Unix socket; the server sees `own_name` as the caller's address."""
     connection = socket.socket(socket.AF_UNIX)
     try:
-        connection.setblocking(False)
+        connection.settimeout(0)  # non-blocking
         if own_name is not None:
             connection.bind(str(own_name))
             own_name.unlink()  # the socket keeps the name, and the next one can take it too
@@ -135,7 +135,7 @@ class UnixListener:
     def listen(self) -> None:
         """Start accepting connections."""
         listener = socket.create_server(str(self.path), family=socket.AF_UNIX, backlog=_BACKLOG)
-        listener.setblocking(False)
+        listener.settimeout(0)  # non-blocking
         self._spawn(self._accept(listener), listener)
 
     async def close(self) -> None:
@@ -149,10 +149,12 @@ class UnixListener:
         task.add_done_callback(report_bug)
 
     async def _accept(self, listener: socket.socket) -> None:
-        loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        is_readable = asyncio.Event()
         loop.add_reader(listener, is_readable.set)  # a cancelled `sock_accept` leaks a connection
         try:
-            while await is_readable.wait():
+            while True:
+                await is_readable.wait()
                 is_readable.clear()
                 try:
                     connection, _ = listener.accept()
@@ -179,7 +181,8 @@ async def splice(
         """Return True if the source ended, and False if the target did."""
         while data := await source.read():
             idle.reset()
-            if wait_s := throttle(len(data)):
+            wait_s = throttle(len(data))
+            if wait_s > 0:
                 await asyncio.sleep(wait_s)
             try:
                 await target.write(data)
@@ -188,11 +191,15 @@ async def splice(
         return True
 
     with closing(second), suppress(asyncio.TimeoutError), Watchdog(_IDLE_S) as idle:
-        pairs = ((first, second), (second, first))
-        directions = [asyncio.create_task(forward(*pair, idle)) for pair in pairs]
+        directions = [
+            asyncio.create_task(forward(first, second, idle)),
+            asyncio.create_task(forward(second, first, idle)),
+        ]
         try:
             done, rest = await asyncio.wait(directions, return_when=asyncio.FIRST_COMPLETED)
-            if rest and not done.pop().result():
-                await asyncio.wait(rest)
+            if rest:
+                has_source_ended = done.pop().result()
+                if not has_source_ended:
+                    await asyncio.wait(rest)
         finally:
             await cancel_all(directions)

@@ -87,9 +87,8 @@ class MemberTrust:
 
 def pin_certificate(peer: PeerId, certificate_der: bytes, signature: bytes) -> PinnedCertificate:
     """Verify a peer's published certificate; raise RemoteError if the peer did not sign it."""
-    if len(certificate_der) > MAX_CERTIFICATE_BYTES or not is_certificate_of(
-        peer, certificate_der, signature
-    ):
+    is_too_large = len(certificate_der) > MAX_CERTIFICATE_BYTES
+    if is_too_large or not is_certificate_of(peer, certificate_der, signature):
         raise RemoteError(f"this is not a certificate of peer {short_id(peer)}")
     certificate = x509.load_der_x509_certificate(certificate_der)
     return PinnedCertificate(
@@ -159,7 +158,7 @@ class MemberGate:
         peer = self._trust.find_member(fingerprint)
         if peer is None:
             raise NotTrusted("this certificate is not a member's")
-        return Caller(peer, peer, fingerprint, peer in self._trust.guests)
+        return Caller(peer, peer, fingerprint, is_guest=peer in self._trust.guests)
 
     def reauthorize(self, caller: Caller) -> None:
         if self._trust.find_member(caller.fingerprint) is None:
@@ -169,7 +168,8 @@ class MemberGate:
 class AddressGate:
     """A gate that admits all callers and identifies them by source address.
 
-    `BulkServer.serve` names its socket after that address, and only this user can reach the server.
+    `BulkServer` connects to gRPC from a Unix socket that it names after that address. No caller can
+    forge the name, because only this user can reach the server's socket.
     """
 
     def admit(self, context: Any) -> Caller:

@@ -82,9 +82,11 @@ class NotTrusted(Unavailable):
 
 def from_rpc_error(peer: str, error: grpc.aio.AioRpcError) -> PsycheError:
     """Translate a failed gRPC call into one of this package's errors."""
-    code, details = error.code(), (error.details() or "")[:200]
+    code = error.code()
+    details = (error.details() or "")[:200]  # the other peer chooses this text
     if code is grpc.StatusCode.RESOURCE_EXHAUSTED:
-        # gRPC uses this code both for a refusal and for an oversized response.
+        # gRPC uses this code both for a refusal and for an oversized response, and only its text
+        # tells them apart.
         reason = f"peer {peer}: {details}"
         return Misbehaviour(reason) if "larger than max" in details else Busy(reason)
     if code in (grpc.StatusCode.UNAUTHENTICATED, grpc.StatusCode.PERMISSION_DENIED):
@@ -98,6 +100,7 @@ def from_rpc_error(peer: str, error: grpc.aio.AioRpcError) -> PsycheError:
         return NotAdmitted(f"peer {peer} does not offer this", "update the older of the two peers")
     if code is grpc.StatusCode.INVALID_ARGUMENT:
         return RemoteError(f"peer {peer} did not accept our request: {details}")
+    # A call is cancelled if it reaches a server that `BulkServer.renew` is just replacing.
     kind = Renewing if code is grpc.StatusCode.CANCELLED else Unreachable
     return kind(f"peer {peer} cannot be reached: {code.name.lower()}: {details}")
 

@@ -150,7 +150,7 @@ async def test_streams_work_again_after_either_daemon_restarts() -> None:
 
 
 async def test_silent_connection_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(paths, "SILENT_TICKS", {True: 3, False: 3})
+    monkeypatch.setattr(paths, "SILENT_TICKS", {"quic": 3, "tcp": 3})
     async with open_scene() as scene:
         hub = await scene.public("hub")
         alice = await scene.hidden("alice", hub)
@@ -172,7 +172,7 @@ async def test_stalled_event_loop_drops_no_connection(monkeypatch: pytest.Monkey
         alice, bob = await start_quic_pair(scene)
         await alice.until_path(bob, None)
         with closing(await alice.paths.open(bob.peer, Service.JOINERS)) as stream:
-            time.sleep(2 * paths.TICK_S * paths.SILENT_TICKS[True])  # noqa: ASYNC251 - the stall
+            time.sleep(2 * paths.TICK_S * paths.SILENT_TICKS["quic"])  # noqa: ASYNC251 - the stall
             await asyncio.sleep(2 * paths.TICK_S)
             await stream.write(b"x")
             assert await stream.read() == b"x"
