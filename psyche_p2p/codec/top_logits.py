@@ -30,7 +30,7 @@ SECTIONS = ("indices", "logits", "logsumexp")
 _LOWEST = 255
 _GAP = np.dtype("<u4")
 _ZSTD_LEVEL = 3
-"""A real teacher's top 64 of 49,152 ids take 9 to 10 bits an index; level 1 needs 1% more."""
+"""A real teacher's top 64 of 49,152 ids take 9 to 10 bits an index."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,12 +83,17 @@ def decode_top_logits(
 def _encode_indices(indices: NDArray[np.int64]) -> bytes:
     """Compress the gaps: the number of token ids that are skipped before each index.
 
-    All lowest bytes come first, then all second bytes, and so on. The higher bytes are mostly zero,
-    and zstd codes them better when they lie together.
+    All lowest bytes come first, then all second bytes, and so on. The lowest are close to noise and
+    the higher ones mostly zero, so each such plane gets zstd blocks, and Huffman codes, of its own.
     """
     gaps = np.diff(indices, axis=1, prepend=-1) - 1
     planes = gaps.astype(_GAP).reshape(-1, 1).view(np.uint8).T
-    return zstandard.ZstdCompressor(level=_ZSTD_LEVEL).compress(planes.tobytes())
+    compressor = zstandard.ZstdCompressor(level=_ZSTD_LEVEL).compressobj(size=planes.size)
+    frame = b""
+    for plane in planes:
+        frame += compressor.compress(plane.tobytes())
+        frame += compressor.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK)
+    return frame + compressor.flush()
 
 
 def _decode_indices(frame: Buffer, tokens: int, top_k: int) -> NDArray[np.int64]:
