@@ -90,7 +90,8 @@ class ConsensusCore:
 
     def take_effects(self) -> list[Effect]:
         """Return and clear the pending effects, to be performed in order."""
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
     def on_message(self, envelope: Envelope, now_ms: int) -> Verdict:
@@ -119,6 +120,7 @@ class ConsensusCore:
         state = self._state
         for kind in TimerKind:
             deadline = state.deadlines.get(kind)
+            # An earlier timeout may have decided the height, which voids its other deadlines.
             if self._state is state and deadline is not None and deadline <= now_ms:
                 del state.deadlines[kind]
                 self._on_timeout(kind, now_ms)
@@ -226,9 +228,11 @@ class ConsensusCore:
     def _is_timely(self, held: HeldProposal, now_ms: int) -> bool:
         """Return True if a block's time is plausible, f + 1 prevoted it, or it is re-proposed."""
         state = self._state
+        # One of f + 1 is honest, so a peer whose own clock is off can follow them.
         prevotes = state.votes.tally(state.view, VoteStep.PREVOTE)
         if prevotes.count(held.block_hash) >= state.committee.weak_quorum:
             return True
+        # A re-proposed block keeps its first time, and a quorum has found that plausible.
         is_repeated = held.proposal.valid_view is not None
         return is_repeated or self._app.find_untimely(held.block, now_ms) is None
 
@@ -242,7 +246,9 @@ class ConsensusCore:
             return False
         if rules.get_block_fault(state, held, self._app) is not None:
             return False
-        state.valid_view, state.valid = state.view, held
+        # A peer that has precommitted nil already does not lock, but would re-propose the block.
+        state.valid_view = state.view
+        state.valid = held
         if state.step is Step.PREVOTE:
             rules.lock(state, held.block_hash)
             self._cast(VoteStep.PRECOMMIT, held.block_hash)
@@ -307,7 +313,10 @@ class ConsensusCore:
 
     def _enter_view(self, view: View, now_ms: int) -> None:
         state = self._state
-        state.view, state.step, state.is_active = view, Step.PROPOSE, True
+        state.view = view
+        state.step = Step.PROPOSE
+        state.is_active = True
+        # Only the retransmission timer outlasts a view.
         resend_at = state.deadlines.get(TimerKind.RESEND)
         state.deadlines.clear()
         self._begin_view(now_ms)
@@ -342,7 +351,7 @@ class ConsensusCore:
             return
         proposal = Proposal(state.height, state.view, state.valid_view, block)
         state.hold_proposal(self._sign_and_broadcast(proposal, proof))
-        self._rebroadcast(proof[1:])
+        self._rebroadcast(proof[1:])  # only the prevotes: our proposal replaces the earlier one
 
     def _cast(self, step: VoteStep, block_hash: BlockHash | None) -> None:
         """Vote once in this view and step; a non-voter only advances its step."""
@@ -350,6 +359,7 @@ class ConsensusCore:
         state.step = Step.PREVOTE if step is VoteStep.PREVOTE else Step.PRECOMMIT
         if not self.is_voting or state.votes.find(self._signer.peer, state.view, step):
             return
+        # The WAL gets the block and its prevotes with the lock, so a restart can restore both.
         is_lock = step is VoteStep.PRECOMMIT and block_hash is not None
         reasons = state.list_proof() if is_lock else ()
         vote = Vote(state.height, state.view, step, block_hash)
@@ -368,7 +378,8 @@ class ConsensusCore:
 
     def _resend(self) -> None:
         """Retransmit the messages that other peers may need to finish this view."""
-        state, me = self._state, self._signer.peer
+        state = self._state
+        me = self._signer.peer
         own = (state.votes.find(me, state.view, step) for step in VoteStep)
         self._relay(list_repeats(state, [vote for vote in own if vote is not None]), state.resends)
 
@@ -379,6 +390,7 @@ class ConsensusCore:
         self._rebroadcast(each for each in envelopes if is_our_turn or each.sender == me)
 
     def _hint(self, peer: PeerId, height: Height) -> None:
+        """Ask a peer for the missing blocks, at most once at each height."""
         if peer not in self._hinted:
             self._hinted.add(peer)
             self._effects.append(FellBehind(peer, height))
@@ -386,6 +398,7 @@ class ConsensusCore:
     # Advancing the height
 
     def _commit(self, decided: DecidedBlock, now_ms: int) -> None:
+        """Apply a decided block, and begin the next height with the messages that came early."""
         self._effects.append(Decided(decided))
         self._app.apply_block(decided.block)
         self._hinted.clear()
@@ -443,6 +456,7 @@ def is_turning_point(state: HeightState, message: Vote | Proposal) -> bool:
     """Return True if a message just accepted may have enabled a rule; most votes cannot."""
     if isinstance(message, Proposal) or not state.is_active or message.view > state.view:
         return True
+    # A prevote can complete a re-proposal's proof, or the f + 1 that make a block timely.
     if state.step is Step.PROPOSE and message.step is VoteStep.PREVOTE:
         return True
     return state.has_any_quorum(message.view, message.step)
@@ -484,7 +498,8 @@ def restore_statements(state: HeightState, records: Sequence[WalRecord], app: Ap
     for record in relevant:
         view = record.own.message.view
         if view > state.view:  # first, or our own proposal may be dropped as too far ahead
-            state.view, state.step = view, Step.PROPOSE
+            state.view = view
+            state.step = Step.PROPOSE
         for envelope in (*record.reasons, record.own):
             take_in(state, envelope, app)
         _restore_step_and_lock(state, record.own)

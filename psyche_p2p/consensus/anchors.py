@@ -73,7 +73,8 @@ def _verify(start: State, anchor: Anchor, checker: SignatureChecker) -> State:
         raise Rejected(f"it follows height {anchor.start_height}, not {start.height}")
     if anchor.start_hash != start.block_hash:
         raise Rejected(f"it follows another block at height {start.height}")
-    signers, unused = 0, set(list_signers(start))
+    signers = 0
+    unused = set(list_signers(start))
     for signer in _check_confirmations(anchor, checker):
         if signer not in unused:
             raise Rejected(f"{short_id(signer)} was no voter at height {start.height}, or repeats")
@@ -84,6 +85,7 @@ def _verify(start: State, anchor: Anchor, checker: SignatureChecker) -> State:
     closed = [c.epoch for c in map(decode_command, block.commands) if isinstance(c, CloseEpoch)]
     if closed != [start.epoch]:
         raise Rejected(f"its block does not close epoch {start.epoch}")
+    # The block is proven now. Its state root leaves out the block's own hash, so both are checked.
     state = restore_state(anchor.state, start.rules)  # last: it is the largest part
     if (state_root(state), state.block_hash) != (block.state_root, compute_block_hash(block)):
         raise Rejected("its state is not that of its block")
@@ -97,7 +99,8 @@ def _check_confirmations(anchor: Anchor, checker: SignatureChecker) -> Iterator[
     parent = compute_block_hash(anchor.block)
     for data in anchor.confirmations:
         decided = decode(DecidedBlock, data)
-        block, certificate = decided.block, decided.certificate
+        block = decided.block
+        certificate = decided.certificate
         if block.prev_hash != parent:
             raise Rejected(f"block {block.height} does not descend from it")
         parent = compute_block_hash(block)
@@ -112,7 +115,8 @@ def _check_confirmations(anchor: Anchor, checker: SignatureChecker) -> Iterator[
 
 def find_first_needed_round(state: State) -> int:
     """Return the first round that a member's log must have for audits, from this state on."""
-    return state.closed_count - KEPT_ROUNDS * (state.rules.audit_permille > 0) - 1
+    audited_rounds = KEPT_ROUNDS if state.rules.audit_permille else 0
+    return state.closed_count - audited_rounds - 1
 
 
 def verify_entries(genesis: State, entries: Iterable[DecidedBlock | Anchor]) -> Iterator[State]:
@@ -121,13 +125,14 @@ def verify_entries(genesis: State, entries: Iterable[DecidedBlock | Anchor]) -> 
     Raises:
         InvalidChain: At the first invalid entry.
     """
-    follower, checker = make_follower(genesis), SignatureChecker(genesis.genesis)
+    follower = make_follower(genesis)
+    checker = SignatureChecker(genesis.genesis)
     starts = deque([genesis])  # of the epochs after the last anchor
     for entry in entries:
         before = follower.state
         if isinstance(entry, DecidedBlock):
             verify_chain(follower, [entry], checker)
-        elif entry.block.height > before.height:
+        elif entry.block.height > before.height:  # the anchor stands for blocks that were pruned
             follower = make_follower(verify_anchor(starts[-1], entry, checker))
             starts.clear()
         else:  # the log holds this epoch's blocks too
@@ -152,19 +157,28 @@ class AnchorBuilder:
         self.start = start
         """The state at the start of the current epoch."""
         self._pending: Anchor | None = None
+        """The last epoch's anchor, while it collects confirmations."""
         self._unused: set[PeerId] = set()
+        """Its signers that have not confirmed it yet."""
         self._missing = 0
+        """The signatures that it still needs."""
 
     def on_state(self, state: State, read_block: Callable[[], DecidedBlock]) -> Anchor | None:
         """Follow the state after the next block, and return the anchor that it completes."""
         done = None if self._pending is None else self._confirm(self._pending, read_block())
         if state.epoch != self.start.epoch:
-            start, self.start, block = self.start, state, read_block().block
-            self._pending = Anchor(start.height, start.block_hash, block, encode_state(state), ())
-            self._unused, self._missing = set(list_signers(start)), count_needed(start)
+            start = self.start
+            self.start = state
+            block = read_block().block
+            self._pending = Anchor(
+                start.height, start.block_hash, block, encode_state(state), confirmations=()
+            )
+            self._unused = set(list_signers(start))
+            self._missing = count_needed(start)
         return done
 
     def _confirm(self, pending: Anchor, decided: DecidedBlock) -> Anchor | None:
+        """Add a block with only the signatures that count. Return the anchor once it is whole."""
         certificate = decided.certificate
         new = [entry for entry in certificate.signatures if entry.voter in self._unused]
         stripped = replace(certificate, signatures=tuple(new[: self._missing]))
@@ -172,6 +186,7 @@ class AnchorBuilder:
         self._missing -= len(stripped.signatures)
         confirmation = encode(DecidedBlock(decided.block, stripped))
         anchor = replace(pending, confirmations=(*pending.confirmations, confirmation))
-        is_open = self._missing and len(anchor.confirmations) < MAX_CONFIRMATIONS
-        self._pending = anchor if is_open else None
-        return None if self._missing else anchor
+        is_whole = self._missing == 0
+        has_room = len(anchor.confirmations) < MAX_CONFIRMATIONS
+        self._pending = anchor if has_room and not is_whole else None
+        return anchor if is_whole else None

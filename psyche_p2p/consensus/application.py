@@ -54,9 +54,9 @@ class Committee:
         In a run of up to 19 all do. Of 32, two do: otherwise each turn would be 1,000 broadcasts.
         """
         period = min(int(self.slowdown**2), len(self.members))
-        return period == 1 or (
-            peer in self.voters and self.members.index(peer) % period == turn % period
-        )
+        if period == 1:
+            return True
+        return peer in self.voters and self.members.index(peer) % period == turn % period
 
 
 class Application(Protocol):

@@ -36,6 +36,7 @@ def find_certificate_fault(
     voters = [signature.voter for signature in certificate.signatures]
     if len(voters) < committee.quorum:
         return f"{len(voters)} signatures, a quorum is {committee.quorum}"
+    # The strict order also keeps one voter from counting twice.
     if any(earlier >= later for earlier, later in pairwise(voters)):
         return "voters are not in strictly ascending order"
     outsiders = [voter for voter in voters if voter not in committee.voters]
@@ -58,25 +59,26 @@ class InvalidChain(RemoteError):
 
 
 def verify_chain(
-    genesis: Application, blocks: Iterable[DecidedBlock], checker: SignatureChecker
+    app: Application, blocks: Iterable[DecidedBlock], checker: SignatureChecker
 ) -> None:
-    """Verify decided blocks in order, and apply them to `genesis`.
+    """Verify decided blocks in order, and apply them to the application.
 
     Raises:
         InvalidChain: At the first invalid block. All blocks before it have been applied.
     """
     for decided in blocks:
-        fault = find_decided_fault(decided, genesis, checker)
+        fault = find_decided_fault(decided, app, checker)
         if fault is not None:
             raise InvalidChain(decided.block.height, fault)
-        genesis.apply_block(decided.block)
+        app.apply_block(decided.block)
 
 
 def find_decided_fault(
     decided: DecidedBlock, app: Application, checker: SignatureChecker
 ) -> str | None:
     """Return why a decided block cannot extend the head, or None if it is certified and valid."""
-    block, certificate = decided.block, decided.certificate
+    block = decided.block
+    certificate = decided.certificate
     fault = find_block_fault(block, app)
     if fault is not None:
         return fault
@@ -84,4 +86,5 @@ def find_decided_fault(
         return "the certificate is of another block"
     if certificate.view < block.view:
         return "decided in a view before it was proposed"
+    # The signatures come first, so that an uncertified block never gets its commands executed.
     return find_certificate_fault(certificate, app.committee(), checker) or app.find_fault(block)

@@ -24,8 +24,10 @@ MAX_VIEWS_JUMPED = 1 << 20
 MAX_PROPOSAL_VIEWS_AHEAD = 8
 """Future views whose proposals are kept: few, since blocks are large."""
 MAX_PROPOSAL_VIEWS_BEHIND = 16
+"""Past views whose proposals are kept, apart from that of the valid block."""
 MAX_UNPLACED_VOTES = 64
 """Votes for unknown blocks that are kept per equivocating voter; the latest win."""
+# For the next height, of each sender: the votes of three views, and one proposal.
 MAX_EARLY_VOTES = 6
 MAX_EARLY_PROPOSALS = 1
 _FIRST_VIEW = View(0)
@@ -74,7 +76,9 @@ class VoteBook:
     def __init__(self) -> None:
         self._tallies: dict[tuple[View, VoteStep], Tally] = {}
         self._views: dict[PeerId, set[View]] = {}
+        """The views in which each voter has votes here."""
         self._highest: dict[PeerId, View] = {}
+        """The highest view in which each peer has voted or proposed."""
 
     def tally(self, view: View, step: VoteStep) -> Tally:
         """Return the votes of one step; callers must not modify them."""
@@ -126,6 +130,7 @@ class VoteBook:
             yield from self.tally(View(view - 1), VoteStep.PRECOMMIT).voters.values()
 
     def _make_room(self, voter: PeerId, views: set[View], view: View, current: View) -> None:
+        """Evict a voter's lowest view if it has too many; future views are bounded apart."""
         same_side = [known for known in views if (known > current) == (view > current)]
         limit = MAX_VIEWS_AHEAD if view > current else MAX_VIEWS_BEHIND
         if len(same_side) < limit:

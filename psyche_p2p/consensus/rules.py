@@ -30,12 +30,14 @@ def is_proof_complete(state: HeightState, held: HeldProposal) -> bool:
 
 def lock(state: HeightState, block_hash: BlockHash) -> None:
     """Lock on a block (lines 38 and 39)."""
-    state.locked_view, state.locked_hash = state.view, block_hash
+    state.locked_view = state.view
+    state.locked_hash = block_hash
 
 
 def find_proposal_fault(proposal: Proposal, sender: PeerId, app: Application) -> str | None:
     """Return why this sender may not make this proposal, or None if it is well-formed."""
-    block, view = proposal.block, proposal.view
+    block = proposal.block
+    view = proposal.view
     if sender != app.proposer(view):
         return "not the proposer of this view"
     if proposal.valid_view is None and block.view != view:

@@ -43,7 +43,7 @@ class RunApplication:
     def __init__(
         self,
         state: State,
-        me: PeerId,
+        me: PeerId | None,
         sign: Sign,
         get_statements: Callable[[], Statements],
         clock_offset_ms: int,
@@ -52,6 +52,7 @@ class RunApplication:
     ) -> None:
         self._state = state
         self._me = me
+        """None for a follower, which proposes no blocks."""
         self._sign = sign
         self._get_statements = get_statements
         self.clock_offset_ms = clock_offset_ms
@@ -59,11 +60,14 @@ class RunApplication:
         self._log_offset_ms: int | None = None
         """The log's time minus the monotonic time, once `follow_log` was called."""
         self._last_due_ms = state.time_ms
+        """The date of the state's last timeout, beyond which the log's time does not run on."""
         self._apply_to = apply_to or partial(apply, verify=verify)
+        # These three are computed on demand, and reset by every block.
         self._committee: Committee | None = None
         self._proposers: tuple[PeerId, ...] = ()
         self._members: frozenset[PeerId] = frozenset()
         self._checked: tuple[Block, State] | None = None
+        """The block that was validated last and its result, so that it is not applied twice."""
 
     @property
     def state(self) -> State:
@@ -134,7 +138,7 @@ class RunApplication:
         """Build the due block; None if none is due or it is invalid, which costs only this turn."""
         wall_ms = self.wall_ms(now_ms)
         commands = due_commands(self._state, self._get_statements(), wall_ms)
-        if not commands:
+        if self._me is None or not commands:
             return None
         try:
             return build_block(self._state, view, self._me, self._sign, commands, wall_ms)
@@ -162,13 +166,17 @@ class RunApplication:
         if self._checked is None or self._checked[0] != block:
             self._checked = (block, self._apply_to(self._state, block))
         self._state = self._checked[1]
-        self._committee, self._proposers, self._members = None, (), frozenset()
+        self._committee = None
+        self._proposers = ()
+        self._members = frozenset()
         self._checked = None
 
 
 def make_follower(state: State) -> RunApplication:
     """Return an application that validates and applies decided blocks, and proposes none."""
-    return RunApplication(state, PeerId(""), _never_sign, Statements, clock_offset_ms=0)
+    return RunApplication(
+        state, me=None, sign=_never_sign, get_statements=Statements, clock_offset_ms=0
+    )
 
 
 def _never_sign(_context: str, _message: bytes) -> NoReturn:

@@ -56,6 +56,7 @@ class Timeouts:
         """Return the timeout of this timer in this view, in a run with this `compute_slowdown`."""
         base_ms = self.propose_ms if kind is TimerKind.PROPOSE else self.vote_ms
         if kind is TimerKind.RESEND:  # anti-entropy is cheaper, and comes first
-            base_ms, slowdown = self.resend_ms, slowdown**2
+            base_ms = self.resend_ms
+            slowdown = slowdown**2
         wait_ms = min(int((base_ms + view * self.growth_ms) * slowdown), self.maximum_ms)
         return wait_ms // 2 if kind is TimerKind.PROOF else wait_ms

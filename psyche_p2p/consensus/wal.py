@@ -87,8 +87,14 @@ class HeightBound:
 class WalState:
     """Tracks from which height a peer may vote, given that its WAL is complete or lost."""
 
-    def __init__(self, is_complete: bool, signed: Collection[Height] = ()) -> None:
-        """`signed` has the heights of the records. Without any, `is_complete` says why."""
+    def __init__(self, *, is_complete: bool, signed: Collection[Height] = ()) -> None:
+        """Begin with what the WAL holds.
+
+        Args:
+            is_complete: For a WAL without records: True if this peer has never signed anything,
+                and False if its records are lost.
+            signed: The heights of the records.
+        """
         self._votes_from = min(signed, default=Height(0) if is_complete else None)
         """None while unknown."""
         self._signed_through = max(signed, default=Height(0))
@@ -113,4 +119,5 @@ class WalState:
             return
         self._decided.settle(height, committee)
         if self._decided.height is not None:
+            # It may have voted on the block after the last decided one, so it skips that too.
             self._votes_from = Height(self._decided.height + 2)

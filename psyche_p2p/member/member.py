@@ -138,12 +138,16 @@ class Member:
     def __init__(
         self, config: MemberConfig, state: State, history: RoundHistory, persisted: PersistedState
     ) -> None:
-        keys, join = config.keys, config.join
+        keys = config.keys
+        join = config.join
         self.history = history
         """The closed rounds; the driver reads them to apply their updates."""
         self.peer: PeerId = keys.peer
         self._ticket = join.ticket
-        self._records = [r for r in persisted.statements if r.own.is_of(state.genesis)]
+        # Votes under another genesis of this run id bind this peer to nothing here.
+        self._records = [
+            record for record in persisted.statements if record.own.is_of(state.genesis)
+        ]
         self.mempool = Mempool(state)
         """Received statements that are not in the log yet."""
         self._run = FollowedRun(
@@ -154,10 +158,12 @@ class Member:
             config.clock_offset_ms,
             config.apply_to,
         )
-        self.wal_state = WalState(persisted.is_whole, {record.height for record in self._records})
+        signed = {record.height for record in self._records}
+        self.wal_state = WalState(is_complete=persisted.is_whole, signed=signed)
         """The heights at which this peer may vote; callers must not modify it."""
         core = ConsensusCore(self._run, keys, config.checker, Timeouts(), self.wal_state)
-        self._actions = actions = Actions(keys, self.mempool)
+        actions = Actions(keys, self.mempool)
+        self._actions = actions
         self._progress: tuple[object, ...] = ()
         """Phase, epoch and closed rounds; a change makes earlier statements obsolete."""
         self._own = OwnParameters(history, is_trainer=Role.TRAINER in join.roles)
@@ -370,6 +376,7 @@ class Member:
                 self._membership.on_state(self.state)
 
     def _finish(self) -> list[Effect]:
+        """End the handling of an input: collect its results, set the timer, return its effects."""
         for held in self._shards.take_complete():
             self._rounds.on_held(held)
         for refused in self.mempool.refused_joins.take():
@@ -428,6 +435,7 @@ class Member:
             self._actions.do(Stop(error))
 
     def _update_duties(self) -> None:
+        """Show the state to each part of the member. Progress restarts the retransmissions."""
         state = self.state
         self._rounds.on_state(state)
         if self._rounds.may_have_committed:
@@ -468,7 +476,8 @@ class Member:
         """Retransmit this peer's statements if there has been no progress since."""
         if progress != self._progress:
             return
-        rounds, membership = self._rounds.list_repeats(), self._membership.list_repeats(self.state)
+        rounds = self._rounds.list_repeats()
+        membership = self._membership.list_repeats(self.state)
         for envelope in (*rounds, *self._shards.list_repeats(), *membership):
             self._actions.do(Send(envelope, is_repeat=True))
         self._audits.repeat()
