@@ -20,8 +20,10 @@ class Actions:
         self._mempool = mempool
         self._effects: list[Effect] = []
         self._timers: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
+        """A heap of (time, sequence number, call, arguments)."""
         self._timer_count = 0
         self._armed_ms: int | None = None
+        """The time of the driver's one timer, if it is set."""
         self.now_ms = 0
         """The driver's monotonic clock at the input being handled."""
         self.wall_ms = 0
@@ -35,7 +37,9 @@ class Actions:
 
     def take_effects(self) -> list[Effect]:
         """Return and clear the pending effects, to be performed in order."""
-        effects, self._effects, self.has_published = self._effects, [], False
+        effects = self._effects
+        self._effects = []
+        self.has_published = False
         return effects
 
     def publish(self, message: Any) -> Envelope:

@@ -39,6 +39,7 @@ class AuditDuties:
         self._verdicts: list[Verdict] = []
         """Our verdicts that the log lacks."""
         self._requested: set[Verdict] = set()
+        """The accused work whose replay this peer has begun."""
         self._judging: dict[PeerId, Verdict] = {}
         """One replay for each accused at a time: replaced accusations must not pile them up."""
 
@@ -92,15 +93,14 @@ class AuditDuties:
         """List the work that this peer should judge, as the verdicts that would pass it."""
         me = state.principal_of(self._me)
         is_voter = any(voter.peer == self._me for voter in state.voters)
-        awaited = (
-            old.verdict
-            for old in state.accusations
-            # one that we have signed is replayed once more if our word alone would now convict
-            if me not in old.signers or is_of_use(state, self._me, old.verdict)
-        )
-        return [
-            replace(verdict, is_failed=False)
-            for verdict in awaited
-            if is_voter and me in list_judges(state, verdict.peer, verdict.tier)
-            if verdict not in self._verdicts
-        ]
+        if not is_voter:
+            return []
+        accused = []
+        for accusation in state.accusations:
+            verdict = accusation.verdict
+            # One that we have signed is replayed once more if our word alone would now convict.
+            is_awaited = me not in accusation.signers or is_of_use(state, self._me, verdict)
+            is_judge = me in list_judges(state, verdict.peer, verdict.tier)
+            if is_awaited and is_judge and verdict not in self._verdicts:
+                accused.append(replace(verdict, is_failed=False))
+        return accused

@@ -95,6 +95,7 @@ class CatchUp:
         bits = 0
         for index in range(max(applied, history.known_round), history.closed_count):
             if (closed := history.round(RoundIndex(index))) is not None:
+                # A round with groups is applied from its sums, which are the size of one update.
                 bits += closed.bits * (1 if closed.sums else len(closed.accepted))
         return _Backlog(self._actions.now_ms, applied, history.closed_count - applied, bits)
 

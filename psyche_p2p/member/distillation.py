@@ -28,7 +28,7 @@ MAX_UNTAUGHT_ROUNDS = 6
 
 def is_student(config: DistillationConfig, opened: OpenRound, slot: Slot) -> bool:
     """Return True if this slot's trainer needs teacher targets."""
-    is_taught = slot.teacher is not None if config.teachers else slot.tier > 0
+    is_taught = (slot.teacher is not None) if config.teachers else slot.tier > 0
     return is_taught and needs_targets(config, opened.round)
 
 
@@ -72,8 +72,10 @@ class Distillation:
     def take(self, signed: Signed) -> None:
         """Fetch what a peer has committed to, if it is the targets that we wait for."""
         commitment: Commitment = signed.message
-        train = None if commitment.round in self._fetching else self._waiting.get(commitment.round)
-        if train and (train.slot.batch, train.slot.teacher) == (commitment.batch, signed.sender):
+        train = self._waiting.get(commitment.round)
+        if train is None or commitment.round in self._fetching:
+            return
+        if (train.slot.batch, train.slot.teacher) == (commitment.batch, signed.sender):
             self._fetching.add(commitment.round)
             self._actions.do(FetchTargets(signed))
 
@@ -101,7 +103,8 @@ class Distillation:
         for index in [index for index in self._waiting if index < state.closed_count]:
             self._skip(index)
         self._fetching.intersection_update(self._waiting)
-        count, teachers = len(self._failures), list_teachers(state)
+        count = len(self._failures)
+        teachers = list_teachers(state)
         if count >= MAX_UNTAUGHT_ROUNDS and set(self._failures).issuperset(teachers):
             names = ", ".join(map(short_id, teachers)) or "any teacher"
             cause = f"no valid targets from {names} in {count} rounds in a row"
@@ -110,8 +113,9 @@ class Distillation:
     def _skip(self, index: RoundIndex) -> None:
         if (train := self._waiting.pop(index, None)) is None:
             return
-        self._failures.append(teacher := train.slot.teacher)
-        if len(self._failures) == 1:
+        teacher = train.slot.teacher
+        self._failures.append(teacher)
+        if len(self._failures) == 1:  # a streak of such rounds is reported once
             cause = f"{short_id(teacher) if teacher else 'no teacher'} was to send valid ones"
             self._actions.do(Report(events.Idle(index, "no targets", cause, "")))
         self._train_in_order()

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator import UNHELD, State
 from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS
 from psyche_p2p.coordinator.state.committee import get_present
 from psyche_p2p.coordinator.state.ledger import Ledger
@@ -17,6 +17,7 @@ from psyche_p2p.wire import Commitment
 from psyche_p2p.wire.records import ClosedRound, RewindPoint, RewindRound, Slot
 
 _KEPT_ROOTS = 512
+"""The newest rounds whose roots, position and epoch are kept."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,24 +67,28 @@ class RoundHistory:
     def on_state(self, state: State) -> None:
         """Record a state; call with any first one, and then after every block."""
         self.closed_count = state.closed_count
-        self.rewind_points, self.rewinds = state.rewind_points, state.rewinds
+        self.rewind_points = state.rewind_points
+        self.rewinds = state.rewinds
         if self._previous is None:
             self.start_round = state.rules.first_round
             self.known_round = state.closed_count
-        for closed in state.closed_rounds[-1:]:
-            if closed.round >= self.known_round:
-                self._rounds[closed.round] = closed
+        # A block closes at most one round, so only the newest can be new here.
+        if state.closed_rounds and state.closed_rounds[-1].round >= self.known_round:
+            closed = state.closed_rounds[-1]
+            self._rounds[closed.round] = closed
         self._note_progress(state)
         # a history that begins within an epoch has not seen the rounds that are agreed first
         if state.param_round not in self._agreed and state.param_round in self._progress:
+            first_sample, tokens = self._progress[state.param_round]
             self._agreed[state.param_round] = AgreedRoots(
-                state.height,
-                state.block_hash,
-                state.epoch,
-                state.param_roots,
-                *self._progress[state.param_round],
-                _count_certified(self._previous or state),
-                state.accounts,
+                height=state.height,
+                block_hash=state.block_hash,
+                epoch=state.epoch,
+                roots=state.param_roots,
+                first_sample=first_sample,
+                tokens=tokens,
+                certified=_count_certified(self._previous or state),
+                accounts=state.accounts,
             )
             _keep_last(self._agreed)
         self._previous = state
@@ -116,8 +121,10 @@ class RoundHistory:
         """Return (round, our root, the log's root) for the first mismatch, or None."""
         for param_round, own in ours.items():
             agreed = self._agreed.get(param_round)
-            for mine, theirs in zip(own, agreed.roots if agreed else own, strict=False):
-                if mine != theirs and any(theirs):
+            if agreed is None:
+                continue
+            for mine, theirs in zip(own, agreed.roots, strict=False):  # a smaller tier has fewer
+                if theirs not in (mine, UNHELD):
                     return param_round, mine, theirs
         return None
 
@@ -144,12 +151,12 @@ class RoundHistory:
 
     def may_hold(self, commitment: Commitment, trainer: PeerId) -> bool:
         """Return False if the log has omitted an update, or the one that it builds on."""
-        first = commitment.round - commitment.needs_previous
-        settled = range(first, min(commitment.round + 1, self.closed_count))
-        return all(
-            closed is not None and any(blob.trainer == trainer for blob in closed.work)
-            for closed in map(self.round, map(RoundIndex, settled))
-        )
+        first = commitment.round - 1 if commitment.needs_previous else commitment.round
+        for index in range(first, min(commitment.round + 1, self.closed_count)):
+            closed = self.round(RoundIndex(index))
+            if closed is None or all(blob.trainer != trainer for blob in closed.work):
+                return False
+        return True
 
     def slots_of(self, index: RoundIndex) -> tuple[Slot, ...]:
         """Return the slots of an open or recent round; empty for any other."""
@@ -167,13 +174,21 @@ class RoundHistory:
 
     def _note_progress(self, state: State) -> None:
         """Record how far the closed rounds have got in the data, and the open rounds' epoch."""
-        earlier, *_ = next(reversed(self._progress.values()), (state.rules.first_sample,))
-        if state.rewinds and state.rewinds[-1].round + 1 == state.closed_count:
-            earlier, *_ = self._progress.get(state.rewinds[-1].to_round, (state.data_index,))
-        ends = [blob.batch.end for closed in state.closed_rounds[-1:] for blob in closed.accepted]
-        self._progress[state.closed_count] = max([earlier, *ends]), state.trained_tokens
-        self._epochs |= {opened.round: state.epoch for opened in state.open_rounds}
-        self._slots |= {opened.round: opened.slots for opened in state.open_rounds}
+        # The position before the newest round: the last one noted, or that of a rewind's point.
+        is_rewound = bool(state.rewinds) and state.rewinds[-1].round + 1 == state.closed_count
+        if is_rewound:
+            position = self._progress.get(state.rewinds[-1].to_round)
+            sample = state.data_index if position is None else position[0]
+        else:
+            position = next(reversed(self._progress.values()), None)
+            sample = state.rules.first_sample if position is None else position[0]
+        accepted = state.closed_rounds[-1].accepted if state.closed_rounds else ()
+        for blob in accepted:
+            sample = max(sample, blob.batch.end)
+        self._progress[state.closed_count] = (sample, state.trained_tokens)
+        for opened in state.open_rounds:
+            self._epochs[opened.round] = state.epoch
+            self._slots[opened.round] = opened.slots
         _keep_last(self._slots, KEPT_ROUNDS)
         _keep_last(self._progress)
         _keep_last(self._epochs)

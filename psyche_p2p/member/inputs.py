@@ -14,7 +14,8 @@ from psyche_p2p.wire.messages import AttestedBlob, Difference, HeldoutLoss, Shar
 
 Roots: TypeAlias = tuple[ParamRoot, ...]
 """One param root per tier, smallest model first."""
-_NEAR_PERCENT, _NEAR_MS = 25, 100
+_NEAR_PERCENT = 25
+_NEAR_MS = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +46,9 @@ class BlobHeld:
 
     signed: Signed
     fetch_s: float = 0.0
+    """The time spent on fetching it. It is only reported, and decides nothing."""
     check_s: float = 0.0
+    """Likewise for validating it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +74,7 @@ class PieceFetched:
     blob: AttestedBlob
     shard: int
     is_held: bool
-    fault: str = ""
+    fault: str | None = None
     """Why the index or the piece is invalid, regardless of which peer served it."""
 
 
@@ -91,7 +94,7 @@ class SumFetched:
     round: RoundIndex
     sum: ShardSum
     is_held: bool
-    fault: str = ""
+    fault: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -57,7 +57,9 @@ class LastAudits:
         self._actions = actions
         self._trainers: dict[PeerId, _LastWork] = {}
         self._read_rounds = 0
+        """The closed rounds whose work is noted in `_trainers`."""
         self._beats_for: AuditAtOnce | None = None
+        """The audit for which heartbeats were last started."""
         self.running: AuditAtOnce | None = None
         """Our current audit, for as long as it is needed."""
         self.heartbeat_ms: int | None = None
@@ -72,7 +74,7 @@ class LastAudits:
             self.running = None
         if self.running is None:
             self._begin_next(state)
-        if self.running not in (None, self._beats_for) and is_closing(state):
+        if self.running is not None and self.running != self._beats_for and is_closing(state):
             self._beats_for = self.running
             self._actions.after(HEARTBEAT_MS, self._beat, self.running)
 
@@ -108,8 +110,11 @@ class LastAudits:
         """Note whose work the newly closed rounds have, and forget what a rewind has undone."""
         history = self._history
         if any(rewind.round >= self._read_rounds for rewind in history.rewinds):
-            known = self._trainers.items()
-            self._trainers = {p: work for p, work in known if not self._is_undone(work.rounds[-1])}
+            self._trainers = {
+                peer: work
+                for peer, work in self._trainers.items()
+                if not self._is_undone(work.rounds[-1])
+            }
             self._read_rounds = 0  # the others' last rounds are earlier ones now
         first = max(self._read_rounds, history.closed_count - DRAWN_ROUNDS)
         for index in map(RoundIndex, range(first, history.closed_count)):
@@ -138,9 +143,8 @@ class LastAudits:
         work = self._trainers.get(peer)
         if work is None or work.is_cleared or state.phase is Phase.FINISHED:
             return False
-        return work.rounds[-1] >= state.closed_count - DRAWN_ROUNDS and not is_convicted(
-            state, peer
-        )
+        is_recent = work.rounds[-1] >= state.closed_count - DRAWN_ROUNDS
+        return is_recent and not is_convicted(state, peer)
 
     def _begin_next(self, state: State) -> None:
         for peer in self._list_stopped(state):

@@ -49,9 +49,12 @@ class Membership:
         self._audits = audits
         self._actions = actions
         self._published: dict[type, Envelope] = {}
+        """Our latest statement of each type."""
         self._published_at_ms: dict[type, int] = {}
-        self._recount_at: tuple[tuple[EpochIndex, RoundIndex], int] | None = None
-        """The epoch and rounds to recount, and the time to do so unless it closes before."""
+        self._recount_end: tuple[EpochIndex, RoundIndex] | None = None
+        """The epoch and the number of closed rounds of the last cooldown."""
+        self._recount_ms = 0
+        """The time at which to recount that, unless its epoch closes before."""
         self._missing_since_ms: dict[RoundIndex, int] = {}
         """The time since which the rewound weights after so many rounds cannot be had."""
         self._speed: Speed | None = None
@@ -133,14 +136,17 @@ class Membership:
 
         Commitments carry the throughput, but not the step's cost, and an idle trainer makes none.
         """
-        me, speed = state.find_member(self._me), self._speed
+        me = state.find_member(self._me)
+        speed = self._speed
         if me is None or speed is None or state.phase is not Phase.TRAIN:
             return False
         if state.rules.has_equal_batches:  # no plan depends on speeds
             return False
         stated = me.join.capabilities
         has_slot = any(slot.trainer == me.peer for slot in state.open_rounds[-1].slots)
-        logged = speed.tokens_per_s if has_slot else me.tokens_per_s or stated.tokens_per_s
+        # With a slot, the next commitment updates the throughput, so only the step's cost can
+        # differ.
+        logged = speed.tokens_per_s if has_slot else (me.tokens_per_s or stated.tokens_per_s)
         return me.status is MemberStatus.ACTIVE and not speed.is_near(Speed(logged, stated.step_ms))
 
     def _publish_join(self, join: Join, state: State) -> None:
@@ -189,7 +195,8 @@ class Membership:
         """Attest no roots if no peer has served the rewound weights for a round's deadline."""
         if rounds != state.closed_count or not is_rewinding(state):
             return
-        now_ms, statement = self._actions.now_ms, final_attestation(state, ())
+        now_ms = self._actions.now_ms
+        statement = final_attestation(state, ())
         since_ms = self._missing_since_ms.get(rounds, now_ms)
         self._missing_since_ms = {rounds: since_ms}
         if now_ms >= since_ms + state.rules.max_round_ms and not self._has_published(statement):
@@ -201,16 +208,18 @@ class Membership:
         It is delayed, because it takes the memory of a second model and most epochs close without
         it.
         """
-        now_ms, end = self._actions.now_ms, (state.epoch, state.closed_count)
-        if self._recount_at is None or self._recount_at[0] != end:
-            self._recount_at = end, now_ms + state.rules.cooldown_ms + RECOUNT_AFTER_MS
+        now_ms = self._actions.now_ms
+        end = (state.epoch, state.closed_count)
+        if self._recount_end != end:
+            self._recount_end = end
+            self._recount_ms = now_ms + state.rules.cooldown_ms + RECOUNT_AFTER_MS
         elif self._audits.holds_up_recount(state, self._actions.wall_ms):
-            self._recount_at = end, max(self._recount_at[1], now_ms + RECOUNT_AFTER_MS)
-        elif now_ms >= self._recount_at[1] and self._me in list_closers(state):
-            self._recount_at = end, now_ms + RECOUNT_AFTER_MS
+            self._recount_ms = max(self._recount_ms, now_ms + RECOUNT_AFTER_MS)
+        elif now_ms >= self._recount_ms and self._me in list_closers(state):
+            self._recount_ms = now_ms + RECOUNT_AFTER_MS
             if Recount not in self._published:
-                tier, rounds = state.largest_known_tier, state.closed_count
-                self._actions.do(RecountParameters(state.epoch, tier, rounds))
+                tier = state.largest_known_tier
+                self._actions.do(RecountParameters(state.epoch, tier, state.closed_count))
 
     def publish_recount(self, state: State, recounted: ParametersRecounted) -> None:
         """Publish the result of our recount, unless the epoch has closed meanwhile."""
@@ -237,6 +246,7 @@ class Membership:
         return published_ms is not None and self._actions.now_ms < published_ms + ASK_AGAIN_MS
 
     def _is_current(self, message: Any, state: State) -> bool:
+        """Return True if a block after this state could still use one of our statements."""
         if isinstance(message, Join):
             is_needed = not self._takes_part(state) or self._is_speed_stale(state)
             return is_needed and self._is_newer(message, state)
@@ -244,6 +254,7 @@ class Membership:
             if state.phase is Phase.WARMUP:
                 return message == warm_statement(state)
             return message == self._find_ready_statement(state)
+        # The rest are final attestations and recounts.
         is_same_end = (message.epoch, message.param_round) == (state.epoch, state.closed_count)
         return state.phase is Phase.COOLDOWN and is_same_end
 

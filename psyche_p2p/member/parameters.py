@@ -48,17 +48,19 @@ class OwnParameters:
 
         UNHELD tiers are not compared, so a peer that kept such a tier may return.
         """
-        roots, known = self.roots_at(state.param_round), count_known(state.param_roots)
-        return roots is not None and roots[:known] == state.param_roots[: min(known, len(roots))]
+        roots = self.roots_at(state.param_round)
+        if roots is None:
+            return False
+        compared = min(count_known(state.param_roots), len(roots))
+        return roots[:compared] == state.param_roots[:compared]
 
     def find_difference(self) -> events.Diverged | None:
         """Return an event for the first root that the log contradicts, or None."""
         mismatch = self._history.find_difference(self._roots)
-        return (
-            None
-            if mismatch is None
-            else events.Diverged(mismatch[0], *(root.hex() for root in mismatch[1:]))
-        )
+        if mismatch is None:
+            return None
+        param_round, ours, theirs = mismatch
+        return events.Diverged(param_round, ours.hex(), theirs.hex())
 
     def lose(self) -> None:
         """Discard the roots after a divergence."""
@@ -66,4 +68,5 @@ class OwnParameters:
 
     def note(self, changed: ParametersChanged) -> None:
         """Record the roots after the weights were updated or lost."""
-        self._applied, self._roots = changed.applied, changed.roots
+        self._applied = changed.applied
+        self._roots = changed.roots

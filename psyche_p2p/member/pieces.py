@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
-from itertools import compress
 
 from psyche_p2p import events
 from psyche_p2p.consensus import compute_slowdown
@@ -19,6 +18,7 @@ from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.rounds import list_expected
 from psyche_p2p.coordinator.state.groups import count_needed, list_weak
 from psyche_p2p.coordinator.state.rules import find_size_fault
+from psyche_p2p.coordinator.tally import encode_held
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.ids import BlobHash, PeerId
 from psyche_p2p.member.actions import Actions
@@ -55,7 +55,10 @@ class _Update:
 
 
 class Pieces:
-    """Tracks who holds which piece of a round. Sets of slots are integers, one bit for each."""
+    """Tracks who holds which piece of a round.
+
+    A *place* is the index of a slot. A set of slots is an integer, with a bit for each place.
+    """
 
     def __init__(
         self, me: PeerId, state: State, opened: OpenRound, mempool: Mempool, actions: Actions
@@ -68,21 +71,26 @@ class Pieces:
         self._actions = actions
         self._weak = list_weak(state)
         self._places = {(slot.batch, slot.trainer): i for i, slot in enumerate(opened.slots)}
-        self._expected = _to_bits(list_expected(state, opened)[1])
+        _, expected = list_expected(state, opened)
+        self._expected = _to_bits(expected)
         self._related: dict[PeerId, int] = {}
         """The slots of each principal's machines, for which its own receipt counts for nothing."""
         for place, slot in enumerate(opened.slots):
             principal = state.principal_of(slot.trainer)
-            self._related[principal] = self._related.get(principal, 0) | 1 << place
+            self._related[principal] = self._related.get(principal, 0) | (1 << place)
         self._updates: dict[int, _Update] = {}
         self._hashes = [b""] * len(opened.slots)
         self._known = 0
+        """The slots whose commitment has arrived."""
         self._fetches: dict[tuple[int, AttestedBlob], Fetch] = {}
         self._failed: set[tuple[int, AttestedBlob]] = set()
         """The pieces whose last finished fetch failed."""
         self._held = [0] * opened.shard_count
+        """By shard, the slots whose piece is here."""
         self._vouched = [0] * opened.shard_count
+        """By shard, the slots whose piece is here or has enough receipts."""
         self._receipted: dict[PeerId, int] = {}
+        """The slots in each reducer's receipts."""
         self._counted: dict[PeerId, int] = {}
         """The slots in each reducer's receipts that are not related to it."""
         self._unverified: set[PeerId] = set()
@@ -101,7 +109,8 @@ class Pieces:
 
     def take_complete(self) -> list[BlobHeld]:
         """Return and clear the other trainers' updates whose last piece was just vouched for."""
-        complete, self._complete = self._complete, []
+        complete = self._complete
+        self._complete = []
         return complete
 
     # Before the round is sealed
@@ -122,6 +131,7 @@ class Pieces:
         self._known |= 1 << place
         if self.shard is not None:
             seats = self._opened.groups[self.shard].seats
+            # A weak trainer uploads each piece once: one seat fetches it, and passes it on.
             if signed.sender in self._weak and seats[place % len(seats)] != self._me:
                 self._deferred.add(place)
             else:
@@ -137,7 +147,8 @@ class Pieces:
         receipt = self._statements.receipts[reducer]
         held = int.from_bytes(receipt.held, "little")
         self._unverified.discard(reducer)
-        if held & ~self._known:
+        unknown = held & ~self._known
+        if unknown:
             self._unverified.add(reducer)
         elif not self._is_witness or receipt.digest == self._hash_updates(held):
             self._receipted[reducer] = self._receipted.get(reducer, 0) | held
@@ -151,9 +162,9 @@ class Pieces:
         """Retry our shard's missing pieces, give a receipt, and stand in for late groups."""
         if self.shard is not None:
             self._fetch_deferred()
-            missing = (key for key, fetch in self._fetches.items() if fetch is Fetch.MISSING)
-            for shard, blob in [key for key in missing if key[0] == self.shard]:
-                self._fetch_committed(shard, self._places[blob.batch, blob.trainer])
+            for (shard, blob), fetch in list(self._fetches.items()):
+                if shard == self.shard and fetch is Fetch.MISSING:
+                    self._fetch_committed(shard, self._places[blob.batch, blob.trainer])
             self._poll_count += 1
             # while pieces arrive, each receipt is soon obsolete, and a large run sends fewer
             if (
@@ -161,10 +172,12 @@ class Pieces:
                 or Fetch.PENDING not in self._fetches.values()
             ):
                 self._give_receipt(self.shard)
-        for place, update in self._updates.items() if self._is_witness else ():
+        if not self._is_witness:
+            return
+        for place, update in self._updates.items():
             if self._is_overdue(update, interval_ms):
                 for shard, vouched in enumerate(self._vouched):
-                    if not vouched >> place & 1:
+                    if not _has_bit(vouched, place):
                         self._fetch_committed(shard, place)
 
     def _is_overdue(self, update: _Update, interval_ms: int) -> bool:
@@ -191,32 +204,36 @@ class Pieces:
 
         An equivocator's is left out, or witnesses that know its other update could count none.
         """
-        held = _to_bits(
+        slots = self._opened.slots
+        places = [
             place
             for place in _list_bits(self._held[shard])
-            if not self._mempool.is_convicted(self._opened.slots[place].trainer)
-        )
-        bits = held.to_bytes((len(self._opened.slots) + 7) // 8, "little")
+            if not self._mempool.is_convicted(slots[place].trainer)
+        ]
+        held = _to_bits(places)
+        bits = encode_held(places, len(slots))
         last = self._statements.receipts.get(self._me)
         if held and (self.receipt is None or self.receipt.message.held != bits):
+            # Peers keep only the latest receipt, so its time must rise even if our clock does not.
             time_ms = max(self._mempool.time_ms, last.time_ms + 1 if last else 0)
             digest = self._hash_updates(held)
             receipt = Receipt(self._state.epoch, self._opened.round, bits, digest, time_ms)
             self.receipt = self._actions.publish(receipt)
 
     def _hash_updates(self, slots: int) -> BlobHash:
-        return BlobHash(hash_parts("receipt", b"".join(compress(self._hashes, _to_flags(slots)))))
+        """Return a receipt's digest, which says which update it means in each of these slots."""
+        hashes = b"".join(self._hashes[place] for place in _list_bits(slots))
+        return BlobHash(hash_parts("receipt", hashes))
 
     def _count_vouched(self, shard: int) -> None:
+        """Note the slots whose piece of a shard is newly vouched for, and the completed updates."""
         group = self._opened.groups[shard]
-        at_least = [-1] + [0] * count_needed(group)  # the slots with at least so many receipts
-        for seat in group.seats:
-            if counted := self._counted.get(seat, 0):
-                for count in range(len(at_least) - 1, 0, -1):
-                    at_least[count] |= at_least[count - 1] & counted
-        new = (at_least[-1] | self._held[shard]) & ~self._vouched[shard]
+        receipts = (self._counted.get(seat, 0) for seat in group.seats)
+        vouched = _select_common(receipts, count_needed(group)) | self._held[shard]
+        new = vouched & ~self._vouched[shard]
         self._vouched[shard] |= new
-        now_ms, shard_count = self._actions.now_ms, len(self._vouched)
+        now_ms = self._actions.now_ms
+        shard_count = len(self._vouched)
         for place in _list_bits(new):
             update = self._updates[place]
             update.vouched_count += 1
@@ -236,25 +253,29 @@ class Pieces:
         if self._fetches.get((shard, blob), Fetch.MISSING) is not Fetch.MISSING:
             return
         self._fetches[shard, blob] = Fetch.PENDING
-        opened, place = self._opened, self._places[blob.batch, blob.trainer]
+        opened = self._opened
+        place = self._places[blob.batch, blob.trainer]
         holders = (*self._list_holders(shard, place), blob.trainer)
         if (shard, blob) in self._failed:
             holders += opened.groups[shard].seats + opened.committee
         others = tuple(peer for peer in dict.fromkeys(holders) if peer != self._me)
-        slot, epoch = opened.slots[place], self._state.epoch
-        self._actions.do(FetchPiece(epoch, opened, slot, blob, shard, others, commitment))
+        slot = opened.slots[place]
+        self._actions.do(
+            FetchPiece(self._state.epoch, opened, slot, blob, shard, others, commitment)
+        )
 
     def _list_holders(self, shard: int, place: int) -> list[PeerId]:
         seats = self._opened.groups[shard].seats
-        return [seat for seat in seats if self._receipted.get(seat, 0) >> place & 1]
+        return [seat for seat in seats if _has_bit(self._receipted.get(seat, 0), place)]
 
     def on_fetched(self, fetched: PieceFetched) -> None:
         """Record the result of a fetch; give a receipt at once if it completes our shard."""
-        key, blob = (fetched.shard, fetched.blob), fetched.blob
+        blob = fetched.blob
+        key = (fetched.shard, blob)
         if not fetched.is_held:
             self._failed.add(key)
-            self._fetches[key] = Fetch.INVALID if fetched.fault else Fetch.MISSING
-            if fetched.fault:
+            self._fetches[key] = Fetch.MISSING if fetched.fault is None else Fetch.INVALID
+            if fetched.fault is not None:
                 fault = f"round {fetched.round}: {fetched.fault}"
                 self._actions.do(Report(events.PeerFaulted(blob.trainer, fault)))
             return
@@ -263,7 +284,8 @@ class Pieces:
         if not self.is_sealed:
             self._held[fetched.shard] |= 1 << self._places[blob.batch, blob.trainer]
             self._count_vouched(fetched.shard)
-            if fetched.shard == self.shard and not self._expected & ~self._held[fetched.shard]:
+            lacking = self._expected & ~self._held[fetched.shard]
+            if fetched.shard == self.shard and not lacking:
                 self._give_receipt(fetched.shard)
 
     # Once it is sealed
@@ -271,7 +293,9 @@ class Pieces:
     def seal(self) -> None:
         """Stop giving receipts. A piece that failed only a check of its commitment counts now."""
         self.is_sealed = True
-        self._fetches = {k: v for k, v in self._fetches.items() if v is not Fetch.INVALID}
+        self._fetches = {
+            key: fetch for key, fetch in self._fetches.items() if fetch is not Fetch.INVALID
+        }
         self._deferred.clear()
 
     def fetch_accepted(self, shard: int, accepted: Iterable[AttestedBlob]) -> None:
@@ -301,13 +325,23 @@ def _to_bits(places: Iterable[int]) -> int:
     return sum(1 << place for place in places)
 
 
-def _to_flags(bits: int) -> bytes:
-    """Return a byte for each bit, lowest first, which is zero unless the bit is set."""
-    return bin(bits)[:1:-1].encode().replace(b"0", b"\0")
+def _has_bit(bits: int, place: int) -> bool:
+    return bool(bits & (1 << place))
+
+
+def _select_common(bit_sets: Iterable[int], needed: int) -> int:
+    """Return the bits that are set in at least `needed` of these sets."""
+    # `at_least[n]` has the bits that were in at least n of the sets so far; -1 has all bits.
+    at_least = [-1] + [0] * needed
+    for bits in bit_sets:
+        for count in range(needed, 0, -1):  # downwards, so that each set counts only once
+            at_least[count] |= at_least[count - 1] & bits
+    return at_least[needed]
 
 
 def _list_bits(bits: int) -> Iterator[int]:
+    """Yield the places of the set bits, in ascending order."""
     while bits:
-        lowest = bits & -bits
+        lowest = bits & -bits  # in two's complement, only the lowest set bit is in both
         yield lowest.bit_length() - 1
         bits ^= lowest

@@ -58,9 +58,10 @@ class _Round:
     """Updates that are being fetched, or were invalid and are not retried."""
     spent_s: list[tuple[float, float]] = field(default_factory=list)
     """Fetch time and validation time of each other trainer's update."""
-    attested_count: int = -1
-    """The number of updates in our last attestation; -1 if there is no valid one."""
+    attested_count: int | None = None
+    """The number of updates in our last attestation; None if there is no valid one."""
     published: dict[object, Envelope] = field(default_factory=dict)
+    """Our statements, for retransmission: commitments by batch, and the attestation by type."""
     held_ms: int = 0
     """The time at which the last update arrived."""
     is_started: bool = False
@@ -69,10 +70,12 @@ class _Round:
     """True once the log has fixed its updates, and waits for their sums."""
     needed_ms: list[int] = field(default_factory=list)
     """The time each update took, from the moment that its trainer could begin."""
-    delivered_ms: int = 0
-    """The age of the round when all but f of its trusted updates had arrived; 0 until then."""
-    slowest: dict[bool, tuple[int, Slot]] = field(default_factory=dict)
-    """The longest of those times and its slot, among trainers with and without granted weight."""
+    delivered_ms: int | None = None
+    """The age of the round when all but f of its trusted updates had arrived."""
+    slowest_granted_ms: int = 0
+    """The longest time in which a trainer with granted weight has delivered so far."""
+    slowest_ungranted: tuple[int, Slot] | None = None
+    """The longest such time of the other trainers, and its slot."""
     awaited: set[BatchInterval] | None = None
     """The expected batches that are not held; None after a change of what is expected."""
     slots: dict[tuple[BatchInterval, PeerId], Slot] = field(init=False)
@@ -117,9 +120,12 @@ class _RoundTimeEstimator:
     def on_held(self, tracked: _Round, slot: Slot, now_ms: int, *, is_granted: bool) -> None:
         """Record an update's arrival. Only trusted trainers set the pace."""
         needed_ms = now_ms - max(tracked.opened_ms, self._done_ms.get(slot.trainer, 0))
-        tracked.held_ms = self._done_ms[slot.trainer] = now_ms
-        if needed_ms >= tracked.slowest.get(is_granted, (0, slot))[0]:
-            tracked.slowest[is_granted] = needed_ms, slot
+        tracked.held_ms = now_ms
+        self._done_ms[slot.trainer] = now_ms
+        if is_granted:
+            tracked.slowest_granted_ms = max(tracked.slowest_granted_ms, needed_ms)
+        elif tracked.slowest_ungranted is None or needed_ms >= tracked.slowest_ungranted[0]:
+            tracked.slowest_ungranted = (needed_ms, slot)
         if slot.trust is Trust.TRUSTED:
             tracked.needed_ms.append(needed_ms)
             if len(tracked.needed_ms) == tracked.awaited_count:
@@ -131,7 +137,11 @@ class _RoundTimeEstimator:
             self._consensus_ms.append(now_ms - max(tracked.held_ms, self._closed_ms))
         self._closed_ms = now_ms
         if tracked is not None:  # an earlier arrival no longer delays any open round
-            self._done_ms = {k: v for k, v in self._done_ms.items() if v >= tracked.opened_ms}
+            self._done_ms = {
+                trainer: done_ms
+                for trainer, done_ms in self._done_ms.items()
+                if done_ms >= tracked.opened_ms
+            }
 
     def measure_ms(self, tracked: _Round) -> int:
         """Return `pace_ms` for an attestation; 0 while it is unknown."""
@@ -139,6 +149,7 @@ class _RoundTimeEstimator:
         if len(tracked.needed_ms) < awaited:
             return 0
         needed_ms = sorted(tracked.needed_ms)[awaited - 1]
+        # Until consensus has been measured, it is taken to last as long again.
         return max(1, needed_ms + min(self._consensus_ms, default=needed_ms))
 
     def measure_turnaround_ms(self, tracked: _Round) -> int:
@@ -147,15 +158,17 @@ class _RoundTimeEstimator:
         With overlap, a straggler lengthens the pace, because it exposes transfers that were hidden.
         It cannot lengthen the turnaround, which always includes them.
         """
-        return tracked.delivered_ms and tracked.delivered_ms + min(self._consensus_ms, default=0)
+        if tracked.delivered_ms is None:
+            return 0
+        return tracked.delivered_ms + min(self._consensus_ms, default=0)
 
 
 def _find_overdue(tracked: _Round) -> int | None:
     """Return the slowest slot without granted weight, if it took a quarter longer than the rest."""
-    if False not in tracked.slowest:
+    if tracked.slowest_ungranted is None:
         return None
-    needed_ms, slot = tracked.slowest[False]
-    others_ms = max(tracked.opened.planned_ms, tracked.slowest.get(True, (0, slot))[0])
+    needed_ms, slot = tracked.slowest_ungranted
+    others_ms = max(tracked.opened.planned_ms, tracked.slowest_granted_ms)
     return tracked.opened.slots.index(slot) if 4 * needed_ms > 5 * others_ms else None
 
 
@@ -206,8 +219,9 @@ class Rounds:
         A block that arrives after a whole round's deadline is probably from a backlog, as after a
         system suspend. Our own work then waits for a recent block, or for the next retry.
         """
-        self._epoch, is_new = state.epoch, state is not self._state
+        is_new = state is not self._state
         self._state = state
+        self._epoch = state.epoch
         if state.closed_count > self._closed_count:
             self._pace.on_closed(self._rounds.get(self._closed_count), self._actions.now_ms)
             self._forget_before(state)
@@ -215,11 +229,13 @@ class Rounds:
         if self.may_have_committed:
             self._forgotten_before = state.next_round
         self._note_sealed()
-        had_count, self._root_count = self._root_count, state.root_count_of(self._me)
+        had_count = self._root_count
+        self._root_count = state.root_count_of(self._me)
         for tracked in self._rounds.values():
-            tracked.awaited = None if is_new else tracked.awaited
-            if self._root_count != had_count:
-                tracked.attested_count = -1
+            if is_new:
+                tracked.awaited = None
+            if self._root_count != had_count:  # no block could use our last attestation
+                tracked.attested_count = None
             self._drop_convicted(tracked)
         is_backlog = is_new and self._mempool.time_ms - state.time_ms > state.rules.max_round_ms
         for opened in state.open_rounds:
@@ -237,7 +253,8 @@ class Rounds:
         sealed = self._state.sealed
         tracked = None if sealed is None else self._rounds.get(sealed.closed.round)
         if tracked is not None:
-            tracked.is_sealed, tracked.published = True, {}
+            tracked.is_sealed = True
+            tracked.published = {}
 
     def is_open(self, index: RoundIndex) -> bool:
         """Return True if this round still accepts work."""
@@ -253,11 +270,15 @@ class Rounds:
 
     def _contribute(self, tracked: _Round) -> None:
         """Start our work, once. Teacher targets come first, since students wait for them."""
-        was_started, tracked.is_started = tracked.is_started, True
-        if was_started or tracked.is_sealed or self._closed_count < self._forgotten_before:
+        if tracked.is_started:
             return
+        tracked.is_started = True
         opened = tracked.opened
-        if opened.round < self._first_kept:
+        # If a commitment to this round may be lost or pruned, a new one could be equivocation.
+        is_forgotten = (
+            self._closed_count < self._forgotten_before or opened.round < self._first_kept
+        )
+        if tracked.is_sealed or is_forgotten:
             return
         student_slots = self._distillation.list_student_slots(opened)
         batches = tuple(slot.batch for slot in student_slots)
@@ -282,9 +303,12 @@ class Rounds:
             return
         if _batch_of(commitment) not in self._committed:
             first = commitment.round - KEPT_COMMITMENT_ROUNDS
-            self._committed = {k: v for k, v in self._committed.items() if v.round >= first}
+            self._committed = {
+                batch: kept for batch, kept in self._committed.items() if kept.round >= first
+            }
             self._committed[_batch_of(commitment)] = commitment
             self._actions.do(PersistCommitments(tuple(self._committed.values())))
+        # The stored commitment is sent, not the argument: a batch never gets a second one.
         envelope = self._actions.publish(self._committed[_batch_of(commitment)])
         tracked.published[commitment.batch] = envelope
         if (commitment.batch, self._me) in tracked.slots:
@@ -304,11 +328,13 @@ class Rounds:
         tracked = self._rounds.get(commitment.round)
         if tracked is None or commitment.epoch != self._epoch or signed.sender == self._me:
             return
-        about, key = (commitment.batch, signed.sender), (signed.sender, commitment.batch)
-        if tracked.first.setdefault(key, commitment.blob_hash) != commitment.blob_hash:
+        about = (commitment.batch, signed.sender)
+        key = (signed.sender, commitment.batch)
+        first_hash = tracked.first.setdefault(key, commitment.blob_hash)
+        if first_hash != commitment.blob_hash:  # an equivocator must not make us fetch more
             return
         slot = tracked.slots.get(about)
-        if slot is None:
+        if slot is None:  # then it may be a teacher's targets
             self._distillation.take(signed)
             return
         if about in tracked.held or key in tracked.requested:
@@ -344,7 +370,8 @@ class Rounds:
 
     def on_refused(self, event: BlobRefused) -> None:
         """Handle an invalid blob: report the peer that committed to it."""
-        signed, reason = event.signed, event.reason
+        signed = event.signed
+        reason = event.reason
         commitment: Commitment = signed.message
         tracked = self._rounds.get(commitment.round)
         if tracked is None:
@@ -382,9 +409,14 @@ class Rounds:
         Such a trainer may have shown each witness a different update. No proposer knows them all,
         so an attestation that lists one could not be included in a block.
         """
-        held = {k: v for k, v in tracked.held.items() if not self._mempool.is_convicted(v.sender)}
+        held = {
+            about: signed
+            for about, signed in tracked.held.items()
+            if not self._mempool.is_convicted(signed.sender)
+        }
         if len(held) < len(tracked.held):
-            tracked.held, tracked.attested_count = held, -1
+            tracked.held = held
+            tracked.attested_count = None
         self._attest_if_complete(tracked)
 
     def on_parameters(self) -> None:
@@ -447,27 +479,31 @@ class Rounds:
 
     def _attest(self, tracked: _Round) -> None:
         """Publish the updates held for a round, and the param roots from before it opened."""
-        opened, held = tracked.opened, tracked.held
+        opened = tracked.opened
+        held = tracked.held
         reached = self._find_reached(opened)
-        is_new = len(held) > tracked.attested_count and not tracked.is_sealed
-        if self._me not in opened.committee or reached is None or not is_new:
+        is_new = tracked.attested_count is None or len(held) > tracked.attested_count
+        if self._me not in opened.committee or reached is None or tracked.is_sealed or not is_new:
             return
         tracked.attested_count = len(held)
         blobs = (
             AttestedBlob(batch, sender, signed.message.blob_hash, signed.message.payload_hash)
             for (batch, sender), signed in held.items()
         )
+        param_round, param_roots = reached
         statement = Attestation(
-            self._epoch,
-            opened.round,
-            order_blobs(blobs),
-            *reached,
-            self._pace.measure_ms(tracked),
-            self._pace.measure_turnaround_ms(tracked),
-            _find_overdue(tracked),
+            epoch=self._epoch,
+            round=opened.round,
+            blobs=order_blobs(blobs),
+            param_round=param_round,
+            param_roots=param_roots,
+            pace_ms=self._pace.measure_ms(tracked),
+            turnaround_ms=self._pace.measure_turnaround_ms(tracked),
+            overdue_slot=_find_overdue(tracked),
         )
         tracked.published[Attestation] = self._actions.publish(statement)
-        fetched, checked = zip(*tracked.spent_s or [(0.0, 0.0)], strict=True)
+        spent_s = tracked.spent_s or [(0.0, 0.0)]  # no time is spent on our own update
+        fetched, checked = zip(*spent_s, strict=True)
         report = events.Attested(
             round=opened.round,
             held=len(held),

@@ -40,9 +40,11 @@ class Shards:
 
     def on_state(self, state: State) -> None:
         """Drop the rounds that have closed, and begin those that have opened or were sealed."""
-        self._pieces = {k: v for k, v in self._pieces.items() if k >= state.closed_count}
-        self._sums = {k: v for k, v in self._sums.items() if k >= state.closed_count}
-        mempool, actions = self._mempool, self._actions
+        first = state.closed_count
+        self._pieces = {index: pieces for index, pieces in self._pieces.items() if index >= first}
+        self._sums = {index: sums for index, sums in self._sums.items() if index >= first}
+        mempool = self._mempool
+        actions = self._actions
         if self._started_ms is None:
             self._started_ms = mempool.time_ms
         # each of n reducers broadcasts a receipt per poll, to n peers
@@ -54,9 +56,12 @@ class Shards:
                 self._poll_pieces(index, actions.now_ms)
         if self._own.is_behind and all(voter.peer != self._me for voter in state.voters):
             return  # the link is needed for the oldest sums, which are applied first
-        if state.sealed is not None and (index := state.sealed.closed.round) not in self._sums:
+        if state.sealed is not None and state.sealed.closed.round not in self._sums:
+            index = state.sealed.closed.round
             self._pieces[index].seal()
             self._sums[index] = Sums(self._me, state, self._pieces[index], mempool, actions)
+            # A member has no randomness, but no other peer can predict its signature. So a false
+            # group cannot know whether this witness will check its shard.
             secret = hash_bytes(self._sign("spot-check", state.open_rounds[0].seed))
             was_down = self._started_ms > state.time_ms
             self._sums[index].begin(int.from_bytes(secret, "little"), was_down=was_down)
@@ -73,7 +78,8 @@ class Shards:
         message = envelope.message
         if not self._pieces or not isinstance(message, (Commitment, Receipt, Reduction, Dispute)):
             return
-        pieces, sums = self._pieces.get(message.round), self._sums.get(message.round)
+        pieces = self._pieces.get(message.round)
+        sums = self._sums.get(message.round)
         if pieces is not None and isinstance(message, Receipt):
             pieces.on_receipt(envelope.sender)
         elif pieces is not None and isinstance(message, Commitment):

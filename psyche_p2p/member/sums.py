@@ -27,6 +27,7 @@ from psyche_p2p.wire import Envelope, Role
 from psyche_p2p.wire.messages import Dispute, Reduction, ShardSum, SumAttestation
 
 _Check: TypeAlias = tuple[tuple[ShardSum, ...], int | None]
+"""The sums to compare with a recomputed stripe, and that stripe, as in `CheckSums`."""
 
 
 @dataclass(slots=True)
@@ -36,6 +37,7 @@ class _Shard:
     index: int
     seats: tuple[PeerId, ...]
     needed: int
+    """The signatures that a sum needs to be believed."""
     own: ShardSum | None = None
     """The sum that this peer computed."""
     own_ms: int = 0
@@ -47,8 +49,10 @@ class _Shard:
     stripes: list[int | None] = field(default_factory=list)
     """The disputed stripes, and None for our spot check."""
     checks: set[_Check] = field(default_factory=set)
+    """The checks that were begun, so that none is repeated."""
     checking: _Check | None = None
     believed: ShardSum | None = None
+    """The sum that this peer would attest now."""
 
 
 class Sums:
@@ -71,7 +75,9 @@ class Sums:
         self._is_witness = me in state.open_rounds[0].committee
         member = state.find_member(me)
         self._is_trainer = member is not None and Role.TRAINER in member.join.roles
-        self._responsive = {m.peer for m in state.active_members if not m.silent_rounds}
+        self._responsive = {
+            member.peer for member in state.active_members if not member.silent_rounds
+        }
         self._shards = [
             _Shard(index, group.seats, count_needed(group))
             for index, group in enumerate(self._closed.groups)
@@ -101,6 +107,7 @@ class Sums:
             if self._may_need_poll(shard):
                 self._advance(shard, is_retry=True)
         own = None if self._pieces.shard is None else self._shards[self._pieces.shard]
+        # A reducer that still lacks a piece abstains, which makes the witnesses reduce its shard.
         is_starved = own is not None and own.own is None and not own.is_reducing
         if is_starved and self._actions.now_ms >= self._abstain_ms and not self._has(Reduction):
             self._publish(Reduction(self._state.epoch, self._closed.round, None))
@@ -125,7 +132,9 @@ class Sums:
 
     def on_reduced(self, reduced: ShardReduced) -> None:
         shard = self._shards[reduced.shard]
-        shard.own, shard.own_ms, shard.is_reducing = reduced.sum, self._actions.now_ms, False
+        shard.own = reduced.sum
+        shard.own_ms = self._actions.now_ms
+        shard.is_reducing = False
         if reduced.sum is None:
             self._pieces.forget(shard.index)
             return
@@ -136,18 +145,21 @@ class Sums:
     def on_fetched(self, fetched: SumFetched) -> None:
         shard = self._shards[fetched.sum.shard]
         shard.fetches[fetched.sum] = Fetch.HELD if fetched.is_held else Fetch.MISSING
-        if fetched.fault:
+        if fetched.fault is not None:
             self._refute(shard, fetched.sum, fetched.fault)
         self._advance(shard)
 
     def on_checked(self, checked: SumsChecked) -> None:
         """Drop the refuted sums. Tell the other witnesses what our spot check found."""
         shard = self._shards[checked.shard]
-        check, shard.checking = shard.checking, None
+        check = shard.checking
+        shard.checking = None
         for false in checked.refuted:
             self._refute(shard, false, f"stripe {checked.stripe} is wrong")
-        is_spot_check = check == (checked.refuted, None) and len(checked.refuted) == 1
-        if is_spot_check and checked.stripe is not None and not self._has(Dispute):
+        # A spot check is of one sum, and names no stripe. Other checks need no dispute: every
+        # witness sees two differing sums, or the dispute that named the stripe, for itself.
+        is_spot_failure = len(checked.refuted) == 1 and check == (checked.refuted, None)
+        if is_spot_failure and checked.stripe is not None and not self._has(Dispute):
             epoch = self._state.epoch
             self._publish(Dispute(epoch, checked.round, checked.shard, checked.stripe))
         self._advance(shard)
@@ -165,6 +177,7 @@ class Sums:
         return self._actions.now_ms >= self._impatient_ms
 
     def _advance(self, shard: _Shard, *, is_retry: bool = False) -> None:
+        """Take the next step for a shard, and attest once every shard has a believed sum."""
         is_over = self._is_impatient or self._have_all_spoken(shard)
         if shard.own is not None:
             # attackers may have starved a reducer: it gets time to fetch the pieces from us
@@ -190,7 +203,8 @@ class Sums:
         )
 
     def _has_abstention(self, shard: _Shard) -> bool:
-        return any(self._statements.sums.get(seat, True) is None for seat in shard.seats)
+        said = self._statements.sums
+        return any(seat in said and said[seat] is None for seat in shard.seats)
 
     def _list_signers(self, shard: _Shard, shard_sum: ShardSum) -> tuple[PeerId, ...]:
         return tuple(seat for seat in shard.seats if self._statements.sums.get(seat) == shard_sum)
@@ -203,10 +217,16 @@ class Sums:
         """
         said = self._statements.sums
         seats = [seat for seat in shard.seats if said.get(seat, shard_sum) == shard_sum]
-        fetchers = (m.peer for m in self._state.active_members if m.peer not in shard.seats)
-        turn, place = divmod(sum(peer < self._me for peer in fetchers), len(seats))
-        others = [peer for peer in self._list_signers(shard, shard_sum) if peer != seats[place]]
-        return seats[place], *(others[(turn + i) % len(others)] for i in range(len(others)))
+        fetchers = (
+            member.peer for member in self._state.active_members if member.peer not in shard.seats
+        )
+        our_rank = sum(peer < self._me for peer in fetchers)
+        turn, place = divmod(our_rank, len(seats))
+        first = seats[place]
+        # The fallbacks are rotated too, so that a dead seat's fetchers do not all go to one other.
+        others = [peer for peer in self._list_signers(shard, shard_sum) if peer != first]
+        rotated = (others[(turn + index) % len(others)] for index in range(len(others)))
+        return (first, *rotated)
 
     def _reduce(self, shard: _Shard, *, is_retry: bool) -> None:
         if shard.is_reducing:
@@ -245,29 +265,35 @@ class Sums:
         is_agreed = len(signed) == 1 and signed.total() >= shard.needed and not has_abstention
         is_fetching = any(shard.fetches.get(s) is Fetch.PENDING for s in signed)
         is_checking = shard.checking is not None and not self._is_impatient
-        is_believed = is_agreed and held and is_over and not is_checking
+        is_believed = is_agreed and bool(held) and is_over and not is_checking
         shard.believed = held[0] if is_believed else None
+        # Reducing costs a piece of every update, so it waits for checks and fetches that may
+        # succeed.
         is_busy = is_checking or (is_fetching and (is_agreed or not self._is_impatient))
         if has_abstention or (is_over and not is_believed and not is_busy):
             self._reduce(shard, is_retry=is_retry)
 
     def _check(self, shard: _Shard, held: tuple[ShardSum, ...]) -> None:
         """Start the next recomputation of a stripe, one at a time."""
-        if shard.checking is None and held:
-            wanted: list[_Check] = [(held[:2], None)] * (len(held) > 1)
-            wanted += [(held[:1], stripe) for stripe in shard.stripes]
-            shard.checking = next((check for check in wanted if check not in shard.checks), None)
-            if shard.checking is not None:
-                shard.checks.add(shard.checking)
-                epoch = self._state.epoch
-                self._actions.do(CheckSums(epoch, self._closed, shard.index, *shard.checking))
+        if shard.checking is not None or not held:
+            return
+        wanted: list[_Check] = []
+        if len(held) > 1:  # the first stripe in which two sums differ refutes one of them
+            wanted.append((held[:2], None))
+        wanted += [(held[:1], stripe) for stripe in shard.stripes]
+        shard.checking = next((check for check in wanted if check not in shard.checks), None)
+        if shard.checking is not None:
+            shard.checks.add(shard.checking)
+            sums, stripe = shard.checking
+            self._actions.do(CheckSums(self._state.epoch, self._closed, shard.index, sums, stripe))
 
     # Statements
 
     def _attest(self) -> None:
         """Publish the sums that we believe and the seats that failed, if either has changed."""
         sums = tuple(shard.believed for shard in self._shards if shard.believed)
-        seats, faulty = list_seats(self._closed.groups), set(self._list_faulty())
+        seats = list_seats(self._closed.groups)
+        faulty = set(self._list_faulty())
         bits = encode_held((i for i, seat in enumerate(seats) if seat in faulty), len(seats))
         last = self._statements.attestations.get(self._me)
         if (
@@ -280,6 +306,7 @@ class Sums:
         self._publish(SumAttestation(self._state.epoch, self._closed.round, sums, bits, time_ms))
 
     def _list_faulty(self) -> Iterator[PeerId]:
+        """Yield the seats that did not sign the believed sum, or else gave a false receipt."""
         for shard in self._shards:
             if shard.believed is None:
                 yield from self._pieces.list_false_receipts(shard.index, self._closed.accepted)

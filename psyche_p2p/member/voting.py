@@ -33,8 +33,11 @@ from psyche_p2p.wire.messages import Join, WarmupDone
 from psyche_p2p.wire.records import OpenRound
 
 POLL_INTERVAL_MS = 1000
+"""The longest time between two checks whether a block is due."""
 PROPOSER_POLL_MS = 5
+"""The proposer checks this soon after a change; statements that arrive together share a check."""
 FOLLOWER_POLL_MS = 600
+"""Other voters check only after this time, by which a live proposer has made that needless."""
 _SLACK_DIVISOR = 4  # slow witnesses get 1/4 of a usual round after a quorum has attested
 MAX_BACK_DATED_MS = 1000
 """How far a block may be back-dated, or a quarter of a usual round if that is more.
@@ -58,15 +61,16 @@ class FollowedRun(RunApplication):
         super().__init__(state, me, sign, get_statements, clock_offset_ms, apply_to)
         self.steps: dict[Height, tuple[State, State]] = {}
         """The states before and after each decided block, until its `AppendBlock` is emitted."""
-        self.witnessed: tuple[RoundIndex | None, int] = (None, 0)
-        """A round, and the time since which a quorum has attested all of it."""
+        self.witnessed_round: RoundIndex | None = None
+        """The last round of which a quorum has attested all."""
+        self.witnessed_ms = 0
+        """The monotonic time at which this peer saw that."""
 
     def find_untimely(self, block: Block, now_ms: int) -> str | None:
         opened = self.state.head_round
         if opened is not None:
-            index, since_ms = self.witnessed
-            is_witnessed = index == opened.round and self.state.sealed is None
-            due_ms = self.clock_offset_ms + (since_ms if is_witnessed else now_ms)
+            is_witnessed = self.witnessed_round == opened.round and self.state.sealed is None
+            due_ms = self.clock_offset_ms + (self.witnessed_ms if is_witnessed else now_ms)
             least_ms = MAX_BACK_DATED_MS * self.committee().slowdown
             if due_ms - block.time_ms > max(least_ms, self.state.usual_round_ms // _SLACK_DIVISOR):
                 return f"its time is {due_ms - block.time_ms} ms before it was due"
@@ -91,7 +95,9 @@ class Voting:
         self._actions = actions
         self._poll_ms: int | None = None
         self._due_height = Height(0)
+        """The last height for which the core was told that a block is due."""
         self._may_be_due_since = (Height(0), 0)
+        """A height, and the time from which a follower waits before its next costly check."""
         self._not_due_until_ms: int | None = 0
         """Without new statements no block is due before this time; None: at no time."""
 
@@ -102,7 +108,8 @@ class Voting:
 
     def find_awaited(self) -> tuple[PeerId, ...]:
         """Return the silent committee members, if a due block lacks a quorum without them."""
-        state, decider = self._core.state, find_decider(self._run.state)
+        state = self._core.state
+        decider = find_decider(self._run.state)
         if decider is not None and decider != self._me:  # this peer's core runs no timers
             return (decider,) if self._run.is_due(self._actions.now_ms) else ()
         responsive = [
@@ -167,13 +174,12 @@ class Voting:
     def _poll(self, now_ms: int) -> None:
         if self._due_height == self._run.height or self._run.state.phase is Phase.FINISHED:
             return
+        next_poll_ms = now_ms + POLL_INTERVAL_MS
         if not self._core.is_voting:
-            self._poll_at(
-                now_ms + POLL_INTERVAL_MS
-            )  # it may be allowed to vote again at this height
+            self._poll_at(next_poll_ms)  # it may be allowed to vote again at this height
         elif not self._may_be_due(now_ms):
             due_ms = self._run.next_due_ms(now_ms)
-            self._poll_at(min(due_ms or now_ms + POLL_INTERVAL_MS, now_ms + POLL_INTERVAL_MS))
+            self._poll_at(next_poll_ms if due_ms is None else min(due_ms, next_poll_ms))
         elif self._is_our_turn_to_poll(now_ms) and self._is_due(now_ms):
             self._due_height = self._run.height
             self._core.on_due(now_ms)
@@ -188,10 +194,9 @@ class Voting:
         self._not_due_until_ms = self._run.next_due_ms(now_ms)
         if not self._run.state.usual_round_ms:  # the first round's attestations set its timeout
             wall_ms = self._run.wall_ms(now_ms)
-            retry_ms = compute_retry_ms(self._run.state, wall_ms, POLL_INTERVAL_MS)
-            self._not_due_until_ms = min(
-                now_ms + retry_ms, self._not_due_until_ms or now_ms + retry_ms
-            )
+            retry_at_ms = now_ms + compute_retry_ms(self._run.state, wall_ms, POLL_INTERVAL_MS)
+            if self._not_due_until_ms is None or retry_at_ms < self._not_due_until_ms:
+                self._not_due_until_ms = retry_at_ms
         self._may_be_due_since = (self._run.height, now_ms)
         return is_due
 
@@ -212,8 +217,9 @@ class Voting:
         """Return True if a block may be due, by a cheap check."""
         if self._mempool.has_urgent:
             return True
-        is_late = self._run.next_due_ms(now_ms) is None
-        state, has_joins = self._run.state, self._mempool.count(Join) > 0
+        is_late = self._run.next_due_ms(now_ms) is None  # no timeout of this state lies ahead
+        state = self._run.state
+        has_joins = self._mempool.count(Join) > 0
         if state.phase in (Phase.WAITING_FOR_MEMBERS, Phase.PAUSED):
             return is_late or has_joins
         if state.phase is Phase.WARMUP:
@@ -233,7 +239,8 @@ class Voting:
         Closing at the bare quorum would always omit the slowest witnesses, which would appear
         silent. A round that lacks a contribution is not due before its grace period ends.
         """
-        state, count = self._run.state, self._mempool.count_witnesses(opened.round)
+        state = self._run.state
+        count = self._mempool.count_witnesses(opened.round)
         quorum = compute_quorum(len(select_deciding(state, get_present(state, opened.committee))))
         if state.sealed is not None:
             return self._mempool.sharded[opened.round].is_decided(quorum)
@@ -243,11 +250,12 @@ class Voting:
         is_early = waited_ms < grace_ms(state) and state.usual_round_ms > 0
         if is_early and not self._mempool.is_held(opened, quorum):
             return False
-        if self._run.witnessed[0] != opened.round:
-            self._run.witnessed = (opened.round, now_ms)
+        if self._run.witnessed_round != opened.round:
+            self._run.witnessed_round = opened.round
+            self._run.witnessed_ms = now_ms
         if count >= len(_select_expected_witnesses(state).intersection(opened.committee)):
             return True
-        until_ms = self._run.witnessed[1] + state.usual_round_ms // _SLACK_DIVISOR
+        until_ms = self._run.witnessed_ms + state.usual_round_ms // _SLACK_DIVISOR
         if until_ms > now_ms:
             self._poll_at(until_ms)
         return until_ms <= now_ms
@@ -264,7 +272,8 @@ class Voting:
                 case Broadcast(envelope, is_repeat):
                     self._actions.do(Send(envelope, is_repeat))
                 case Decided(decided):
-                    step = AppendBlock(decided, *self._run.steps.pop(decided.block.height))
+                    before, after = self._run.steps.pop(decided.block.height)
+                    step = AppendBlock(decided, before, after)
                     self._actions.do(step)
                     steps.append(step)
                 case EvidenceFound():

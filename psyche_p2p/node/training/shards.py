@@ -253,13 +253,13 @@ def _reduce(mean: WeightedMean, stripe: Stripe, closed: ClosedRound) -> bytes:
         return mean.reduce(stripe, closed.bits).encode()
 
 
-async def _attempt(fetch: Awaitable[None]) -> tuple[bool, str]:
+async def _attempt(fetch: Awaitable[None]) -> tuple[bool, str | None]:
     """Return whether a blob was fetched and is valid, and the fault if it is invalid."""
     try:
         await fetch
     except (Unavailable, StorageError) as error:
         _log.warning("blob of a shard unavailable", cause=str(error))
-        return False, ""
+        return False, None
     except BlobError as error:
         return False, str(error)[:_MAX_FAULT_CHARACTERS]
-    return True, ""
+    return True, None

@@ -286,6 +286,7 @@ def test_invalid_piece_is_refused_and_not_pinned(
     node, blob = published.node(), published.publish(SLOTS[0], change)
     answer = node.perform(fetch_piece(SLOTS[0], blob))
     assert not answer.is_held
+    assert answer.fault is not None
     assert fault in answer.fault
     assert {held for held in list_blobs(node.store) if list_pinning_rounds(node.store, held)} <= {
         blob.blob_hash
@@ -310,6 +311,7 @@ def test_false_or_excessive_norm_and_other_bits_are_refused(
     blob = published.publish(SLOTS[0], stripes=draw_stripes(SLOTS[0], **options), claim=claim)
     answer = published.node().perform(fetch_piece(SLOTS[0], blob))
     assert not answer.is_held
+    assert answer.fault is not None
     assert fault in answer.fault
 
 
@@ -343,6 +345,7 @@ def test_invalid_sum_is_refused(
     named = published.forge(change, origin)
     answer = published.node().perform(FetchSum(EPOCH, published.closed, named, ()))
     assert answer == SumFetched(ROUND, named, False, answer.fault)
+    assert answer.fault is not None
     assert fault in answer.fault
 
 

@@ -187,8 +187,8 @@ class DataPlane:
         )
 
         def answer(has_arrived: bool) -> None:
-            fault = "another size than declared" if has_arrived and is_wrong else ""
-            is_held = has_arrived and not fault
+            fault = "another size than declared" if has_arrived and is_wrong else None
+            is_held = has_arrived and fault is None
             if is_held:
                 truth.monitor.on_holding(self._me, blob.blob_hash)
             self._host.handle(PieceFetched(fetch.opened.round, blob, fetch.shard, is_held, fault))
@@ -212,8 +212,8 @@ class DataPlane:
 
     def _fetch_sum(self, fetch: FetchSum) -> None:
         def answer(has_arrived: bool) -> None:
-            fault = "not a sum" if has_arrived and fetch.sum in self._truth.malformed else ""
-            is_held = has_arrived and not fault
+            fault = "not a sum" if has_arrived and fetch.sum in self._truth.malformed else None
+            is_held = has_arrived and fault is None
             self._host.handle(SumFetched(fetch.closed.round, fetch.sum, is_held, fault))
 
         self._get(fetch.sum, fetch.sum.size_bytes, self._list_holders(fetch.sum), answer)
