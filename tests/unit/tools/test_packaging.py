@@ -94,5 +94,4 @@ def test_floors_admit_the_locked_versions_of_every_python() -> None:
 
 def test_no_hivemind_is_allowed_beyond_the_tested_one() -> None:
     (locked,) = (entry for entry in read_lock() if entry.name == "hivemind")
-    (pin,) = locked.specifier
-    assert f"<={pin.version}" in map(str, read_requirements()["hivemind"].specifier)
+    assert read_requirements()["hivemind"].specifier == locked.specifier
