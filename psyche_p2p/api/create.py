@@ -13,11 +13,19 @@ from psyche_p2p.api.run import Run
 from psyche_p2p.data.prepare.records import TEXT_FIELD
 from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.errors import ConfigError
-from psyche_p2p.files import write_atomically
-from psyche_p2p.runs.create import CreatedRun, create_run_from_data, create_run_from_file
-from psyche_p2p.runs.plan import BATCH_KEY, LENGTH_KEY, Choices
+from psyche_p2p.runs.create import CreatedRun, make_run
 from psyche_p2p.runs.progress import Progress
-from psyche_p2p.runs.rewards import REWARD_FILE, Reward, describe_rewards
+from psyche_p2p.runs.request import (
+    BATCH_KEY,
+    LENGTH_KEY,
+    OBJECTIVE_KEY,
+    RATE_KEY,
+    Choices,
+    Dataset,
+    Request,
+    RunFile,
+)
+from psyche_p2p.runs.rewards import Reward, describe_rewards
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,47 +118,37 @@ def create_run(
         raise ConfigError("`private_data` is for `data`", "a run file has data.serve_to_peers")
     if data is not None and (data_dir is not None or not with_checkpoint):
         raise ConfigError("`data_dir` and `with_checkpoint` are for `run_file`")
+    source: RunFile | Dataset
+    if run_file is None and model is not None and data is not None:
+        source = Dataset(str(data), Selection(split, subset), field, is_private=private_data)
+    elif run_file is not None and data is None:
+        source = RunFile(Path(run_file), data_dir, tuple(allowed_hosts))
+    else:
+        raise ConfigError("a run needs either `model` and `data`, or `run_file`")
+    rewards = reward if isinstance(reward, list | tuple) else [reward]
+    reward_keys, reward_source = describe_rewards(rewards)
     named = {
         BATCH_KEY: batch_size,
-        "objective.name": objective,
-        "schedule.learning_rate": learning_rate,
-        "model.lora.alpha": lora_alpha,
+        OBJECTIVE_KEY: objective,
+        RATE_KEY: learning_rate,
         LENGTH_KEY: sequence_length,
+        "model.lora.alpha": lora_alpha,
         "objective.reward_weights": tuple(map(float, reward_weights)),
         "objective.num_generations": num_generations,
         "objective.max_completion_length": max_completion_length,
     }
-    changes, source = describe_rewards(reward if isinstance(reward, list | tuple) else [reward])
-    changes |= {key: value for key, value in named.items() if value} | dict(settings or {})
-    common: dict[str, Any] = {
-        "lora_rank": lora_rank,
-        "trainers": trainers,
-        "is_open": is_open,
-        "choices": Choices(minutes, passes, tokens, changes, tuple(speeds), link_mbit, source),
-        "progress": progress or Progress(partial(print, file=sys.stderr)),
-    }
-    if run_file is None and model is not None and data is not None:
-        created = create_run_from_data(
-            str(model),
-            str(data),
-            Path(out),
-            private_data=private_data,
-            selection=Selection(split, subset),
-            field=field,
-            **common,
-        )
-    elif run_file is not None and data is None:
-        created = create_run_from_file(
-            run_file,
-            Path(out),
-            pretrained=None if model is None else str(model),
-            data_dir=data_dir,
-            allowed_hosts=tuple(allowed_hosts),
-            with_checkpoint=with_checkpoint,
-            **common,
-        )
-    else:
-        raise ConfigError("a run needs either `model` and `data`, or `run_file`")
-    if source:  # to hand to the other machines; no peer runs it unasked
-        write_atomically(Path(out, REWARD_FILE), source)
-    return NewRun(Path(out), created=created)
+    given = {key: value for key, value in named.items() if value}
+    changes = {**reward_keys, **given, **(settings or {})}
+    request = Request(
+        out=Path(out),
+        source=source,
+        pretrained=None if model is None else str(model),
+        lora_rank=lora_rank,
+        trainers=trainers,
+        is_open=is_open,
+        with_checkpoint=with_checkpoint,
+        choices=Choices(minutes, passes, tokens, changes, tuple(speeds), link_mbit),
+        reward_source=reward_source,
+    )
+    created = make_run(request, progress or Progress(partial(print, file=sys.stderr)))
+    return NewRun(request.out, created=created)

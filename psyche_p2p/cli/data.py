@@ -20,6 +20,7 @@ from psyche_p2p.data.parquet import describe_parquet
 from psyche_p2p.data.prepare.conversations import open_conversations
 from psyche_p2p.data.prepare.encoders import ByteEncoder, Encoder, load_encoder
 from psyche_p2p.data.prepare.megatron import write_megatron
+from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.data.prepare.shards import MEGATRON, plan_preparation, prepare
 from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.data.prepare.synth import plan_synth
@@ -182,9 +183,9 @@ def prepare_data(
     else:
         encoder = _choose_encoder(tokenizer, separator, as_bytes=as_bytes)
         plan = plan_preparation(inputs, encoder, field, Selection(split, subset))
-        if plan.has_pairs and not sample_tokens:
+        if plan.content is Content.PAIR and not sample_tokens:
             raise click.UsageError("preference pairs need --sample-tokens")
-        if sample_tokens and not plan.has_chats:
+        if sample_tokens and plan.content is Content.TEXT:
             raise click.UsageError("--sample-tokens is for conversations, and this is text")
     plan = replace(plan, sample_tokens=sample_tokens or 0)
     TERMINAL.report_skipped(plan.left_out)

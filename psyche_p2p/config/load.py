@@ -13,13 +13,13 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from psyche_p2p.config.rules import InvalidConfigError, Problem, find_contradictions, show_value
-from psyche_p2p.config.schema import ModelConfig, RunConfig, Section
+from psyche_p2p.config.schema import RunConfig, Section
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.version import MAX_PROTOCOL_VERSION, require_protocol_version
 
@@ -33,7 +33,6 @@ SHIPPED = Path(__file__).with_name("shipped")
 MAX_CONFIG_BYTES = 1 << 20
 _MAX_PROBLEMS = 100  # a suggestion for an unknown key takes milliseconds, and 30,000 keys fit
 _COMMENT_COLUMNS = 98
-SomeSection = TypeVar("SomeSection", bound=Section)
 _REFUSED = {
     "objective.loss_type": "it is dr_grpo; dapo and bnpo need the other peers' token counts",
     "objective.scale_rewards": "it is none; batch needs the other peers' rewards",
@@ -56,26 +55,33 @@ _FIXED_WORDING = {
 }
 
 
-def load_run_config(path: Path, pretrained: ModelConfig | None = None) -> RunConfig:
-    """Load and validate a run configuration.
-
-    Args:
-        path: A TOML file, or the name of a built-in configuration such as `nano`.
-        pretrained: A pretrained model that replaces `[model]`. A file keeps its `max_tier`; a
-            built-in configuration does not, since its tiers are meant for pre-training.
+def load_run_config(path: Path) -> RunConfig:
+    """Load and validate a TOML file, or a built-in configuration by its name, such as `nano`.
 
     Raises:
         ConfigError: The file is unreadable or invalid.
         VersionError: The file states another protocol version.
     """
-    if pretrained is None:
-        return parse_run_config(_read(path), str(path))
-    values = _parse(_read(path), str(path))
-    section = values.get("model")
-    values["model"] = pretrained.model_dump()
-    if isinstance(section, dict) and "max_tier" in section and not _is_built_in(path):
-        values["model"]["max_tier"] = section["max_tier"]
-    return check_run_config(values, str(path))
+    return parse_run_config(_read(path), str(path))
+
+
+def read_run_values(path: Path, *, without_model: bool = False) -> dict[str, Any]:
+    """Read what `load_run_config` would, as plain values for the caller to complete.
+
+    Each value is valid by itself, but keys may be missing or contradict each other.
+
+    Args:
+        without_model: Drop `[model]`, for a pretrained model to replace it. A file keeps its
+            `max_tier`; a built-in configuration does not, since its tiers are for pre-training.
+    """
+    values: dict[str, Any] = _parse(_read(path), str(path))
+    _require_stated_version(values, str(path))
+    if without_model:
+        model = values.pop("model", None)
+        if isinstance(model, dict) and "max_tier" in model and not _is_built_in(path):
+            values["model"] = {"max_tier": model["max_tier"]}
+    _require_valid_values(values, str(path))
+    return values
 
 
 def parse_run_config(data: bytes, source: str) -> RunConfig:
@@ -86,16 +92,14 @@ def parse_run_config(data: bytes, source: str) -> RunConfig:
 def check_run_config(values: Mapping[str, Any], source: str) -> RunConfig:
     """Validate plain values as a RunConfig, or raise InvalidConfigError with every problem."""
     _require_stated_version(values, source)
-    config = _validate(RunConfig, values, source)
+    try:
+        config = RunConfig.model_validate(values)
+    except ValidationError as error:
+        raise _to_config_error(error.errors(), source) from error
     contradictions = find_contradictions(config)
     if contradictions:
         raise InvalidConfigError(source, contradictions)
     return config
-
-
-def check_section(kind: type[SomeSection], values: Mapping[str, Any], name: str) -> SomeSection:
-    """Validate one section by itself, or raise InvalidConfigError."""
-    return _validate(kind, values, f"[{name}] of the new run")
 
 
 def parse_changes(texts: Iterable[str]) -> dict[str, Any]:
@@ -112,16 +116,14 @@ def parse_changes(texts: Iterable[str]) -> dict[str, Any]:
     return changes
 
 
-def require_known_keys(keys: Iterable[str]) -> None:
-    """Raise InvalidConfigError, with a suggestion, for a dotted key that the schema lacks."""
-    known = set(known_keys(RunConfig))
-    if problems := [_unknown_key(key, RunConfig) for key in keys if key not in known]:
-        raise InvalidConfigError("--set", problems)
+def require_valid_changes(changes: Mapping[str, Any]) -> None:
+    """Raise InvalidConfigError for an unknown dotted key, or a value that no run could have."""
+    _require_valid_values(apply_changes({}, changes), "the new run")
 
 
 def apply_changes(values: dict[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
     """Override the plain values of a configuration by dotted key, in place, and return them."""
-    require_known_keys(changes)
+    _require_known_keys(changes)
     for key, value in changes.items():
         *path, name = key.split(".")
         section = values
@@ -219,30 +221,41 @@ def _require_stated_version(values: Mapping[str, Any], source: str) -> None:
         require_protocol_version(stated, source)
 
 
-def _validate(kind: type[SomeSection], values: Mapping[str, Any], source: str) -> SomeSection:
+def _require_known_keys(keys: Iterable[str]) -> None:
+    known = set(known_keys(RunConfig))
+    if problems := [_unknown_key(key) for key in keys if key not in known]:
+        raise InvalidConfigError("--set", problems)
+
+
+def _require_valid_values(values: Mapping[str, Any], source: str) -> None:
+    """Check the types and ranges of a part of a configuration."""
     try:
-        return kind.model_validate(values)
+        RunConfig.model_validate(values)
     except ValidationError as error:
-        # an unknown key first: it is usually why another one is missing
-        details = sorted(
-            error.errors(include_url=False), key=lambda detail: detail["type"] != "extra_forbidden"
-        )
-        problems = [_problem(detail, kind) for detail in details[:_MAX_PROBLEMS]]
-        raise InvalidConfigError(source, problems) from error
+        details = [detail for detail in error.errors() if detail["type"] != "missing"]
+        if details:
+            raise _to_config_error(details, source) from error
 
 
-def _problem(detail: ErrorDetails, kind: type[Section]) -> Problem:
+def _to_config_error(details: Iterable[ErrorDetails], source: str) -> InvalidConfigError:
+    # An unknown key comes first: it is usually why another one is missing.
+    ordered = sorted(details, key=lambda detail: detail["type"] != "extra_forbidden")
+    return InvalidConfigError(source, [_problem(detail) for detail in ordered[:_MAX_PROBLEMS]])
+
+
+def _problem(detail: ErrorDetails) -> Problem:
+    # For a union, pydantic adds the failed alternative to the location.
     key = ".".join(str(part) for part in detail["loc"] if not str(part).startswith("literal["))
     if detail["type"] == "extra_forbidden":
-        return _unknown_key(key, kind)
+        return _unknown_key(key)
     value = None if detail["type"] == "missing" else detail["input"]
     return Problem(key, value, _wording(detail))
 
 
-def _unknown_key(key: str, kind: type[Section]) -> Problem:
+def _unknown_key(key: str) -> Problem:
     if key in _REFUSED:
         return Problem(key, None, f"is not supported: {_REFUSED[key]}")
-    return Problem(key, None, f"is not a known key{_suggestion(key, kind)}")
+    return Problem(key, None, f"is not a known key{_suggestion(key)}")
 
 
 def _wording(detail: ErrorDetails) -> str:
@@ -268,10 +281,10 @@ def _wording(detail: ErrorDetails) -> str:
             return _FIXED_WORDING.get(other, detail["msg"])
 
 
-def _suggestion(key: str, kind: type[Section]) -> str:
+def _suggestion(key: str) -> str:
     """Suggest the closest known key, preferring keys of the same section."""
     section, _, _ = key.rpartition(".")
-    known = list(known_keys(kind))
+    known = list(known_keys(RunConfig))
     siblings = [name for name in known if name.rpartition(".")[0] == section]
     for candidates in (siblings, known):
         near = difflib.get_close_matches(key, candidates, n=1, cutoff=0.75)

@@ -29,6 +29,8 @@ from psyche_p2p.data.tokens import DatasetInfo, Progress, open_token_files
 from psyche_p2p.errors import DataError
 
 BYTE_VALUES = 256
+PREPARED_TOKENS: dict[str, Any] = {"provider": "tokens", "files": ("shard-*.bin",)}
+"""The keys of `[data]` that name the files of a prepared dataset."""
 _ALL_BYTES = 1 << 30
 """Data up to this size is downloaded in full, so that the peers serving it may leave."""
 _HELDOUT_SAMPLES, _MAX_HELDOUT_FRACTION = 32, 0.1
@@ -71,8 +73,7 @@ def describe_tokens(
 ) -> dict[str, Any]:
     """Return the section `[data]` for a prepared dataset, without its pins."""
     return {
-        "provider": "tokens",
-        "files": ("shard-*.bin",),
+        **PREPARED_TOKENS,
         "token_bytes": dataset.token_bytes,
         "sequence_length": length,
         "bos_token_id": bos_token_id,

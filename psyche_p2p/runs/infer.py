@@ -22,7 +22,7 @@ from psyche_p2p.data.prepare.encoders import (
     load_encoder,
     load_tokenizer,
 )
-from psyche_p2p.data.prepare.records import TEXT_FIELD
+from psyche_p2p.data.prepare.records import TEXT_FIELD, Content
 from psyche_p2p.data.samples import Samples, SampleSource, load_builtin_samples
 from psyche_p2p.errors import ConfigError, DataError, ModelError, VersionError
 from psyche_p2p.ids import Tier
@@ -262,11 +262,12 @@ def _tokenize(loaded: LoadedModel, source: str, progress: Progress) -> Iterator[
     encoder, bos_id = load_encoder(path, ""), find_bos_token(path)
     length = min(loaded.model.config.max_seq_len, _MAX_SAMPLE_TOKENS)
     for piece in read_pieces(listing.sources, Cursor(0, 0), TEXT_FIELD):
-        if piece.is_pair:
+        if piece.content is Content.PAIR:
             raise DataError(
                 "preference pairs have no perplexity", "evaluate a DPO run without --data"
             )
-        prefix = [bos_id] if bos_id and not piece.is_chat else []  # a chat's template adds it
+        is_text = piece.content is Content.TEXT  # a chat's template adds its own <bos>
+        prefix = [bos_id] if bos_id and is_text else []
         for ids in encoder.encode_apart([piece]):
             for start in range(0, len(ids) - 1, length - len(prefix)):
                 row = np.array([[*prefix, *ids[start : start + length + 1 - len(prefix)]]])

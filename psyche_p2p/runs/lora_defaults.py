@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from psyche_p2p.config import (
     DataConfig,
     LoRAConfig,
@@ -11,7 +13,6 @@ from psyche_p2p.config import (
     RunSection,
 )
 from psyche_p2p.config.families import keeps_towers
-from psyche_p2p.config.load import check_run_config
 from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import Checkpoint
@@ -19,6 +20,7 @@ from psyche_p2p.model.nn.hf_config import read_values
 from psyche_p2p.model.spec.hf_names import has_other_names
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.memory import estimate_adapter_bytes
+from psyche_p2p.runs.defaults import LORA_OPTIMIZER
 
 DEFAULT_RANK = 8
 _TYPICAL_SEQUENCE_LENGTH = 1024
@@ -29,8 +31,8 @@ def supports_lora(base: Checkpoint) -> bool:
     return not has_other_names(read_values(base.folder))
 
 
-def add_lora(config: RunConfig, base: Checkpoint, rank: int) -> RunConfig:
-    """Turn a run of `base` into a LoRA run of the given rank. LoRA runs have no tiers."""
+def describe_lora(base: Checkpoint, rank: int) -> dict[str, Any]:
+    """Return the section `[model.lora]` for adapters of this rank. It hashes the base's files."""
     if not supports_lora(base):
         name = base.config.pretrained.name or base.folder.name
         raise ModelError(
@@ -38,15 +40,12 @@ def add_lora(config: RunConfig, base: Checkpoint, rank: int) -> RunConfig:
             "could not load the result",
             "omit --lora-rank for full fine-tuning, or choose a Llama-style model",
         )
-    lora = LoRAConfig(
-        rank=rank,
-        alpha=2.0 * rank,
-        files=describe_base(base),
-        multimodal=keeps_towers(read_values(base.folder)),
-    )
-    model = config.model.model_copy(update={"lora": lora, "max_tier": 0})
-    values = config.model_copy(update={"model": model}).model_dump()
-    return check_run_config(values, "the LoRA run")
+    return {
+        "rank": rank,
+        "alpha": 2.0 * rank,
+        "files": describe_base(base),
+        "multimodal": keeps_towers(read_values(base.folder)),
+    }
 
 
 def estimate_min_lora_bytes(model: ModelConfig) -> int:
@@ -55,6 +54,6 @@ def estimate_min_lora_bytes(model: ModelConfig) -> int:
         run=RunSection(name="run", total_tokens=1),
         model=model.model_copy(update={"lora": LoRAConfig(rank=DEFAULT_RANK)}),
         data=DataConfig(sequence_length=min(_TYPICAL_SEQUENCE_LENGTH, model.max_seq_len)),
-        optimizer=OptimizerConfig(name="adamw"),
+        optimizer=OptimizerConfig(name=LORA_OPTIMIZER),
     )
     return estimate_adapter_bytes(config, 1, BaseForm(BasePrecision.NF4, recomputes=True))

@@ -4,79 +4,49 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from psyche_p2p.config import RunConfig
-from psyche_p2p.config.load import require_known_keys, with_changes
 from psyche_p2p.data.samples import SampleSource, SlotSamples
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.node.training.checkpoints import count_eval_samples, count_shortest_interval
 from psyche_p2p.runs.measure import Measurement
+from psyche_p2p.runs.request import BATCH_KEY, TOKENS_KEY, Choices
 from psyche_p2p.runs.speedup import CONSENSUS_S, Prediction, estimate_work_s, predict_speedup
 from psyche_p2p.text import show_duration
 
-_TOKENS_KEY, LENGTH_KEY = "run.total_tokens", "data.sequence_length"
-BATCH_KEY = "rounds.global_batch_size"
-BASE_BATCH, CHECKPOINTS = 16, 10
+BASE_BATCH = 16
+CHECKPOINTS = 10
+"""The checkpoints of a planned run, each of which is evaluated."""
 _MIN_BATCH, _MAX_BATCH = 4, 256
-_MIN_ROUNDS, _TARGET_ROUNDS, _MAX_ROUNDS = 30, 1000, 1 << 32
+_MIN_ROUNDS, _TARGET_ROUNDS = 30, 1000
+"""A planned batch size is halved or doubled, within its limits, to give a run so many rounds."""
+_MAX_ROUNDS = 1 << 32
 _MAX_GROWTH = 16
 """Allowed for a planned batch size. The run's own planner keeps enough steps when it grows one."""
 _PASSES = 3
 _LONGEST_DEFAULT_S = 7 * 86400.0
 """The default budget ends within a week, so that its learning rate schedule completes."""
-_EPOCH_S, _ROUND_S = 600.0, 300.0
+_MAX_WARMUP_ROUNDS = 10
+_MIN_EPOCH_S = 600.0
+_MIN_TIMEOUT_S = 300.0
 _LAUNCH_S = 15.0
 """Starting a peer's processes and its network, and writing its result."""
 
 
-@dataclass(frozen=True, slots=True)
-class Choices:
-    """The budget and the overrides of a new run; everything else is planned."""
-
-    minutes: float | None = None
-    """A budget in time, on as many machines like this one as the run begins with."""
-    passes: float | None = None
-    """A budget in passes over the training data."""
-    tokens: int | None = None
-    """A budget in tokens, rounded down to whole rounds."""
-    changes: Mapping[str, Any] = field(default_factory=dict)
-    """Values by dotted key, such as `schedule.learning_rate`."""
-    speeds: tuple[float, ...] = ()
-    """The relative speeds of the machines to predict the speedup for, this machine's first. By
-    default they are equal, and as many as the run begins with, but at least two.
-    """
-    link_mbit: float = 100.0
-    """The bandwidth of each of these machines, in Mbit/s."""
-    reward_source: bytes = b""
-    """The user's own reward file, for GRPO."""
-
-    def __post_init__(self) -> None:
-        if self.budget_count > 1:
-            raise ConfigError("a run has one budget", "give --minutes, --passes or --tokens")
-        if _TOKENS_KEY in self.changes:
-            raise ConfigError(f"--set {_TOKENS_KEY}: the plan sets this key", "use --tokens")
-        require_known_keys(self.changes)
-
-    @property
-    def budget_count(self) -> int:
-        return sum(map(bool, (self.minutes, self.passes, self.tokens)))
-
-
-NO_CHOICES = Choices()
-
-
 def count_rounds(config: RunConfig) -> int:
-    """Count a run's rounds at its final batch size."""
-    batch = config.rounds.global_batch_size
-    return math.ceil(config.run.total_tokens / (batch * config.data.sequence_length))
+    """Count a run's rounds at its configured batch size."""
+    return math.ceil(config.run.total_tokens / config.round_tokens)
 
 
 @dataclass(frozen=True, slots=True)
 class Planner:
-    """The planner of one run. It never overrides a key of `choices.changes`."""
+    """The planner of one run. It never overrides a key of `choices.changes`.
+
+    The caller validates a planned run. In the private methods, `is_tuned` means that batch size,
+    warm-up, checkpoints and timeouts are planned too, and not only the budget.
+    """
 
     config: RunConfig
     samples: SampleSource
@@ -89,30 +59,19 @@ class Planner:
         Raises:
             ConfigError: The budget is too small for one round.
         """
-
-        def fit_rounds(batch: int) -> int:
-            return self._count_rounds(batch, is_tuned=True)
-
-        is_chosen = BATCH_KEY in self.choices.changes
-        batch: int = self.choices.changes.get(BATCH_KEY, BASE_BATCH)
-        if not is_chosen:
-            while batch < _MAX_BATCH and fit_rounds(self._even_out(batch)) > _TARGET_ROUNDS:
-                batch *= 2
-            while batch > _MIN_BATCH and fit_rounds(self._even_out(batch)) < _MIN_ROUNDS:
-                batch //= 2
-            batch = self._even_out(batch)
-        rounds = fit_rounds(batch)
-        if not self.choices.budget_count:
+        is_given = self.choices.is_given(BATCH_KEY)
+        batch = self.config.rounds.global_batch_size if is_given else self._choose_batch()
+        rounds = self._count_rounds(batch, is_tuned=True)
+        if not self.choices.has_budget:
             rounds = max(_MIN_ROUNDS, rounds)
         config = self._finish(batch, rounds, is_tuned=True)
-        if is_chosen or config.optimizer.traits.has_local_steps:
+        if is_given or config.optimizer.traits.has_local_steps:
             return config
-        growth = {"rounds.max_batch_growth": _MAX_GROWTH, **self.choices.changes}
-        return with_changes(config, growth)
+        return self.choices.fill(config, {"rounds.max_batch_growth": _MAX_GROWTH})
 
     def plan_budget(self) -> RunConfig:
         """Apply the budget, if there is one, to a run file whose other settings stay."""
-        if not self.choices.budget_count:
+        if not self.choices.has_budget:
             return self.config
         batch = self.config.rounds.global_batch_size
         return self._finish(batch, self._count_rounds(batch, is_tuned=False), is_tuned=False)
@@ -137,19 +96,34 @@ class Planner:
 
     def _estimate_overhead_s(self, config: RunConfig, training_s: float) -> float:
         """Estimate the time outside of rounds: start-up, pauses, evaluations and checkpoints."""
-        measured, members, every = self.measured, config.members, config.checkpoint.every_rounds
+        measured = self.measured
+        members = config.members
         benchmark_s = 2 * measured.sample_s + measured.step_s
         start_s = _LAUNCH_S + measured.load_s + benchmark_s + members.waiting_for_members_extra_s
         epochs = math.ceil(training_s / config.rounds.epoch_s)
         pauses_s = epochs * (config.rounds.cooldown_s + members.waiting_for_members_extra_s)
+        every = config.checkpoint.every_rounds
         checkpoints = epochs + (count_rounds(config) // every if every else 0)
         samples = min(count_eval_samples(config), self.samples.heldout_count)
         evaluate_s = measured.evaluate_s * samples / members.init_min_members
         saving_s = (checkpoints + 1) * (evaluate_s + measured.save_s)  # and before training
         return start_s + pauses_s + saving_s
 
+    def _choose_batch(self) -> int:
+        """Choose a batch size that leaves neither too many nor too few rounds in the budget."""
+
+        def fit_rounds(batch: int) -> int:
+            return self._count_rounds(self._even_out(batch), is_tuned=True)
+
+        batch = BASE_BATCH
+        while batch < _MAX_BATCH and fit_rounds(batch) > _TARGET_ROUNDS:
+            batch *= 2
+        while batch > _MIN_BATCH and fit_rounds(batch) < _MIN_ROUNDS:
+            batch //= 2
+        return self._even_out(batch)
+
     def _even_out(self, batch: int) -> int:
-        """Return the nearest batch size that gives every step of every trainer as many samples."""
+        """Round a batch size so that it divides evenly among trainers and their local steps."""
         trainers = len(self.choices.speeds) or self.config.members.init_min_members
         unit = trainers * self.config.optimizer.steps_per_round
         return unit * max(1, round(batch / unit))
@@ -178,34 +152,31 @@ class Planner:
         return rounds if choices.passes else count_within(_LONGEST_DEFAULT_S, rounds)
 
     def _build(self, batch: int, rounds: int, *, is_tuned: bool) -> RunConfig:
-        """Return the run of so many rounds, unvalidated: the search tries impossible ones."""
-        config, round_tokens = self.config, batch * self.config.data.sequence_length
+        """Return the run of `rounds` rounds of `batch` samples, with a schedule that fits in it."""
+        config = self.config
+        round_tokens = batch * config.data.sequence_length
         tokens = rounds * round_tokens
         planned: dict[str, Any] = {
-            _TOKENS_KEY: tokens,
+            TOKENS_KEY: tokens,
             "schedule.warmup_tokens": min(config.schedule.warmup_tokens, tokens // 4),
             "schedule.decay_tokens": min(config.schedule.decay_tokens, tokens // 2),
         }
         if is_tuned:
-            timeout_s = float(round(max(_ROUND_S, 3 * self._estimate_round_s(config, batch))))
+            timeout_s = float(round(max(_MIN_TIMEOUT_S, 3 * self._estimate_round_s(config, batch))))
+            every_rounds = max(rounds // CHECKPOINTS, count_shortest_interval(batch))
             planned |= {
                 BATCH_KEY: batch,
                 "rounds.max_round_train_s": timeout_s,
-                "rounds.epoch_s": max(_EPOCH_S, 4 * timeout_s),
-                "schedule.warmup_tokens": min(10, rounds // 10) * round_tokens,
-                "checkpoint.every_rounds": max(
-                    rounds // CHECKPOINTS, count_shortest_interval(batch)
-                ),
+                "rounds.epoch_s": max(_MIN_EPOCH_S, 4 * timeout_s),
+                "schedule.warmup_tokens": min(_MAX_WARMUP_ROUNDS, rounds // 10) * round_tokens,
+                "checkpoint.every_rounds": every_rounds,
             }
-        for key in planned.keys() - self.choices.changes.keys():
-            section, name = key.split(".")
-            changed = getattr(config, section).model_copy(update={name: planned[key]})
-            config = config.model_copy(update={section: changed})
-        return config
+        return self.choices.fill(config, planned)
 
     def _finish(self, batch: int, rounds: int, *, is_tuned: bool) -> RunConfig:
+        """Return the planned run, or raise ConfigError with the least budget for one round."""
         if rounds:
-            return with_changes(self._build(batch, rounds, is_tuned=is_tuned), {})
+            return self._build(batch, rounds, is_tuned=is_tuned)
         length = self.config.data.sequence_length
         least = f"--tokens {batch * length}"
         cause = f"the budget is too small for one round of {batch} samples of {length} tokens"

@@ -6,7 +6,7 @@ To unpause a live run, its owner uses `run amend --resume`.
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -16,10 +16,9 @@ from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.load import describe_tokens, load_samples, pin_data
 from psyche_p2p.data.prepare.encoders import ByteEncoder, Encoder, find_bos_token, load_encoder
-from psyche_p2p.data.prepare.records import TEXT_FIELD, WHOLE_ROW
-from psyche_p2p.data.prepare.shards import plan_preparation, prepare, require_objective
+from psyche_p2p.data.prepare.records import TEXT_FIELD, Content
 from psyche_p2p.data.prepare.splits import Selection
-from psyche_p2p.data.tokens import TOKENIZER, read_dataset_info
+from psyche_p2p.data.tokens import TOKENIZER
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.files import map_file
 from psyche_p2p.model.spec.tokenizer_files import split_tokenizer_files
@@ -35,7 +34,9 @@ from psyche_p2p.node.options import (
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.succession.successor import Predecessor, Successor, make_successor
 from psyche_p2p.node.sync.stopped_run import find_original
+from psyche_p2p.runs.datasets import plan_dataset, tokenize_dataset, without_dataset
 from psyche_p2p.runs.progress import SILENT, Progress
+from psyche_p2p.runs.request import Dataset
 from psyche_p2p.runs.rewards import check_prompts
 
 _NEW_DATA_PASSES = 3
@@ -157,25 +158,21 @@ def _replace_data(
     with TemporaryDirectory() as temporary:
         path = (base or _unpack_tokenizer(out / SNAPSHOT_FILE, Path(temporary))) / TOKENIZER
         encoder: Encoder = load_encoder(path, None) if path.exists() else ByteEncoder()
-        field = WHOLE_ROW if config.objective.rewards else wish.field
-        plan = plan_preparation([str(wish.data)], encoder, field, selection=wish.selection)
-        require_objective(plan, config.objective.name, config.model.lora.rank)
+        source = Dataset(str(wish.data), wish.selection, wish.field)
+        has_lora = bool(config.model.lora.rank)
+        plan = plan_dataset(source, encoder, config.objective.name, has_lora=has_lora)
         length = config.data.sequence_length
-        if config.objective.rewards:
+        if plan.content is Content.PROMPT:
             length = max(length, check_prompts(plan, config.objective, config.model.max_seq_len))
-        if plan.has_chats:
-            plan = replace(plan, sample_tokens=length)
-        progress.report_skipped(plan.left_out)
-        with progress.track_bytes("preparing", plan.size_bytes) as on_done:
-            prepare(plan, out / TOKENS_FOLDER, on_done=on_done)
-        bos_token_id = find_bos_token(path) if path.exists() and not plan.has_chats else 0
-    dataset, old = read_dataset_info(out / TOKENS_FOLDER), config.data
-    progress.report_lost_rows(dataset.skipped)
+        dataset = tokenize_dataset(plan, out / TOKENS_FOLDER, length, progress)
+        needs_bos = path.exists() and plan.content is Content.TEXT  # a chat's template adds it
+        bos_token_id = find_bos_token(path) if needs_bos else 0
+    old = config.data
     is_private = bool(old.files) and not old.serve_to_peers
     values = describe_tokens(dataset, length, bos_token_id, is_served=not is_private)
-    model = config.run.description.partition(", fine-tuned on ")[0]
+    description = without_dataset(config.run.description)
     config = config.model_copy(update={"data": type(old).model_validate(values)})
-    config = with_changes(config, {"resume.sample": 0, "run.description": model})
+    config = with_changes(config, {"resume.sample": 0, "run.description": description})
     return pin_data(config, load_samples(config, out / TOKENS_FOLDER))
 
 

@@ -26,9 +26,10 @@ from psyche_p2p.errors import DataError, ModelError
 from psyche_p2p.files import link_or_copy, new_folder
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.node.run_directory import write_run_file
-from psyche_p2p.runs.create import CreatedRun, create_run_from_file
-from psyche_p2p.runs.plan import BATCH_KEY, CHECKPOINTS
+from psyche_p2p.runs.create import CreatedRun, make_run
+from psyche_p2p.runs.plan import CHECKPOINTS
 from psyche_p2p.runs.progress import SILENT, Progress
+from psyche_p2p.runs.request import BATCH_KEY, Request, RunFile
 
 RESCORED, ON_POLICY = "rescored", "on-policy"
 STAGES = ("warm-start", RESCORED, ON_POLICY)
@@ -127,13 +128,9 @@ def create_stage(
             for shard in plan.data.glob(_SHARDS):
                 link_or_copy(shard, partial / shard.name)
     with TemporaryDirectory() as folder:
-        return create_run_from_file(
-            write_run_file(Path(folder), config),
-            plan.out / stage,
-            pretrained=str(student),
-            data_dir=data_dir,
-            progress=progress,
-        )
+        source = RunFile(write_run_file(Path(folder), config), data_dir)
+        request = Request(out=plan.out / stage, source=source, pretrained=str(student))
+        return make_run(request, progress)
 
 
 def _mix(scored_share: float) -> dict[str, Any]:

@@ -43,7 +43,7 @@ from psyche_p2p.data.prepare.records import (
     EXTRA_COLUMNS,
     NO_FIELD,
     TEXT_FIELD,
-    WHOLE_ROW,
+    Content,
     Example,
     choose_keys,
     read_record,
@@ -88,17 +88,15 @@ class Cursor(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """A part of a document as UTF-8, or a whole `Example` as JSON.
-
-    `after` is the position of the next piece, or None if reading cannot resume there.
-    """
+    """A part of a document as UTF-8, or a whole `Example` or row as JSON."""
 
     data: bytes
     ends_document: bool
     after: Cursor | None
-    is_chat: bool = False
-    is_pair: bool = False
+    """The position of the next piece, or None if reading cannot resume there."""
+    content: Content = Content.TEXT
     place: str = ""
+    """Its file and its position there, for messages. Pieces of text have none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,14 +136,16 @@ class SourceListing(NamedTuple):
 
 def find_sources(
     places: Sequence[str | Path],
-    field: str = TEXT_FIELD,
+    field: str | None = TEXT_FIELD,
     endings: Sequence[str] = _ENDINGS,
     selection: Selection | None = None,
+    *,
+    tries_files: bool = True,
 ) -> SourceListing:
     """List the given files, and the usable ones below the given directories in byte order of name.
 
-    In a directory, a file is skipped if its beginning has no `field` (unless that is empty) or
-    cannot be read. So are a dataset's README, and its other splits.
+    In a directory, a dataset's README and its other splits are skipped. With `tries_files`, so is
+    a file whose beginning `read_pieces` cannot read with this `field`.
     """
     listing, selection = SourceListing([], {}), selection or Selection()
     for place in map(str, places):
@@ -163,7 +163,7 @@ def find_sources(
         if not wanted:
             cure = f"files in a directory must end in {' '.join(endings)}"
             raise DataError(f"{place!r} holds no text", cure)
-        reasons |= _find_unusable(wanted, field) if folder and field else {}
+        reasons |= _find_unusable(wanted, field) if folder and tries_files else {}
         listing.sources.extend(source for source in wanted if source not in reasons)
         for source in filter(reasons.__contains__, files):
             name = make_printable(source.path.removeprefix(folder))
@@ -171,10 +171,11 @@ def find_sources(
     return listing
 
 
-def read_pieces(sources: Sequence[Source], start: Cursor, field: str) -> Iterator[Piece]:
+def read_pieces(sources: Sequence[Source], start: Cursor, field: str | None) -> Iterator[Piece]:
     """Yield all pieces from a cursor on; `field` is the key or column of the text.
 
-    A record without the default field may be a chat, with `messages`.
+    A record without the default field may be a chat or a pair. With a `field` of None, each record
+    is a prompt, and keeps all its columns.
     """
     for number in range(start.input, len(sources)):
         source = sources[number]
@@ -190,9 +191,11 @@ def read_pieces(sources: Sequence[Source], start: Cursor, field: str) -> Iterato
                 yield from _text_pieces(_as_utf8(source, file), cursor)
 
 
-def read_first(sources: Sequence[Source], field: str) -> Piece:
+def read_first(sources: Sequence[Source], field: str | None) -> Piece:
     """Return the first piece, whose kind all others must have; empty text if there is none."""
-    return next(read_pieces(sources, Cursor(0, 0), field), Piece(b"", True, None))
+    return next(
+        read_pieces(sources, Cursor(0, 0), field), Piece(b"", ends_document=True, after=None)
+    )
 
 
 def split_text(data: bytes) -> Iterator[bytes]:
@@ -270,7 +273,7 @@ def _find_unwanted(files: Sequence[Source], endings: Sequence[str]) -> dict[Sour
     return reasons
 
 
-def _find_unusable(files: Sequence[Source], field: str) -> dict[Source, str]:
+def _find_unusable(files: Sequence[Source], field: str | None) -> dict[Source, str]:
     """Return the files that begin unreadably, and the smaller part of a mix of text and chats.
 
     Raises:
@@ -304,7 +307,7 @@ def _find_unusable(files: Sequence[Source], field: str) -> dict[Source, str]:
     }
 
 
-def _begins_with_chat(source: Source, field: str) -> bool:
+def _begins_with_chat(source: Source, field: str | None) -> bool:
     """Return whether a file's first piece is a chat. Raises InputError if it is unusable."""
     first = next(read_pieces([source], Cursor(0, 0), field), None)
     if first is None:
@@ -313,7 +316,7 @@ def _begins_with_chat(source: Source, field: str) -> bool:
         first.data.decode()
     except UnicodeDecodeError as error:
         raise _not_utf8(source, error) from error
-    return first.is_chat
+    return first.content is not Content.TEXT
 
 
 def _not_utf8(source: Source, error: UnicodeDecodeError) -> InputError:
@@ -414,7 +417,7 @@ def _text_pieces(file: BinaryIO, cursor: Cursor) -> Iterator[Piece]:
     yield from _document_pieces(data[start:], Cursor(number + 1, 0))
 
 
-def _json_pieces(file: BinaryIO, name: str, start: Cursor, field: str) -> Iterator[Piece]:
+def _json_pieces(file: BinaryIO, name: str, start: Cursor, field: str | None) -> Iterator[Piece]:
     _seek(file, start.position)
     while line := file.readline(MAX_RECORD_BYTES):
         place = f"{name} before byte {file.tell()}"
@@ -427,9 +430,12 @@ def _json_pieces(file: BinaryIO, name: str, start: Cursor, field: str) -> Iterat
             yield from _to_pieces(record, field, place, Cursor(start.input, file.tell()))
 
 
-def _record_pieces(file: BinaryIO, source: Source, start: Cursor, field: str) -> Iterator[Piece]:
+def _record_pieces(
+    file: BinaryIO, source: Source, start: Cursor, field: str | None
+) -> Iterator[Piece]:
     """Yield the pieces of a JSON array or a table, parsing but skipping those before `start`."""
-    key = field if source.suffix == ".json" else field.lower()
+    is_table = source.suffix != ".json"
+    key = field.lower() if field and is_table else field  # `read_table` lowers the column names
     with io.TextIOWrapper(file, "utf-8-sig", newline="") as text:
         records = _RECORD_READERS[source.suffix](text, source.name)
         for number, (end, record) in enumerate(records, 1):
@@ -438,18 +444,24 @@ def _record_pieces(file: BinaryIO, source: Source, start: Cursor, field: str) ->
                 yield from _to_pieces(record, key, place, Cursor(start.input, end))
 
 
-def _to_pieces(record: Any, field: str, place: str, after: Cursor) -> Iterator[Piece]:
-    if field == WHOLE_ROW:
-        yield Piece(json.dumps(record, default=str).encode(), True, after, True, place=place)
-    elif isinstance(value := read_record(record, place, field), Example):
-        yield Piece(json.dumps(value).encode(), True, after, True, len(value.replies) > 1, place)
+def _to_pieces(record: Any, field: str | None, place: str, after: Cursor) -> Iterator[Piece]:
+    """Yield a record as one piece of JSON, or as the pieces of its document."""
+    if field is None:
+        value = record
+        content = Content.PROMPT
     else:
-        yield from _document_pieces(value.encode(errors="surrogatepass"), after)
+        value = read_record(record, place, field)
+        if not isinstance(value, Example):
+            yield from _document_pieces(value.encode(errors="surrogatepass"), after)
+            return
+        content = Content.PAIR if len(value.replies) > 1 else Content.CHAT
+    data = json.dumps(value, default=str).encode()  # parquet also has dates and decimals
+    yield Piece(data, ends_document=True, after=after, content=content, place=place)
 
 
-def _parquet_pieces(file: BinaryIO, name: str, start: Cursor, field: str) -> Iterator[Piece]:
+def _parquet_pieces(file: BinaryIO, name: str, start: Cursor, field: str | None) -> Iterator[Piece]:
     def choose(schema: Any) -> list[str]:
-        if field == WHOLE_ROW:
+        if field is None:
             return list(schema.names)
         keys = choose_keys(schema.names, field)
         if not keys or not all("string" in str(schema.field(key).type) for key in keys):

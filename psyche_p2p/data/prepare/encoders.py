@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from psyche_p2p.data.prepare.documents import Piece
 from psyche_p2p.data.prepare.formats import InputError
-from psyche_p2p.data.prepare.records import Example, Messages
+from psyche_p2p.data.prepare.records import Content, Example, Messages
 from psyche_p2p.data.prepare.template_sandbox import TemplateFailed, render_template
 from psyche_p2p.data.samples import without_prediction
 from psyche_p2p.errors import DataError
@@ -70,7 +70,7 @@ class ByteEncoder:
     source = b""
 
     def encode(self, pieces: Sequence[Piece]) -> Ids:
-        if any(piece.is_chat for piece in pieces):
+        if any(piece.content is not Content.TEXT for piece in pieces):
             raise InputError("a chat needs a model's template", "give --tokenizer, not --bytes")
         data = b"".join(part for piece in pieces for part in self._with_separator(piece))
         return np.frombuffer(data, dtype=np.uint8).astype(np.int64)
@@ -103,8 +103,8 @@ class TokenizerEncoder:
     def encode_apart(self, pieces: Sequence[Piece]) -> list[Ids]:
         """Encode pieces into separate arrays: one per chat, pair or run of text."""
         parts: list[Ids] = [np.empty(0, np.int64)]
-        for is_chat, group in groupby(pieces, key=lambda piece: piece.is_chat):
-            encode = self._encode_chats if is_chat else self._encode_text
+        for content, group in groupby(pieces, key=lambda piece: piece.content):
+            encode = self._encode_text if content is Content.TEXT else self._encode_chats
             parts += encode(list(group))
         return parts
 
@@ -128,7 +128,7 @@ class TokenizerEncoder:
             example = Example(*json.loads(piece.data))
             written = [list(self._write(example, reply)) for reply in example.replies]
             is_plain = isinstance(example.prompt, str)
-            if not piece.is_pair:
+            if piece.content is not Content.PAIR:
                 yield from (self._encode_chat(chat, is_plain) for chat in written[0])
             elif all(written):
                 yield np.concatenate([self._encode_chat(chats[-1], is_plain) for chats in written])

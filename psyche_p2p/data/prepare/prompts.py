@@ -14,6 +14,7 @@ import numpy as np
 from psyche_p2p.data.prepare.documents import Piece
 from psyche_p2p.data.prepare.encoders import Encoder, Ids, TokenizerEncoder
 from psyche_p2p.data.prepare.formats import InputError
+from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.model.spec.packing import to_ids
 
 _QUESTIONS, _ANSWERS = ("question", "problem"), ("answer", "solution", "ground_truth")
@@ -43,7 +44,7 @@ def read_prompt(piece: Piece, encoder: Encoder) -> PromptRow:
     Raises:
         InputError: The row has no prompt.
     """
-    columns = json.loads(piece.data) if piece.is_chat else None
+    columns = json.loads(piece.data) if piece.content is Content.PROMPT else None
     columns = columns if isinstance(columns, dict) else {}
     for question in (columns[key] for key in _QUESTIONS if columns.get(key)):
         columns.setdefault("prompt", [{"role": "user", "content": str(question)}])

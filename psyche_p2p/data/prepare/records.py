@@ -14,13 +14,12 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping
 from contextlib import suppress
+from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from psyche_p2p.data.prepare.formats import InputError
 
 TEXT_FIELD = "text"
-WHOLE_ROW = "*"
-"""As a field: all columns, whatever they are (`prompts.py`)."""
 NO_FIELD = "name it `text`, or `question` and `answer` for chats, or choose a column with --field"
 EXTRA_COLUMNS = ("system", "system_prompt", "tools", "label", "prompt", "question", "instruction")
 """Columns that are read beside those that `choose_keys` returns."""
@@ -35,6 +34,18 @@ _QUESTIONS = (
 )
 _SPEAKERS = {"human": "user"} | dict.fromkeys(("gpt", "chatgpt", "bing", "bard"), "assistant")
 Messages = list[dict[str, Any]]
+
+
+class Content(Enum):
+    """What the records of a dataset are read as."""
+
+    TEXT = auto()
+    CHAT = auto()
+    """An `Example` with one reply."""
+    PAIR = auto()
+    """An `Example` with a chosen and a rejected reply."""
+    PROMPT = auto()
+    """A prompt to sample from, with all columns of its row (`prompts.py`)."""
 
 
 class Example(NamedTuple):

@@ -41,7 +41,7 @@ from psyche_p2p.data.prepare.documents import (
 from psyche_p2p.data.prepare.encoders import Encoder, Ids, TokenizerEncoder
 from psyche_p2p.data.prepare.formats import InputError
 from psyche_p2p.data.prepare.prompts import read_prompt
-from psyche_p2p.data.prepare.records import TEXT_FIELD, WHOLE_ROW
+from psyche_p2p.data.prepare.records import TEXT_FIELD, Content
 from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.data.samples import PADDING, without_prediction
 from psyche_p2p.data.tokens import (
@@ -75,9 +75,15 @@ _BATCH_BYTES = (512 << 10) * (os.cpu_count() or 1)  # eight pieces a core; under
 _READ_BYTES = 4 << 20
 _SHARDS = ("shard-*.bin", "shard-*.bin.part", "shard-*.bin.blocks")
 _START_OVER = "choose another --out, or start over with --again"
+_OBJECTIVES = {
+    Content.TEXT: "cross_entropy",
+    Content.CHAT: "cross_entropy",
+    Content.PAIR: "dpo",
+    Content.PROMPT: "grpo",
+}
 OnDone = Callable[[int], None]
 """A progress callback; it receives the input bytes done so far, out of `Plan.size_bytes`."""
-Reader = Callable[[Sequence[Source], Cursor, str], Iterator[Piece]]
+Reader = Callable[[Sequence[Source], Cursor, str | None], Iterator[Piece]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,10 +103,11 @@ class Plan:
     """The inputs and settings of a dataset preparation."""
 
     sources: list[Source]
-    field: str
+    field: str | None
+    """The column of the text or chats; None if whole rows are read."""
     encoder: Encoder
     shard_bytes: int = DEFAULT_SHARD_BYTES
-    has_chats: bool = False
+    content: Content = Content.TEXT
     read: Reader = read_pieces
     left_out: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """The skipped files of the input directories, each with the reason."""
@@ -110,17 +117,16 @@ class Plan:
     """If set, chats are padded so that none spans two samples of this length. Longer ones are cut;
     longer pairs and SYNTH rows are skipped.
     """
-    has_pairs: bool = False
 
     @property
     def objective(self) -> str:
         """The name of the objective that this data is for."""
-        return "grpo" if self.field == WHOLE_ROW else "dpo" if self.has_pairs else "cross_entropy"
+        return _OBJECTIVES[self.content]
 
     @property
     def token_bytes(self) -> int:
         """Bytes per token; only 4 bytes have room for the loss-mask bit."""
-        return 2 if self.encoder.vocab_size <= 1 << 16 and not self.has_chats else 4
+        return 2 if self.encoder.vocab_size <= 1 << 16 and self.content is Content.TEXT else 4
 
     @property
     def size_bytes(self) -> int:
@@ -130,7 +136,8 @@ class Plan:
     def fingerprint(self) -> str:
         """A hash of every input and setting that could change the shards."""
         files = (f"{s.name}/{s.size_bytes}/{s.changed}".encode() for s in self.sources)
-        settings = [self.encoder.digest, self.field.encode(), str(self.shard_bytes).encode()]
+        column = "*" if self.field is None else self.field
+        settings = [self.encoder.digest, column.encode(), str(self.shard_bytes).encode()]
         settings += [str(self.sample_tokens).encode()] if self.sample_tokens else []
         settings += [b"thirds"] if self.make_batches else []
         return hash_parts("data preparation", *settings, *files).hex()
@@ -144,19 +151,17 @@ def plan_preparation(
 ) -> Plan:
     """Plan the tokenization of the text, chats or pairs at these paths, URLs or hub names."""
     sources, left_out = find_sources(places, field, selection=selection)
-    first = read_first(sources, field)
-    plan = Plan(sources, field, encoder, DEFAULT_SHARD_BYTES, first.is_chat, left_out=left_out)
-    return dataclasses.replace(plan, has_pairs=first.is_pair)
+    content = read_first(sources, field).content
+    return Plan(sources, field, encoder, content=content, left_out=left_out)
 
 
-def require_objective(plan: Plan, objective: str, lora_rank: int) -> None:
-    """Raise DataError unless a run of this objective can train on the plan's data."""
-    if objective != plan.objective:
-        has = "preference pairs" if plan.has_pairs else "no columns `chosen` and `rejected`"
-        cure = "choose another --objective" + ", or a column with --field" * plan.has_pairs
-        raise DataError(f"the objective is {objective}, and the data has {has}", cure)
-    if plan.has_pairs and not lora_rank:
-        raise DataError("preference pairs need a frozen reference model", "add --lora-rank 8")
+def plan_prompts(
+    places: Sequence[str | Path], encoder: Encoder, selection: Selection | None = None
+) -> Plan:
+    """Plan the tokenization of GRPO's prompts, which keep their rows for the rewards."""
+    sources, left_out = find_sources(places, field=None, selection=selection)
+    read_first(sources, field=None)  # refuses an unreadable file now
+    return Plan(sources, None, encoder, content=Content.PROMPT, left_out=left_out)
 
 
 @dataclass(slots=True)
@@ -389,10 +394,11 @@ def _encoded(plan: Plan, start: Cursor) -> Iterator[Batch]:
 
 
 def _make_batches(plan: Plan, start: Cursor) -> Iterator[Batch]:
+    has_pairs = plan.content is Content.PAIR
     for pieces, after in group_pieces(plan, start):
-        if any(piece.is_pair != plan.has_pairs for piece in pieces):
+        if any((piece.content is Content.PAIR) != has_pairs for piece in pieces):
             raise InputError("only some of the rows are preference pairs", "prepare them apart")
-        if plan.field == WHOLE_ROW:
+        if plan.content is Content.PROMPT:
             yield Batch(pieces, [_fit_prompt(plan, piece) for piece in pieces], after)
         elif plan.sample_tokens and isinstance(plan.encoder, TokenizerEncoder):
             yield _fit_chats(plan.encoder, pieces, after, plan.sample_tokens)
@@ -417,14 +423,14 @@ def group_pieces(plan: Plan, start: Cursor) -> Iterator[tuple[list[Piece], Curso
 
 def _fit_chats(encoder: TokenizerEncoder, pieces: list[Piece], after: Cursor, length: int) -> Batch:
     """Encode chats so that each fits a sample, and note what that loses."""
-    if not all(piece.is_chat for piece in pieces):
+    if any(piece.content is Content.TEXT for piece in pieces):
         raise InputError("there is text among the chats", "prepare chats and text apart")
     kept, tokens, losses = [], [], []
     for piece in pieces:
         chats = [ids for ids in encoder.encode_apart([piece]) if (ids >= 0).any()]
         is_long = any(len(ids) > length for ids in chats)
         cut = [ids[:length] for ids in chats if (ids[:length] >= 0).any()]
-        if not cut or (is_long and piece.is_pair):
+        if not cut or (is_long and piece.content is Content.PAIR):
             losses.append((TOO_LONG if is_long else _NO_ANSWER, piece.place))
             continue
         kept.append(piece)

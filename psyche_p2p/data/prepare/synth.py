@@ -31,10 +31,10 @@ _BLANK = "without a question, a reasoning or an answer"
 
 def plan_synth(places: Sequence[str | Path], shard_bytes: int = DEFAULT_SHARD_BYTES) -> Plan:
     """Plan the conversion of the SYNTH rows at these paths or URLs to Harmony conversations."""
-    listing = find_sources(places, field="", endings=(".parquet",))
+    listing = find_sources(places, endings=(".parquet",), tries_files=False)
     return Plan(
         listing.sources,
-        "",
+        "",  # its reader knows the columns
         HarmonyEncoder(),
         shard_bytes,
         read=read_synth,
@@ -43,7 +43,7 @@ def plan_synth(places: Sequence[str | Path], shard_bytes: int = DEFAULT_SHARD_BY
     )
 
 
-def read_synth(sources: Sequence[Source], start: Cursor, _field: str) -> Iterator[Piece]:
+def read_synth(sources: Sequence[Source], start: Cursor, _field: str | None) -> Iterator[Piece]:
     """Yield one `HarmonyEncoder` piece per row from a cursor on; empty for an incomplete row."""
     for number in range(start.input, len(sources)):
         first = start.position if number == start.input else 0

@@ -19,7 +19,7 @@ from psyche_p2p.errors import ExitCode
 from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.spec.packing import read_weights
 from psyche_p2p.observe.event_log import read_events
-from psyche_p2p.runs.plan import BATCH_KEY
+from psyche_p2p.runs.request import BATCH_KEY
 from psyche_p2p.runs.stages import STAGES, StagedPlan, configure_stage
 from tests.integration.distill.test_teachers import save_tiny_model
 from tests.support.data.synth_rows import write_synth

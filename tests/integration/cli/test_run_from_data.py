@@ -17,14 +17,21 @@ from psyche_p2p.cli.main import cli
 from psyche_p2p.cli.run.group import run
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.load import load_samples
-from psyche_p2p.errors import ConfigError, DataError, ModelError, ResourceError, StorageError
+from psyche_p2p.errors import (
+    ConfigError,
+    DataError,
+    DiskFull,
+    ModelError,
+    ResourceError,
+    StorageError,
+)
 from psyche_p2p.model.checkpoint import reader as checkpoint
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_tensor
 from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.node.run_directory import add_files_beside
 from psyche_p2p.runs import create as run_create
-from psyche_p2p.runs import measure
+from psyche_p2p.runs import datasets, measure
 from psyche_p2p.runs.result import export_result
 from tests.support.cli import shell
 from tests.support.data.tokenizers_here import TEXT
@@ -338,6 +345,52 @@ def test_bad_path_is_reported_before_the_model_is_downloaded(
         result = create("some/model", tmp_path / data, tmp_path / out)
         assert isinstance(result.exception, StorageError)
         assert message in str(result.exception)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [("--set optimizer.name=sgd", "must be 'adamw' or"), ("--set rounds.epoch_s=-1", "above 0")],
+)
+def test_invalid_value_is_refused_before_the_model_is_downloaded(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: str, message: str
+) -> None:
+    monkeypatch.setattr(run_create, "find_checkpoint", lambda _: pytest.fail("it was fetched"))
+    (tmp_path / "a.txt").write_text(TEXT)
+    result = create("some/model", tmp_path / "a.txt", tmp_path / "run", *options.split())
+    assert message in str(result.exception)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--sequence-length 9999", "max_seq_len"),
+        ("--lora-rank 4 --set model.max_tier=1", "must be 0 in a LoRA run"),
+    ],
+)
+def test_contradiction_is_refused_before_the_data_is_tokenized(
+    tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch, options: str, message: str
+) -> None:
+    monkeypatch.setattr(datasets, "prepare", lambda *_, **__: pytest.fail("it was tokenized"))
+    (tmp_path / "a.txt").write_text(TEXT)
+    result = create(model, tmp_path / "a.txt", tmp_path / "run", *options.split())
+    assert message in str(result.exception)
+
+
+def test_full_disk_leaves_only_the_tokens_which_the_same_command_reuses(
+    tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise DiskFull("no room")
+
+    chats, out = write_chats(tmp_path / "chats.jsonl", [CHAT] * 40), tmp_path / "run"
+    with monkeypatch.context() as patch:
+        patch.setattr(run_create, "write_run_file", fail)
+        assert isinstance(create(model, chats, out).exception, DiskFull)
+        assert [path.name for path in out.iterdir()] == ["tokens"]
+        words = ["create", "nano", "--sequence-length", "8", "--out", str(tmp_path / "nano")]
+        assert isinstance(CliRunner().invoke(run, words).exception, DiskFull)
+        assert not (tmp_path / "nano").exists()
+    assert create(model, chats, out).exit_code == 0
 
 
 @pytest.mark.slow

@@ -176,7 +176,7 @@ def test_interrupted_preparation_resumes_with_the_same_result(
 
 
 def test_reading_resumes_after_any_row(rows: Path) -> None:
-    sources = find_sources([rows], field="").sources
+    sources = find_sources([rows], tries_files=False).sources
     everything = list(read_synth(sources, Cursor(0, 0), ""))
     for at, piece in enumerate(everything):
         assert piece.after is not None

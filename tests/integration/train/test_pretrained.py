@@ -19,7 +19,7 @@ from psyche_p2p.ids import RoundIndex
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.node.training.snapshots import find_parameters_fault
-from psyche_p2p.runs.lora_defaults import add_lora
+from psyche_p2p.runs.lora_defaults import describe_lora
 from psyche_p2p.training.ipc.messages import Load, Save, Snapshot
 from psyche_p2p.training.state import open_training_state
 from psyche_p2p.training.trainer import Trainer
@@ -70,7 +70,7 @@ def test_unsliceable_model_trains_whole_and_refuses_lora(tmp_path: Path) -> None
     weight_roots = open_checkpoint(tmp_path / "taken").compute_roots(config.model)
     assert bind_roots(weight_roots, saved.optimizer_roots) == (root,)
     with pytest.raises(ModelError, match="LoRA is not supported for 'known'"):
-        add_lora(config, open_checkpoint(tmp_path / "known"), 4)
+        describe_lora(open_checkpoint(tmp_path / "known"), 4)
 
 
 def test_joining_peer_gets_the_tokenizer_with_the_weights(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p.config import load_run_config, parse_run_config
-from psyche_p2p.config.load import SHIPPED
+from psyche_p2p.config.load import SHIPPED, read_run_values
 from psyche_p2p.config.rules import InvalidConfigError
 from psyche_p2p.errors import ConfigError, ExitCode
 from tests.support.paths import ROOT
@@ -117,6 +117,5 @@ def test_every_shipped_configuration_is_valid(path: Path) -> None:
 
 
 def test_pretrained_model_gets_the_tiers_of_a_file_but_not_of_a_preset() -> None:
-    model = load_run_config(Path("nano")).model.model_copy(update={"max_tier": 0})
-    assert load_run_config(Path("nano"), model).model.max_tier == 0
-    assert load_run_config(SHIPPED / "nano.toml", model).model.max_tier == 2
+    assert "model" not in read_run_values(Path("nano"), without_model=True)
+    assert read_run_values(SHIPPED / "nano.toml", without_model=True)["model"] == {"max_tier": 2}

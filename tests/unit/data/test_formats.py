@@ -16,7 +16,7 @@ from click.testing import CliRunner, Result
 from psyche_p2p.cli.data import prepare_data
 from psyche_p2p.data.prepare import formats, shards
 from psyche_p2p.data.prepare.documents import find_sources
-from psyche_p2p.data.prepare.records import Example
+from psyche_p2p.data.prepare.records import Content, Example
 from psyche_p2p.errors import DataError, ResourceError
 from tests.support.data.office_files import write_docx, write_pdf, write_zip_bomb
 from tests.support.data.tokenizers_here import TEXT
@@ -49,7 +49,11 @@ def test_records_become_chats(
     monkeypatch.setattr(formats, "_CHUNK_CHARACTERS", 7)
     text = content if isinstance(content, str) else json.dumps(content, indent=2)
     (tmp_path / name).write_bytes(text.encode())
-    examples = [Example(*json.loads(piece.data)) for piece in pieces_of(tmp_path) if piece.is_chat]
+    examples = [
+        Example(*json.loads(piece.data))
+        for piece in pieces_of(tmp_path)
+        if piece.content is not Content.TEXT
+    ]
     assert [[*example.prompt, *example.replies[0]] for example in examples] == [chat] * 2
 
 

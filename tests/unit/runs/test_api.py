@@ -9,10 +9,10 @@ import pytest
 
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ConfigError
-from psyche_p2p.runs.create import create_run_from_file
+from psyche_p2p.runs.create import make_run
 from psyche_p2p.runs.infer import evaluate, generate, load_checkpoint
-from psyche_p2p.runs.plan import Choices
 from psyche_p2p.runs.progress import Progress
+from psyche_p2p.runs.request import Choices, Request, RunFile
 
 
 @pytest.mark.slow
@@ -21,9 +21,8 @@ def test_created_run_can_be_evaluated_and_sampled(
 ) -> None:
     messages: list[str] = []
     short = Choices(changes={"data.sequence_length": 16})
-    run = create_run_from_file(
-        "nano", tmp_path / "run", choices=short, progress=Progress(on_step=messages.append)
-    )
+    request = Request(out=tmp_path / "run", source=RunFile(Path("nano")), choices=short)
+    run = make_run(request, Progress(on_step=messages.append))
     assert load_run_config(run.run_file) == run.config
     assert "initializing weights" in messages
     assert run.summary.initial_loss == pytest.approx(math.log(256), abs=0.3)
@@ -41,5 +40,5 @@ def test_created_run_can_be_evaluated_and_sampled(
 
 def test_lora_without_a_base_model_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="LoRA needs a base model"):
-        create_run_from_file("nano", tmp_path / "run", lora_rank=8)
+        make_run(Request(out=tmp_path / "run", source=RunFile(Path("nano")), lora_rank=8))
     assert not (tmp_path / "run").exists()

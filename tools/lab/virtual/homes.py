@@ -14,14 +14,15 @@ from lab.virtual.scenes import ADAMW, SHORT_EPOCHS, tiny_run
 from lab.virtual.world import World
 from psyche_p2p import events
 from psyche_p2p.config import RunConfig
-from psyche_p2p.config.load import check_run_config
+from psyche_p2p.config.load import check_run_config, with_changes
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.errors import DiskFull, Unavailable
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.training.checkpoints import TrainedModel
-from psyche_p2p.runs.defaults import FULL_OPTIMIZER, with_optimizer
+from psyche_p2p.runs.defaults import FULL_OPTIMIZER, with_default_rate
 from psyche_p2p.runs.measure import Measurement
-from psyche_p2p.runs.plan import BASE_BATCH, BATCH_KEY, Choices, Planner, count_rounds
+from psyche_p2p.runs.plan import BASE_BATCH, Planner, count_rounds
+from psyche_p2p.runs.request import BATCH_KEY, Choices
 
 FAULTS = (
     "sleep",
@@ -194,7 +195,9 @@ def _plan_run(rounds: int, round_s: float) -> RunConfig:
     tiny = tiny_run(f"data.sequence_length={_SAMPLE_TOKENS}", "model.max_tier=0")
     defaults = check_run_config(tiny.model_dump(include={"run", "model", "data"}), "the home")
     changes = {BATCH_KEY: BASE_BATCH}  # so small a budget would get less than the usual batch
-    config = with_optimizer(defaults, FULL_OPTIMIZER, changes)
+    budget = Choices(tokens=rounds * _ROUND_TOKENS, changes=changes)
+    config = with_changes(defaults, {"optimizer.name": FULL_OPTIMIZER, **changes})
+    config = with_default_rate(config, budget, is_pretrained=True)
     sample_s = round_s / BASE_BATCH
     measured = Measurement(
         device="cpu",
@@ -207,7 +210,6 @@ def _plan_run(rounds: int, round_s: float) -> RunConfig:
         evaluate_s=sample_s,
         save_s=0,
     )
-    budget = Choices(tokens=rounds * _ROUND_TOKENS, changes=changes)
     return Planner(config, load_samples(config, None), measured, budget).plan_fine_tuning()
 
 

@@ -34,7 +34,8 @@ from psyche_p2p.errors import ExitCode
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
-from psyche_p2p.runs.defaults import FULL_OPTIMIZER, LORA_OPTIMIZER, with_optimizer
+from psyche_p2p.runs.defaults import FULL_OPTIMIZER, LORA_OPTIMIZER, with_default_rate
+from psyche_p2p.runs.request import Choices
 
 MAX_DISTANCE, MIN_RATE_SHARE = 0.003, 0.9
 AS_DDP = {"optimizer.bits": 8, "optimizer.overlap": False, "optimizer.max_grad_norm": 0.0}
@@ -53,7 +54,9 @@ def make_lora_setting(
     lora = LoRAConfig(rank=RANK, alpha=2 * RANK, files=describe_base(checkpoint))
     model = checkpoint.config.model_copy(update={"lora": lora, "max_tier": 0})
     config = contest.make_config(model, _LENGTH, rounds * sum(batches), 0, {})
-    config = with_optimizer(config, LORA_OPTIMIZER, {"data.heldout_fraction": 0.05, **changes})
+    changes = {"optimizer.name": LORA_OPTIMIZER, "data.heldout_fraction": 0.05, **changes}
+    config = with_changes(config, changes)
+    config = with_default_rate(config, Choices(changes=changes), is_pretrained=True)
     samples = make_samples(tokens, config.data)
     return Setting(config, samples, batches, pretrained=checkpoint.read_state())
 

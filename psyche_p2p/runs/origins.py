@@ -1,0 +1,251 @@
+"""The two origins of a new run, a run file and a dataset, behind one interface for `create.py`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from copy import deepcopy
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Protocol
+
+from psyche_p2p.config import OptimizerConfig, RunConfig
+from psyche_p2p.config.load import read_run_values
+from psyche_p2p.config.schema import MAX_INTEGER
+from psyche_p2p.data.load import PREPARED_TOKENS, Downloads, describe_tokens, load_samples
+from psyche_p2p.data.prepare.encoders import (
+    ByteEncoder,
+    find_answer_end,
+    find_bos_token,
+    load_encoder,
+    render_sample,
+)
+from psyche_p2p.data.prepare.records import Content
+from psyche_p2p.data.prepare.shards import Plan
+from psyche_p2p.data.prepare.splits import find_hub_name
+from psyche_p2p.data.samples import SampleSource
+from psyche_p2p.data.tokens import TOKENIZER, read_dataset_info
+from psyche_p2p.ids import BatchInterval
+from psyche_p2p.model.checkpoint.reader import Checkpoint
+from psyche_p2p.model.spec.tokenizer_files import (
+    TokenizerFiles,
+    has_chat_template,
+    make_tokenizer_files,
+    read_tokenizer_files,
+    with_eos_token,
+)
+from psyche_p2p.model.spec.tokenizer_settings import sanitize_settings
+from psyche_p2p.node.options import TOKENS_FOLDER
+from psyche_p2p.runs.datasets import describe_fine_tuning, plan_dataset, tokenize_dataset
+from psyche_p2p.runs.defaults import (
+    FULL_OPTIMIZER,
+    choose_chat_length,
+    choose_kept_checkpoints,
+    choose_longest_length,
+    choose_text_length,
+)
+from psyche_p2p.runs.plan import Planner
+from psyche_p2p.runs.progress import Progress
+from psyche_p2p.runs.request import LENGTH_KEY, OBJECTIVE_KEY, Dataset, Request, RunFile
+from psyche_p2p.runs.rewards import check_prompts, find_stop_tokens
+from psyche_p2p.text import is_printable
+
+_MAX_DESCRIPTION_LENGTH = 500
+
+
+class Origin(Protocol):
+    """What differs between a run from a run file and a run from a dataset."""
+
+    @property
+    def label(self) -> str:
+        """The name of the new configuration in an error."""
+
+    @property
+    def tuned_optimizer(self) -> str | None:
+        """The optimizer that the learning rate of `describe` is for; None if it names no rate."""
+
+    def describe(self) -> dict[str, Any]:
+        """Return the configuration's plain values, before any option applies."""
+
+    def load_data(self, config: RunConfig, progress: Progress) -> tuple[RunConfig, SampleSource]:
+        """Return the run with the keys that follow from its data, and its samples."""
+
+    def plan(self, planner: Planner) -> RunConfig:
+        """Return the run with its budget, and whatever else is planned for this origin."""
+
+    def find_tokenizer(self, config: RunConfig, /) -> TokenizerFiles:
+        """Return the tokenizer files of the initial checkpoint; empty if there are none."""
+
+
+def open_source(request: Request, progress: Progress) -> Callable[[Checkpoint | None], Origin]:
+    """Read the run file or the dataset's first rows, and refuse what is wrong with them.
+
+    That needs no model. The returned function takes the pretrained one, or None for random weights.
+    """
+    source = request.source
+    if isinstance(source, RunFile):
+        values = read_run_values(source.path, without_model=request.pretrained is not None)
+        return partial(_FromFile, source, values)
+    progress.on_step(f"opening {source.place}")
+    objective = request.choices.changes.get(OBJECTIVE_KEY)
+    plan = plan_dataset(source, ByteEncoder(), objective, has_lora=bool(request.lora_rank))
+
+    def add_model(base: Checkpoint | None) -> Origin:
+        assert base is not None, "a request with a dataset has a model"
+        encoder = load_encoder(base.folder / TOKENIZER, separator=None)
+        return _FromDataset(request, source, replace(plan, encoder=encoder), base)
+
+    return add_model
+
+
+@dataclass(frozen=True, slots=True)
+class _FromFile:
+    """The `Origin` of a run file. Only its budget is planned, and only if one is given."""
+
+    file: RunFile
+    values: dict[str, Any]
+    base: Checkpoint | None
+
+    @property
+    def label(self) -> str:
+        return f"the new run of {self.file.path}"
+
+    @property
+    def tuned_optimizer(self) -> str:
+        return OptimizerConfig(**self.values.get("optimizer", {})).name
+
+    def describe(self) -> dict[str, Any]:
+        values = deepcopy(self.values)
+        # The file may be that of a founded run. The new one is a template again.
+        values["run"] = values.get("run", {}) | {"founder": "", "nonce": "", "signature": ""}
+        if self.base is not None:
+            values["model"] = self.base.config.model_dump() | values.get("model", {})
+        return values
+
+    def load_data(self, config: RunConfig, progress: Progress) -> tuple[RunConfig, SampleSource]:
+        downloads = Downloads(allowed_hosts=self.file.allowed_hosts)
+        with progress.track_reading() as on_progress:
+            return config, load_samples(config, self.file.data_dir, on_progress, downloads)
+
+    def plan(self, planner: Planner) -> RunConfig:
+        return planner.plan_budget()
+
+    def find_tokenizer(self, config: RunConfig) -> TokenizerFiles:
+        """Return the model's own tokenizer, or else the one that prepared the local data."""
+        files = (
+            {} if self.base is None else sanitize_settings(read_tokenizer_files(self.base.folder))
+        )
+        folder = self.file.data_dir
+        if TOKENIZER in files or folder is None or config.data.provider != "tokens":
+            return files
+        if not (folder / TOKENIZER).exists():
+            return files
+        separator = read_dataset_info(folder).separator
+        return {**files, **make_tokenizer_files((folder / TOKENIZER).read_bytes(), separator)}
+
+
+@dataclass(frozen=True, slots=True)
+class _FromDataset:
+    """The `Origin` of a dataset, which is tokenized into the run directory."""
+
+    request: Request
+    dataset: Dataset
+    preparation: Plan
+    base: Checkpoint
+
+    @property
+    def label(self) -> str:
+        return "the new run"
+
+    @property
+    def tuned_optimizer(self) -> None:
+        return None
+
+    def describe(self) -> dict[str, Any]:
+        objective: dict[str, Any] = {"name": self.preparation.objective}
+        if self.preparation.content is Content.PROMPT:
+            objective["stop_tokens"] = find_stop_tokens(self.base.folder)
+        return {
+            "run": {
+                "name": _to_run_name(self.request.out.name),
+                "description": self._describe_run(),
+                "total_tokens": MAX_INTEGER,  # until the planner sets the budget
+            },
+            "model": self.base.config.model_dump(),
+            "data": PREPARED_TOKENS | {"sequence_length": self._choose_length()},
+            "objective": objective,
+            "optimizer": {"name": FULL_OPTIMIZER},
+            "checkpoint": {"keep": choose_kept_checkpoints(self.base.config)},
+        }
+
+    def load_data(self, config: RunConfig, progress: Progress) -> tuple[RunConfig, SampleSource]:
+        choices = self.request.choices
+        tokenizer = self.base.folder / TOKENIZER
+        folder = self.request.out / TOKENS_FOLDER
+        plan = self.preparation
+        if plan.content is Content.PROMPT:
+            length = check_prompts(plan, config.objective, config.model.max_seq_len)
+            config = choices.fill(config, {LENGTH_KEY: length})
+        dataset = tokenize_dataset(plan, folder, config.data.sequence_length, progress)
+        bos_token_id = 0  # a chat's template adds its own
+        if plan.content is Content.TEXT:
+            config = choices.fill(
+                config, {LENGTH_KEY: choose_text_length(self.base.config, dataset)}
+            )
+            bos_token_id = find_bos_token(tokenizer)
+        is_served = not self.dataset.is_private
+        data = describe_tokens(
+            dataset, config.data.sequence_length, bos_token_id, is_served=is_served
+        )
+        config = choices.fill(config, {f"data.{key}": value for key, value in data.items()})
+        with progress.track_reading() as on_progress:
+            samples = load_samples(config, folder, on_progress)
+        if plan.content is not Content.PROMPT:  # prompts are shown with their first rollouts
+            first_t = samples.train_samples(BatchInterval(0, 1))[0]
+            progress.on_message(render_sample(tokenizer, first_t))
+        return config, samples
+
+    def plan(self, planner: Planner) -> RunConfig:
+        return planner.plan_fine_tuning()
+
+    def find_tokenizer(self, _config: RunConfig) -> TokenizerFiles:
+        """Return the model's tokenizer. After chats, generation must stop where a reply ends."""
+        published = read_tokenizer_files(self.base.folder)
+        files = sanitize_settings(published)
+        if self.preparation.content is Content.TEXT or not has_chat_template(published):
+            return files
+        eos_id = find_answer_end(self.base.folder / TOKENIZER)
+        return files if eos_id is None else with_eos_token(files, eos_id)
+
+    def _choose_length(self) -> int:
+        """Choose a sample's length. That of text and prompts is the most that they may get.
+
+        Chats are padded to their length as they are tokenized. The others are fitted to the data
+        by `load_data`, after the configuration has been validated with this bound.
+        """
+        match self.preparation.content:
+            case Content.TEXT:
+                return choose_longest_length(self.base.config)
+            case Content.PROMPT:
+                return self.base.config.max_seq_len
+            case Content.CHAT | Content.PAIR:
+                return choose_chat_length(self.base.config, self.preparation.size_bytes)
+
+    def _describe_run(self) -> str:
+        """Name model and dataset, unless they are private. No local path is revealed."""
+        if self.dataset.is_private:
+            return ""
+        place = self.dataset.place
+        is_public = "://" in place or find_hub_name(place) is not None
+        description = describe_fine_tuning(
+            model=self.base.config.pretrained.name or self.base.folder.resolve().name,
+            data=place if is_public else Path(place).resolve().name,
+        )
+        is_allowed = is_printable(description) and len(description) <= _MAX_DESCRIPTION_LENGTH
+        return description if is_allowed else ""
+
+
+def _to_run_name(name: str) -> str:
+    """Convert a directory name to a valid run name."""
+    return re.sub(r"[^a-z0-9._-]+|^[^a-z0-9]+", "-", name.lower()).strip("-")[:64] or "run"

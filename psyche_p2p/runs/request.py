@@ -1,0 +1,124 @@
+"""What the creator of a run asks for. `create.py` makes a run directory of it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from psyche_p2p.config import RunConfig
+from psyche_p2p.config.load import require_valid_changes
+from psyche_p2p.data.prepare.records import TEXT_FIELD
+from psyche_p2p.data.prepare.splits import Selection
+from psyche_p2p.errors import ConfigError
+
+TOKENS_KEY = "run.total_tokens"
+LENGTH_KEY = "data.sequence_length"
+BATCH_KEY = "rounds.global_batch_size"
+OBJECTIVE_KEY = "objective.name"
+RATE_KEY = "schedule.learning_rate"
+
+
+@dataclass(frozen=True, slots=True)
+class Choices:
+    """The budget and the overrides of a new run; everything else is planned."""
+
+    minutes: float | None = None
+    """A budget in time, on as many machines like this one as the run begins with."""
+    passes: float | None = None
+    """A budget in passes over the training data."""
+    tokens: int | None = None
+    """A budget in tokens, rounded down to whole rounds."""
+    changes: Mapping[str, Any] = field(default_factory=dict)
+    """Values by dotted key, such as `schedule.learning_rate`. No default or plan replaces them."""
+    speeds: tuple[float, ...] = ()
+    """The relative speeds of the machines to predict the speedup for, this machine's first. By
+    default they are equal, and as many as the run begins with, but at least two.
+    """
+    link_mbit: float = 100.0
+    """The bandwidth of each of these machines, in Mbit/s."""
+
+    def __post_init__(self) -> None:
+        if sum(1 for budget in (self.minutes, self.passes, self.tokens) if budget) > 1:
+            raise ConfigError("a run has one budget", "give --minutes, --passes or --tokens")
+        if self.is_given(TOKENS_KEY):
+            raise ConfigError(f"--set {TOKENS_KEY}: the plan sets this key", "use --tokens")
+        require_valid_changes(self.changes)
+
+    @property
+    def has_budget(self) -> bool:
+        return bool(self.minutes or self.passes or self.tokens)
+
+    def is_given(self, key: str) -> bool:
+        """Return whether the creator has set `SECTION.KEY`, by itself or with its whole section."""
+        section, _ = key.split(".")
+        return key in self.changes or section in self.changes
+
+    def fill(self, config: RunConfig, planned: Mapping[str, Any]) -> RunConfig:
+        """Set the planned values, by `SECTION.KEY`, of the keys that the creator has left open.
+
+        The result is not validated, since a plan is made in steps and by trial.
+        """
+        for key, value in planned.items():
+            if not self.is_given(key):
+                section, name = key.split(".")
+                filled = getattr(config, section).model_copy(update={name: value})
+                config = config.model_copy(update={section: filled})
+        return config
+
+
+@dataclass(frozen=True, slots=True)
+class RunFile:
+    """A configuration that names its data, and whose settings stay."""
+
+    path: Path
+    """A TOML file, or the name of a built-in configuration such as `nano`."""
+    data_dir: Path | None = None
+    """The directory that the file's `data.files` are relative to."""
+    allowed_hosts: tuple[str, ...] = ()
+    """Private or redirected hosts that data may be downloaded from."""
+
+
+@dataclass(frozen=True, slots=True)
+class Dataset:
+    """Data to tokenize and to fine-tune on, with planned settings."""
+
+    place: str
+    """A file, directory, URL or hub name of text, chats, preference pairs or prompts."""
+    selection: Selection | None = None
+    """Its split and subset."""
+    field: str = TEXT_FIELD
+    """The column of the text or chats, if it has no usual name."""
+    is_private: bool = False
+    """Do not let peers serve the data and the base model to each other."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """A new run, as its creator describes it."""
+
+    out: Path
+    """The run directory to create."""
+    source: RunFile | Dataset
+    pretrained: str | None = None
+    """A model's directory or Hugging Face hub name. It replaces a run file's `[model]`."""
+    lora_rank: int | None = None
+    """Train LoRA adapters of this rank on `pretrained`."""
+    trainers: int | None = None
+    """The number of trainers that the first round waits for."""
+    is_open: bool = False
+    """Admit peers without an invitation."""
+    with_checkpoint: bool = True
+    """Write the initial weights even if every peer can compute them."""
+    choices: Choices = field(default_factory=Choices)
+    reward_source: bytes = b""
+    """The creator's own reward file for GRPO, if the run has one."""
+
+    def __post_init__(self) -> None:
+        if self.pretrained is None and self.lora_rank is not None:
+            raise ConfigError("LoRA needs a base model", "pass `model`")
+        if self.pretrained is None and isinstance(self.source, Dataset):
+            raise ConfigError("a dataset needs a model to fine-tune", "pass `model`")
+        if self.pretrained is not None and not self.with_checkpoint:
+            raise ConfigError("peers cannot compute pretrained weights", "omit `with_checkpoint`")
