@@ -292,7 +292,7 @@ def _tiers(config: RunConfig) -> Iterator[Problem]:
 def _data(config: RunConfig) -> Iterator[Problem]:
     """Check the data section against its provider and the model."""
     data, model = config.data, config.model
-    if data.sequence_length > model.max_seq_len and config.objective.name != "grpo":
+    if data.sequence_length > model.max_seq_len:
         yield Problem(
             "data.sequence_length",
             data.sequence_length,
@@ -366,15 +366,16 @@ def _objective(config: RunConfig) -> Iterator[Problem]:
     if ("own" in objective.rewards) != bool(objective.reward_hash):
         yield Problem("objective.reward_hash", None, "must be set if and only if a reward is own")
     if objective.name != "grpo":
+        if config.data.row_bytes:
+            allowed = "must be 0 unless objective.name is grpo"
+            yield Problem("data.row_bytes", config.data.row_bytes, allowed)
         return
     if config.optimizer.traits.has_local_steps or has_teacher or model.max_tier:
         yield Problem("objective.name", "grpo", "needs adamw, no teacher, and model.max_tier = 0")
     if objective.beta != ObjectiveConfig().beta:
         yield Problem("objective.beta", objective.beta, "is for dpo; grpo has no KL term")
-    if objective.max_completion_length >= (
-        most := min(config.data.sequence_length, model.max_seq_len)
-    ):
-        allowed = f"must leave room for a prompt in {most} tokens"
+    if objective.max_completion_length >= config.data.sequence_length:
+        allowed = f"must leave room for a prompt in {config.data.sequence_length} tokens"
         yield Problem("objective.max_completion_length", objective.max_completion_length, allowed)
 
 

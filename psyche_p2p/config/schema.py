@@ -26,6 +26,7 @@ MAX_GRAD_NORM = 1e6
 MAX_CREDITS = 4096
 MAX_BLOB_BYTES = 1 << 40
 MAX_SETTING_CHARACTERS = 200
+MAX_ROW_BYTES = 1 << 20
 CUSTOM_PREFIX = "custom.layers."
 """Begins the name of every tensor of a user-defined model."""
 _NO_DECODER = {
@@ -405,7 +406,11 @@ class DataConfig(DataPlace):
     parts: Annotated[tuple[DataPartConfig, ...], Field(strict=False, max_length=64)] = ()
     """For the `mixture` provider: the datasets and their sampling weights."""
     sequence_length: Annotated[int, Field(ge=1, le=1 << 20)]
-    """The number of tokens per training sample."""
+    """The number of tokens per training sample. For `grpo` it bounds a prompt with its rollout."""
+    row_bytes: Annotated[int, Field(ge=0, le=MAX_ROW_BYTES)] = 0
+    """For `grpo`: the room beside each prompt for its row as JSON, which only the rewards read.
+    `run create` sets it.
+    """
     bos_token_id: Count = 0
     """The token id that replaces the first token of every sample, for models that expect `<bos>`. 0
     disables this.
@@ -424,6 +429,11 @@ class DataConfig(DataPlace):
     """
     heldout_fraction: Annotated[float, Field(ge=0, le=0.5, allow_inf_nan=False)] = 0.01
     """The fraction of samples held out for evaluation and never trained on."""
+
+    @property
+    def slot_length(self) -> int:
+        """The positions that a sample takes in the data's files."""
+        return self.sequence_length + self.row_bytes
 
 
 class ScriptConfig(Section):

@@ -72,13 +72,15 @@ def describe_tokens(
     dataset: DatasetInfo, length: int, bos_token_id: int, *, is_served: bool
 ) -> dict[str, Any]:
     """Return the section `[data]` for a prepared dataset, without its pins."""
+    slot_length = dataset.sample_tokens or length
     return {
         **PREPARED_TOKENS,
         "token_bytes": dataset.token_bytes,
         "sequence_length": length,
+        "row_bytes": slot_length - length,
         "bos_token_id": bos_token_id,
         "serve_to_peers": is_served,
-        "heldout_fraction": _choose_heldout(dataset.tokens // length),
+        "heldout_fraction": _choose_heldout(dataset.tokens // slot_length),
     }
 
 
@@ -176,7 +178,7 @@ class _Loader:
     def _load_parquet(self, place: DataConfig | DataPartConfig) -> SampleSource:
         folder = self._require_folder("parquet")
         scratch = self.downloads.directory or Path(tempfile.gettempdir())
-        length = self.data.sequence_length
+        length = self.data.slot_length
         manifest, tokens, starts = open_parquet_files(
             folder, place.files, self.vocab_size, length, self.on_progress, scratch
         )

@@ -69,7 +69,7 @@ class RowSamples(SlotSamples):
         self._starts = starts
 
     def _gather(self, slots: Sequence[int]) -> Samples:
-        rows = np.full((len(slots), self.sequence_length + 1), PADDING, dtype=np.int64)
+        rows = np.full((len(slots), self.slot_length + 1), PADDING, dtype=np.int64)
         for row, slot in zip(rows, slots, strict=True):
             sequence = self._tokens[self._starts[slot] : self._starts[slot + 1]]
             row[: len(sequence)] = sequence

@@ -1,6 +1,6 @@
 """Sample sources: the deterministic mapping from a sample index to tokens.
 
-A corpus is cut into slots of `sequence_length` tokens. A sample is a slot plus the next token, so
+A corpus is cut into slots of `data.slot_length` tokens. A sample is a slot plus the next token, so
 that every position has a target. A seeded permutation of the slots puts the held-out ones last.
 Training indices are unbounded: each pass over the training slots has its own order, which is
 computed and never stored.
@@ -56,7 +56,7 @@ def without_prediction(tokens: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
 
 
 class SampleSource(Protocol):
-    """A trainer's source of samples; arrays have shape [samples, sequence_length + 1]."""
+    """A trainer's source of samples; arrays have shape [samples, slot_length + 1]."""
 
     @property
     def manifest(self) -> Manifest: ...
@@ -95,7 +95,7 @@ class SlotSamples(ABC):
         if self.train_count < 1:
             raise too_few
         self.manifest = manifest
-        self.sequence_length = config.sequence_length
+        self.slot_length = config.slot_length
         self._shuffle_seed = config.shuffle_seed
         self._slots = Permutation(slots, config.shuffle_seed, "slots")
         self._pass_order = lru_cache(maxsize=2)(self._make_pass_order)
@@ -147,7 +147,7 @@ class TokenSamples(SlotSamples):
         config: DataConfig,
         fetch: Fetch = lambda _: None,
     ) -> None:
-        length = config.sequence_length
+        length = config.slot_length
         cause = f"{len(tokens)} tokens are too few for samples of {length}"
         too_few = DataError(cause, "use more text or a shorter data.sequence_length")
         super().__init__(manifest, (len(tokens) - 1) // length, config, too_few)
@@ -156,7 +156,7 @@ class TokenSamples(SlotSamples):
         self._bos_token_id = config.bos_token_id
 
     def _gather(self, slots: Sequence[int]) -> Samples:
-        length = self.sequence_length
+        length = self.slot_length
         spans = [slice(slot * length, slot * length + length + 1) for slot in slots]
         if not spans:
             return np.empty((0, length + 1), dtype=np.int64)

@@ -48,7 +48,7 @@ from psyche_p2p.runs.defaults import (
 from psyche_p2p.runs.plan import Planner
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.runs.request import LENGTH_KEY, OBJECTIVE_KEY, Dataset, Request, RunFile
-from psyche_p2p.runs.rewards import check_prompts, find_stop_tokens
+from psyche_p2p.runs.rewards import find_stop_tokens, measure_prompts
 from psyche_p2p.text import is_printable
 
 _MAX_DESCRIPTION_LENGTH = 500
@@ -185,14 +185,13 @@ class _FromDataset:
         folder = self.request.out / TOKENS_FOLDER
         plan = self.preparation
         if plan.content is Content.PROMPT:
-            length = check_prompts(plan, config.objective, config.model.max_seq_len)
-            config = choices.fill(config, {LENGTH_KEY: length})
-        dataset = tokenize_dataset(plan, folder, config.data.sequence_length, progress)
+            length, row_bytes = measure_prompts(plan, config, config.data.sequence_length)
+            config = choices.fill(config, {LENGTH_KEY: length, "data.row_bytes": row_bytes})
+        dataset = tokenize_dataset(plan, folder, config.data.slot_length, progress)
         bos_token_id = 0  # a chat's template adds its own
         if plan.content is Content.TEXT:
-            config = choices.fill(
-                config, {LENGTH_KEY: choose_text_length(self.base.config, dataset)}
-            )
+            length = choose_text_length(self.base.config, dataset)
+            config = choices.fill(config, {LENGTH_KEY: length})
             bos_token_id = find_bos_token(tokenizer)
         is_served = not self.dataset.is_private
         data = describe_tokens(

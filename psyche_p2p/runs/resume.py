@@ -37,7 +37,7 @@ from psyche_p2p.node.sync.stopped_run import find_original
 from psyche_p2p.runs.datasets import plan_dataset, tokenize_dataset, without_dataset
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.request import Dataset
-from psyche_p2p.runs.rewards import check_prompts
+from psyche_p2p.runs.rewards import measure_prompts
 
 _NEW_DATA_PASSES = 3
 
@@ -146,9 +146,9 @@ def count_pass_tokens(config: RunConfig, passes: float) -> int:
     data = config.data
     if data.provider not in ("tokens", "http") or not data.size_bytes:
         raise ConfigError("the size of this run's data is not known here", "give --tokens")
-    return max(
-        1, round(passes * (data.size_bytes // data.token_bytes) * (1 - data.heldout_fraction))
-    )
+    positions = data.size_bytes // data.token_bytes
+    tokens = positions * data.sequence_length // data.slot_length  # GRPO's rows are no tokens
+    return max(1, round(passes * tokens * (1 - data.heldout_fraction)))
 
 
 def _replace_data(
@@ -162,9 +162,11 @@ def _replace_data(
         has_lora = bool(config.model.lora.rank)
         plan = plan_dataset(source, encoder, config.objective.name, has_lora=has_lora)
         length = config.data.sequence_length
+        row_bytes = 0
         if plan.content is Content.PROMPT:
-            length = max(length, check_prompts(plan, config.objective, config.model.max_seq_len))
-        dataset = tokenize_dataset(plan, out / TOKENS_FOLDER, length, progress)
+            needed, row_bytes = measure_prompts(plan, config, config.model.max_seq_len)
+            length = max(length, needed)
+        dataset = tokenize_dataset(plan, out / TOKENS_FOLDER, length + row_bytes, progress)
         needs_bos = path.exists() and plan.content is Content.TEXT  # a chat's template adds it
         bos_token_id = find_bos_token(path) if needs_bos else 0
     old = config.data

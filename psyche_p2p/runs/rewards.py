@@ -8,13 +8,13 @@ import textwrap
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import FunctionType, ModuleType
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from psyche_p2p.annotators.rewards import ANSWERS, BUILT_IN, OWN, Completion, read_reward_file
-from psyche_p2p.config.schema import ObjectiveConfig
+from psyche_p2p.config.schema import MAX_ROW_BYTES, RunConfig
 from psyche_p2p.data.prepare.documents import Cursor
 from psyche_p2p.data.prepare.encoders import ChatTemplate, find_answer_end, load_tokenizer
-from psyche_p2p.data.prepare.prompts import read_prompt
+from psyche_p2p.data.prepare.prompts import PromptRow, read_prompt
 from psyche_p2p.data.prepare.shards import Plan
 from psyche_p2p.data.tokens import TOKENIZER
 from psyche_p2p.errors import ConfigError, DataError
@@ -28,6 +28,10 @@ from psyche_p2p.model.spec.tokenizer_files import (
 Reward: TypeAlias = str | Path | Callable[..., Any]
 """A built-in reward's name, a file that defines `reward`, or a function with TRL's signature."""
 REWARD_FILE = "reward.py"
+_PACKED_TOKENS = 256
+"""A sample is made long enough for a whole group of short rollouts, up to this. A micro-batch has
+at most as many samples as the round has prompts, and would otherwise be tiny.
+"""
 
 
 def describe_rewards(rewards: Sequence[Reward]) -> tuple[dict[str, Any], bytes]:
@@ -103,18 +107,43 @@ def find_stop_tokens(model: Path) -> tuple[int, ...]:
     return tuple(sorted(token for token in ends if token is not None))
 
 
-def check_prompts(plan: Plan, objective: ObjectiveConfig, max_seq_len: int) -> int:
-    """Return the sample length that the prompts need; raise DataError for an unusable row."""
-    length, room = 0, max_seq_len - objective.max_completion_length
+class PromptSizes(NamedTuple):
+    """The values of `[data]` that a dataset of prompts needs."""
+
+    sequence_length: int
+    row_bytes: int
+
+
+def measure_prompts(plan: Plan, config: RunConfig, most_tokens: int) -> PromptSizes:
+    """Read all prompts, of which each may have `most_tokens` together with its completion.
+
+    Raises:
+        DataError: A row is unusable.
+    """
+    objective = config.objective
+    longest = 0
+    row_bytes = 0
     for piece in plan.read(plan.sources, Cursor(0, 0), plan.field):
         row = read_prompt(piece, plan.encoder)
-        if len(row.tokens) > room:
+        longest = max(longest, len(row.tokens) + objective.max_completion_length)
+        if longest > most_tokens:
+            is_models = most_tokens == config.model.max_seq_len
+            whose = "the model's" if is_models else "the sequence length of"
             cause = f"{piece.place}: a prompt of {len(row.tokens)} tokens and its completion exceed"
             cure = "shorten or remove it, or lower --max-completion-length"
-            raise DataError(f"{cause} the model's {max_seq_len} positions", cure)
-        for name in ANSWERS.keys() & set(objective.rewards):
-            if not row.answer or not BUILT_IN[name](Completion(row.answer, 0, row.answer)):
-                cause = f"{piece.place}: the reward {name} needs an answer that is {ANSWERS[name]}"
-                raise DataError(cause, "give it in a column `answer` or `solution`")
-        length = max(length, len(row.encode()), len(row.tokens) + objective.max_completion_length)
-    return length
+            raise DataError(f"{cause} {whose} {most_tokens} positions", cure)
+        row_bytes = max(row_bytes, len(row.encode()) - len(row.tokens))
+        if row_bytes > MAX_ROW_BYTES:
+            cause = f"{piece.place}: the row has {row_bytes} bytes, and may have {MAX_ROW_BYTES}"
+            raise DataError(cause, "remove the columns that no reward needs")
+        _require_answer(row, objective.rewards, piece.place)
+    group_tokens = min(objective.num_generations * longest, _PACKED_TOKENS, most_tokens)
+    return PromptSizes(max(longest, group_tokens), row_bytes)
+
+
+def _require_answer(row: PromptRow, rewards: Sequence[str], place: str) -> None:
+    """Raise DataError unless the row's own answer would earn each reward that compares with it."""
+    for name in ANSWERS.keys() & set(rewards):
+        if not row.answer or not BUILT_IN[name](Completion(row.answer, 0, row.answer)):
+            cause = f"{place}: the reward {name} needs an answer that is {ANSWERS[name]}"
+            raise DataError(cause, "give it in a column `answer` or `solution`")

@@ -74,18 +74,23 @@ def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -
 def _describe_plan(
     config: RunConfig, samples: SampleSource, before: InitialLoss | None
 ) -> Iterator[tuple[str, str]]:
-    length, batch = config.data.sequence_length, config.rounds.global_batch_size
-    total, rank, passes = config.run.total_tokens, config.model.lora.rank, ""
+    length = config.data.sequence_length
+    batch = config.rounds.global_batch_size
+    rounds = count_rounds(config)
+    has_prompts = config.objective.name == "grpo"
+    budget = f"{rounds:,} rounds of {batch} samples"
+    if has_prompts:
+        budget = f"{rounds * batch:,} prompts in {rounds:,} rounds of {batch}"
     if isinstance(samples, SlotSamples):
-        passes = f" ({round_off(total / length / samples.train_count)} passes)"
-        held_out = f"and {samples.heldout_count:,} held out"
-        yield "data", f"{samples.train_count:,} samples of {length:,} tokens, {held_out}"
+        budget += f" ({round_off(config.run.total_tokens / length / samples.train_count)} passes)"
+        kind = "prompts" if has_prompts else f"samples of {length:,} tokens"
+        yield "data", f"{samples.train_count:,} {kind}, and {samples.heldout_count:,} held out"
     if before is not None:
         yield "before", f"loss {before.loss:.3f} on {before.samples * length:,} held-out tokens"
-    rounds, rate = count_rounds(config), config.schedule.learning_rate
+    rank = config.model.lora.rank
     what = f"LoRA of rank {rank}" if rank else "all weights"
-    steps = f"{rounds:,} rounds of {batch} samples{passes}"
-    yield "plan", f"{what}, {steps}, {config.optimizer.name} at a learning rate of {rate:g}"
+    rate = config.schedule.learning_rate
+    yield "plan", f"{what}, {budget}, {config.optimizer.name} at a learning rate of {rate:g}"
 
 
 def _describe_time(config: RunConfig, measured: Measurement, duration_s: float) -> str:

@@ -95,7 +95,7 @@ _POSITIVE = click.FloatRange(0, 1e9, min_open=True)
     "--sequence-length",
     type=click.IntRange(1),
     help="Tokens per sample. Shorter samples need less memory.  [default: 1,024, less for a "
-    "small dataset]",
+    "small dataset; for GRPO, enough for the longest prompt and its completion]",
 )
 @click.option(
     "--batch-size",

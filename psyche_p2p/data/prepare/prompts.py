@@ -1,7 +1,8 @@
 """Prompts for GRPO, in TRL's columns: `prompt`, and whatever the rewards need.
 
 A sample is one prompt's tokens, masked, followed by the bytes of its whole row as JSON. So the row
-is pinned, shuffled and served like any other data.
+is pinned, shuffled and served like any other data. Those bytes never reach the model: their room is
+`data.row_bytes`, and does not count in `data.sequence_length`.
 """
 
 from __future__ import annotations

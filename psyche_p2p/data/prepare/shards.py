@@ -443,7 +443,9 @@ def _fit_prompt(plan: Plan, piece: Piece) -> Ids:
     """Encode a prompt and its row as one whole sample."""
     ids = read_prompt(piece, plan.encoder).encode()
     if (room := plan.sample_tokens - len(ids)) < 0:
-        cause = f"{piece.place}: the row takes {len(ids)} tokens, a sample has {plan.sample_tokens}"
+        cause = (
+            f"{piece.place}: the row takes {len(ids)} positions, a slot has {plan.sample_tokens}"
+        )
         raise InputError(cause, "remove the columns that no reward needs")
     return np.pad(ids, (0, room), constant_values=PADDING)
 

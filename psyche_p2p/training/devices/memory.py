@@ -96,7 +96,7 @@ def _overhead_bytes(config: RunConfig) -> int:
     """
     tensors = len(parameter_shapes(without_adapter(config.model)))
     tensors += len(parameter_shapes(config.model)) if config.model.lora.rank else 0
-    sample = (config.data.sequence_length + 1) * _TOKEN_BYTES + _SAMPLE_BYTES
+    sample = (config.data.slot_length + 1) * _TOKEN_BYTES + _SAMPLE_BYTES
     return tensors * _TENSOR_BYTES + config.rounds.global_batch_size * sample
 
 

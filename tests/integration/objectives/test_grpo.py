@@ -15,17 +15,21 @@ import torch
 from lab.trainer.audited_run import AuditedRun, Participant
 from lab.trainer.commands import make_train
 
+from psyche_p2p import create_run
 from psyche_p2p.blobs import BlobError, read_layout
 from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.rollouts import Rollouts, bound_rollouts_bytes, decode_rollouts
 from psyche_p2p.blobs.shards import ROLLOUTS
 from psyche_p2p.config.load import with_changes
+from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.prepare.prompts import decode_prompt
 from psyche_p2p.errors import ConfigError, DataError, LocalError, ModelError
 from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.objectives.gradients import accumulate_gradients
+from psyche_p2p.runs.create import CreatedRun
 from psyche_p2p.runs.progress import Progress
+from psyche_p2p.runs.resume import count_pass_tokens
 from psyche_p2p.training.ipc import messages as ipc
 from psyche_p2p.training.ipc.messages import Warned
 from psyche_p2p.training.ipc.rounds import read_update
@@ -33,7 +37,7 @@ from psyche_p2p.training.rollouts import make_batch
 from psyche_p2p.training.scoring import Scorer
 from psyche_p2p.training.state import open_training_state
 from psyche_p2p.training.trainer import Trainer
-from tests.support.model.chat_model import write_chat_model
+from tests.support.model.chat_model import write_chat_model, write_rows
 from tests.support.train.grpo import (
     FORGERIES,
     ROWS,
@@ -220,6 +224,25 @@ def test_groups_without_signal_give_a_zero_update_that_passes(tmp_path: Path, mo
     assert run.audit().outcome == "pass"
 
 
+def test_unused_column_changes_neither_memory_nor_budget(tmp_path: Path, model: Path) -> None:
+    def create(name: str, rows: list[Any]) -> CreatedRun:
+        data = write_rows(tmp_path / f"{name}.jsonl", rows)
+        options: dict[str, Any] = {"reward": "last-number", "max_completion_length": 2, "passes": 2}
+        return create_run(tmp_path / name, model=model, data=data, lora_rank=4, **options).created
+
+    solution = "x" * 10_000
+    plain, wide = create("plain", ROWS), create("wide", [ROWS[0] | {"how": solution}, *ROWS[1:]])
+    assert wide.summary.memory_bytes == pytest.approx(plain.summary.memory_bytes, rel=0.05)
+    assert wide.config.run.total_tokens == plain.config.run.total_tokens
+    assert "54 prompts, and 6 held out" in wide.summary.lines[0]
+    assert "108 prompts in 27 rounds of 4 (2 passes)" in wide.summary.lines[1]
+    pass_tokens = 54 * wide.config.data.sequence_length
+    assert count_pass_tokens(wide.config, 1) == pytest.approx(pass_tokens, abs=1)
+    samples = load_samples(wide.config, tmp_path / "wide" / "tokens")
+    samples_bt = [*samples.train_samples(BatchInterval(0, 54)), *samples.heldout_samples(0, 6)]
+    assert solution in {row.columns.get("how") for row in map(decode_prompt, samples_bt) if row}
+
+
 def fails_later(completions: list[Any], answer: list[int], **_: Any) -> list[float]:
     if os.environ.get("REWARD_FAILS") and answer[0] % 2:
         raise KeyError("\x1b[2J")
@@ -287,6 +310,8 @@ def returns_nan(completions: list[Any], **_: Any) -> list[float]:
         ([*ROWS, {"prompt": "Who?"}], {"reward": "exact-match"}, "before byte .* needs an answer"),
         ([*ROWS, {"text": "Who?"}], {}, "has no prompt"),
         ([*ROWS, {"prompt": "Who? " * 300}], {}, "exceed the model's 256 positions"),
+        (ROWS, {"sequence_length": 12}, "exceed the sequence length of 12 positions"),
+        ([*ROWS, ROWS[0] | {"how": "x" * 2**20}], {}, "remove the columns that no reward needs"),
     ],
 )
 def test_unusable_reward_or_data_is_refused_before_the_run(

@@ -232,3 +232,16 @@ def test_targets_wait_above_the_round_timeout_is_refused_with_a_hint() -> None:
         "(60.0): a student that waits longer for its targets has no time left to train; lower it "
         "or raise the other"
     )
+
+
+def test_only_grpo_has_rows_and_its_samples_fit_the_model_too() -> None:
+    grpo = {
+        "objective__name": "grpo",
+        "objective__rewards": ["json"],
+        "objective__max_completion_length": 2,
+        "optimizer__name": "adamw",
+        "model__max_tier": 0,
+    }
+    assert broken_by(data__row_bytes=10_000) == ["data.row_bytes"]
+    assert broken_by(data__row_bytes=10_000, **grpo) == []
+    assert broken_by(data__sequence_length=10_000, **grpo) == ["data.sequence_length"]
