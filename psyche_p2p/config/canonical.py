@@ -76,6 +76,7 @@ def decode_run_config(data: bytes, source: str) -> RunConfig:
     if not isinstance(values, dict):
         raise _refused(source, "is not a canonical run configuration")
     config = check_run_config(values, source)
+    # The run id is the hash of these bytes. A second spelling would give one run two ids.
     if canonical_bytes(config) != data:
         raise _refused(source, "does not have the canonical spelling")
     return config
@@ -91,7 +92,7 @@ def _to_canonical(value: Any) -> Any:
     if isinstance(value, (list, tuple)):
         return [_to_canonical(item) for item in value]
     if isinstance(value, float):
-        return {_FLOAT_KEY: struct.pack(">d", value + 0.0).hex()}
+        return {_FLOAT_KEY: struct.pack(">d", value + 0.0).hex()}  # the sum turns -0.0 into 0.0
     return value
 
 

@@ -35,7 +35,9 @@ class UnsupportedModel(ValueError):
 
     def __init__(self, key: str, value: Any, reason: str) -> None:
         super().__init__(reason)
-        self.key, self.value, self.reason = key, value, reason
+        self.key = key
+        self.value = value
+        self.reason = reason
 
 
 def json_object(keys: Mapping[str, Any]) -> Any:
@@ -53,6 +55,8 @@ def _list(item: Any, longest: int) -> Any:
     return Annotated[list[item], Field(max_length=longest)]
 
 
+# Capitalized names are the types of values. Names in capitals are sets of keys with their types,
+# which several families share.
 _Layers = _Heads = _Experts = _integer(1, 1024)
 _Head = _integer(2, 1024)
 _Width = _integer(8, 1 << 22)
@@ -68,6 +72,7 @@ _Window = _integer(2, 1 << 20) | None
 
 
 def _rope(kinds: Any, **further: Any) -> Any:
+    """Return the type of a `rope_parameters` of these kinds, which may have `further` keys."""
     factors = ("factor", "attention_factor", "low_freq_factor", "high_freq_factor")
     keys = {"rope_type": kinds, "type": kinds, "rope_theta": _Theta}
     keys |= dict.fromkeys((*factors, "beta_fast", "beta_slow"), _Factor)
@@ -149,6 +154,7 @@ _QWEN3_5_DEFAULTS = {
     "full_attention_interval": 4,
 }
 _PER_LAYER = ("layer_types", "no_rope_layers")
+"""The keys whose lists have an entry for each layer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -432,9 +438,8 @@ def is_inert(key: str, value: Any) -> bool:
 
 def is_multimodal(published: Values) -> bool:
     """Return whether a config.json is that of a supported multimodal model."""
-    return str(published.get("model_type")) in MULTIMODAL and isinstance(
-        published.get("text_config"), dict
-    )
+    has_text_tower = isinstance(published.get("text_config"), dict)
+    return has_text_tower and str(published.get("model_type")) in MULTIMODAL
 
 
 def keeps_towers(published: Values) -> bool:
@@ -478,14 +483,14 @@ def _respell(published: Values, family: Family) -> Values:
             "per_layer_config": dict(own),
             "layer_types": list(kinds),
         }:
+            # transformers saves the sizes of each full-attention layer. If they are all alike, the
+            # two published keys say the same. Anything else stays, and is refused as unknown.
             first: Any = next(iter(own.values()), {})
             full = [layer for layer, kind in enumerate(kinds) if kind == _FULL]
             expected = {str(layer): first for layer in full if first}
             stated = {layer.lstrip("0") or "0": sizes for layer, sizes in own.items()}
-            is_known = isinstance(first, dict) and first.keys() <= {
-                "head_dim",
-                "num_key_value_heads",
-            }
+            known_sizes = {"head_dim", "num_key_value_heads"}
+            is_known = isinstance(first, dict) and first.keys() <= known_sizes
             if is_known and stated == expected:
                 values["per_layer_config"] = None
                 values["global_head_dim"] = first.get("head_dim", values.get("head_dim"))
@@ -508,7 +513,8 @@ def parse_pretrained(text: str) -> dict[str, Any]:
         values: dict[str, Any] = _validator(content["model_type"]).validate_python(content)
     except ValidationError as error:
         detail = error.errors(include_url=False)[0]
-        key, reason = ".".join(map(str, detail["loc"])), detail["msg"].removeprefix("Input ")
+        key = ".".join(map(str, detail["loc"]))
+        reason = detail["msg"].removeprefix("Input ")
         if detail["type"] == "extra_forbidden":
             reason = f"is not a supported key of {content['model_type']} models"
         raise UnsupportedModel(key, detail["input"], reason) from error
@@ -530,7 +536,7 @@ def describe_pretrained(values: Values, ffn_width: int) -> tuple[dict[str, Any],
         ffn_width: The FFN width at tier 0. It differs between slices, so `values` has none.
     """
     values = _resolve(values)
-    hidden, heads, head = values["hidden_size"], values["num_attention_heads"], values["head_dim"]
+    hidden = values["hidden_size"]
     if values["model_type"] == "gpt2":
         ffn_width = values.get("n_inner") or 4 * hidden
     ffn_width = values.get("shared_expert_intermediate_size", ffn_width)
@@ -540,7 +546,7 @@ def describe_pretrained(values: Values, ffn_width: int) -> tuple[dict[str, Any],
         "hidden_size": hidden,
         "intermediate_size": ffn_width,
         "num_layers": values["num_hidden_layers"],
-        "num_attention_heads": heads,
+        "num_attention_heads": values["num_attention_heads"],
         "num_key_value_heads": values["num_key_value_heads"],
         "max_seq_len": values["max_position_embeddings"],
         "tie_word_embeddings": values.get("tie_word_embeddings", False),
@@ -548,23 +554,36 @@ def describe_pretrained(values: Values, ffn_width: int) -> tuple[dict[str, Any],
     }
     if _is_plain_llama(values):
         theta = (values.get("rope_parameters") or {}).get("rope_theta", values.get("rope_theta"))
-        plain = {"rope_theta": theta or 10000.0, "rms_norm_eps": values["rms_norm_eps"]}
-        return model | plain | {
+        plain = {
             "architecture": "llama",
+            "rope_theta": theta or 10000.0,
+            "rms_norm_eps": values["rms_norm_eps"],
             "init_std": values["initializer_range"],
-        }, ()
-    widths = (hidden, ffn_width, head, heads * head, values["num_key_value_heads"] * head)
+        }
+        return model | plain, ()
+    return model, _list_tensor_lines(values, ffn_width)
+
+
+def _list_tensor_lines(values: Values, ffn_width: int) -> tuple[str, ...]:
+    """Return `model.pretrained.tensors` for a resolved config.json."""
+    hidden = values["hidden_size"]
+    head = values["head_dim"]
+    queries = values["num_attention_heads"] * head
+    keys = values["num_key_value_heads"] * head
     layers = range(values["num_hidden_layers"])
-    tensors: dict[tuple[str, tuple[int, ...]], list[str]] = {}
+    layers_by_tensor: dict[tuple[str, tuple[int, ...]], list[str]] = {}
     for layer in layers:
-        for tensor in _find_family(values).tensors(Sizes(*widths, values, layer)):
-            tensors.setdefault(tensor, []).append(str(layer))
-    ends = ("model.embed_tokens.weight", "lm_head.weight")[: 2 - model["tie_word_embeddings"]]
-    lines = [f"{name} {values['vocab_size']} {hidden}" for name in ends]
-    for (name, shape), indices in tensors.items():
+        sizes = Sizes(hidden, ffn_width, head, queries, keys, values, layer)
+        for tensor in _find_family(values).tensors(sizes):
+            layers_by_tensor.setdefault(tensor, []).append(str(layer))
+    tables = ["model.embed_tokens.weight"]
+    if not values.get("tie_word_embeddings"):
+        tables.append("lm_head.weight")
+    lines = [f"{name} {values['vocab_size']} {hidden}" for name in tables]
+    for (name, shape), indices in layers_by_tensor.items():
         pattern = name if len(indices) == len(layers) else name.replace("*", ",".join(indices))
         lines.append(" ".join([pattern, *map(str, shape)]))
-    return model, tuple(sorted(lines))
+    return tuple(sorted(lines))
 
 
 def keep_first_layers(text: str, layers: int) -> str:
@@ -575,10 +594,13 @@ def keep_first_layers(text: str, layers: int) -> str:
     values = parse_pretrained(text)
     full = _resolve(values)
     if "full_attention_interval" in full:
-        kinds = values["layer_types"] = full["layer_types"]
-        layers = min(len(kinds), [*kinds, _FULL].index(_FULL, layers - 1) + 1)
-    if shared := values.get("num_kv_shared_layers"):
-        values["num_kv_shared_layers"] = max(0, shared - full["num_hidden_layers"] + layers)
+        kinds = full["layer_types"]
+        values["layer_types"] = kinds
+        later = range(layers - 1, len(kinds))
+        layers = next((index + 1 for index in later if kinds[index] == _FULL), len(kinds))
+    if shared := values.get("num_kv_shared_layers"):  # those are the last layers
+        dropped = full["num_hidden_layers"] - layers
+        values["num_kv_shared_layers"] = max(0, shared - dropped)
     values |= {key: values[key][:layers] for key in _PER_LAYER if values.get(key)}
     depth = _find_family(values).aliases.get("num_hidden_layers", "num_hidden_layers")
     return json.dumps(values | {depth: layers}, sort_keys=True)
@@ -618,21 +640,23 @@ def _resolve(values: Values) -> dict[str, Any]:
     is_routed = full.get("enable_moe_block", "num_experts" in full)
     full["num_experts"] = full.get("num_experts") if is_routed else 0
     if "full_attention_interval" in full and full.get("layer_types") is None:
-        interval, layers = full["full_attention_interval"], full["num_hidden_layers"]
-        is_gemma = full["model_type"] == "gemma4_text"  # whose last layer is always full
+        interval = full["full_attention_interval"]
+        is_gemma = full["model_type"] == "gemma4_text"
         other = "sliding_attention" if is_gemma else "linear_attention"
-        full["layer_types"] = [
-            other if depth % interval and not (is_gemma and depth == layers) else _FULL
-            for depth in range(1, layers + 1)
-        ]
+        depths = range(1, full["num_hidden_layers"] + 1)
+        full["layer_types"] = [other if depth % interval else _FULL for depth in depths]
+        if is_gemma:
+            full["layer_types"][-1] = _FULL
     return full
 
 
 def _require_consistent(values: Values) -> None:
     """Refuse the combinations that transformers accepts and then fails on in the forward pass."""
-    heads, layers = values["num_attention_heads"], values["num_hidden_layers"]
+    heads = values["num_attention_heads"]
+    layers = values["num_hidden_layers"]
     slides = "sliding_attention" in (values.get("layer_types") or ())
     has_window = values.get("sliding_window") and values.get("use_sliding_window")
+    # Each rule is a key, a value that is true if the rule is broken, and the reason to show.
     rules = [
         ("num_key_value_heads", heads % values["num_key_value_heads"], "must divide the heads"),
         (
@@ -664,9 +688,12 @@ def _require_consistent(values: Values) -> None:
 
 def _list_family_rules(values: Values) -> Iterator[tuple[str, Any, str]]:
     """Yield the rules that only some families have; each is evaluated if the earlier hold."""
-    if (experts := values["num_experts"]) != 0:
-        has_width = "enable_moe_block" in values
-        for key in ("num_experts", "num_experts_per_tok", *["moe_intermediate_size"] * has_width):
+    experts = values["num_experts"]
+    if experts != 0:  # None if Gemma 4 enables experts and does not count them
+        required = ["num_experts", "num_experts_per_tok"]
+        if "enable_moe_block" in values:
+            required.append("moe_intermediate_size")
+        for key in required:
             yield key, not values.get(key), "is missing"
         most = MAX_EXPERTS // values["num_hidden_layers"]
         yield "num_experts", experts > most, f"must be at most {most} with so many layers"
@@ -680,7 +707,8 @@ def _list_family_rules(values: Values) -> Iterator[tuple[str, Any, str]]:
                 is_missing = values.get(key) is not None and needed not in values[key]
                 yield key, is_missing, f"needs {needed}"
     if values["model_type"] == "gemma4_text":
-        kinds, shared = values["layer_types"], values["num_kv_shared_layers"]
+        kinds = values["layer_types"]
+        shared = values["num_kv_shared_layers"]
         yield "layer_types", kinds[-1] != _FULL, f"must end with {_FULL}"
         unshared = set(kinds[: max(0, len(kinds) - shared)])
         yield "num_kv_shared_layers", unshared != set(kinds), "must leave a layer of each type"
@@ -693,6 +721,7 @@ def _list_family_rules(values: Values) -> Iterator[tuple[str, Any, str]]:
 
 
 def _is_plain_llama(values: Values) -> bool:
+    """Return whether the built-in decoder computes the same as this model."""
     rope = values.get("rope_parameters") or {}
     return (
         values["model_type"] == "llama"

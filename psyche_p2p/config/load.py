@@ -145,7 +145,7 @@ def toml_lines(config: RunConfig, *, is_brief: bool = False) -> Iterator[str]:
     defaults are part of the protocol version, which is always written.
     """
     for name in RunConfig.model_fields:
-        yield from _section_lines(f"[{name}]", getattr(config, name), is_brief)
+        yield from _section_lines(f"[{name}]", getattr(config, name), is_brief=is_brief)
 
 
 def read_field_docs(owner: type) -> dict[str, str]:
@@ -153,6 +153,7 @@ def read_field_docs(owner: type) -> dict[str, str]:
     docs = {}
     for base in reversed(owner.__mro__):
         if base.__module__.startswith("psyche_p2p."):
+            # An attribute's docstring is the string that follows its annotated assignment.
             for pair in pairwise(ast.iter_child_nodes(_parse_class(base))):
                 match pair:
                     case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
@@ -188,7 +189,7 @@ def _read(path: Path) -> bytes:
         path = SHIPPED / f"{path}.toml"
     try:
         with path.open("rb") as file:
-            return file.read(MAX_CONFIG_BYTES + 1)
+            return file.read(MAX_CONFIG_BYTES + 1)  # the extra byte shows that it is too long
     except FileNotFoundError as error:
         cure = f"check the path, or name one of {', '.join(shipped_names())}"
         raise ConfigError(f"{path}: no such file", cure) from error
@@ -259,6 +260,7 @@ def _unknown_key(key: str) -> Problem:
 
 
 def _wording(detail: ErrorDetails) -> str:
+    """Word one of pydantic's errors in the terms of a TOML file."""
     context: Mapping[str, Any] = detail.get("ctx", {})
     match detail["type"]:
         case "greater_than_equal":
@@ -295,7 +297,7 @@ def _suggestion(key: str) -> str:
     return f"; did you mean {elsewhere[0]}?" if elsewhere else ""
 
 
-def _section_lines(header: str, section: Section, is_brief: bool) -> Iterator[str]:
+def _section_lines(header: str, section: Section, *, is_brief: bool) -> Iterator[str]:
     """Yield a section as TOML: its header, its keys, then its subsections."""
     prefix = header.strip("[]")
     docs = read_field_docs(type(section)) if is_brief else {}
@@ -305,17 +307,19 @@ def _section_lines(header: str, section: Section, is_brief: bool) -> Iterator[st
         value = getattr(section, name)
         is_default = not info.is_required() and value == info.default
         if isinstance(value, Section):
-            inner += _section_lines(f"[{prefix}.{name}]", value, is_brief)
+            inner += _section_lines(f"[{prefix}.{name}]", value, is_brief=is_brief)
         elif isinstance(value, tuple) and value and isinstance(value[0], Section):
             for item in value:
-                inner += _section_lines(f"[[{prefix}.{name}]]", item, is_brief)
+                inner += _section_lines(f"[[{prefix}.{name}]]", item, is_brief=is_brief)
         elif not is_brief:
-            keys.append(f"{name} = {_toml_value(value)}" + "  # default" * is_default)
+            comment = "  # default" if is_default else ""
+            keys.append(f"{name} = {_toml_value(value)}{comment}")
         elif not is_default:
-            sentence = re.split(r"(?<=\.) ", docs[name])[0]
-            keys += (f"# {line}" for line in textwrap.wrap(sentence, _COMMENT_COLUMNS))
+            first_sentence = re.split(r"(?<=\.) ", docs[name])[0]
+            keys += (f"# {line}" for line in textwrap.wrap(first_sentence, _COMMENT_COLUMNS))
             keys.append(f"{name} = {_toml_value(value)}")
-    yield from ("", header, *keys) if keys else ()
+    if keys:
+        yield from ("", header, *keys)
     yield from inner
 
 

@@ -39,7 +39,9 @@ class Problem:
 
     key: str
     value: Any
+    """The key's value; None if it is missing or too long to show."""
     allowed: str
+    """What is allowed instead, worded to follow the key: "must be ..."."""
 
     def __str__(self) -> str:
         if not self.key:
@@ -102,7 +104,10 @@ def find_model_contradictions(model: ModelConfig) -> Iterator[Problem]:
         yield Problem("model.lora.rank", model.lora.rank, allowed)
     yield from _experts(model)
     yield from _learned_gate(model)
-    yield from _custom(model) if model.architecture == "custom" else _pretrained(model)
+    if model.architecture == "custom":
+        yield from _custom(model)
+    else:
+        yield from _pretrained(model)
     yield from _tokenizer_files(model.pretrained.files)
     if model.architecture in ("transformers", "custom"):
         if not model.pretrained.tensors:
@@ -138,6 +143,7 @@ def _pretrained(model: ModelConfig) -> Iterator[Problem]:
         return
     implied, tensors = describe_pretrained(values, model.intermediate_size)
     for key, value in implied.items():
+        # `init_std` only draws random weights, so a run may state another.
         if key != "init_std" and getattr(model, key) != value:
             allowed = f"must be {show_value(value)}, as in model.pretrained.config"
             yield Problem(f"model.{key}", getattr(model, key), allowed)
@@ -189,7 +195,8 @@ def _heads(model: ModelConfig) -> Iterator[Problem]:
 
 
 def _experts(model: ModelConfig) -> Iterator[Problem]:
-    count, used = model.num_experts, model.experts_per_token
+    count = model.num_experts
+    used = model.experts_per_token
     if count and model.architecture != "llama":
         yield Problem("model.num_experts", count, "must be 0 unless model.architecture is llama")
     if count and model.lora.rank:
@@ -203,7 +210,8 @@ def _experts(model: ModelConfig) -> Iterator[Problem]:
 
 
 def _learned_gate(model: ModelConfig) -> Iterator[Problem]:
-    key, tier = "model.learned_gate_tier", model.learned_gate_tier
+    key = "model.learned_gate_tier"
+    tier = model.learned_gate_tier
     if tier > model.max_tier:
         yield Problem(key, tier, f"must be at most model.max_tier ({model.max_tier})")
     elif tier and (model.num_experts or model.pretrained.tensors):
@@ -224,7 +232,8 @@ def _founding(config: RunConfig) -> Iterator[Problem]:
 
 
 def _resume(config: RunConfig) -> Iterator[Problem]:
-    resume, total = config.resume, config.run.total_tokens
+    resume = config.resume
+    total = config.run.total_tokens
     if resume.tokens >= total:
         allowed = f"must be below run.total_tokens ({total})"
         yield Problem("resume.tokens", resume.tokens, allowed)
@@ -265,7 +274,8 @@ def _rounds(config: RunConfig) -> Iterator[Problem]:
 
 
 def _committee(config: RunConfig) -> Iterator[Problem]:
-    committee, members = config.committee, config.members
+    committee = config.committee
+    members = config.members
     if committee.witness_nodes > members.min_members:
         yield Problem(
             "committee.witness_nodes",
@@ -291,7 +301,8 @@ def _tiers(config: RunConfig) -> Iterator[Problem]:
 
 def _data(config: RunConfig) -> Iterator[Problem]:
     """Check the data section against its provider and the model."""
-    data, model = config.data, config.model
+    data = config.data
+    model = config.model
     if data.sequence_length > model.max_seq_len:
         yield Problem(
             "data.sequence_length",
@@ -301,14 +312,23 @@ def _data(config: RunConfig) -> Iterator[Problem]:
     if (data.provider == "custom") != (model.architecture == "custom"):
         yield Problem("data.provider", data.provider, "must be custom if model.architecture is")
     if data.provider == "custom" and config.members.open:
-        yield Problem("members.open", True, "must be false for a script's run, which has no audits")
+        yield Problem(
+            "members.open",
+            value=True,
+            allowed="must be false for a script's run, which has no audits",
+        )
     if data.bos_token_id >= model.vocab_size:
         allowed = f"must be below model.vocab_size ({model.vocab_size})"
         yield Problem("data.bos_token_id", data.bos_token_id, allowed)
-    if data.answer_token_id >= (limit := 1 if data.provider == "custom" else model.vocab_size):
+    limit = 1 if data.provider == "custom" else model.vocab_size  # a script has its own loss
+    if data.answer_token_id >= limit:
         yield Problem("data.answer_token_id", data.answer_token_id, f"must be below {limit}")
     if data.serve_to_peers and data.provider != "tokens":
-        yield Problem("data.serve_to_peers", True, "must be false unless data.provider is tokens")
+        yield Problem(
+            "data.serve_to_peers",
+            value=True,
+            allowed="must be false unless data.provider is tokens",
+        )
     yield from _list_keys("data", data, ("files", "mirrors", "parts"))
     yield from _builtin("data", data, model)
     for number, part in enumerate(data.parts):
@@ -347,15 +367,20 @@ def _builtin(
     if model.vocab_size < 256:
         allowed = "must be at least 256: one token per byte"
         yield Problem("model.vocab_size", model.vocab_size, allowed)
-    if any("token" in line for line in model.pretrained.files):
-        allowed = "must not be builtin, whose tokens are bytes, for a model with a tokenizer: make "
-        yield Problem(
-            f"{prefix}.provider", "builtin", f"{allowed}yours with psyche-peer data prepare"
+    has_tokenizer = any("token" in line for line in model.pretrained.files)  # by the files' names
+    if has_tokenizer:
+        allowed = (
+            "must not be builtin, whose tokens are bytes, for a model with a tokenizer: "
+            "make yours with psyche-peer data prepare"
         )
+        yield Problem(f"{prefix}.provider", "builtin", allowed)
 
 
 def _objective(config: RunConfig) -> Iterator[Problem]:
-    objective, model, has_teacher = config.objective, config.model, config.distillation.enabled
+    """Check what an objective needs of the rest of the run, and the keys that only GRPO has."""
+    objective = config.objective
+    model = config.model
+    has_teacher = config.distillation.enabled
     if objective.name == "dpo" and (not model.lora.rank or has_teacher):
         yield Problem("objective.name", "dpo", "needs model.lora, and no teacher")
     if (objective.name == "grpo") != bool(objective.rewards):
@@ -380,7 +405,8 @@ def _objective(config: RunConfig) -> Iterator[Problem]:
 
 
 def _schedule(config: RunConfig) -> Iterator[Problem]:
-    schedule, total = config.schedule, config.run.total_tokens
+    schedule = config.schedule
+    total = config.run.total_tokens
     decay = schedule.decay_tokens if schedule.kind == "warmup_stable_decay" else 0
     if schedule.warmup_tokens + decay > total:
         yield Problem(
@@ -397,7 +423,8 @@ def _schedule(config: RunConfig) -> Iterator[Problem]:
 
 
 def _distillation(config: RunConfig) -> Iterator[Problem]:
-    distillation, model = config.distillation, config.model
+    distillation = config.distillation
+    model = config.model
     synergy = distillation.synergy
     if (synergy.phase_a_rounds > 0) != (synergy.ramp_rounds > 0):
         key = "phase_a_rounds" if synergy.phase_a_rounds == 0 else "ramp_rounds"
@@ -425,14 +452,12 @@ def _distillation(config: RunConfig) -> Iterator[Problem]:
             gate.prefix_tier,
             f"must be at most model.max_tier ({model.max_tier})",
         )
-    for key, enabled in (
-        ("enabled", distillation.enabled),
-        ("suffix_gate.enabled", distillation.suffix_gate.enabled),
-    ):
-        if enabled and model.max_tier == 0 and not (key == "enabled" and distillation.teachers):
-            yield Problem(
-                f"distillation.{key}", True, "must be false while model.max_tier is 0: no students"
-            )
+    if model.max_tier == 0:
+        no_students = "must be false while model.max_tier is 0: no students"
+        if distillation.enabled and not distillation.teachers:  # they would teach tier 0 too
+            yield Problem("distillation.enabled", distillation.enabled, no_students)
+        if gate.enabled:
+            yield Problem("distillation.suffix_gate.enabled", gate.enabled, no_students)
 
 
 def _unused_schedules(config: RunConfig) -> Iterator[Problem]:
@@ -447,7 +472,9 @@ def _unused_schedules(config: RunConfig) -> Iterator[Problem]:
     ):
         for key in keys:
             if getattr(section, key) and not section.enabled:
-                yield Problem(f"{name}.enabled", False, f"must be true if {name}.{key} is set")
+                yield Problem(
+                    f"{name}.enabled", value=False, allowed=f"must be true if {name}.{key} is set"
+                )
     if distillation.synergy.ramp_rounds and not (distillation.enabled or gate.enabled):
         yield Problem(
             "distillation.synergy.ramp_rounds",
@@ -458,22 +485,26 @@ def _unused_schedules(config: RunConfig) -> Iterator[Problem]:
 
 def _teachers(config: RunConfig) -> Iterator[Problem]:
     """Check the keys that depend on dedicated teachers (`distillation.teachers`)."""
-    distillation, model = config.distillation, config.model
-    teachers, on_policy = distillation.teachers, distillation.on_policy
+    distillation = config.distillation
+    model = config.model
+    teachers = distillation.teachers
+    on_policy = distillation.on_policy
     yield from _repeated("distillation.teachers", teachers)
     if teachers and not distillation.enabled:
         allowed = "must be true if distillation.teachers is set"
-        yield Problem("distillation.enabled", False, allowed)
+        yield Problem("distillation.enabled", value=False, allowed=allowed)
     if teachers and distillation.suffix_gate.enabled:
         allowed = "must be false if distillation.teachers is set"
-        yield Problem("distillation.suffix_gate.enabled", True, allowed)
+        yield Problem("distillation.suffix_gate.enabled", value=True, allowed=allowed)
     if not on_policy.enabled:
         return
     if not teachers:
-        yield Problem("distillation.on_policy.enabled", True, "needs distillation.teachers")
+        yield Problem(
+            "distillation.on_policy.enabled", value=True, allowed="needs distillation.teachers"
+        )
     if model.architecture == "custom":
         allowed = "must be false for a custom model"
-        yield Problem("distillation.on_policy.enabled", True, allowed)
+        yield Problem("distillation.on_policy.enabled", value=True, allowed=allowed)
     if distillation.top_k == model.vocab_size:
         allowed = f"must be below model.vocab_size ({model.vocab_size}) for on-policy distillation"
         yield Problem("distillation.top_k", distillation.top_k, allowed)

@@ -21,6 +21,7 @@ from psyche_p2p.text import is_printable
 from psyche_p2p.version import MAX_PROTOCOL_VERSION, PROTOCOL_VERSION
 
 MAX_INTEGER = 2**53 - 1
+"""The largest integer that every JSON parser reads exactly."""
 MAX_FLOAT = 1e18
 MAX_GRAD_NORM = 1e6
 MAX_CREDITS = 4096
@@ -34,7 +35,11 @@ _NO_DECODER = {
     "hidden_size": 8,
     "intermediate_size": 8,
     "max_seq_len": 1 << 20,
-} | dict.fromkeys(("num_layers", "num_attention_heads", "num_key_value_heads"), 1)
+    "num_layers": 1,
+    "num_attention_heads": 1,
+    "num_key_value_heads": 1,
+}
+"""Placeholders for the decoder's required keys, which mean nothing for a user-defined model."""
 
 
 def _require_peer_id(value: str) -> str:
@@ -95,6 +100,7 @@ TensorLine = Annotated[
         pattern=r"^(model\.layers\.[0-9,]{1,4096})?[A-Za-z0-9_.*]{1,256}( [1-9][0-9]{0,11}){1,8}$"
     ),
 ]
+"""`NAME SIZE...`: a tensor's name and shape."""
 SettingLine = Annotated[
     str, Field(max_length=MAX_SETTING_CHARACTERS), AfterValidator(_require_printable)
 ]
