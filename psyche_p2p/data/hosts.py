@@ -66,7 +66,8 @@ class HostPolicy:
             HostRefused: The host is not listed, or resolves to an address that is not global.
             OSError: The name does not resolve, or no address accepts the connection.
         """
-        parts, host = urlsplit(url), host_of(url)
+        parts = urlsplit(url)
+        host = host_of(url)
         remedy = f"if you trust it, add --allow-host {host}"
         if not self.permits(url):
             raise HostRefused(f"it redirects to a host that the run does not name: {remedy}")
@@ -76,7 +77,7 @@ class HostPolicy:
         for address in addresses:
             if host not in self.allowed and not is_global(address):
                 raise HostRefused(f"{address} is not a public address: {remedy}")
-        for address in addresses[:-1]:
+        for address in addresses[:-1]:  # only the last address's error is raised
             with suppress(OSError):
                 return socket.create_connection((address, port), timeout_s)
         return socket.create_connection((addresses[-1], port), timeout_s)

@@ -66,7 +66,7 @@ class Mirror:
     def get_range(self, name: str, start: int, size: int, file_bytes: int) -> bytes:
         """Download bytes `start` to `start + size` of a file whose size is `file_bytes`."""
         response = self._request(name, {"Range": f"bytes={start}-{start + size - 1}"}, size)
-        if response.status == http.client.OK:
+        if response.status == http.client.OK:  # the whole file, in spite of the header
             if size != file_bytes:
                 raise MirrorFailed("it does not support range requests", is_lasting=True)
         else:
@@ -144,8 +144,8 @@ class Mirror:
 
 
 Request = Callable[[Mirror], bytes]
-Check = Callable[[bytes], str]
-"""A content check: returns the problem with a response body, or '' if it is valid."""
+Check = Callable[[bytes], str | None]
+"""A content check: returns the problem with a response body, or None if it is valid."""
 
 
 @dataclass
@@ -156,8 +156,8 @@ class _Record:
     failures: int = 0
     """Failures since the last valid response."""
     failed_at_s: float = -math.inf
-    seconds: float = 0.0
-    """EMA of the response time; 0 before the first response."""
+    seconds: float | None = None
+    """The moving average of the response time; None before the first response."""
     refused: dict[str, str] = field(default_factory=dict)
     """Files that it must not be asked for again, with the reason."""
 
@@ -173,6 +173,7 @@ class Mirrors:
         pause: Callable[[float], None] = time.sleep,
         first: int = 0,
     ) -> None:
+        """`first` rotates the addresses, so that peers do not all begin with the same one."""
         rotated = [addresses[(first + i) % len(addresses)] for i in range(len(addresses))]
         self._records = [_Record(Mirror(address, policy, timeout_s)) for address in rotated]
         self._pause = pause
@@ -200,45 +201,40 @@ class Mirrors:
             if pause_s:
                 self._pause(pause_s)
             for record in self._candidates(name):
-                data, failure = self._try(record, request, check)
-                if failure is None:
-                    return data
-                reasons[record.mirror.address] = failure.reason
-                self._note_failure(record, name, what, failure)
+                try:
+                    return self._try(record, request, check)
+                except MirrorFailed as failure:  # noqa: PERF203 - beside a download
+                    reasons[record.mirror.address] = failure.reason
+                    self._note_failure(record, name, what, failure)
             if not self._candidates(name) or time.monotonic() > give_up_s:
                 break
         raise self._exhausted_error(name, what, reasons)
 
-    def _try(
-        self, record: _Record, request: Request, check: Check
-    ) -> tuple[bytes, MirrorFailed | None]:
+    def _try(self, record: _Record, request: Request, check: Check) -> bytes:
+        """Return one mirror's checked response, and note its speed. Raises MirrorFailed."""
         began_s = time.monotonic()
-        try:
-            data = request(record.mirror)
-        except MirrorFailed as failure:
-            return b"", failure
+        data = request(record.mirror)
         problem = check(data)
         if problem:
-            return b"", MirrorFailed(problem, is_lasting=True)
+            raise MirrorFailed(problem, is_lasting=True)
         took_s = time.monotonic() - began_s
         with self._lock:
-            before_s = record.seconds or took_s
+            before_s = took_s if record.seconds is None else record.seconds
             record.seconds = before_s + _EMA_WEIGHT * (took_s - before_s)
             record.failures = 0
-        return data, None
+        return data
 
     def _candidates(self, name: str) -> list[_Record]:
         """Return the mirrors still eligible for this file, the most promising first."""
+        lately_s = time.monotonic() - _FAILURE_PENALTY_S
+
+        def rank(record: _Record) -> tuple[int, float]:
+            recent_failures = record.failures if record.failed_at_s > lately_s else 0
+            return recent_failures, record.seconds or 0.0  # an untried mirror gets its turn first
+
         with self._lock:
             eligible = (record for record in self._records if name not in record.refused)
-            lately_s = time.monotonic() - _FAILURE_PENALTY_S
-            return sorted(
-                eligible,
-                key=lambda record: (
-                    record.failures if record.failed_at_s > lately_s else 0,
-                    record.seconds,
-                ),
-            )
+            return sorted(eligible, key=rank)
 
     def _note_failure(self, record: _Record, name: str, what: str, failure: MirrorFailed) -> None:
         with self._lock:
@@ -328,6 +324,8 @@ class _Connection:
 class _TimedSocket:
     """The part of a socket that http.client uses, with one deadline for all reads.
 
+    A timeout for each read would let a server hold a request for ever, by sending single bytes.
+
     Like a real socket it stays open while a reader exists: for a response that ends with the
     connection, http.client closes the socket before it reads the body.
     """
@@ -403,6 +401,7 @@ def _redirected(url: str, response: _Response) -> str:
         is_lasting = 400 <= response.status < 500 and response.status not in _RETRYABLE_STATUSES
         raise MirrorFailed(f"status {response.status}", is_lasting=is_lasting)
     target = urljoin(url, target)
+    # A redirect may leave plain HTTP for TLS, but never the other way.
     schemes = ("https",) if urlsplit(url).scheme == "https" else ("http", "https")
     if urlsplit(target).scheme not in schemes:
         shown = "".join(c if c.isprintable() else "?" for c in target[:80])

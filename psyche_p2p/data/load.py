@@ -33,7 +33,9 @@ PREPARED_TOKENS: dict[str, Any] = {"provider": "tokens", "files": ("shard-*.bin"
 """The keys of `[data]` that name the files of a prepared dataset."""
 _ALL_BYTES = 1 << 30
 """Data up to this size is downloaded in full, so that the peers serving it may leave."""
-_HELDOUT_SAMPLES, _MAX_HELDOUT_FRACTION = 32, 0.1
+_HELDOUT_SAMPLES = 32
+"""A small dataset holds out a larger fraction, in order to have this many."""
+_MAX_HELDOUT_FRACTION = 0.1
 _COMPARE = "compare with another peer's: psyche-peer inspect data --compare FILE"
 
 
@@ -136,7 +138,8 @@ class _Loader:
     def _load_part(self, part: DataPartConfig) -> SampleSource:
         """Load one part of a data mixture; errors are prefixed with its name."""
         directory = self.downloads.directory
-        downloads = replace(self.downloads, directory=directory and directory / part.name)
+        own_directory = None if directory is None else directory / part.name
+        downloads = replace(self.downloads, directory=own_directory)
         try:
             samples = replace(self, downloads=downloads)._load_place(part)
             require_manifest(samples.manifest, part.manifest, _COMPARE)
@@ -195,6 +198,7 @@ class _Loader:
             mirrors = Mirrors(urls, policy, first=os.getpid())  # peers begin with different ones
             cleanup.callback(mirrors.close)
             manifest, tokens = open_remote_tokens(folder, mirrors, place, self.vocab_size)
+            # From here on the connections and a temporary directory live as long as the tokens.
             weakref.finalize(tokens, cleanup.pop_all().close)
         if self.downloads.peers and manifest.size_bytes <= _ALL_BYTES:
             tokens.fetch_rest()

@@ -42,11 +42,9 @@ class Manifest:
     @property
     def digest(self) -> bytes:
         """The hash that a run pins as `data.manifest`."""
-        parts = [
-            part
-            for entry in self.entries
-            for part in (entry.name.encode(), str(entry.size_bytes).encode(), entry.digest)
-        ]
+        parts: list[bytes] = []
+        for entry in self.entries:
+            parts += (entry.name.encode(), str(entry.size_bytes).encode(), entry.digest)
         return hash_parts("data manifest", self.encoding.encode(), *parts)
 
     @property
@@ -120,12 +118,14 @@ class BlockHasher:
     def update(self, data: bytes | memoryview) -> None:
         view = memoryview(data)
         while view:
-            part, view = view[: self._room], view[self._room :]
+            part = view[: self._room]
+            view = view[self._room :]
             self._open.update(part)
             self._room -= len(part)
             if self._room == 0:
                 self._hashes += self._open.digest()
-                self._open, self._room = blake3(), BLOCK_BYTES
+                self._open = blake3()
+                self._room = BLOCK_BYTES
 
     def finish(self) -> bytes:
         """Return the concatenated chunk hashes; the last chunk may be short."""
@@ -139,6 +139,7 @@ def digest_of_blocks(hashes: bytes) -> bytes:
 
 
 def count_blocks(size_bytes: int) -> int:
+    """Count the chunks of a file; the last may be short."""
     return -(-size_bytes // BLOCK_BYTES)
 
 

@@ -34,6 +34,7 @@ from psyche_p2p.files import map_file, storage_error
 SUFFIXES = (".parquet",)
 ENCODING = "parquet-rows"
 _IGNORED = -100
+"""The label of a token without a loss, as in transformers."""
 _HASHED_AT_ONCE = 4 << 20
 _ROWS_AT_ONCE = 256
 _BUFFER_BYTES = 1 << 20
@@ -251,7 +252,9 @@ def _masked(inputs: Numbers, labels: Numbers, place: str) -> Numbers:
 
 def _lengths(row: Row, place: str) -> Numbers:
     """Return a row's sequence lengths, from `sequence_lengths` or `position_ids`."""
-    size, lengths, positions = len(row.inputs), row.sequence_lengths, row.position_ids
+    size = len(row.inputs)
+    lengths = row.sequence_lengths
+    positions = row.position_ids
     if lengths is not None and (lengths.min(initial=0) < 0 or lengths.sum() > size):
         cause = f"{place}: sequence_lengths {_shown(lengths)} do not fit into {size} inputs"
         raise DataError(cause, "write the row again")
@@ -262,7 +265,7 @@ def _lengths(row: Row, place: str) -> Numbers:
         if positions is None:
             return np.array([size], dtype=np.int64)
         lengths = np.diff([*np.flatnonzero(positions == 0), size])
-    if positions is not None:
+    if positions is not None:  # they must agree with the lengths, up to the padding
         expected = np.concatenate([np.arange(length) for length in lengths] or [positions[:0]])
         if not np.array_equal(positions[: len(expected)], expected):
             cause = f"{place}: position_ids do not count from 0 in every sequence"
@@ -278,9 +281,9 @@ def _shown(numbers: Iterable[int]) -> str:
 def _choose_columns(schema: Any, name: str) -> tuple[str, list[str]]:
     """Return the input column and the optional columns. Raises DataError for a bad schema."""
     columns = {column.name: column.type for column in schema}
-    inputs = next((column for column in _INPUT_NAMES if column in columns), "")
+    inputs = next((column for column in _INPUT_NAMES if column in columns), None)
     others = [column for column in _OTHER_NAMES if column in columns]
-    if not inputs:
+    if inputs is None:
         listed = ", ".join(f"{column} ({kind})" for column, kind in columns.items())
         cure = "it must have a column inputs of token ids; tokenize text with data prepare"
         raise DataError(f"{name} has no column inputs, but {listed}"[:300], cure)
@@ -304,4 +307,5 @@ def _lists(column: Any, name: str) -> Iterator[Numbers]:
         raise DataError(f"{name} has null values", "remove those rows")
     numbers = values.to_numpy(zero_copy_only=False).astype(np.int64)
     ends = np.cumsum(compute.list_value_length(column).to_numpy(zero_copy_only=False))
-    yield from np.split(numbers, ends[:-1].astype(np.int64)) if len(ends) else ()
+    if len(ends):
+        yield from np.split(numbers, ends[:-1].astype(np.int64))

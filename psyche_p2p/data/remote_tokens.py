@@ -50,8 +50,9 @@ from psyche_p2p.hashing import DIGEST_BYTES
 _PARALLEL_DOWNLOADS = 8
 _RETRY_DELAY_S = 30.0
 _MAX_NAME_BYTES = 512  # also bounds the depth of directories, which mkdir and rmtree recurse over
-_FREE_PATHS, _BYTES_PER_PATH = 4096, 1 << 20
+_FREE_PATHS = 4096
 """A download may create this many files and directories, and one more per MiB of its size."""
+_BYTES_PER_PATH = 1 << 20
 
 
 class RemoteFile:
@@ -65,7 +66,7 @@ class RemoteFile:
         self._mirrors = mirrors
         self._vocab_size = vocab_size
         self._mapped = _map(path, entry)
-        self._hashes = b""
+        self._hashes: bytes | None = None
         self._lock = threading.Lock()
         self._is_verified = bytearray(count_blocks(entry.size_bytes))
         self.tokens: Tokens = np.frombuffer(self._mapped, dtype=BIN_TYPES[token_bytes])
@@ -84,12 +85,13 @@ class RemoteFile:
         size = min(BLOCK_BYTES, self._entry.size_bytes - start)
         if not is_block(hashes, number, self._mapped[start : start + size]):
 
-            def check(data: bytes) -> str:
-                return "" if is_block(hashes, number, data) else "its bytes have another hash"
+            def check(data: bytes) -> str | None:
+                return None if is_block(hashes, number, data) else "its bytes have another hash"
 
             name = self._entry.name
             data = self._mirrors.get_range(name, start, size, self._entry.size_bytes, check)
             self._write(start, data)
+        # The right hash only shows that the founder pinned these tokens, not that they are valid.
         first = start // self.tokens.itemsize
         tokens = self.tokens[first : first + size // self.tokens.itemsize]
         require_in_vocabulary(self._entry.name, ids_of(tokens), first, self._vocab_size)
@@ -97,23 +99,23 @@ class RemoteFile:
 
     def _require_hashes(self) -> bytes:
         with self._lock:
-            if not self._hashes:
+            if self._hashes is None:
                 self._hashes = self._stored_hashes() or self._fetch_hashes()
             return self._hashes
 
-    def _stored_hashes(self) -> bytes:
+    def _stored_hashes(self) -> bytes | None:
         path = self._path.with_name(self._path.name + BLOCKS_SUFFIX)
         try:
             hashes = path.read_bytes()
         except FileNotFoundError:
-            return b""
+            return None
         except OSError as error:
             raise storage_error("cannot read", path, error) from error
-        return hashes if are_hashes_of(hashes, self._entry) else b""
+        return hashes if are_hashes_of(hashes, self._entry) else None
 
     def _fetch_hashes(self) -> bytes:
-        def check(data: bytes) -> str:
-            return "" if are_hashes_of(data, self._entry) else "its hashes are not the manifest's"
+        def check(data: bytes) -> str | None:
+            return None if are_hashes_of(data, self._entry) else "its hashes are not the manifest's"
 
         size = count_blocks(self._entry.size_bytes) * DIGEST_BYTES
         name = self._entry.name + BLOCKS_SUFFIX
@@ -146,11 +148,13 @@ class RemoteTokens:
 
     def fetch(self, spans: Sequence[slice]) -> None:
         """Download and verify all chunks of these spans, several in parallel."""
-        wanted = {(part, number) for span in spans for part, number in self._missing(span)}
-        for _ in self._pool.map(
-            lambda chunk: self._files[chunk[0]].require(chunk[1]), sorted(wanted)
-        ):
-            pass
+
+        def require(chunk: tuple[int, int]) -> None:
+            part, number = chunk
+            self._files[part].require(number)
+
+        wanted = {chunk for span in spans for chunk in self._missing(span)}
+        list(self._pool.map(require, sorted(wanted)))  # waits, and raises the first error
 
     def fetch_rest(self) -> None:
         """Download all remaining chunks in the background, using a quarter of the bandwidth."""
@@ -164,13 +168,14 @@ class RemoteTokens:
             try:
                 self._files[part].require(number)
                 wanted.popleft()
-                pause_s = 3 * (time.monotonic() - began_s)
+                pause_s = 3 * (time.monotonic() - began_s)  # so it downloads a quarter of the time
             except PsycheError:  # another chunk may be available
                 wanted.rotate(-1)
                 pause_s = _RETRY_DELAY_S
             time.sleep(pause_s)
 
     def _missing(self, span: slice) -> Iterator[tuple[int, int]]:
+        """Yield the file's index and the number of each unverified chunk of a span."""
         start, stop, _ = span.indices(len(self))
         for part, begin, end in self._joined.places(start, stop):
             for number in self._files[part].missing(begin, end):
@@ -185,8 +190,10 @@ def open_remote_tokens(
     Nothing is written until the manifest has passed every check. Without a pin, as in `run create`,
     the first mirror's manifest is taken.
     """
-    manifest = stored = _read_manifest(folder)
-    if manifest is None or manifest.digest.hex() != place.manifest:
+    stored = _read_manifest(folder)
+    if stored is not None and stored.digest.hex() == place.manifest:
+        manifest = stored
+    else:
         manifest = _fetch_manifest(mirrors, place.manifest)
     if stored not in (None, manifest):
         raise DataError(f"{str(folder)!r} holds other data than the run's", "move it away")
@@ -211,12 +218,12 @@ def _read_manifest(folder: Path) -> Manifest | None:
 
 
 def _fetch_manifest(mirrors: Mirrors, pinned: str) -> Manifest:
-    def check(data: bytes) -> str:
+    def check(data: bytes) -> str | None:
         try:
             require_manifest(decode_manifest(data, MANIFEST), pinned, "")
         except DataError as error:
             return error.cause
-        return ""
+        return None
 
     return decode_manifest(mirrors.get_file(MANIFEST, MAX_MANIFEST_BYTES, check), MANIFEST)
 

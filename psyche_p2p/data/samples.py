@@ -97,6 +97,7 @@ class SlotSamples(ABC):
         self.manifest = manifest
         self.slot_length = config.slot_length
         self._shuffle_seed = config.shuffle_seed
+        # The first `train_count` places of this order are trained on, and the rest is held out.
         self._slots = Permutation(slots, config.shuffle_seed, "slots")
         self._pass_order = lru_cache(maxsize=2)(self._make_pass_order)
 
@@ -164,6 +165,7 @@ class TokenSamples(SlotSamples):
         tokens = np.stack([self._tokens[span] for span in spans]).astype(np.int64)
         if self._bos_token_id:
             tokens[:, 0] = self._bos_token_id  # the first position is never a target
+        # A file marks a masked token by its top bit, and a sample by its complement.
         return np.where(tokens < READ_ONLY, tokens, without_prediction(tokens - READ_ONLY))
 
 
@@ -184,7 +186,8 @@ class MixedSamples:
         self.parts = parts
         self._mixing = Mixing([part.weight for part in parts], shuffle_seed)
         self._manifest = _join([(part.name, part.samples.manifest) for part in parts])
-        self._heldout_parts = held = [part for part in parts if part.heldout]
+        held = [part for part in parts if part.heldout]
+        self._heldout_parts = held
         unit = math.gcd(*(part.weight for part in held))  # a small part cannot fill a long cycle
         self._heldout_mixing = Mixing([part.weight // unit for part in held], shuffle_seed)
         counts = [part.samples.heldout_count for part in held]
@@ -217,7 +220,7 @@ class MixedSamples:
             ]
             rows |= _read(part.samples, wanted, is_heldout=is_heldout)
         if not rows:
-            return self.parts[0].samples.heldout_samples(0, 0)
+            return self.parts[0].samples.heldout_samples(0, 0)  # no rows, but of the right width
         return np.stack([rows[row] for row in range(len(places))])
 
 
@@ -237,6 +240,7 @@ class Mixing:
 
     def place(self, index: int) -> tuple[int, int]:
         """Return (part, index within the part); no index of a part is used twice."""
+        # A cycle is a shuffled deck of cards, in which each part has `weight` consecutive numbers.
         turn, position = divmod(index, self.cycle)
         drawn = self._cycle_order(turn)[position]
         part = bisect_right(self._ends, drawn)
@@ -325,12 +329,16 @@ def load_stdlib() -> tuple[Manifest, bytes]:
 def _read(
     samples: SampleSource, wanted: list[tuple[int, int]], *, is_heldout: bool
 ) -> dict[int, np.ndarray]:
-    """Read one part's samples, keyed by output row, batching consecutive indices."""
+    """Read one part's samples, keyed by output row, batching consecutive indices.
+
+    Each entry of `wanted` is an output row, and the index of its sample within the part.
+    """
     rows: dict[int, np.ndarray] = {}
     by_index = sorted(wanted, key=lambda entry: entry[1])
     start = 0
     while start < len(by_index):
-        end, first = start + 1, by_index[start][1]
+        _, first = by_index[start]
+        end = start + 1
         while end < len(by_index) and by_index[end][1] == first + end - start:
             end += 1
         count = end - start

@@ -57,7 +57,8 @@ class BaseModelServer:
         with self._lock:
             if name not in self._piece_hashes:
                 self._piece_hashes[name] = self._hash_pieces(name)
-        hashes, (index, offset) = self._piece_hashes[name], divmod(start, PIECE_BYTES)
+        hashes = self._piece_hashes[name]
+        index, offset = divmod(start, PIECE_BYTES)
         if index < len(hashes):
             piece = _read_part(self._folder / name, index * PIECE_BYTES, PIECE_BYTES)
             if hash_bytes(piece) == hashes[index] and offset < len(piece):
@@ -65,8 +66,13 @@ class BaseModelServer:
         raise DataError(f"{name} has no verified piece at byte {start} here")
 
     def _hash_pieces(self, name: str) -> list[bytes]:
-        """Return the hash of every piece, or no hashes unless the file has its pinned digest."""
-        (size, digest), hasher, hashes = self._pinned[name], blake3(), []
+        """Return the hash of every piece, or no hashes unless the file has its pinned digest.
+
+        The run pins only the whole file. With these hashes, a piece can be checked by itself.
+        """
+        size, digest = self._pinned[name]
+        hasher = blake3()
+        hashes = []
         for start in range(0, size, PIECE_BYTES):
             piece = _read_part(self._folder / name, start, PIECE_BYTES)
             if not piece:
@@ -97,7 +103,8 @@ class DataServer:
         if name.endswith(BLOCKS_SUFFIX):
             return self._require_hashes(self._find(name.removesuffix(BLOCKS_SUFFIX)))
         entry = self._find(name)
-        hashes, number = self._require_hashes(entry), start // BLOCK_BYTES
+        hashes = self._require_hashes(entry)
+        number = start // BLOCK_BYTES
         data = _read_part(self._folder / entry.name, start, BLOCK_BYTES)
         if start % BLOCK_BYTES or not data or not is_block(hashes, number, data):
             raise DataError(f"{name} has no verified chunk at byte {start} here")

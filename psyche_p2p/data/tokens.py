@@ -56,6 +56,8 @@ Skipped = dict[str, tuple[int, str]]
 """Skipped rows by reason: their count, and the location of the first."""
 CUT = "cut"
 """The reason of rows that have only lost their end."""
+TOO_LONG = "that are longer than a sample"
+"""The reason of rows that cannot be cut, and were skipped."""
 BIN_TYPES: dict[int, np.dtype[np.integer]] = {2: np.dtype("<u2"), 4: np.dtype("<u4")}
 READ_ONLY = 1 << 31
 """The loss-mask bit of a 4-byte token: set if the token is an input but not a target."""
@@ -64,7 +66,7 @@ MANIFEST = "manifest.txt"
 DATASET_INFO = "about.json"
 TOKENIZER = "tokenizer.json"
 MAX_MANIFEST_BYTES = 64 << 20
-_BLOCK_BYTES = 16 << 20
+_CHECKED_AT_ONCE = 16 << 20  # bytes
 _PROBED_TOKENS = 1 << 20
 """Number of leading tokens inspected to detect a wrong token width."""
 _MAX_NPY_HEADER_BYTES = 10_000
@@ -103,7 +105,8 @@ class JoinedTokens:
             begin = self._ends[part] - len(self._parts[part])
             end = min(stop, self._ends[part])
             yield part, start - begin, end - begin
-            start, part = end, part + 1
+            start = end
+            part += 1
 
 
 def open_token_files(
@@ -176,9 +179,12 @@ def _require_no_halves(tokens: JoinedTokens, vocab_size: int) -> None:
 
     Those can all be in the vocabulary, but every second one is then a token's small upper half.
     """
-    halves, most = tokens[:_PROBED_TOKENS], (vocab_size - 1) >> 16
-    lower, upper = halves[::2], halves[1::2] & (BEGINS >> 16) - 1
-    if len(upper) and int(upper.max()) <= most < int(lower.max()):
+    halves = tokens[:_PROBED_TOKENS]
+    without_marks = (BEGINS >> 16) - 1  # the loss mask and BEGINS are an upper half's top bits
+    lower = halves[::2]
+    upper = halves[1::2] & without_marks
+    largest_upper = (vocab_size - 1) >> 16
+    if len(upper) and int(upper.max()) <= largest_upper < int(lower.max()):
         raise DataError(
             "the run's tokens have 2 bytes, and those in its files seem to have 4",
             "set data.token_bytes = 4",
@@ -189,7 +195,8 @@ def ids_of(tokens: Tokens) -> Tokens:
     """Return a file's token ids without their marks."""
     if tokens.dtype != BIN_TYPES[4]:
         return tokens
-    return np.where(tokens < READ_ONLY, tokens & ~np.uint32(WEIGHT_MASK), tokens & (BEGINS - 1))
+    is_target = tokens < READ_ONLY
+    return np.where(is_target, tokens & ~np.uint32(WEIGHT_MASK), tokens & (BEGINS - 1))
 
 
 def encoding_of(token_bytes: int) -> str:
@@ -208,20 +215,27 @@ class DatasetInfo:
     vocab_size: int
     highest_token: int
     separator: str
+    """The token after each document; empty if there is none."""
     encoder: str
+    """The digest of the encoder, in hex."""
     fingerprint: str
+    """The hash of all inputs and settings, by which a repeated preparation knows its own output."""
     skipped: Skipped = field(default_factory=dict)
     sample_tokens: int = 0
     """The length of the samples that no chat spans; 0 if there is none."""
 
 
-def describe_skipped(skipped: Skipped) -> Iterator[str]:
-    """Yield one line for each reason why rows were skipped or cut."""
+def describe_skipped(skipped: Skipped, length_remedy: str | None = None) -> Iterator[str]:
+    """Yield one line for each reason why rows were skipped or cut.
+
+    `length_remedy` ends the lines about rows that a longer sample would have kept.
+    """
     for reason, (count, first) in skipped.items():
         what = f"skipped {count} rows {reason}"
         if reason == CUT:
             what = f"cut the ends of {count} rows that are longer than a sample"
-        yield f"{what}, the first is {first}"
+        remedy = f"; {length_remedy}" if length_remedy and reason in (CUT, TOO_LONG) else ""
+        yield f"{what}, the first is {first}{remedy}"
 
 
 def write_corpus(folder: Path, manifest: Manifest, info: DatasetInfo) -> None:
@@ -275,7 +289,10 @@ def are_hashes_of(hashes: bytes, entry: ManifestEntry) -> bool:
 def _matches(
     folder: Path, root: Path, pattern: str, suffixes: tuple[str, ...]
 ) -> Iterator[tuple[str, Path]]:
-    """Yield the files that match a pattern; symbolic links must stay inside the directory."""
+    """Yield the files that match a pattern; symbolic links must stay inside the directory.
+
+    The run's founder writes the pattern, and must not reach the operator's other files with it.
+    """
     parts = Path(pattern).parts
     try:
         for depth in range(1, len(parts)):  # level by level, so that glob lists nothing outside
@@ -287,11 +304,14 @@ def _matches(
     except OSError as error:
         raise storage_error(f"cannot look for {pattern!r} in", folder, error) from error
     for path in paths:
-        name, target = path.relative_to(folder).as_posix(), _resolve_inside(folder, root, path)
+        name = path.relative_to(folder).as_posix()
+        target = _resolve_inside(folder, root, path)
         if not is_printable(name):  # not UTF-8, or with a line break in it
             raise DataError(f"the file name {name!r} cannot be printed", "rename the file")
         if not name.endswith(suffixes):
-            kinds = "neither " + " nor ".join(suffixes) if suffixes[1:] else f"not {suffixes[0]}"
+            kinds = (
+                "neither " + " nor ".join(suffixes) if len(suffixes) > 1 else f"not {suffixes[0]}"
+            )
             cause = f"{pattern!r} also names {name}, which is {kinds}"
             raise DataError(cause, "use a narrower pattern in data.files")
         if not target.is_file():
@@ -325,9 +345,12 @@ def _layout(
     file: BinaryIO, name: str, size_bytes: int, token_bytes: int
 ) -> tuple[np.dtype[np.integer], int, int]:
     """Return the dtype, byte offset and count of a file's tokens."""
-    dtype, offset, count = BIN_TYPES[token_bytes], 0, size_bytes // token_bytes
     if name.endswith(".npy"):
         dtype, offset, count = _read_npy_header(file, name, token_bytes)
+    else:
+        dtype = BIN_TYPES[token_bytes]
+        offset = 0
+        count = size_bytes // token_bytes
     if count == 0:
         raise DataError(f"{name} holds no tokens", "remove it, or write it again")
     expected_bytes = offset + count * token_bytes
@@ -374,7 +397,7 @@ def _check(
     hasher = BlockHasher()
     hasher.update(mapped[:header_bytes])
     on_progress(header_bytes)
-    per_block = _BLOCK_BYTES // tokens.itemsize
+    per_block = _CHECKED_AT_ONCE // tokens.itemsize
     for start in range(0, len(tokens), per_block):
         block = tokens[start : start + per_block]
         hasher.update(block.data.cast("B"))
@@ -383,7 +406,8 @@ def _check(
     return digest_of_blocks(hasher.finish())
 
 
-def _problem_of(path: Path, entry: ManifestEntry, on_progress: Progress) -> str:
+def _problem_of(path: Path, entry: ManifestEntry, on_progress: Progress) -> str | None:
+    """Return what is wrong with a shard, worded to follow its name; None if it is intact."""
     hashes_path = path.with_name(path.name + BLOCKS_SUFFIX)
     try:
         size_bytes = path.stat().st_size
@@ -398,7 +422,7 @@ def _problem_of(path: Path, entry: ManifestEntry, on_progress: Progress) -> str:
     except OSError as error:
         raise storage_error("cannot read", path, error) from error
     if not bad:
-        return ""
+        return None
     where = f"from byte {bad[0] * BLOCK_BYTES}"
     return f"is damaged: {len(bad)} of {count_blocks(size_bytes)} blocks, the first {where}"
 

@@ -45,8 +45,8 @@ class Progress:
 
     def report_lost_rows(self, skipped: Skipped) -> None:
         """Count the rows that were skipped or cut."""
-        for line in describe_skipped(skipped):
-            self.on_message(line + "; --sequence-length keeps more" * ("longer" in line))
+        for line in describe_skipped(skipped, length_remedy="--sequence-length keeps more"):
+            self.on_message(line)
 
 
 SILENT = Progress()

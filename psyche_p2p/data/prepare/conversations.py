@@ -22,7 +22,7 @@ from psyche_p2p.errors import DataError
 
 _TOKENS_AT_ONCE = 16 << 20
 _PADDING = without_prediction(np.array([PADDING]))[0] | READ_ONLY
-"""Padding before a conversation that would otherwise span two samples (`--sample-tokens`)."""
+"""PADDING as a file stores it, before a conversation that would otherwise span two samples."""
 
 
 class Conversations:
@@ -44,7 +44,7 @@ class Conversations:
 
     def __getitem__(self, number: int) -> Ids:
         stored = self.tokens[slice(self.starts[number], self.starts[number + 1])]
-        stored = stored[np.argmax(stored != _PADDING) :]
+        stored = stored[np.argmax(stored != _PADDING) :]  # from the first token that is no padding
         ids = ids_of(stored).astype(np.int64)
         return np.where(stored < READ_ONLY, ids, without_prediction(ids))
 

@@ -61,9 +61,12 @@ from psyche_p2p.text import make_printable
 
 PIECE_BYTES = 64 << 10
 _MAX_PIECE_BYTES = 1 << 20
+"""A piece ends at the first line break or space after PIECE_BYTES, and at the latest here."""
 _SNIFFED_BYTES = 4 << 20
+"""The beginning of a file, from which its encoding is guessed."""
 _ROWS_AT_ONCE = 256
-_JSON_LINES, _PARQUET = (".jsonl", ".ndjson"), ".parquet"
+_JSON_LINES = (".jsonl", ".ndjson")
+_PARQUET = ".parquet"
 _RECORD_READERS = {".json": read_json_values, ".csv": read_table, ".tsv": read_table}
 _EXTRACTORS = {".pdf": extract_pdf, ".docx": extract_docx}
 _NO_TEXT = (".doc", ".odt", ".rtf", ".xls", ".xlsx", ".epub", ".zip", ".tar", ".arrow")
@@ -71,20 +74,36 @@ _ENDINGS = (".txt", ".text", ".md", *_JSON_LINES, *_RECORD_READERS, _PARQUET, *_
 """Suffixes read from a directory. A file that is named by itself is text unless it is one of these
 or of `_NO_TEXT`.
 """
-_STORES = {
-    "s3": ("s3", "set AWS_PROFILE or the AWS keys, or FSSPEC_S3_ANON=1 for a public bucket"),
-    "gs": ("gcs", "run `gcloud auth application-default login` with an account that may read it"),
-}
-"""For each kind of object store: the extra that reads it, and how to get access."""
 _DESCRIPTION = "readme.md"
 _log = get_logger(__name__)
 
 
+class _Store(NamedTuple):
+    """A kind of object store."""
+
+    extra: str
+    """The extra of this package that reads it."""
+    access: str
+    """How a user gets access to it."""
+
+
+_STORES = {
+    "s3": _Store("s3", "set AWS_PROFILE or the AWS keys, or FSSPEC_S3_ANON=1 for a public bucket"),
+    "gs": _Store(
+        "gcs", "run `gcloud auth application-default login` with an account that may read it"
+    ),
+}
+
+
 class Cursor(NamedTuple):
-    """A resume position: an input file, and an offset in its text (for parquet, a row)."""
+    """A position from which reading can resume."""
 
     input: int
+    """The index of an input file."""
     position: int
+    """An offset in its text: in bytes, for JSON arrays and tables in characters, for parquet in
+    rows.
+    """
 
 
 class Piece(NamedTuple):
@@ -134,6 +153,16 @@ class SourceListing(NamedTuple):
     left_out: dict[str, str]
 
 
+class _Place(NamedTuple):
+    """The files at a path, a URL or a hub name."""
+
+    files: list[Source]
+    folder: str | None
+    """A directory's path with a final slash, with which all its files' paths begin. None for a
+    single file, and for the files of a split on the hub.
+    """
+
+
 def find_sources(
     places: Sequence[str | Path],
     field: str | None = TEXT_FIELD,
@@ -147,27 +176,30 @@ def find_sources(
     In a directory, a dataset's README and its other splits are skipped. With `tries_files`, so is
     a file whose beginning `read_pieces` cannot read with this `field`.
     """
-    listing, selection = SourceListing([], {}), selection or Selection()
+    selection = selection or Selection()
+    listing = SourceListing([], {})
     for place in map(str, places):
-        folder, files = _find(place, selection)
-        if not folder and files[0].suffix in _NO_TEXT:
-            cure = f"convert it to one of {' '.join(_ENDINGS)}"
-            raise DataError(f"{files[0].name} cannot be read as text", cure)
-        reasons = _find_unwanted(files, endings) if folder else {}
-        if folder:
-            names = {source.path.removeprefix(folder): source for source in files}
-            root = place if "://" in place else str(Path(place).absolute())
-            others = find_other_splits(root, list(names), selection)
-            reasons = {names[n]: f"of split {others[n]}" for n in names if n in others} | reasons
+        files, folder = _find(place, selection)
+        if folder is None:
+            if files and files[0].suffix in _NO_TEXT:
+                cure = f"convert it to one of {' '.join(_ENDINGS)}"
+                raise DataError(f"{files[0].name} cannot be read as text", cure)
+            reasons = {}
+        else:
+            other_splits = _find_other_splits(place, files, folder, selection)
+            reasons = other_splits | _find_unwanted(files, endings)
         wanted = [source for source in files if source not in reasons]
         if not wanted:
             cure = f"files in a directory must end in {' '.join(endings)}"
             raise DataError(f"{place!r} holds no text", cure)
-        reasons |= _find_unusable(wanted, field) if folder and tries_files else {}
-        listing.sources.extend(source for source in wanted if source not in reasons)
-        for source in filter(reasons.__contains__, files):
-            name = make_printable(source.path.removeprefix(folder))
-            listing.left_out[name] = reasons[source]
+        if folder is not None and tries_files:
+            reasons |= _find_unusable(wanted, field)
+        for source in files:
+            if source in reasons:
+                name = make_printable(source.path.removeprefix(folder or ""))
+                listing.left_out[name] = reasons[source]
+            else:
+                listing.sources.append(source)
     return listing
 
 
@@ -208,18 +240,17 @@ def split_text(data: bytes) -> Iterator[bytes]:
     yield data[start:]
 
 
-def _find(place: str, selection: Selection) -> tuple[str, list[Source]]:
+def _find(place: str, selection: Selection) -> _Place:
     if _suffix_of(place) not in _ENDINGS and (name := find_hub_name(place)):
         urls = list_hub_files(name, selection)
-        return "", [source for url in urls for source in _find_remote(url)[1]]
-    folder, files = (_find_remote if "://" in place else _find_local)(place)
-    if not folder and selection != Selection():
+        return _Place([source for url in urls for source in _find_remote(url).files], folder=None)
+    found = _find_remote(place) if "://" in place else _find_local(place)
+    if found.folder is None and selection != Selection():
         raise DataError(f"{place!r} is one file", "leave out --split and --subset")
-    return folder, files
+    return found
 
 
-def _find_local(place: str) -> tuple[str, list[Source]]:
-    """Return a local path with a slash if it is a directory, else '', and the files there."""
+def _find_local(place: str) -> _Place:
     path = Path(place)
     try:
         is_folder = path.is_dir()
@@ -228,9 +259,8 @@ def _find_local(place: str) -> tuple[str, list[Source]]:
     except (OSError, ValueError) as error:
         raise storage_error("cannot read", path, error) from error
     here = LocalFileSystem()
-    return f"{path}/" * is_folder, [
-        Source(str(file), stat.st_size, str(stat.st_mtime_ns), here) for file, stat in stats
-    ]
+    sources = [Source(str(file), stat.st_size, str(stat.st_mtime_ns), here) for file, stat in stats]
+    return _Place(sources, f"{path}/" if is_folder else None)
 
 
 def _files_below(folder: Path) -> list[Path]:
@@ -244,23 +274,37 @@ def _is_hidden(parts: Sequence[str]) -> bool:
     return any(part.startswith(".") for part in parts)
 
 
-def _find_remote(place: str) -> tuple[str, list[Source]]:
-    """Return an fsspec URL's path with a slash if it is a directory, else '', and its files."""
+def _find_remote(place: str) -> _Place:
+    """List the files at an fsspec URL."""
     protocol = place.partition("://")[0]
     if protocol in _STORES:
-        extra = _STORES[protocol][0]
+        extra = _STORES[protocol].extra
         require_library(f"{extra}fs", extra, f"reading {protocol}://")
     with _reading_from(place):
         files, path = fsspec.url_to_fs(place)
         listing = files.find(path, detail=True)
         if not listing and protocol in _STORES:
             files.ls(path)  # `find` may hide a refusal
-        return f"{path.rstrip('/')}/" * (path not in listing), [
+        sources = [
             Source(name, int(listing[name]["size"] or 0), str(files.ukey(name)), files)
             for name in sorted(listing, key=str.encode)
             if not _is_hidden(PurePosixPath(name.removeprefix(path)).parts)
             and not name.endswith("/")  # an object that stands for a directory
         ]
+    is_file = path in listing
+    return _Place(sources, None if is_file else f"{path.rstrip('/')}/")
+
+
+def _find_other_splits(
+    place: str, files: Sequence[Source], folder: str, selection: Selection
+) -> dict[Source, str]:
+    """Return the files of a directory that belong to another split, and why they are skipped."""
+    by_name = {source.path.removeprefix(folder): source for source in files}
+    root = place if "://" in place else str(Path(place).absolute())
+    splits = find_other_splits(root, list(by_name), selection)
+    return {
+        source: f"of split {splits[name]}" for name, source in by_name.items() if name in splits
+    }
 
 
 def _find_unwanted(files: Sequence[Source], endings: Sequence[str]) -> dict[Source, str]:
@@ -268,8 +312,9 @@ def _find_unwanted(files: Sequence[Source], endings: Sequence[str]) -> dict[Sour
     other_format = f"not one of {' '.join(endings)}"
     reasons = {source: other_format for source in files if source.suffix not in endings}
     known = [source for source in files if source not in reasons]
-    data = [source for source in known if source.name.lower() != _DESCRIPTION] or known
-    reasons |= dict.fromkeys(set(known).difference(data), "a description of the dataset")
+    readmes = [source for source in known if source.name.lower() == _DESCRIPTION]
+    if len(readmes) < len(known):  # or else they are the data
+        reasons |= dict.fromkeys(readmes, "a description of the dataset")
     return reasons
 
 
@@ -280,31 +325,35 @@ def _find_unusable(files: Sequence[Source], field: str | None) -> dict[Source, s
         InputError: No file is usable.
     """
     errors: dict[Source, DataError] = {}
-    kinds: dict[bool, list[Source]] = {False: [], True: []}
-    shards_hold_chats = None  # one parquet file stands for all: a row group is a large download
+    texts: list[Source] = []
+    chats: list[Source] = []
+    parquet_has_chats = None  # one parquet file stands for all: a row group is a large download
     for source in files:
         try:
             if source.suffix != _PARQUET:
-                kinds[_begins_with_chat(source, field)].append(source)
-                continue
-            if shards_hold_chats is None:
-                shards_hold_chats = _begins_with_chat(source, field)
-            kinds[shards_hold_chats].append(source)
+                has_chats = _begins_with_chat(source, field)
+            else:
+                if parquet_has_chats is None:
+                    parquet_has_chats = _begins_with_chat(source, field)
+                has_chats = parquet_has_chats
         except DataError as error:
             if not isinstance(error, InputError) and not source.is_local:
                 raise  # the network may be at fault
             errors[source] = error
+            continue
+        (chats if has_chats else texts).append(source)
     if len(errors) == len(files):
         first, *others = errors.values()
-        also = f" (no other of the {len(files)} files is usable either)" * bool(others)
+        also = f" (no other of the {len(files)} files is usable either)" if others else ""
         raise InputError(first.cause + also, first.cure)
-    is_chat = min(kinds, key=lambda kind: sum(source.size_bytes for source in kinds[kind]))
-    mixed = "chats among text" if is_chat else "text among chats"
-    reasons = dict.fromkeys(kinds[is_chat], f"{mixed}; prepare each kind apart, and mix datasets")
-    return reasons | {
-        source: str(error).removeprefix(source.name).lstrip(": ")
-        for source, error in errors.items()
-    }
+    cure = "prepare each kind apart, and mix datasets"
+    if sum(source.size_bytes for source in chats) < sum(source.size_bytes for source in texts):
+        reasons = dict.fromkeys(chats, f"chats among text; {cure}")
+    else:
+        reasons = dict.fromkeys(texts, f"text among chats; {cure}")
+    for source, failure in errors.items():  # the caller shows the file's name before the reason
+        reasons[source] = str(failure).removeprefix(source.name).lstrip(": ")
+    return reasons
 
 
 def _begins_with_chat(source: Source, field: str | None) -> bool:
@@ -389,9 +438,8 @@ def _reading_from(place: str) -> Iterator[None]:
         raise
     except Exception as error:
         reason = (str(error).strip() or type(error).__name__).splitlines()[0]
-        _, access = _STORES.get(
-            place.partition("://")[0], ("", "a gated dataset needs `hf auth login`")
-        )
+        store = _STORES.get(place.partition("://")[0])
+        access = "a gated dataset needs `hf auth login`" if store is None else store.access
         cure = f"check the address and the network; {access}"
         raise DataError(f"cannot read {place!r}: {reason[:200]}", cure) from error
 
@@ -406,15 +454,19 @@ def _seek(file: BinaryIO, position: int) -> int:
 
 def _text_pieces(file: BinaryIO, cursor: Cursor) -> Iterator[Piece]:
     """Yield the pieces of a text file, which is one document."""
-    number, position, data, start = cursor.input, _seek(file, cursor.position), b"", 0
+    position = _seek(file, cursor.position)
+    data = b""
+    start = 0  # of the next piece within `data`
     while more := file.read(_MAX_PIECE_BYTES):
-        data, start = data[start:] + more, 0
+        data = data[start:] + more
+        start = 0
+        # Cut only with a whole piece in view, or the cut would depend on where reading began.
         while len(data) - start > _MAX_PIECE_BYTES:
             end = _cut(data, start)
             position += end - start
-            yield Piece(data[start:end], ends_document=False, after=Cursor(number, position))
+            yield Piece(data[start:end], ends_document=False, after=Cursor(cursor.input, position))
             start = end
-    yield from _document_pieces(data[start:], Cursor(number + 1, 0))
+    yield from _document_pieces(data[start:], Cursor(cursor.input + 1, 0))
 
 
 def _json_pieces(file: BinaryIO, name: str, start: Cursor, field: str | None) -> Iterator[Piece]:
@@ -464,6 +516,7 @@ def _parquet_pieces(file: BinaryIO, name: str, start: Cursor, field: str | None)
         if field is None:
             return list(schema.names)
         keys = choose_keys(schema.names, field)
+        # Messages are lists of structs of strings, so a string anywhere in the type will do.
         if not keys or not all("string" in str(schema.field(key).type) for key in keys):
             listed = ", ".join(f"{column.name} ({column.type})" for column in schema)
             raise InputError(
@@ -482,7 +535,8 @@ def read_parquet_rows(
     from pyarrow import parquet
 
     with parquet_errors(name), parquet.ParquetFile(file) as table:
-        columns, begin = choose(table.schema_arrow), 0
+        columns = choose(table.schema_arrow)
+        begin = 0
         for group in range(table.num_row_groups):
             end = begin + table.metadata.row_group(group).num_rows
             if end > first:
@@ -494,12 +548,10 @@ def read_parquet_rows(
 
 def _document_pieces(data: bytes, after: Cursor) -> Iterator[Piece]:
     """Yield the pieces of an in-memory document; reading can resume only at its end."""
-    held = b""
-    for part in split_text(data):
-        if held:
-            yield Piece(held, ends_document=False, after=None)
-        held = part
-    yield Piece(held, ends_document=True, after=after)
+    *earlier, last = split_text(data)
+    for part in earlier:
+        yield Piece(part, ends_document=False, after=None)
+    yield Piece(last, ends_document=True, after=after)
 
 
 def _cut(data: bytes, start: int) -> int:
@@ -511,6 +563,11 @@ def _cut(data: bytes, start: int) -> int:
             return position + 1
     if end >= len(data):
         return len(data)
-    while data[end] & 0xC0 == 0x80 and end > start + PIECE_BYTES:
-        end -= 1  # inside a character
+    while _continues_character(data[end]) and end > start + PIECE_BYTES:
+        end -= 1
     return end
+
+
+def _continues_character(byte: int) -> bool:
+    """Return whether a byte of UTF-8 is inside a character: its top bits are 10."""
+    return byte & 0xC0 == 0x80

@@ -17,7 +17,7 @@ import numpy.typing as npt
 
 from psyche_p2p.data.prepare.documents import Piece
 from psyche_p2p.data.prepare.formats import InputError
-from psyche_p2p.data.prepare.records import Content, Example, Messages
+from psyche_p2p.data.prepare.records import Content, Example, Messages, count_common_prefix
 from psyche_p2p.data.prepare.template_sandbox import TemplateFailed, render_template
 from psyche_p2p.data.samples import without_prediction
 from psyche_p2p.errors import DataError
@@ -37,7 +37,8 @@ _BYTE_VALUES = 256
 _KNOWN_SEPARATORS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "<|im_end|>")
 _TEMPLATE_FILES = (TEMPLATE_FILE, TOKENIZER_SETTINGS)
 _SHOWN = 120
-_SAMPLE_SPANS, _SPAN_CHARACTERS = 4, 240
+_SAMPLE_SPANS = 4
+_SPAN_CHARACTERS = 240
 Ids = npt.NDArray[np.int64]
 
 
@@ -129,9 +130,11 @@ class TokenizerEncoder:
             written = [list(self._write(example, reply)) for reply in example.replies]
             is_plain = isinstance(example.prompt, str)
             if piece.content is not Content.PAIR:
-                yield from (self._encode_chat(chat, is_plain) for chat in written[0])
+                yield from (self._encode_chat(chat, is_plain=is_plain) for chat in written[0])
             elif all(written):
-                yield np.concatenate([self._encode_chat(chats[-1], is_plain) for chats in written])
+                # The chosen and the rejected chat are one array, so that they share a sample.
+                both = [self._encode_chat(chats[-1], is_plain=is_plain) for chats in written]
+                yield np.concatenate(both)
 
     def _write(self, example: Example, reply: Any) -> Iterator[Chat]:
         if isinstance(reply, str):  # as in TRL: no template, and an end that is trained
@@ -141,7 +144,11 @@ class TokenizerEncoder:
             messages = [*example.prompt, *reply]
             yield from self._template.write(messages, len(example.prompt), example.tools)
 
-    def _encode_chat(self, chat: Chat, is_plain: bool) -> Ids:
+    def _encode_chat(self, chat: Chat, *, is_plain: bool) -> Ids:
+        """Encode a chat as one document, in which a token is trained if it ends in an answer.
+
+        Only plain text gets the tokenizer's special tokens: a template writes its own.
+        """
         encoding = self._tokenizer.encode(chat.text, add_special_tokens=is_plain)
         ids = np.array(encoding.ids or [0], dtype=np.int64)
         ends = np.array([end for _, end in encoding.offsets] or [0])
@@ -182,7 +189,7 @@ class ChatTemplate:
         Some templates render earlier turns differently from the last (without their reasoning).
         Each such turn then ends its own `Chat`, so that training matches inference.
         """
-        done = ""
+        done = ""  # the text up to the end of the last answer
         answers: list[tuple[int, int]] = []
         for number, message in enumerate(messages):
             if message["role"] != "assistant" or number < first:
@@ -192,7 +199,7 @@ class ChatTemplate:
             if not answered.startswith(done):
                 yield Chat(done, tuple(answers))
                 answers = []
-            answers.append((_common_prefix_length(prompt, answered), len(answered)))
+            answers.append((count_common_prefix(prompt, answered), len(answered)))
             done = answered
         if done:
             yield Chat(done, tuple(answers))
@@ -224,15 +231,15 @@ class ChatTemplate:
     def _source(self) -> tuple[str, dict[str, Any]]:
         """The template and the special tokens that it can name, found as transformers does."""
         files = read_tokenizer_files(self._folder)
-        settings, legacy = (
-            read_settings(files, name) for name in (TOKENIZER_SETTINGS, SPECIAL_TOKENS)
-        )
+        settings = read_settings(files, TOKENIZER_SETTINGS)
+        legacy = read_settings(files, SPECIAL_TOKENS)
         own_file = files.get(TEMPLATE_FILE, b"").decode(errors="replace")
         template = own_file or settings.get("chat_template")
         if isinstance(template, list):
             template = {item.get("name"): item.get("template") for item in template}.get("default")
         if not template:
             raise TemplateFailed("the model has no chat template")
+        # special_tokens_map.json only takes precedence over settings of the older format.
         named = legacy | settings if "added_tokens_decoder" in settings else settings | legacy
         tokens = {name: named[name] for name in NAMED_TOKENS if named.get(name)}
         return template, {
@@ -266,23 +273,17 @@ def find_bos_token(path: Path) -> int:
 
 def find_answer_end(path: Path) -> int | None:
     """Return the special token that the chat template puts after an assistant turn, or None."""
-    tokenizer, words = load_tokenizer(path), "yes"
-    _, _, rest = ChatTemplate(path.parent).answer("no?", words).rpartition(words)
-    special = (
-        token_id
-        for token_id, token in tokenizer.get_added_tokens_decoder().items()
-        if token.special
-    )
+    tokenizer = load_tokenizer(path)
+    _, _, rest = ChatTemplate(path.parent).answer("no?", "yes").rpartition("yes")
     after = tokenizer.encode(rest, add_special_tokens=False).ids
-    return next(iter(set(after[:1]).intersection(special)), None)
+    token = tokenizer.get_added_tokens_decoder().get(after[0]) if after else None
+    return int(after[0]) if token is not None and token.special else None
 
 
 def render_sample(path: Path, sample: Ids) -> str:
     """Render the beginning of a training sample with a tokenizer, marking its loss mask."""
-    tokenizer, lines = (
-        load_tokenizer(path),
-        ["a sample; only the `trained` parts count in the loss:"],
-    )
+    tokenizer = load_tokenizer(path)
+    lines = ["a sample; only the `trained` parts count in the loss:"]
     spans = groupby(sample[:-1].tolist(), key=lambda token: token >= 0)
     for is_trained, span in islice(spans, _SAMPLE_SPANS):
         ids = [to_ids(token) for token in span]
@@ -316,12 +317,6 @@ def parse_tokenizer(source: bytes, name: str) -> Any:
     tokenizer.no_truncation()
     tokenizer.no_padding()
     return tokenizer
-
-
-def _common_prefix_length(first: str, other: str) -> int:
-    """Return the length of the common prefix of two strings."""
-    pairs = enumerate(zip(first, other, strict=False))
-    return next((at for at, (a, b) in pairs if a != b), min(len(first), len(other)))
 
 
 def _largest_id(tokenizer: Any) -> int:

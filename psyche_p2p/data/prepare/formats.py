@@ -45,13 +45,16 @@ class InputError(DataError):
 
 def detect_encoding(head: bytes, name: str) -> str:
     """Return the encoding of a file that begins with these bytes."""
+    # An incremental decoder holds back a character that the end of `head` has cut.
     text = codecs.getincrementaldecoder(UTF8)(errors="surrogateescape").decode(head)
     valid = text.encode(errors="ignore")
     invalid = len(text) - len(valid.decode())
     multibyte = len(valid.decode()) - len(valid.decode("ascii", errors="ignore"))
-    if b"\0" not in head and multibyte >= 4 * invalid:
+    is_wide = b"\0" in head  # UTF-16 or UTF-32
+    if not is_wide and multibyte >= 4 * invalid:
         return UTF8  # perhaps damaged, and then any other guess would garble all the rest
-    whole_lines = head if b"\0" in head else head[: head.rfind(b"\n") + 1] or head
+    last_break = head.rfind(b"\n")
+    whole_lines = head if is_wide or last_break < 0 else head[: last_break + 1]
     guesses = charset_normalizer.from_bytes(whole_lines, cp_isolation=list(_ENCODINGS))
     best = guesses.best()
     if best is None:
@@ -63,16 +66,23 @@ def detect_encoding(head: bytes, name: str) -> str:
 
 def read_json_values(file: TextIO, name: str) -> Records:
     """Stream the elements of a JSON array, or JSON values that follow each other."""
-    decoder, text, at, dropped = json.JSONDecoder(), "", 0, 0
+    decoder = json.JSONDecoder()
+    text = ""
+    at = 0  # the position in `text`
+    dropped = 0  # the file's characters before `text`
     while True:
         at = _BETWEEN_VALUES.match(text, at).end()  # type: ignore[union-attr]
         try:
             value, at = decoder.raw_decode(text, at)
         except (ValueError, RecursionError) as error:
+            # The value may only be incomplete. Doubling the text keeps the retries linear in all.
             rest = text[at:]
-            more = len(rest) < MAX_RECORD_BYTES and file.read(max(_CHUNK_CHARACTERS, len(rest)))
+            has_room = len(rest) < MAX_RECORD_BYTES
+            more = file.read(max(_CHUNK_CHARACTERS, len(rest))) if has_room else ""
             if more:
-                text, at, dropped = rest + more, 0, dropped + at
+                text = rest + more
+                dropped += at
+                at = 0
                 continue
             if not rest:
                 return
@@ -83,7 +93,8 @@ def read_json_values(file: TextIO, name: str) -> Records:
 
 def read_table(file: TextIO, name: str) -> Records:
     """Stream the rows of a CSV or TSV file, by the lowercase column names in its first line."""
-    header, done = file.readline(MAX_RECORD_BYTES), 0
+    header = file.readline(MAX_RECORD_BYTES)
+    done = 0
 
     def count(line: str) -> str:
         nonlocal done
@@ -91,7 +102,8 @@ def read_table(file: TextIO, name: str) -> Records:
         return line
 
     csv.field_size_limit(MAX_RECORD_BYTES)
-    delimiter = max("\t,;" if ".tsv" in name.lower() else ",;\t", key=header.count)
+    candidates = "\t,;" if ".tsv" in name.lower() else ",;\t"  # of equals, the first wins
+    delimiter = max(candidates, key=header.count)
     rows = csv.reader(map(count, chain([header], file)), delimiter=delimiter, strict=True)
     cure = 'put fields with a separator, quote or line break in "quotes", and double their quotes'
     try:

@@ -72,6 +72,7 @@ _WORDS = "|".join(
         r"\s+",
     )
 )
+"""o200k_base's pattern for the words within which tokens are merged."""
 
 
 class HarmonyEncoder:
@@ -111,7 +112,9 @@ class Dialect:
     conclude: Ids
     """The tokens that close the reasoning and open the answer."""
     stop: int
+    """The token that ends a conversation."""
     modes: Mapping[Mode, int]
+    """The token of each reasoning effort."""
     mode_place: int
     """The position of the reasoning effort token in a prompt."""
 
@@ -165,10 +168,12 @@ def load_vocabulary() -> Any:
 
     letters = _byte_letters()
     packed = _packed_vocabulary()
-    sizes, text = packed[:TEXT_TOKENS], packed[TEXT_TOKENS:].decode("latin-1").translate(letters)
+    sizes = packed[:TEXT_TOKENS]
+    text = packed[TEXT_TOKENS:].decode("latin-1").translate(letters)
     ends = np.cumsum(np.frombuffer(sizes, np.uint8), dtype=np.int64).tolist()
     names = [text[end - size : end] for size, end in zip(sizes, ends, strict=True)]
     numbers = {name: number for number, name in enumerate(names)}
+    # tiktoken has no list of merges: any two tokens merge if their concatenation is a token.
     merges = [
         (name[:cut], name[cut:])
         for name in names  # the lower a token's number, the earlier its parts are merged

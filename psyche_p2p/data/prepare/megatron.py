@@ -22,11 +22,13 @@ from psyche_p2p.data.prepare.conversations import Conversations
 from psyche_p2p.data.samples import without_prediction
 from psyche_p2p.files import new_folder
 
-_MAGIC, _VERSION = b"MMIDIDX\0\0", 1
+_MAGIC = b"MMIDIDX\0\0"
+_VERSION = 1
 _IDS: np.dtype[np.number] = np.dtype("<i4")
 _SPANS: np.dtype[np.number] = np.dtype("u1")
 _SCORES: np.dtype[np.number] = np.dtype("<f4")
 _CODES = {_SPANS: 1, _IDS: 4, _SCORES: 7}
+"""Megatron's number for each dtype."""
 OnDone = Callable[[int], None]
 """A progress callback; it receives the total bytes of tokens or scores written so far."""
 
@@ -58,7 +60,8 @@ def _write(
     on_done: OnDone,
 ) -> None:
     """Write one indexed dataset; each row is one sequence and one document."""
-    lengths, total = [], 0
+    lengths = []
+    total = 0
     with path.with_suffix(".bin").open("wb") as file:
         for row in rows:
             file.write(row.astype(dtype).tobytes())
@@ -66,6 +69,8 @@ def _write(
             total += len(row)
             on_done(total * dtype.itemsize)
     starts = np.cumsum([0, *lengths[:-1]]) * dtype.itemsize
+    # After its header, the index has each sequence's length, its byte offset, and the sequences at
+    # which documents begin.
     with path.with_suffix(".idx").open("wb") as file:
         file.write(_MAGIC)
         file.write(struct.pack("<QBQQ", _VERSION, _CODES[dtype], len(lengths), len(lengths) + 1))

@@ -18,7 +18,8 @@ from psyche_p2p.data.prepare.formats import InputError
 from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.model.spec.packing import to_ids
 
-_QUESTIONS, _ANSWERS = ("question", "problem"), ("answer", "solution", "ground_truth")
+_QUESTIONS = ("question", "problem")
+_ANSWERS = ("answer", "solution", "ground_truth")
 
 
 class PromptRow(NamedTuple):
@@ -47,7 +48,8 @@ def read_prompt(piece: Piece, encoder: Encoder) -> PromptRow:
     """
     columns = json.loads(piece.data) if piece.content is Content.PROMPT else None
     columns = columns if isinstance(columns, dict) else {}
-    for question in (columns[key] for key in _QUESTIONS if columns.get(key)):
+    question = next((columns[key] for key in _QUESTIONS if columns.get(key)), None)
+    if question is not None:
         columns.setdefault("prompt", [{"role": "user", "content": str(question)}])
     prompt = columns.get("prompt")
     is_chat = isinstance(prompt, list) and all(isinstance(turn, dict) for turn in prompt)
@@ -61,7 +63,7 @@ def read_prompt(piece: Piece, encoder: Encoder) -> PromptRow:
 
 def decode_prompt(sample_t: Ids) -> PromptRow | None:
     """Invert `PromptRow.encode` on an untrusted sample; None if it holds no such row."""
-    is_text_t = sample_t >= 0
+    is_text_t = sample_t >= 0  # the prompt before the row is masked, and so is the padding after it
     try:
         columns = json.loads(sample_t[is_text_t].astype(np.uint8).tobytes())
     except (ValueError, RecursionError):

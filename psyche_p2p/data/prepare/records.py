@@ -12,7 +12,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from typing import Any, NamedTuple
@@ -21,9 +21,11 @@ from psyche_p2p.data.prepare.formats import InputError
 
 TEXT_FIELD = "text"
 NO_FIELD = "name it `text`, or `question` and `answer` for chats, or choose a column with --field"
-EXTRA_COLUMNS = ("system", "system_prompt", "tools", "label", "prompt", "question", "instruction")
+_SYSTEM_COLUMNS = ("system", "system_prompt")
+EXTRA_COLUMNS = (*_SYSTEM_COLUMNS, "tools", "label", "prompt", "question", "instruction")
 """Columns that are read beside those that `choose_keys` returns."""
-_PAIR, _COMPLETION = ("chosen", "rejected"), ("prompt", "completion")
+_PAIR = ("chosen", "rejected")
+_COMPLETION = ("prompt", "completion")
 _CHATS = (("messages",), ("conversations",))
 _INSTRUCTIONS = (("instruction", "output"), ("instruction", "response"))
 _QUESTIONS = (
@@ -32,7 +34,10 @@ _QUESTIONS = (
     ("question", "response"),
     ("input", "output"),
 )
+_LAYOUTS = (_PAIR, *_CHATS, *_INSTRUCTIONS, _COMPLETION, *_QUESTIONS)
+"""The known sets of columns. Of those that a record has, the first counts."""
 _SPEAKERS = {"human": "user"} | dict.fromkeys(("gpt", "chatgpt", "bing", "bard"), "assistant")
+"""The roles of ShareGPT's speakers."""
 Messages = list[dict[str, Any]]
 
 
@@ -63,10 +68,14 @@ def choose_keys(available: Collection[str], wanted: str) -> tuple[str, ...]:
     """Return the columns that hold a record's content; empty if there are none."""
     if wanted in available:
         return (wanted,)
-    known = (_PAIR, *_CHATS, *_INSTRUCTIONS, _COMPLETION, *_QUESTIONS) * (wanted == TEXT_FIELD)
-    keys = next((keys for keys in known if all(key in available for key in keys)), ())
-    context = [key for key in ("input", "context") if key in available and keys in _INSTRUCTIONS]
-    return (*keys, *context[:1])
+    if wanted != TEXT_FIELD:  # nothing is guessed in place of a column that the user has named
+        return ()
+    keys = next((keys for keys in _LAYOUTS if all(key in available for key in keys)), ())
+    if keys in _INSTRUCTIONS:  # an instruction may come with a text to work on
+        for context in ("input", "context"):
+            if context in available:
+                return (*keys, context)
+    return keys
 
 
 def read_record(record: Any, place: str, field: str) -> str | Example:
@@ -85,31 +94,38 @@ def read_record(record: Any, place: str, field: str) -> str | Example:
             f"{place}: `label` marks completions as good or bad, as for KTO, which is no objective",
             "keep only the good rows, without that column",
         )
-    example = None if None in values[:2] else _make_example(record, keys, values)
+    is_incomplete = None in values[:2]  # a third value, an instruction's context, may be missing
+    example = None if is_incomplete else _make_example(record, keys, values)
     if example is None:
         raise InputError(f"{place}: {' or '.join(map(repr, keys))} is not text", NO_FIELD)
     return example
 
 
 def _make_example(record: Mapping[str, Any], keys: tuple[str, ...], values: Any) -> Example | None:
-    prompt, replies = values[0], values[1:2]
-    if len(keys) == 1:
+    """Make an example of the values of `keys`; None unless they are all text or all messages."""
+    prompt: Any
+    if len(keys) == 1:  # a whole chat
         prompt, replies = [], values
     elif keys == _PAIR:
         prompt, replies = _find_prompt(record, *values)
-    elif keys != _COMPLETION and not isinstance(prompt, list):
-        question = "\n\n".join(str(text) for text in (prompt, *values[2:]) if text)
-        prompt, replies = _ask(question, *replies)
+    elif keys == _COMPLETION or isinstance(values[0], list):
+        prompt, replies = values[0], [values[1]]
+    else:
+        asked, answer, *context = values
+        question = "\n\n".join(str(text) for text in (asked, *context) if text)
+        prompt, replies = _ask(question, answer)
     if all(isinstance(part, str) for part in (prompt, *replies)):
         return Example(prompt, replies)
     turns: list[Any] = [_read_turns(part) for part in (prompt, *replies)]
     if None in turns:
         return None
     prompt, *replies = turns
-    system = next((record[key] for key in EXTRA_COLUMNS[:2] if record.get(key)), None)
-    first = {"role": "system", "content": str(system)}
-    if system is not None and [*prompt, *replies[0]][:1] != [first]:
-        prompt = [first, *prompt]
+    system = next((record[key] for key in _SYSTEM_COLUMNS if record.get(key)), None)
+    if system is not None:
+        first = {"role": "system", "content": str(system)}
+        chat = [*prompt, *replies[0]]
+        if chat[:1] != [first]:  # some datasets have it in a column and among the messages
+            prompt = [first, *prompt]
     return Example(prompt, replies, _parse_cell(record.get("tools"), "tools") or None)
 
 
@@ -123,15 +139,24 @@ def _find_prompt(record: Mapping[str, Any], chosen: Any, rejected: Any) -> tuple
     question = prompt or record.get("question") or record.get("instruction")
     if question and isinstance(chosen, str):
         return _ask(question, chosen, rejected)
-    is_shared = [*(a == b for a, b in zip(chosen[:-1], rejected[:-1], strict=False)), False]
-    if not (shared := is_shared.index(False)):
+    shared = count_common_prefix(chosen[:-1], rejected[:-1])  # neither reply may become empty
+    if not shared:
         is_asked = isinstance(question, str) and question
-        return _ask(question)[0] if is_asked else None, [chosen, rejected]
-    shared -= chosen[shared - 1] == " "  # a word's token begins with its space
+        asked = _ask(question)[0] if is_asked else None
+        return asked, [chosen, rejected]
+    if chosen[shared - 1] == " ":  # a word's token begins with its space
+        shared -= 1
     return chosen[:shared], [chosen[shared:], rejected[shared:]]
 
 
+def count_common_prefix(first: Sequence[Any], other: Sequence[Any]) -> int:
+    """Count the characters or messages with which two sequences both begin."""
+    pairs = enumerate(zip(first, other, strict=False))
+    return next((at for at, (a, b) in pairs if a != b), min(len(first), len(other)))
+
+
 def _ask(question: Any, *answers: Any) -> tuple[Any, list[Any]]:
+    """Return a question and its answers as messages."""
     asked = question if isinstance(question, list) else [{"role": "user", "content": question}]
     return asked, [[{"role": "assistant", "content": str(answer)}] for answer in answers]
 
@@ -146,6 +171,7 @@ def _parse_cell(value: Any, key: str) -> Any:
 
 
 def _read_turns(turns: Any) -> Messages | None:
+    """Return a list of messages, or of ShareGPT's turns, as messages; None for anything else."""
     if not isinstance(turns, list) or not all(isinstance(turn, dict) for turn in turns):
         return None
     messages = [_read_turn(turn) for turn in turns]

@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
+from itertools import accumulate
 from pathlib import Path
 from typing import BinaryIO
 
@@ -51,6 +52,7 @@ from psyche_p2p.data.tokens import (
     MANIFEST,
     READ_ONLY,
     TOKENIZER,
+    TOO_LONG,
     DatasetInfo,
     Skipped,
     describe_skipped,
@@ -69,7 +71,7 @@ DEFAULT_SHARD_BYTES = 128 << 20
 PREPARE_CHECKPOINT = "prepare.json"
 MEGATRON = "megatron"
 """The subdirectory of the optional Megatron export."""
-TOO_LONG, _NO_ANSWER = "that are longer than a sample", "without an answer"
+_NO_ANSWER = "without an answer"
 _SAVE_EVERY_S = 2.0
 _BATCH_BYTES = (512 << 10) * (os.cpu_count() or 1)  # eight pieces a core; under a second on most
 _READ_BYTES = 4 << 20
@@ -138,8 +140,10 @@ class Plan:
         files = (f"{s.name}/{s.size_bytes}/{s.changed}".encode() for s in self.sources)
         column = "*" if self.field is None else self.field
         settings = [self.encoder.digest, column.encode(), str(self.shard_bytes).encode()]
-        settings += [str(self.sample_tokens).encode()] if self.sample_tokens else []
-        settings += [b"thirds"] if self.make_batches else []
+        if self.sample_tokens:
+            settings.append(str(self.sample_tokens).encode())
+        if self.make_batches:  # SYNTH's, which labels each row by its third of reasoning lengths
+            settings.append(b"thirds")
         return hash_parts("data preparation", *settings, *files).hex()
 
 
@@ -171,12 +175,14 @@ class PrepareCheckpoint:
     fingerprint: str
     cursor: Cursor = Cursor(0, 0)  # noqa: RUF009 -- a tuple, which cannot change
     part_bytes: int = 0
+    """The length of the incomplete shard."""
     tokens: int = 0
     documents: int = 0
     text_bytes: int = 0
     highest_token: int = 0
     skipped: Skipped = field(default_factory=dict)
     shards: list[tuple[str, int, str]] = field(default_factory=list)
+    """The name, size and hex digest of each complete shard."""
 
 
 def prepare(
@@ -231,7 +237,8 @@ class ShardWriter:
         """Reopen the incomplete shard and truncate it to `part_bytes`."""
         if part_bytes == 0:
             return
-        part, whole = self._part_path(), self._whole_path()
+        part = self._part_path()
+        whole = self._whole_path()
         try:
             if not part.exists() and whole.exists():  # renamed, but not yet checkpointed
                 whole.replace(part)
@@ -265,7 +272,8 @@ class ShardWriter:
         if self._file is None:
             return
         self.save()
-        hashes, whole = self._hasher.finish(), self._whole_path()
+        hashes = self._hasher.finish()
+        whole = self._whole_path()
         write_atomically(whole.with_name(whole.name + BLOCKS_SUFFIX), hashes)
         try:
             self._file.close()
@@ -274,7 +282,9 @@ class ShardWriter:
         except OSError as error:
             raise storage_error("cannot write", whole, error) from error
         self.entries.append(ManifestEntry(whole.name, self.part_bytes, digest_of_blocks(hashes)))
-        self._file, self._hasher, self.part_bytes = None, BlockHasher(), 0
+        self._file = None
+        self._hasher = BlockHasher()
+        self.part_bytes = 0
 
     def close(self) -> None:
         if self._file is not None:
@@ -325,9 +335,8 @@ def _write_all(
     on_done: OnDone,
     clock: Clock,
 ) -> None:
-    before = [0]
-    for source in plan.sources:
-        before.append(before[-1] + source.size_bytes)
+    """Encode and write everything after the cursor of `progress`, which is updated and saved."""
+    before = [0, *accumulate(source.size_bytes for source in plan.sources)]  # bytes, by input
     saved_s = clock.monotonic_s()
     on_done(before[progress.cursor.input] + progress.cursor.position)
     for batch in _encoded(plan, progress.cursor):
@@ -341,22 +350,30 @@ def _write_all(
         for reason, place in batch.skipped:
             count, first = progress.skipped.get(reason, (0, place))
             progress.skipped[reason] = (count + 1, first)
+        # A position in a compressed or converted file can lie beyond the file's size.
         end = before[min(progress.cursor.input + 1, len(plan.sources))]
         on_done(min(before[progress.cursor.input] + progress.cursor.position, end))
         if clock.monotonic_s() - saved_s >= _SAVE_EVERY_S:
             _save(folder, progress, writer)
             saved_s = clock.monotonic_s()
     if plan.sample_tokens and progress.tokens:  # a sample needs its length, and one token more
-        padding = np.full(-progress.tokens % plan.sample_tokens + 1, PADDING, np.int64)
+        room = _count_room(progress.tokens, plan.sample_tokens)
+        padding = np.full(room + 1, PADDING, np.int64)
         writer.write(_pack(padding, plan.token_bytes))
         progress.tokens += len(padding)
 
 
+def _count_room(offset: int, sample_tokens: int) -> int:
+    """Count the tokens from an offset to the next boundary between samples; 0 at a boundary."""
+    return -offset % sample_tokens
+
+
 def _join(parts: Sequence[Ids], begun: int, sample_tokens: int) -> Ids:
     """Concatenate parts at token offset `begun`, padding before any that overflows its sample."""
-    joined, at = [np.empty(0, np.int64)], begun
+    joined = [np.empty(0, np.int64)]
+    at = begun
     for part in parts:
-        room = -at % sample_tokens if sample_tokens else 0
+        room = _count_room(at, sample_tokens) if sample_tokens else 0
         if len(part) > room > 0:
             joined.append(np.full(room, PADDING, np.int64))
             at += room
@@ -366,7 +383,7 @@ def _join(parts: Sequence[Ids], begun: int, sample_tokens: int) -> Ids:
 
 
 def _pack(ids: Ids, token_bytes: int) -> bytes:
-    """Serialize tokens with their marks."""
+    """Serialize tokens. A masked one, `~token` in memory, gets the bit READ_ONLY on disk."""
     if (ids < 0).any():
         if token_bytes < 4:
             raise InputError("there are chats among the text", "prepare chats and text apart")
@@ -375,7 +392,7 @@ def _pack(ids: Ids, token_bytes: int) -> bytes:
 
 
 def _save(folder: Path, progress: PrepareCheckpoint, writer: ShardWriter) -> None:
-    writer.save()
+    writer.save()  # first, so that the checkpoint never counts tokens that a crash could lose
     progress.part_bytes = writer.part_bytes
     progress.shards = [
         (entry.name, entry.size_bytes, entry.digest.hex()) for entry in writer.entries
@@ -416,7 +433,8 @@ def group_pieces(plan: Plan, start: Cursor) -> Iterator[tuple[list[Piece], Curso
         size_bytes += len(piece.data)
         if size_bytes >= _BATCH_BYTES and piece.after is not None:
             yield pieces, piece.after
-            pieces, size_bytes = [], 0
+            pieces = []
+            size_bytes = 0
     if pieces:
         yield pieces, Cursor(len(plan.sources), 0)
 
@@ -425,24 +443,34 @@ def _fit_chats(encoder: TokenizerEncoder, pieces: list[Piece], after: Cursor, le
     """Encode chats so that each fits a sample, and note what that loses."""
     if any(piece.content is Content.TEXT for piece in pieces):
         raise InputError("there is text among the chats", "prepare chats and text apart")
-    kept, tokens, losses = [], [], []
+    kept = []
+    tokens = []
+    losses = []
     for piece in pieces:
-        chats = [ids for ids in encoder.encode_apart([piece]) if (ids >= 0).any()]
+        chats = [ids for ids in encoder.encode_apart([piece]) if _has_target(ids)]
         is_long = any(len(ids) > length for ids in chats)
-        cut = [ids[:length] for ids in chats if (ids[:length] >= 0).any()]
+        cut = [ids[:length] for ids in chats if _has_target(ids[:length])]
+        # A pair is never cut: that would shorten or remove only its rejected reply.
         if not cut or (is_long and piece.content is Content.PAIR):
             losses.append((TOO_LONG if is_long else _NO_ANSWER, piece.place))
             continue
         kept.append(piece)
         tokens += cut
-        losses += [(CUT, piece.place)] * is_long
+        if is_long:
+            losses.append((CUT, piece.place))
     return Batch(kept, tokens, after, losses)
+
+
+def _has_target(ids: Ids) -> bool:
+    """Return whether any token counts in the loss."""
+    return bool((ids >= 0).any())
 
 
 def _fit_prompt(plan: Plan, piece: Piece) -> Ids:
     """Encode a prompt and its row as one whole sample."""
     ids = read_prompt(piece, plan.encoder).encode()
-    if (room := plan.sample_tokens - len(ids)) < 0:
+    room = plan.sample_tokens - len(ids)
+    if room < 0:
         cause = (
             f"{piece.place}: the row takes {len(ids)} positions, a slot has {plan.sample_tokens}"
         )

@@ -19,6 +19,7 @@ from psyche_p2p.text import make_printable
 
 _HUB_NAME = re.compile(r"(?:hf://datasets/)?(\w[\w.-]*/\w[\w.-]*)/?")
 _MAY_NAME_SPLIT = re.compile(r"train|test|val|dev|\d-of-\d")
+"""Without one of these in a path, `datasets` would not tell splits apart."""
 _TRAIN = "train"
 
 
@@ -33,7 +34,10 @@ class Selection:
 def find_hub_name(place: str) -> str | None:
     """Return OWNER/NAME, unless `place` is a path whose first directory exists, or another URL."""
     found = _HUB_NAME.fullmatch(place)
-    return found[1] if found and ("://" in place or not Path(place).parent.exists()) else None
+    if found is None:
+        return None
+    is_local = "://" not in place and Path(place).parent.exists()
+    return None if is_local else found[1]
 
 
 def list_hub_files(name: str, selection: Selection) -> list[str]:
@@ -61,14 +65,17 @@ def find_other_splits(folder: str, names: Sequence[str], selection: Selection) -
         raise DataError(f"{folder!r} has no subsets", "leave out --subset")
     if len(splits) == 1 and not is_strict:
         return {}
-    chosen, root = _choose_split(folder, splits, selection), folder.rpartition("://")[2].strip("/")
-    found = dict.fromkeys(names if is_strict else (), "none")
-    for split in sorted(splits, key=chosen.__eq__):
+    chosen = _choose_split(folder, splits, selection)
+    root = folder.rpartition("://")[2].strip("/")
+    found = dict.fromkeys(names, "none") if is_strict else {}
+    others = [split for split in splits if split != chosen]
+    for split in (*others, chosen):  # a file of several splits counts for the chosen one
         found |= {url.partition(f"{root}/")[2]: split for url in splits[split]}
     return {name: split for name, split in found.items() if split != chosen}
 
 
 def _has_configs(readme: Path) -> bool:
+    """Return whether a README's YAML header lists the dataset's subsets, as on the hub."""
     text = readme.read_text(errors="replace") if readme.is_file() else ""
     return text.startswith("---") and "\nconfigs:" in text.partition("\n---")[0]
 
@@ -89,7 +96,8 @@ def _guess_splits(folder: str) -> dict[str, Sequence[str]]:
 
 
 def _choose_split(place: str, splits: Mapping[str, object], selection: Selection) -> str:
-    if (wanted := selection.split or _TRAIN) not in splits:
+    wanted = selection.split or _TRAIN
+    if wanted not in splits:
         listed = make_printable(", ".join(sorted(splits)))[:200]
         raise DataError(f"{place!r} has no split {wanted!r}, but {listed}", "choose one: --split")
     return wanted
@@ -108,6 +116,6 @@ def _asking(cause: str) -> Iterator[None]:
     except Exception as error:
         reason = make_printable(" ".join(str(error).partition("Example of usage")[0].split()))
         cure = "check the name and --subset; a gated dataset needs `hf auth login`"
-        if "scripts" in reason:
+        if type(error) is RuntimeError:  # `datasets` has no class of its own for a loading script
             cure = "no loading script is ever run: use a copy in parquet or JSON"
         raise DataError(f"{cause}: {reason[:300] or type(error).__name__}", cure) from error

@@ -20,12 +20,14 @@ import numpy as np
 from psyche_p2p.data.parquet import parquet_errors
 from psyche_p2p.data.prepare.documents import Cursor, Piece, Source, find_sources, read_parquet_rows
 from psyche_p2p.data.prepare.harmony import MEASURED, RETURN, HarmonyEncoder, gpt_oss_dialect
-from psyche_p2p.data.prepare.shards import DEFAULT_SHARD_BYTES, TOO_LONG, Batch, Plan, group_pieces
+from psyche_p2p.data.prepare.shards import DEFAULT_SHARD_BYTES, Batch, Plan, group_pieces
+from psyche_p2p.data.tokens import TOO_LONG
 from psyche_p2p.errors import DataError
 from psyche_p2p.model.spec.packing import mark_begin
 
 _TEXTS = ("query", "synthetic_reasoning", "synthetic_answer")
-_KIND, _SOURCES = "exercise", "constraints"
+_KIND = "exercise"
+_SOURCES = "constraints"
 _BLANK = "without a question, a reasoning or an answer"
 
 
@@ -62,7 +64,8 @@ def _make_batches(plan: Plan, start: Cursor) -> Iterator[Batch]:
 
     The thresholds come from the dataset's first rows, so they do not depend on where work resumes.
     """
-    dialect, begin = gpt_oss_dialect(), Cursor(0, 0)
+    dialect = gpt_oss_dialect()
+    begin = Cursor(0, 0)
     first = list(islice(plan.read(plan.sources, begin, plan.field), MEASURED))
     thirds = dialect.find_thirds(_make_batch(plan, first, begin).tokens)
     for rows, after in group_pieces(plan, start):
@@ -72,8 +75,10 @@ def _make_batches(plan: Plan, start: Cursor) -> Iterator[Batch]:
 
 
 def _make_batch(plan: Plan, rows: Sequence[Piece], after: Cursor) -> Batch:
+    """Encode rows, one array each, and leave out those that are incomplete or too long."""
     whole = [row for row in rows if row.data]
     joined = plan.encoder.encode(whole)
+    # Every conversation ends with <|return|>, so the last part is empty.
     conversations = np.split(joined, np.flatnonzero(joined == RETURN) + 1)[:-1]
     made = list(zip(whole, conversations, strict=True))
     longest = plan.sample_tokens or sys.maxsize

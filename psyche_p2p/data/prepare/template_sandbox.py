@@ -55,6 +55,7 @@ def _shared_worker() -> Worker:
 
 
 def _render(request: dict[str, Any]) -> dict[str, str]:
+    """Answer one request in the child. The limits hold only meanwhile, as they depend on it."""
     from transformers.utils.chat_template_utils import render_jinja_template
 
     render: Any = render_jinja_template

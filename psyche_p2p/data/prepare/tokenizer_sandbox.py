@@ -18,8 +18,13 @@ from psyche_p2p.errors import DataError
 from psyche_p2p.sandbox import Worker, WorkerEnded, serve
 
 _CPU_S = 10.0
-_FIXED_BYTES, _GROWTH, _MAX_BYTES = 128 << 20, 16, 1 << 30
-_OUTPUT_BYTES, _OUTPUT_GROWTH = 1 << 16, 128
+_FIXED_BYTES = 128 << 20
+_GROWTH = 16
+"""The further bytes of memory for each byte of the tokenizer.json."""
+_MAX_BYTES = 1 << 30
+_OUTPUT_BYTES = 1 << 16
+_OUTPUT_GROWTH = 128
+"""The further bytes of a reply for each byte of its request."""
 
 
 def count_sandbox_bytes(source_bytes: int) -> int:
@@ -31,6 +36,7 @@ class SafeTokenizer:
     """A tokenizer.json in a child process. A failed or excessive call raises DataError."""
 
     def __init__(self, source: bytes) -> None:
+        # The child learns the size first, to limit its memory before it reads the tokenizer.
         self._worker = Worker(__name__, f"{len(source)}\n".encode() + source)
 
     def encode(self, text: str) -> list[int]:

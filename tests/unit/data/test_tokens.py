@@ -108,7 +108,7 @@ def test_samples_cross_files_and_never_mix_with_the_held_out(tmp_path: Path) -> 
 def test_token_beyond_the_vocabulary_is_found_wherever_it_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(token_file, "_BLOCK_BYTES", 64)
+    monkeypatch.setattr(token_file, "_CHECKED_AT_ONCE", 64)
     for position in (0, 31, 32, 999):
         tokens = [5] * 1000
         tokens[position] = VOCAB
