@@ -46,6 +46,7 @@ class Harness:
             found = self._library.simple_evaluate(
                 model, tasks=self._names, task_manager=self._manager, limit=limit, num_fewshot=shots
             )
+        # A metric's key is METRIC,FILTER, where the filter "none" is not worth showing.
         return {
             task: {
                 key.removesuffix(",none"): value

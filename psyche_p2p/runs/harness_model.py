@@ -22,7 +22,8 @@ from psyche_p2p.model.spec.json_file import read_json_object
 from psyche_p2p.model.spec.tokenizer_files import read_eos_tokens, read_tokenizer_files
 from psyche_p2p.model.spec.tokenizer_settings import TOKENIZER_SETTINGS
 
-_BATCH_TOKENS, _MAX_SETTINGS_BYTES = 1024, 16 << 20
+_BATCH_TOKENS = 1024
+_MAX_SETTINGS_BYTES = 16 << 20
 
 
 class HarnessModel(TemplateLM):  # type: ignore[misc]
@@ -30,7 +31,8 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
 
     def __init__(self, model: Transformer, tokenizer: Path) -> None:
         super().__init__()
-        self._model, self._tokenizer = model, load_tokenizer(tokenizer)
+        self._model = model
+        self._tokenizer = load_tokenizer(tokenizer)
         path = tokenizer.with_name(TOKENIZER_SETTINGS)
         self._settings = read_json_object(path, _MAX_SETTINGS_BYTES) if path.exists() else {}
         self._eos_ids = {self.eot_token_id, *read_eos_tokens(read_tokenizer_files(path.parent))}
@@ -41,7 +43,8 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
 
     @property
     def prefix_token_id(self) -> int:
-        return self.eot_token_id if (bos := self._find_special("bos_token")) is None else bos
+        bos_id = self._find_special("bos_token")
+        return self.eot_token_id if bos_id is None else bos_id
 
     def _find_special(self, name: str) -> int | None:
         token = self._settings.get(name)
@@ -55,13 +58,18 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
     @torch.no_grad()
     def _loglikelihood_tokens(self, requests: Sequence[Any], **_: Any) -> list[tuple[float, bool]]:
         """Return each continuation's log-probability, and whether greedy decoding gives it."""
-        model, device, results = self._model, self._model.output_weight.device, {}
+        model = self._model
+        device = model.output_weight.device
+        results = {}
         rows = [(context + rest)[-model.config.max_seq_len - 1 :] for _, context, rest in requests]
+        # Rows of similar length share a batch. Padding follows a row, so it changes no score.
         waiting = sorted(range(len(rows)), key=lambda index: len(rows[index]))
         while waiting:
             size = max(1, _BATCH_TOKENS // len(rows[waiting[-1]]))
-            waiting, batch = waiting[:-size], waiting[-size:]
-            tokens_bt = pad_sequence([torch.tensor(rows[i], device=device) for i in batch], True)
+            batch = waiting[-size:]
+            del waiting[-size:]
+            tensors = [torch.tensor(rows[index], device=device) for index in batch]
+            tokens_bt = pad_sequence(tensors, batch_first=True)
             for index, hidden_td in zip(batch, model.hidden(tokens_bt[:, :-1]), strict=True):
                 end = len(rows[index]) - 1
                 start = max(0, end - len(requests[index][2]))
@@ -72,7 +80,8 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
         return [results[index] for index in range(len(rows))]
 
     def loglikelihood_rolling(self, requests: Sequence[Any], **_: Any) -> list[float]:
-        totals, length = [], self._model.config.max_seq_len
+        totals = []
+        length = self._model.config.max_seq_len
         for request in requests:
             tokens = self.tok_encode(request.args[0])
             windows = get_rolling_token_windows(tokens, self.prefix_token_id, length, 1)
@@ -83,7 +92,8 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
     def generate_until(self, requests: Sequence[Any], **_: Any) -> list[str]:
         texts = []
         for prompt, settings in (request.args for request in requests):
-            limit, stops = settings.get("max_gen_toks", 256), settings.get("until", [])
+            limit = settings.get("max_gen_toks", 256)
+            stops = settings.get("until", [])
             context = self.tok_encode(prompt)[-max(1, self._model.config.max_seq_len - limit) :]
             greedy = Sampling(temperature=0.0)
             tokens = generate_tokens(self._model, context, greedy, limit, self._eos_ids)

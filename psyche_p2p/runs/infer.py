@@ -130,10 +130,8 @@ def find_checkpoint(
         return FoundModel(folder, find_base_of(folder))
     latest = None if home is None else _find_latest(folder, Home(home.expanduser()))
     results = (ADAPTER_FOLDER, MODEL_FOLDER) if prefers_adapter else (MODEL_FOLDER, ADAPTER_FOLDER)
-    result, initial = (
-        next((folder / name for name in names if (folder / name).is_dir()), None)
-        for names in (results, (CHECKPOINT_FOLDER, BASE_FOLDER))
-    )
+    result = _find_first_folder(folder, results)
+    initial = _find_first_folder(folder, (CHECKPOINT_FOLDER, BASE_FOLDER))
     if latest and (result is None or result.stat().st_mtime < latest.stat().st_mtime):
         if not is_adapter(latest):
             return FoundModel(latest, initial)
@@ -141,6 +139,10 @@ def find_checkpoint(
         base = base if base.is_dir() else find_base_of(latest)
         return FoundModel(latest, base, adapted=base)
     return FoundModel(initial or folder) if result is None else FoundModel(result, initial)
+
+
+def _find_first_folder(parent: Path, names: Sequence[str]) -> Path | None:
+    return next((parent / name for name in names if (parent / name).is_dir()), None)
 
 
 def _find_latest(folder: Path, home: Home) -> Path | None:
@@ -179,7 +181,8 @@ def load_checkpoint(
         ModelError: The checkpoint is invalid or lacks the tier.
         ResourceError: There is no such device.
     """
-    place, is_quantized = choose_device(device), precision is not BasePrecision.FLOAT32
+    place = choose_device(device)
+    is_quantized = precision is not BasePrecision.FLOAT32
     if tier and (is_quantized or is_adapter(folder)):
         raise ModelError("adapters and quantized models have no tiers", "omit --matformer-tier")
     if is_quantized or not merges:
@@ -220,14 +223,15 @@ def evaluate(
         DataError: The data is invalid, or the model has no tokenizer for it.
         ModelError: There are no samples to evaluate.
     """
-    source, model, objective = str(data), loaded.model, None
+    source = str(data)
+    model = loaded.model
+    objective = None  # cross-entropy, unless a run file names another
     with progress.track_steps("reading the data", 0):
         if source == _BUILTIN or source.endswith(".toml"):
             downloads = Downloads(allowed_hosts=allowed_hosts)
             samples = _open_run_data(loaded, source, data_dir, downloads)
-            objective = (
-                None if source == _BUILTIN else make_objective(load_run_config(Path(source)))
-            )
+            if source != _BUILTIN:
+                objective = make_objective(load_run_config(Path(source)))
             count = min(max_samples, samples.heldout_count)
             rows = [samples.heldout_samples(index, 1) for index in range(count)]
         else:
@@ -257,9 +261,11 @@ def _open_run_data(
 
 def _tokenize(loaded: LoadedModel, source: str, progress: Progress) -> Iterator[Samples]:
     """Yield samples of one row each; every token but a document's first is predicted once."""
-    path, listing = _require_tokenizer(loaded), find_sources([source])
+    path = _require_tokenizer(loaded)
+    listing = find_sources([source])
     progress.report_skipped(listing.left_out)
-    encoder, bos_id = load_encoder(path, ""), find_bos_token(path)
+    encoder = load_encoder(path, separator="")
+    bos_id = find_bos_token(path)
     length = min(loaded.model.config.max_seq_len, _MAX_SAMPLE_TOKENS)
     for piece in read_pieces(listing.sources, Cursor(0, 0), TEXT_FIELD):
         if piece.content is Content.PAIR:
@@ -268,9 +274,10 @@ def _tokenize(loaded: LoadedModel, source: str, progress: Progress) -> Iterator[
             )
         is_text = piece.content is Content.TEXT  # a chat's template adds its own <bos>
         prefix = [bos_id] if bos_id and is_text else []
+        stride = length - len(prefix)
         for ids in encoder.encode_apart([piece]):
-            for start in range(0, len(ids) - 1, length - len(prefix)):
-                row = np.array([[*prefix, *ids[start : start + length + 1 - len(prefix)]]])
+            for start in range(0, len(ids) - 1, stride):
+                row = np.array([[*prefix, *ids[start : start + stride + 1]]])
                 if (row[:, 1:] >= 0).any():
                     yield row
 
@@ -336,7 +343,8 @@ def chat(
     if not has_chat_template(read_tokenizer_files(path.parent)):
         cure = "give it a text to continue: --prompt, without --chat"
         raise DataError("this model has no chat template", cure)
-    template, history = ChatTemplate(path.parent), []
+    template = ChatTemplate(path.parent)
+    history = []
     for message in messages:
         history.append({"role": "user", "content": message})
         prompt = template.ask(history)
@@ -358,9 +366,11 @@ def _complete(
     """Generate and stream with the tokenizer at `path`. Only a chat's reply omits the prompt."""
     from tokenizers.decoders import DecodeStream
 
-    tokenizer, stream = load_tokenizer(path), DecodeStream(skip_special_tokens=True)
+    tokenizer = load_tokenizer(path)
+    stream = DecodeStream(skip_special_tokens=True)
     prompt_ids = tokenizer.encode(prompt, add_special_tokens=not is_chat).ids
     echoed = [] if is_chat else prompt_ids
+    # The prompt is held back until the first new token, so that a refusal prints nothing.
     unsent = [stream.step(tokenizer, token) or "" for token in echoed]
 
     def send(token: int) -> None:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 import torch
@@ -61,8 +61,9 @@ from psyche_p2p.wire.records import ClosedRound
 _MAX_PARAMETERS = 200_000_000
 """A larger model is measured on its first layers, and the times are scaled up."""
 _LONGEST_EVALUATION_S = 30.0
-_MAX_ROUNDS, _ENOUGH_S = 3, 3.0
-"""The first round also allocates memory, so a short one is repeated."""
+_MAX_ROUNDS = 3
+_ENOUGH_S = 3.0
+"""The first round also allocates memory, so rounds are repeated until they have taken this long."""
 _TRIED_PROMPTS = 8
 _DECODINGS = 2  # of a received update: to validate it, and to add it
 _Result = TypeVar("_Result")
@@ -77,7 +78,7 @@ class Measurement:
     sample_s: float
     """The forward and backward pass of one sample."""
     step_s: float
-    """One local step of `muloco`; 0 with `adamw`."""
+    """One local step; 0 for an optimizer that takes none."""
     encode_s: float
     """Loading a round's weights, and quantizing and storing its update."""
     apply_s: float
@@ -91,7 +92,12 @@ class Measurement:
     """False if only the first layers were measured."""
 
     def scale(self, computed: float, trained: float) -> Measurement:
-        """Extrapolate to so many times the multiplied weights, and the trained parameters."""
+        """Extrapolate to another model.
+
+        Args:
+            computed: The factor on the weights that a token is multiplied by.
+            trained: The factor on the trained parameters.
+        """
         return replace(
             self,
             load_s=self.load_s * computed,
@@ -113,6 +119,19 @@ class InitialLoss:
     samples: int
 
 
+class _RoundTimes(NamedTuple):
+    """The seconds of the parts of one round."""
+
+    evaluate_s: float
+    """One held-out sample."""
+    sample_s: float
+    """One trained sample."""
+    rest_s: float
+    """All of training but the samples' passes."""
+    apply_s: float
+    decode_s: float
+
+
 def measure_model(
     config: RunConfig,
     samples: SampleSource,
@@ -130,6 +149,7 @@ def measure_model(
     part = _shorten(config, _count_measured_layers(config, device))
     with _default_threads(), TemporaryDirectory(prefix="psyche-measure-") as scratch:
         open_state = partial(_open_state, samples, base, device, Path(scratch), scorer)
+        # A part of a model writes nonsense, so the rewards are tried on the whole one.
         if scorer is not None and part != config:
             progress.on_step("trying the rewards")
             try:
@@ -150,12 +170,10 @@ def _try_rewards(state: TrainingState) -> Iterator[str]:
     assert state.scorer is not None, "it has sampled"
     for group in groups:
         if group.failure:
-            raise ConfigError(
-                group.failure, "it gets TRL's keywords, and returns a list of numbers"
-            )
-        if not np.array_equal(
-            state.scorer.score(group.row, group.rollouts).rewards_g, group.rewards_g
-        ):
+            cure = "it gets TRL's keywords, and returns a list of numbers"
+            raise ConfigError(group.failure, cure)
+        again_g = state.scorer.score(group.row, group.rollouts).rewards_g
+        if not np.array_equal(again_g, group.rewards_g):
             cause = "the reward differs between two calls, so honest peers would fail their audits"
             raise ConfigError(cause, "make it a pure function of its arguments")
     for shown in show_rollouts(state, groups):
@@ -163,7 +181,8 @@ def _try_rewards(state: TrainingState) -> Iterator[str]:
             f"  reward {shown.reward:g} | {shown.prompt[-120:]!r} -> {shown.text!r}"
         )
     _, metrics = measure_groups(groups)
-    reward, idle = metrics["reward/kind=mean"], metrics["groups_without_signal_ratio"]
+    reward = metrics["reward/kind=mean"]
+    idle = metrics["groups_without_signal_ratio"]
     yield f"tried {len(groups)} prompts: a mean reward of {reward:.2f}, {idle:.0%} without signal"
     if idle == 1:
         found = "all rollouts of a prompt earn the same" if reward else "no rollout earns a reward"
@@ -179,7 +198,8 @@ def measure_loss(
 ) -> InitialLoss | None:
     """Evaluate the samples that the run's peers will, or as many as half a minute allows.
 
-    Returns None for a model that was too large to be measured whole, or without held-out data.
+    Returns None for a model that was too large to be measured whole, without held-out data, and
+    for GRPO, whose samples have no loss.
     """
     count = min(count_eval_samples(config), samples.heldout_count)
     if not (count and measured.is_whole) or config.objective.rewards:
@@ -198,6 +218,7 @@ def measure_loss(
 
 @contextmanager
 def _default_threads() -> Iterator[None]:
+    """Use the threads that a peer would, and then give the caller its own setting back."""
     threads = torch.get_num_threads()
     set_threads(0)
     try:
@@ -207,25 +228,24 @@ def _default_threads() -> Iterator[None]:
 
 
 def _measure(state: TrainingState, whole: ModelConfig, load_s: float, scratch: Path) -> Measurement:
-    part, trainer = state.config.model, Trainer(state, lambda _: None)
-    rounds: list[tuple[float, ...]] = []
+    """Time the model of `state`, and extrapolate to the `whole` one of which it may be a part."""
+    part = state.config.model
+    trainer = Trainer(state, lambda _: None)
+    rounds: list[_RoundTimes] = []
     while len(rounds) < _MAX_ROUNDS and sum(map(sum, rounds)) < _ENOUGH_S:
         rounds.append(_time_round(trainer, state, len(rounds)))
-    evaluate_s, sample_s, rest_s, apply_s, decode_s = map(min, zip(*rounds, strict=True))
+    best = _RoundTimes(*map(min, zip(*rounds, strict=True)))  # each part's shortest time
     step_s = trainer.measure().step_s if state.config.optimizer.traits.has_local_steps else 0.0
     _, save_s = _time(lambda: trainer.save(Save(str(scratch / "checkpoint"))))
-    threads = torch.get_num_threads()
     measured = Measurement(
-        device=f"{threads} CPU thread{'s' * (threads > 1)}"
-        if state.device.type == "cpu"
-        else str(state.device),
+        device=_name_device(state.device),
         load_s=load_s,
-        sample_s=sample_s,
+        sample_s=best.sample_s,
         step_s=step_s,
-        encode_s=max(0.0, rest_s - step_s),
-        apply_s=apply_s,
-        receive_s=_DECODINGS * decode_s,
-        evaluate_s=evaluate_s,
+        encode_s=max(0.0, best.rest_s - step_s),
+        apply_s=best.apply_s,
+        receive_s=_DECODINGS * best.decode_s,
+        evaluate_s=best.evaluate_s,
         save_s=save_s,
         is_whole=part == whole,
     )
@@ -233,24 +253,31 @@ def _measure(state: TrainingState, whole: ModelConfig, load_s: float, scratch: P
     return measured.scale(computed, count_parameters(whole) / count_parameters(part))
 
 
-def _time_round(trainer: Trainer, state: TrainingState, index: int) -> tuple[float, ...]:
-    """Time a round of one micro-batch and one step.
+def _name_device(device: torch.device) -> str:
+    if device.type != "cpu":
+        return str(device)
+    threads = torch.get_num_threads()
+    return "1 CPU thread" if threads == 1 else f"{threads} CPU threads"
 
-    Returns the seconds of a held-out sample, a trained one, the rest of training, applying, and
-    decoding the update.
-    """
-    rate, size = learning_rate_to_bits(state.config.schedule.learning_rate), state.micro_batch
-    count = min(size, state.samples.heldout_count)
-    evaluate_s = _time(lambda: trainer.evaluate(Evaluate(count)))[1] / count if count else 0.0
+
+def _time_round(trainer: Trainer, state: TrainingState, index: int) -> _RoundTimes:
+    """Time a round of one micro-batch and one step."""
+    rate = learning_rate_to_bits(state.config.schedule.learning_rate)
+    size = state.micro_batch
+    evaluate_s = 0.0  # a run without held-out samples spends no time on them
+    if count := min(size, state.samples.heldout_count):
+        _, all_s = _time(lambda: trainer.evaluate(Evaluate(count)))
+        evaluate_s = all_s / count
     command = Train(EpochIndex(0), RoundIndex(index), BatchInterval(0, size), rate)
     made, train_s = _time(lambda: trainer.train(command))
     own = made.commitment
     update = AttestedBlob(own.batch, state.peer, own.blob_hash, own.payload_hash)
     closed = ClosedRound(own.round, rate, command.local_steps, command.bits, (update,))
     _, apply_s = _time(lambda: trainer.apply(Apply(closed)))
+    # The means are decoded as they are read, and a deque of length 0 reads and drops them.
     _, decode_s = _time(lambda: deque(open_means(state.config, state.store, closed, UNIVERSAL), 0))
     sample_s = state.config.data.sequence_length / made.speed.tokens_per_s
-    return evaluate_s, sample_s, train_s - size * sample_s, apply_s, decode_s
+    return _RoundTimes(evaluate_s, sample_s, train_s - size * sample_s, apply_s, decode_s)
 
 
 def _time(action: Callable[[], _Result]) -> tuple[_Result, float]:
@@ -268,10 +295,11 @@ def _count_measured_layers(config: RunConfig, device: torch.device) -> int:
     def is_too_large(layers: int) -> bool:
         part = _shorten(config, layers)
         is_slow = _count_multiplied(part.model) > _MAX_PARAMETERS
-        is_much = choose_recomputation(part, UNIVERSAL, device)
-        return is_much or (is_slow and layers > 2)
+        lacks_memory = choose_recomputation(part, UNIVERSAL, device)
+        return lacks_memory or (is_slow and layers > 2)
 
-    return max(1, bisect_right(range(1, config.model.num_layers + 1), False, key=is_too_large))
+    depths = range(1, config.model.num_layers + 1)
+    return max(1, bisect_right(depths, x=False, key=is_too_large))  # those that are not too large
 
 
 def _count_multiplied(model: ModelConfig) -> int:
@@ -281,7 +309,7 @@ def _count_multiplied(model: ModelConfig) -> int:
     for name in filter(is_experts, shapes):
         chosen = resolve_pretrained(model.pretrained.config)["num_experts_per_tok"]
         count -= (shapes[name][0] - chosen) * math.prod(shapes[name][1:])
-    return count + model.vocab_size * model.hidden_size
+    return count + model.vocab_size * model.hidden_size  # the LM head, tied or not
 
 
 def _open_state(
@@ -313,7 +341,8 @@ def _open_state(
 
 
 def _load_model(config: RunConfig, base: Checkpoint | None, device: torch.device) -> Transformer:
-    model, seed = config.model, config.run.seed
+    model = config.model
+    seed = config.run.seed
     part = None if base is None else take_first_layers(base, model.num_layers)
     if not model.lora.rank:
         state = initial_state(model, seed) if part is None else part.read_state()

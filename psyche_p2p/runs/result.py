@@ -30,8 +30,10 @@ from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, as_merged
 from psyche_p2p.text import is_printable, round_off
 
-BEST_FOLDER, MODELFILE = "best", "Modelfile"
+BEST_FOLDER = "best"
+MODELFILE = "Modelfile"
 _MARK = "\N{OBJECT REPLACEMENT CHARACTER}"
+"""A system message that no template would write by itself, to see where it puts one."""
 _STAMP_FILE = "result.json"
 _log = get_logger(__name__)
 
@@ -69,7 +71,8 @@ def export_result(trained: TrainedModel, out: Path, *, merges: bool = True) -> I
         shutil.rmtree(out / MODEL_FOLDER, ignore_errors=True)  # it is older than the adapter
         (out / MODELFILE).unlink(missing_ok=True)
         yield out / ADAPTER_FOLDER
-    newest = trained.newest if merges or trained.base is None else None
+    has_whole_model = trained.base is None or merges
+    newest = trained.newest if has_whole_model else None
     for name, checkpoint in ((MODEL_FOLDER, newest), (BEST_FOLDER, trained.best)):
         if checkpoint is None:
             continue
@@ -91,6 +94,7 @@ def find_newer_result(trained: TrainedModel, out: Path) -> int | None:
     stored = _read_stamp(_locate_weights(trained, out))
     if stored is None or stored.run != run_id(trained.config).hex():
         return None
+    # Fewer rounds are the better result if a rewind has undone the others, or if the run is over.
     is_undone = any(rewind.to_round < stored.rounds <= rewind.round for rewind in trained.rewinds)
     if is_undone or trained.is_finished or trained.failure is not None:
         return None
@@ -128,7 +132,8 @@ def make_modelfile(model: Path) -> str:
 
 def _find_system_message(model: Path) -> str:
     """Return the text that the chat template puts where a system message would be."""
-    template, question = ChatTemplate(model), {"role": "user", "content": "Hello"}
+    template = ChatTemplate(model)
+    question = {"role": "user", "content": "Hello"}
     try:
         plain = template.ask([question])
         marked = template.ask([{"role": "system", "content": _MARK}, question])
@@ -159,8 +164,10 @@ def _merge(adapter: Path, base_folder: Path, target: Path, limit_bytes: int) -> 
     from psyche_p2p.training.devices.memory import available_bytes
 
     base = open_checkpoint(base_folder)
-    need, free = estimate_merge_bytes(base.config), available_bytes(torch.device("cpu"))
-    free = min(free, limit_bytes or free)
+    need = estimate_merge_bytes(base.config)
+    free = available_bytes(torch.device("cpu"))
+    if limit_bytes:
+        free = min(free, limit_bytes)
     if need > free:
         raise ResourceError(
             f"merging takes {round_off(need / 1e9)} GB of memory, {round_off(free / 1e9)} are free",

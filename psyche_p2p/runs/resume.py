@@ -12,7 +12,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from psyche_p2p.blobs import read_dense, read_layout
-from psyche_p2p.config import RunConfig, load_run_config, run_id
+from psyche_p2p.config import DataConfig, RunConfig, load_run_config, run_id
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.load import describe_tokens, load_samples, pin_data
 from psyche_p2p.data.prepare.encoders import ByteEncoder, Encoder, find_bos_token, load_encoder
@@ -59,8 +59,11 @@ class Continuation:
     data: str | None = None
     """Other data to train on: a file, a directory, a URL or a hub name."""
     selection: Selection | None = None
+    """That data's split and subset."""
     field: str = TEXT_FIELD
+    """The column of its text or chats."""
     name: str | None = None
+    """The successor's name."""
 
 
 def find_predecessor(source: Path | None, home: Path) -> Predecessor:
@@ -111,6 +114,7 @@ def continue_run(
 
 
 def _locate(source: Path, home: Home) -> RunFolder | None:
+    """Find the run of a run directory or of a home's folder, at `source` or up to two above."""
     for place in (source, *source.absolute().parents[:2]):
         if (place / RUN_FILE).is_file():
             return home.locate_run(run_id(find_original(load_run_config(place / RUN_FILE), home)))
@@ -127,14 +131,18 @@ def _change(
     config: RunConfig,
     out: Path,
 ) -> RunConfig:
+    """Apply the wish to the successor's `config`, whose directory is `out`."""
     passes = wish.passes
     if wish.data is not None:
-        base = Path(options.base) if Path(options.base, TOKENIZER).exists() else earlier.folder.base
-        config = _replace_data(
-            config, wish, base if config.model.lora.rank else None, out, progress
-        )
+        base = None
+        if config.model.lora.rank:
+            is_own_copy = Path(options.base, TOKENIZER).exists()
+            base = Path(options.base) if is_own_copy else earlier.folder.base
+        config = _replace_data(config, wish, base, out, progress)
         passes = passes or _NEW_DATA_PASSES
-    tokens = wish.tokens or (passes and count_pass_tokens(config, passes))
+    tokens = wish.tokens
+    if passes and not tokens:
+        tokens = count_pass_tokens(config, passes)
     changes: dict[str, object] = {"run.name": wish.name or config.run.name}
     if tokens:
         changes["run.total_tokens"] = config.resume.tokens + tokens
@@ -154,7 +162,10 @@ def count_pass_tokens(config: RunConfig, passes: float) -> int:
 def _replace_data(
     config: RunConfig, wish: Continuation, base: Path | None, out: Path, progress: Progress
 ) -> RunConfig:
-    """Tokenize data into the successor's directory, with the model's own tokenizer."""
+    """Tokenize data into the successor's directory, with the model's own tokenizer.
+
+    That is in the directory `base` for a LoRA run, and otherwise in the successor's snapshot.
+    """
     with TemporaryDirectory() as temporary:
         path = (base or _unpack_tokenizer(out / SNAPSHOT_FILE, Path(temporary))) / TOKENIZER
         encoder: Encoder = load_encoder(path, None) if path.exists() else ByteEncoder()
@@ -173,7 +184,7 @@ def _replace_data(
     is_private = bool(old.files) and not old.serve_to_peers
     values = describe_tokens(dataset, length, bos_token_id, is_served=not is_private)
     description = without_dataset(config.run.description)
-    config = config.model_copy(update={"data": type(old).model_validate(values)})
+    config = config.model_copy(update={"data": DataConfig.model_validate(values)})
     config = with_changes(config, {"resume.sample": 0, "run.description": description})
     return pin_data(config, load_samples(config, out / TOKENS_FOLDER))
 

@@ -48,9 +48,11 @@ def describe_rewards(rewards: Sequence[Reward]) -> tuple[dict[str, Any], bytes]:
         raise ConfigError("a run has one reward of your own", "add yours up in one function")
     if not names:
         return {}, b""
+    keys = {"objective.name": "grpo", "objective.rewards": tuple(names)}
     source = read_source(own[0]) if own else b""
-    pin = {"objective.reward_hash": hash_bytes(source).hex()} if source else {}
-    return {"objective.name": "grpo", "objective.rewards": tuple(names), **pin}, source
+    if source:
+        keys["objective.reward_hash"] = hash_bytes(source).hex()
+    return keys, source
 
 
 def read_source(reward: Reward) -> bytes:
@@ -66,21 +68,31 @@ def read_source(reward: Reward) -> bytes:
     return ("\n".join(lines) + "\n").encode()
 
 
-def _define(name: str, value: Any, done: set[str], module: str = "") -> Iterator[str]:
-    """Yield statements that give `name` this value. Functions of `module` are copied."""
+def _define(name: str, value: Any, done: set[str], module: str | None = None) -> Iterator[str]:
+    """Yield statements that give `name` this value, after those of the names that it uses.
+
+    Functions of the reward's own module are copied, since a trainer could not import a script or a
+    notebook. Other modules and their callables are imported, and anything else must be a literal.
+
+    Args:
+        done: The names that are defined already; this one is added.
+        module: The name of the reward's module; None for the reward itself.
+    """
     done.add(name)
     home = getattr(value, "__module__", None)
     try:
         if isinstance(value, ModuleType):
             yield f"import {value.__name__} as {name}"
-        elif isinstance(value, FunctionType) and module in ("", home):
+        elif isinstance(value, FunctionType) and module in (None, home):
             source = _read_definition(name, value)
             known = value.__globals__ | dict(inspect.getclosurevars(value).nonlocals)
             used = {node.id for node in ast.walk(ast.parse(source)) if isinstance(node, ast.Name)}
-            for other in sorted(used & known.keys() - set(value.__code__.co_varnames)):
-                yield from () if other in done else _define(other, known[other], done, str(home))
+            outer = used - set(value.__code__.co_varnames)
+            for other in sorted(outer & known.keys()):
+                if other not in done:
+                    yield from _define(other, known[other], done, str(home))
             yield source
-        elif callable(value) and module and home != module:
+        elif callable(value) and module is not None and home != module:
             yield f"from {home} import {value.__name__} as {name}"
         else:
             yield f"{name} = {ast.literal_eval(repr(value))!r}"
@@ -98,12 +110,12 @@ def _read_definition(name: str, function: FunctionType) -> str:
 
 def find_stop_tokens(model: Path) -> tuple[int, ...]:
     """Return the tokens with which a model ends a reply."""
-    files, path = read_tokenizer_files(model), model / TOKENIZER
-    ends = {
-        *read_eos_tokens(files),
-        load_tokenizer(path).token_to_id(ChatTemplate(model).eos_token),
-    }
-    ends.add(find_answer_end(path) if has_chat_template(files) else None)
+    files = read_tokenizer_files(model)
+    path = model / TOKENIZER
+    eos_id = load_tokenizer(path).token_to_id(ChatTemplate(model).eos_token)
+    ends = {*read_eos_tokens(files), eos_id}
+    if has_chat_template(files):
+        ends.add(find_answer_end(path))
     return tuple(sorted(token for token in ends if token is not None))
 
 

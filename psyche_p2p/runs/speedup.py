@@ -21,8 +21,10 @@ from psyche_p2p.runs.measure import Measurement
 
 CONSENSUS_S = 0.05
 """Validating an update and deciding the round's block."""
-_MAX_MACHINES, _MAX_SPEED_RATIO = 256, 1e6
-_MULOCO_MACHINES, _MULOCO_SPEEDUPS = (1, 2, 4, 8, 32), (1.0, 1.7, 2.6, 4.0, 6.0)
+_MAX_MACHINES = 256
+_MAX_SPEED_RATIO = 1e6
+_MULOCO_MACHINES = (1, 2, 4, 8, 32)
+_MULOCO_SPEEDUPS = (1.0, 1.7, 2.6, 4.0, 6.0)
 """At equal loss, by `tools/bench speedup pretrain`; the last is a guess. A mean of local steps is
 worth less than their sum.
 """
@@ -51,9 +53,10 @@ def parse_machines(text: str) -> tuple[float, ...]:
         ConfigError: The text names fewer than two machines, or too many.
     """
     try:
-        is_list = ":" in text
-        count = 0 if is_list else min(int(text), _MAX_MACHINES + 1)
-        speeds = tuple(map(float, text.split(":"))) if is_list else (1.0,) * count
+        if ":" in text:
+            speeds = tuple(map(float, text.split(":")))
+        else:
+            speeds = (1.0,) * min(int(text), _MAX_MACHINES + 1)  # no huge tuple for a huge number
     except ValueError:
         speeds = ()
     are_usable = all(1 / _MAX_SPEED_RATIO <= speed <= _MAX_SPEED_RATIO for speed in speeds)
@@ -72,17 +75,23 @@ def estimate_work_s(
 
     The first of the relative `speeds` is that of the measured machine.
     """
-    samples, count = batch * growth, len(speeds)
+    samples = batch * growth
+    count = len(speeds)
     steps = config.optimizer.local_steps * growth if config.optimizer.traits.has_local_steps else 1
     fixed_s = min(steps, math.ceil(samples / count)) * measured.step_s + measured.encode_s
+    alone_s = (samples * measured.sample_s + fixed_s) / max(speeds) * speeds[0]
+    if count == 1:
+        return alone_s + measured.apply_s
+    # Bisect for the least time in which the machines train all samples, each a whole number.
     relative_m = np.array(speeds) / speeds[0]
-    low_s, high_s = 0.0, (samples * measured.sample_s + fixed_s) / max(speeds) * speeds[0]
-    for _ in range(_BISECTIONS * (count > 1)):  # the least time in which all samples are trained
+    low_s, high_s = 0.0, alone_s
+    for _ in range(_BISECTIONS):
         middle_s = (low_s + high_s) / 2
         trained = ((middle_s * relative_m - fixed_s) // measured.sample_s).clip(min=0).sum()
-        low_s, high_s = (low_s, middle_s) if trained >= samples else (middle_s, high_s)
-    if count == 1:
-        return high_s + measured.apply_s
+        if trained >= samples:
+            high_s = middle_s
+        else:
+            low_s = middle_s
     received = estimate_round_bytes(config, count) / estimate_update_bytes(config)
     audit_s = config.committee.audit_fraction * high_s
     return high_s + audit_s + measured.apply_s + received * measured.receive_s
@@ -101,20 +110,25 @@ def predict_speedup(
         link_mbit: Each machine's bandwidth, in either direction.
         overhead_s: The time outside of rounds, which more machines do not shorten.
     """
-    rules, batch = rules_of(config), config.rounds.global_batch_size
+    rules = rules_of(config)
+    batch = config.rounds.global_batch_size
 
     def estimate_s(bits: int, growth: int) -> tuple[float, float]:
         """Return the work of a round, and its duration."""
         work_s = estimate_work_s(config, measured, speeds, batch, growth)
         size_bytes = estimate_round_bytes(config, len(speeds), bits)
         exchange_s = 8 * size_bytes / (1e6 * link_mbit) + CONSENSUS_S
-        return work_s, max(work_s, exchange_s) if rules.pipeline_depth else work_s + exchange_s
+        # With overlap, a round is exchanged while the next one trains.
+        round_s = max(work_s, exchange_s) if rules.pipeline_depth else work_s + exchange_s
+        return work_s, round_s
 
     def is_busy(bits: int, growth: int) -> bool:
         work_s, round_s = estimate_s(bits, growth)
         return 1000 * work_s >= rules.min_busy_permille * round_s
 
-    bits, growth, max_growth = rules.max_bits, 1, find_max_growth(rules)
+    bits = rules.max_bits
+    growth = 1
+    max_growth = find_max_growth(rules)
     while bits > rules.min_bits and not is_busy(bits, growth):
         bits //= 2
     while growth < max_growth and not is_busy(bits, growth):
@@ -123,7 +137,7 @@ def predict_speedup(
         growth += 1
     rounds = config.run.total_tokens / (batch * config.data.sequence_length)
     together_s = rounds / growth * estimate_s(bits, growth)[1]
-    if rules.has_local_steps:
+    if rules.has_local_steps:  # they need more tokens than one machine for an equal loss
         machines = sum(speeds) / max(speeds)
         together_s *= machines / float(np.interp(machines, _MULOCO_MACHINES, _MULOCO_SPEEDUPS))
     alone_s = estimate_work_s(config, measured, (1,), batch) * speeds[0] / max(speeds)

@@ -9,6 +9,7 @@ The defaults are those of the vpMoE project's plan for GPT-OSS-120B as the teach
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -31,9 +32,12 @@ from psyche_p2p.runs.plan import CHECKPOINTS
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.request import BATCH_KEY, Request, RunFile
 
-RESCORED, ON_POLICY = "rescored", "on-policy"
+RESCORED = "rescored"
+ON_POLICY = "on-policy"
 STAGES = ("warm-start", RESCORED, ON_POLICY)
-_SHARDS, _WEIGHTED = "shard-*.bin", "weighted.bin"
+_SHARDS = "shard-*.bin"
+_WEIGHTED = "weighted.bin"
+_DISTILLATION = "distillation."
 _WARMUP_ROUNDS = 100
 _DEFAULTS = {
     BATCH_KEY: 64,
@@ -82,44 +86,46 @@ def configure_stage(plan: StagedPlan, stage: str, student: Path, teacher: str) -
         DataError: A sample of the data may begin inside a conversation.
         ModelError: The student has another vocabulary than the data.
     """
-    dataset, model = read_dataset_info(plan.data), open_checkpoint(student).config
+    dataset = read_dataset_info(plan.data)
+    model = open_checkpoint(student).config
     if not dataset.sample_tokens:
         cause = f"the samples of {str(plan.data)!r} do not begin with a prompt"
         raise DataError(cause, "prepare it with --sample-tokens, such as 4096")
     if model.vocab_size != dataset.vocab_size:
         cause = f"the student has {model.vocab_size} tokens, the data {dataset.vocab_size}"
         raise ModelError(cause, "teacher and student need the same vocabulary")
-    data = describe_tokens(dataset, dataset.sample_tokens, 0, is_served=stage != RESCORED)
+    data = describe_tokens(
+        dataset, dataset.sample_tokens, bos_token_id=0, is_served=stage != RESCORED
+    )
     values = {
         "run": {"name": stage, "total_tokens": MAX_INTEGER},
         "model": model.model_dump() | {"max_tier": 0},
         "data": data | {"answer_token_id": plan.dialect.answer_token},
     }
-    changes = {
-        key: value
-        for key, value in plan.changes.items()
-        if stage == ON_POLICY or not key.startswith("distillation.")
-    }
-    common = {key: value for key, value in changes.items() if not key.startswith("distillation.")}
+    given = plan.changes.items()
+    common = {key: value for key, value in given if not key.startswith(_DISTILLATION)}
     config = check_run_config(apply_changes(values, _DEFAULTS | common), f"stage {stage}")
     rounds = max(1, plan.tokens[stage] // config.round_tokens)
     planned: dict[str, Any] = {
         "run.total_tokens": rounds * config.round_tokens,
         "schedule.warmup_tokens": min(_WARMUP_ROUNDS, rounds // 10) * config.round_tokens,
-        "checkpoint.every_rounds": -(-rounds // CHECKPOINTS),
+        "checkpoint.every_rounds": math.ceil(rounds / CHECKPOINTS),
     }
     if stage == RESCORED:
         planned |= _mix(plan.scored_share)
     if stage == ON_POLICY:
         planned |= _teach(plan.dialect, rounds, teacher)
-    return with_changes(config, planned | changes)
+        # These are valid only together with the teacher.
+        planned |= {key: value for key, value in given if key.startswith(_DISTILLATION)}
+    return with_changes(config, {key: planned[key] for key in planned if key not in common})
 
 
 def create_stage(
     plan: StagedPlan, config: RunConfig, student: Path, progress: Progress = SILENT
 ) -> CreatedRun:
     """Create the run directory of a configured stage, and the token files that it needs."""
-    stage, data_dir = config.run.name, plan.find_data(config.run.name)
+    stage = config.run.name
+    data_dir = plan.find_data(stage)
     if stage == RESCORED and not data_dir.exists():
         assert plan.scores is not None, "the caller has checked"
         progress.on_step("weighting the tokens")
@@ -134,7 +140,9 @@ def create_stage(
 
 
 def _mix(scored_share: float) -> dict[str, Any]:
-    part, scored = {"provider": "tokens", "token_bytes": 4}, min(99, round(100 * scored_share))
+    """Return the keys that mix the plain tokens with their weighted copy."""
+    part = {"provider": "tokens", "token_bytes": 4}
+    scored = min(99, round(100 * scored_share))  # the plain part supplies the held-out samples
     return {
         "data.provider": "mixture",
         "data.files": (),
@@ -146,6 +154,8 @@ def _mix(scored_share: float) -> dict[str, Any]:
 
 
 def _teach(dialect: Dialect, rounds: int, teacher: str) -> dict[str, Any]:
+    """Return the keys of on-policy distillation from one teacher."""
+    # By their last round, so that phases which a short run cannot tell apart become one.
     phases = {max(1, round(share * rounds)): mix for share, mix in _CURRICULUM}
     return {
         "members.init_min_members": 2,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -14,7 +15,7 @@ from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.hf_decoder import read_hf_config
 from psyche_p2p.model.spec.hf_names import has_other_names
 from psyche_p2p.model.spec.lora import BasePrecision
-from psyche_p2p.model.spec.memory import estimate_replay_bytes
+from psyche_p2p.model.spec.memory import FLOAT_BYTES, estimate_replay_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.footprint import estimate_peer_bytes
@@ -30,10 +31,16 @@ _HELPFUL = 1.15
 """A speedup below this is within the error of the prediction."""
 _SHARP_STEPS = 32
 """The most local steps at which audits have convicted. At 128 the default rate hid a cheat."""
-_FASTER_LINK, _LARGER = 10, 4
+_FASTER_LINK = 10
+_LARGER = 4
+"""The factor by which a suggested batch is larger, or a suggested LoRA rank is smaller."""
 _LORA_SAMPLE_COST = 2 / 3  # the frozen weights get no gradient
 _SHORTER_MINUTES = (60, 10)
-_STEP_BYTES, _WORTHWHILE = 50_000_000, 0.9
+"""Budgets to suggest for a run that takes more than twice as long."""
+_STEP_BYTES = 50_000_000
+"""The precision with which memory is printed."""
+_WORTHWHILE = 0.9
+"""An option is suggested if it lowers the memory below this share."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +59,8 @@ class Summary:
 
 def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -> Summary:
     """Describe a run that `planner` has planned."""
-    duration_s, predicted = planner.estimate_duration_s(config), planner.predict(config)
+    duration_s = planner.estimate_duration_s(config)
+    predicted = planner.predict(config)
     rows = [
         *_describe_plan(config, planner.samples, before),
         ("time", _describe_time(config, planner.measured, duration_s)),
@@ -61,7 +69,7 @@ def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -
         *_describe_memory(config),
         ("disk", _describe_disk(config)),
     ]
-    lines = tuple(f"{label + ':' * bool(label):<9}{text}" for label, text in rows)
+    lines = tuple(_format_row(label, text) for label, text in rows)
     return Summary(
         None if before is None else before.loss,
         duration_s,
@@ -69,6 +77,12 @@ def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -
         predicted,
         lines,
     )
+
+
+def _format_row(label: str, text: str) -> str:
+    """Align a line; one without a label continues the topic above."""
+    head = f"{label}:" if label else ""
+    return f"{head:<9}{text}"
 
 
 def _describe_plan(
@@ -105,12 +119,13 @@ def _describe_speedup(
     config: RunConfig, planner: Planner, predicted: Prediction
 ) -> Iterator[tuple[str, str]]:
     speeds = predicted.speeds
-    ratios = f" of speeds {':'.join(f'{speed:g}' for speed in speeds)}" * (len(set(speeds)) > 1)
+    listed = ":".join(f"{speed:g}" for speed in speeds)
+    ratios = f" of speeds {listed}" if len(set(speeds)) > 1 else ""
     setting = f"{len(speeds)} machines{ratios} at {predicted.link_mbit:g} Mbit/s"
     gain = f"about {predicted.speedup:.1f} times the fastest machine alone"
     yield "speedup", f"{gain}, with {setting} (--machines, --link-mbit)"
     size = f"{round_off(predicted.round_bytes / 1e6)} MB a round ({predicted.bits}-bit updates)"
-    growth = f"; rounds grow {predicted.growth} times" * (predicted.growth > 1)
+    growth = f"; rounds grow {predicted.growth} times" if predicted.growth > 1 else ""
     yield "", f"each sends and receives {size}{growth}"
     if predicted.speedup < _HELPFUL:
         yield "", f"{'a second machine' if len(speeds) == 2 else 'more machines'} will not help"
@@ -136,12 +151,13 @@ def _list_remedies(config: RunConfig, planner: Planner) -> Iterator[tuple[str, P
     else:  # too few steps would be left
         larger = larger.model_copy(update={"run": run})
         yield f"--batch-size {batch} and --tokens {run.total_tokens}", planner.predict(larger)
+    # LoRA in place of full fine-tuning, or a lower rank: both have smaller updates.
     rank = DEFAULT_RANK if _could_use_lora(config.model) else config.model.lora.rank // _LARGER
     if rank:
         adapted = _with_rank(config, rank)
         share = count_parameters(adapted.model) / count_parameters(config.model)
-        passes = 1 if config.model.lora.rank else _LORA_SAMPLE_COST
-        lighter = replace(planner, measured=planner.measured.scale(passes, share))
+        sample_cost = 1 if config.model.lora.rank else _LORA_SAMPLE_COST
+        lighter = replace(planner, measured=planner.measured.scale(sample_cost, share))
         yield f"--lora-rank {rank}", lighter.predict(adapted)
 
 
@@ -150,23 +166,23 @@ def _describe_audits(config: RunConfig) -> Iterator[tuple[str, str]]:
     rules = rules_of(config)
     most = rules.local_steps * find_max_growth(rules) if rules.has_local_steps else 1
     if rules.audit_permille and most > _SHARP_STEPS:
-        when = (
-            "" if rules.local_steps > _SHARP_STEPS else " if a slow link makes rounds grow so far"
-        )
+        is_always = rules.local_steps > _SHARP_STEPS
+        when = "" if is_always else " if a slow link makes rounds grow so far"
         remedy = f"--set optimizer.max_local_steps={_SHARP_STEPS} keeps them sharp"
         yield "audits", f"blind beyond about {_SHARP_STEPS} local steps{when}; {remedy}"
 
 
 def _describe_memory(config: RunConfig) -> Iterator[tuple[str, str]]:
-    model, usual = config.model, estimate_peer_bytes(config, UNIVERSAL)
-    audit = estimate_replay_bytes(config)
-    audits = f"; {_show_gb(audit)} GB more to audit other trainers, if it is free"
-    has_audits = rules_of(config).audit_permille > 0
-    yield "memory", f"{_show_gb(usual)} GB for each peer on a CPU{audits * has_audits}"
+    usual = estimate_peer_bytes(config, UNIVERSAL)
+    line = f"{_show_gb(usual)} GB for each peer on a CPU"
+    if rules_of(config).audit_permille:
+        audit = estimate_replay_bytes(config)
+        line += f"; {_show_gb(audit)} GB more to audit other trainers, if it is free"
+    yield "memory", line
     for need, how in _list_savings(config):
         if need < _WORTHWHILE * usual:
             yield "", f"{_show_gb(need)} GB with {how}"
-    if _could_use_lora(model):
+    if _could_use_lora(config.model):
         need = estimate_peer_bytes(_with_rank(config, DEFAULT_RANK), UNIVERSAL)
         yield "", f"{_show_gb(need)} GB with run create --lora-rank {DEFAULT_RANK}"
 
@@ -177,6 +193,7 @@ def _could_use_lora(model: ModelConfig) -> bool:
 
 
 def _with_rank(config: RunConfig, rank: int) -> RunConfig:
+    """Return the run as `--lora-rank` would make it, as far as estimates can tell."""
     model = config.model.model_copy(update={"lora": LoRAConfig(rank=rank)})
     optimizer = config.optimizer.model_copy(update={"name": LORA_OPTIMIZER})
     return config.model_copy(update={"model": model, "optimizer": optimizer})
@@ -199,7 +216,7 @@ def _list_savings(config: RunConfig) -> Iterator[tuple[int, str]]:
 
 def _round_up(size_bytes: int) -> int:
     """Round to the printed precision; upwards, so that the figure suffices as --max-memory."""
-    return -(-size_bytes // _STEP_BYTES) * _STEP_BYTES
+    return math.ceil(size_bytes / _STEP_BYTES) * _STEP_BYTES
 
 
 def _show_gb(size_bytes: int) -> str:
@@ -207,7 +224,7 @@ def _show_gb(size_bytes: int) -> str:
 
 
 def _describe_disk(config: RunConfig) -> str:
-    checkpoints_gb = 4 * config.checkpoint.keep * count_parameters(config.model) / 1e9
+    checkpoints_gb = FLOAT_BYTES * config.checkpoint.keep * count_parameters(config.model) / 1e9
     return (
         f"up to {round_off(choose_store_bytes(config) / 1e9)} GB of updates and weights "
         f"(--store-gb), and {round_off(checkpoints_gb)} GB of checkpoints"
