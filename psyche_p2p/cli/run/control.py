@@ -42,8 +42,9 @@ directory_argument = click.argument("directory", metavar="[RUN_DIR]", type=PATH,
 
 def find_target(args: Mapping[str, Any]) -> Run:
     """Return the run that a command's options name."""
-    path, name = args.get("directory"), args.get("run")
-    return Run(path, args["home"], args["bootstrap"], name, args["key_path"])
+    return Run(
+        args.get("directory"), args["home"], args["bootstrap"], args.get("run"), args["key_path"]
+    )
 
 
 @click.command(
@@ -120,6 +121,7 @@ def print_order(result: DecidedOrder, args: Mapping[str, Any]) -> None:
 
 
 def parse_peer(text: str) -> PeerId:
+    """Return the argument PEER as a peer id, or raise a usage error."""
     try:
         public_key_from_peer_id(PeerId(text))
     except ValueError as error:

@@ -181,12 +181,14 @@ def create(as_json: bool, **options: Any) -> None:
 
 
 def _require_consistent(options: dict[str, Any]) -> None:
-    has_data, has_model = options["data"] is not None, options["model"] is not None
+    has_file = options["run_file"] is not None
+    has_data = options["data"] is not None
+    has_model = options["model"] is not None
     if options["lora_rank"] is not None and not has_model:
         raise click.UsageError("--lora-rank needs a base model: give --from")
     if options["lora_alpha"] is not None and options["lora_rank"] is None:
         raise click.UsageError("--lora-alpha scales adapters: give --lora-rank")
-    if (options["run_file"] is not None) == has_data or (has_data and not has_model):
+    if has_file == has_data or (has_data and not has_model):
         raise click.UsageError("give either FILE, or --from MODEL and --data SOURCE")
     if (options["private_data"] and not has_data) or (options["data_dir"] is not None and has_data):
         raise click.UsageError("--private-data is for --data SOURCE, --data-dir for FILE")
@@ -205,7 +207,8 @@ def show_through(relabel: Callable[[str], None]) -> Progress:
         return nullcontext(lambda _: None)
 
     def print_message(text: str) -> None:
-        click.echo(CLEAR_LINE * sys.stderr.isatty() + text, err=True)
+        clear = CLEAR_LINE if sys.stderr.isatty() else ""
+        click.echo(clear + text, err=True)
 
     return Progress(print_message, track_bytes, track_reading=track_reading, on_step=relabel)
 
@@ -255,7 +258,9 @@ def _describe_sharing(config: RunConfig) -> Iterator[str]:
 def _print_next_steps(out: Path, config: RunConfig, data_dir: Path | None) -> None:
     words = ["psyche-peer", "start", str(out)]
     if data_dir is not None:
-        words += ["--data-dir", str(data_dir), *["--share-data"] * config.data.serve_to_peers]
+        words += ["--data-dir", str(data_dir)]
+        if config.data.serve_to_peers:
+            words.append("--share-data")
     if config.objective.reward_hash:
         words += ["--reward", str(out / "reward.py")]
         click.echo("every trainer needs a copy of the reward file, and passes it as --reward")

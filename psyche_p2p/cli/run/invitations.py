@@ -94,7 +94,8 @@ def invite(
 
     Exit codes: as for `psyche-peer run amend`; 7 also means a wrong CODE.
     """
-    home, now_ms = Home(args["home"].expanduser()), SystemClock().time_ms()
+    home = Home(args["home"].expanduser())
+    now_ms = SystemClock().time_ms()
     if delegate and (args["key_path"] or whom or standing):
         raise click.UsageError("--delegate takes no --key, --standing, CODE or PEER")
     if revoke is not None:
@@ -105,9 +106,12 @@ def invite(
         code = find_target(args).invite(uses=uses, days=days, standing=standing, delegate=delegate)
         _print_code(code, is_delegate=delegate, as_json=args["as_json"])
     elif (typed := parse_knock_code(whom, now_ms)) is not None:
-        name = find_target(args).admit(whom + FOLLOW * (standing and not typed.is_standing))
-        values = {"name": name, "is_standing": standing or typed.is_standing}
-        line = f"{name} is admitted{', also to your later runs' * (standing or typed.is_standing)}"
+        # A code asks for a standing invitation by its suffix, which --standing adds.
+        suffix = FOLLOW if standing and not typed.is_standing else ""
+        name = find_target(args).admit(whom + suffix)
+        is_standing = standing or typed.is_standing
+        values = {"name": name, "is_standing": is_standing}
+        line = f"{name} is admitted{', also to your later runs' if is_standing else ''}"
         click.echo(json.dumps(values) if args["as_json"] else line)
     else:
         print_order(find_target(args).order(OwnerAction.INVITE, parse_peer(whom)), args)
@@ -124,7 +128,8 @@ def _print_code(text: str, *, is_delegate: bool, as_json: bool) -> None:
         return
     role = "your delegate" if is_delegate else "a full member"
     click.echo(f"this code {describe_voucher(voucher)}, each as {role}:", err=True)
-    click.echo(f"psyche-peer join {text}{' --follow' * voucher.is_standing}")
+    follow = " --follow" if voucher.is_standing else ""
+    click.echo(f"psyche-peer join {text}{follow}")
 
 
 def _print_issued(home: Home, now_ms: int, *, as_json: bool) -> None:
@@ -132,17 +137,17 @@ def _print_issued(home: Home, now_ms: int, *, as_json: bool) -> None:
     roster = None if folder is None else read_local_state(folder).roster
     rows = []
     for entry in Issued(home):
-        if now_ms >= (invitation := entry.signed.invitation).expires_ms:
+        invitation = entry.signed.invitation
+        if now_ms >= invitation.expires_ms:
             continue
         is_current = roster is not None and roster.is_for_this_run(invitation)
         record = roster.find_record(invitation) if roster and is_current else None
         until = datetime.fromtimestamp(invitation.expires_ms / 1000, timezone.utc)
+        run = "every run" if invitation.run_id == ANY_RUN else invitation.run_id.hex()[:16]
         rows.append(
             {
                 "id": entry.id[:SHORT_ID_DIGITS],
-                "run": "every run"
-                if invitation.run_id == ANY_RUN
-                else invitation.run_id.hex()[:16],
+                "run": run,
                 "issued": entry.note,
                 "used": f"{len(record.admitted) if record else '?'} of {invitation.uses}",
                 "until": "revoked" if entry.is_revoked else f"{until:%Y-%m-%d %H:%M} UTC",
@@ -156,13 +161,18 @@ def _print_issued(home: Home, now_ms: int, *, as_json: bool) -> None:
 
 
 def _revoke(text: str, args: Mapping[str, Any]) -> None:
-    home, key_path, bootstrap = args["home"], args["key_path"], args["bootstrap"]
+    """Revoke an invitation in its run's log, and note that in this home."""
+    key_path = args["key_path"]
+    bootstrap = args["bootstrap"]
     as_json = args["as_json"]
-    here, target = Home(home.expanduser()), Run(home=home, key_path=key_path)
+    here = Home(args["home"].expanduser())
+    target = Run(home=args["home"], key_path=key_path)
     code, entry = _find_invitation(text, Issued(here))
     invitation = entry.signed.invitation
+    # A member revokes its delegates' invitations with its own key, and the owner any with theirs.
     is_own = here.key_path.exists() and here.identity().peer_id == invitation.inviter
     key = target.load_peer_key() if is_own and not key_path else target.load_key()
+    # Later runs learn of a revoked standing invitation from this home, so no run needs to be up.
     if invitation.run_id == ANY_RUN and key.peer_id == invitation.inviter:
         Issued(here).revoke(entry)
         if not (bootstrap or code or here.runner()):
@@ -173,7 +183,8 @@ def _revoke(text: str, args: Mapping[str, Any]) -> None:
         named = None if invitation.run_id == ANY_RUN else invitation.run_id.hex()
         addresses, run = find_run(bootstrap, named, here, trust_lan=False)
     else:
-        addresses, run = parse_bootstrap(bootstrap) or addresses_of(code), code.run_id.hex()
+        addresses = parse_bootstrap(bootstrap) or addresses_of(code)
+        run = code.run_id.hex()
     result = target.ask(
         lambda client: revoke_invitation(client, key, entry.signed, SystemClock(), target.wait_s),
         (addresses, run),
@@ -195,8 +206,9 @@ def _find_invitation(text: str, issued: Issued) -> tuple[InviteCode | None, Issu
                 cause, "give an invite code, or an id from: psyche-peer run invite --list"
             )
         return None, matching[0]
-    if (code := parse_invite_code(text)).voucher is None:
+    code = parse_invite_code(text)
+    if code.voucher is None:
         raise ConfigError("this invite code holds no invitation", "there is nothing to revoke")
     given = IssuedInvitation(open_voucher(code.run_id, code.voucher)[0], "elsewhere")
     entry = next((entry for entry in issued if entry.id == given.id), given)
-    return None if code.voucher.is_standing else code, entry
+    return (None if code.voucher.is_standing else code), entry

@@ -62,9 +62,11 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
     already. 11: the log is invalid, or the statement does not follow from it.
     """
     path = verify or paid
-    if (amount, verify, paid).count(None) != 2 or (args["out"] and path):
+    actions = [given for given in (amount, verify, paid) if given is not None]
+    if len(actions) != 1 or (args["out"] and path):
         raise click.UsageError("give one of --amount (with or without --out), --verify and --paid")
-    target, history = find_target(args), VestingHistory()
+    target = find_target(args)
+    history = VestingHistory()
     try:
         state = _replay(target, args["log"], history.on_state)
     except BrokenLog as broken:
@@ -99,9 +101,12 @@ def payout(amount: str | None, verify: Path | None, paid: Path | None, **args: A
 def _mark_paid(target: Run, statement: Statement) -> tuple[Envelope, str]:
     """Sign a statement as paid; return the order, and where it is recorded."""
     order = OwnerOrder(OwnerAction.MARK_PAID, SystemClock().time_ms(), payout=statement.to_payout())
-    if (finished := target.find_finished()) is None:
+    finished = target.find_finished()
+    if finished is None:
         return target.submit(lambda _config, _state: order).envelope, "logged as paid"
-    (folder, config, state), key = finished, target.load_key()
+    # A finished run's log takes no more orders, so the signed order itself is the receipt.
+    folder, config, state = finished
+    key = target.load_key()
     require_owner(config, key)
     signed = sign_order(state, key, order)
     keep_receipt(folder, signed)
@@ -148,12 +153,13 @@ def _verify(path: Path, state: State, history: VestingHistory) -> tuple[Statemen
         raise InvalidStatement(
             f"{path} does not fit this log: {error.cause}", _ASK_AGAIN
         ) from error
-    expected = json.loads(statement.to_json())
+    expected = json.loads(statement.to_json())  # through JSON, so that tuples compare with lists
     if wrong := sorted(key for key in {*stated, *expected} if stated.get(key) != expected.get(key)):
         raise InvalidStatement(f"{path} differs from the log in {wrong[0]!r:.40}", _ASK_AGAIN)
     if statement.to_payout() in state.payouts:
         return statement, "PAID ALREADY, says the owner"
-    if statement.since_epoch != (paid := get_paid_epoch(state)):
+    paid = get_paid_epoch(state)
+    if statement.since_epoch != paid:  # it would pay some points twice, or skip some
         cause = f"{path} begins at epoch {statement.since_epoch}"
         raise InvalidStatement(f"{cause}, and the run is paid up to epoch {paid}", _ASK_AGAIN)
     if receipt and not _is_owners_receipt(receipt, statement, state):
@@ -163,7 +169,8 @@ def _verify(path: Path, state: State, history: VestingHistory) -> tuple[Statemen
 
 def _require_unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Refuse a repeated key: a reader, or another parser, may take the value that we ignore."""
-    if len(values := dict(pairs)) < len(pairs):
+    values = dict(pairs)
+    if len(values) < len(pairs):
         raise InvalidStatement("the statement repeats a key", _ASK_AGAIN)
     return values
 

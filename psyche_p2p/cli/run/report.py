@@ -55,7 +55,8 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
 
 def _describe_rewinds(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     for accusation in report.get("accusations", ()):
-        whom, count = short_id(accusation["peer"]), len(accusation["signers"])
+        whom = short_id(accusation["peer"])
+        count = len(accusation["signers"])
         yield "accused", f"{whom}, of round {accusation['round']}, by {count} so far"
     for rewind in report.get("rewinds", ()):
         yield "rewound", f"in round {rewind['round']}, to round {rewind['to_round']}"
@@ -81,9 +82,8 @@ def _as_history(report: Mapping[str, Any]) -> RunHistory:
     seen = RunHistory()
     seen.run = RunFound(*(report[field.name] for field in fields(RunFound)))
     for loss in report["losses"]:
-        curve = (
-            seen.loss if loss["tier"] is None else seen.heldout.setdefault(loss["tier"], Curve())
-        )
+        tier = loss["tier"]  # None for the training loss
+        curve = seen.loss if tier is None else seen.heldout.setdefault(tier, Curve())
         tokens = report.get("tokens", 0) if loss["rounds"] else 0  # at most so many
         curve.add(Point(0, tokens, loss["rounds"], loss["loss"]))
     return seen

@@ -69,12 +69,13 @@ def continue_run(
     model, and the message names one that does.
     """
     selection = Selection(wishes.pop("split"), wishes.pop("subset"))
-    wish, home = resume.Continuation(**wishes, selection=selection), home.expanduser()
+    wish = resume.Continuation(**wishes, selection=selection)
     if wish.passes and wish.tokens:
         raise click.UsageError("give only one of --tokens and --passes")
-    earlier = resume.find_predecessor(source, home)
+    earlier = resume.find_predecessor(source, home.expanduser())
     here = Home(earlier.folder.home)
-    earlier.require_whole_model()  # all that can be checked before the peer is stopped
+    # Whatever can be refused is refused first, so that a mistake does not stop a working peer.
+    earlier.require_whole_model()
     find_successors_key(earlier, here, wish.key_path)
     if wish.out is not None:
         require_free_name(wish.out)
@@ -82,15 +83,15 @@ def continue_run(
         click.echo("stopping this machine's peer", err=True)
         Run(home=earlier.folder.home, wait_s=_STOP_S).withdraw()
     with here.locked(), show_activity("starting") as relabel:
-        earlier = Predecessor.read(earlier.folder)
+        earlier = Predecessor.read(earlier.folder)  # again: the peer has gone on until it stopped
         made = resume.continue_run(earlier, wish, show_through(relabel))
-    start, budget = made.config.resume, made.config.run.total_tokens
+    start = made.config.resume
     values = {
         "name": made.config.run.name,
         "continues": start.run,
         "round": start.round,
         "tokens": start.tokens,
-        "total_tokens": budget,
+        "total_tokens": made.config.run.total_tokens,
         "is_owners": made.config.run.owner == earlier.config.run.owner,
         "run_file": str(made.options.run_file),
     }
