@@ -33,9 +33,8 @@ from psyche_p2p.training.ipc.messages import (
 )
 from psyche_p2p.training.ipc.rounds import list_shards
 from psyche_p2p.training.lora_base import save_adapters
-from psyche_p2p.training.state import ReplicaState, load_parameters, seal_parameters
+from psyche_p2p.training.state import ReplicaState, load_parameters, make_origin, seal_parameters
 from psyche_p2p.training.step import apply_round
-from psyche_p2p.training.targets_io import make_origin
 from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.requests import ParameterOffer
 

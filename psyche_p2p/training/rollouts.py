@@ -58,11 +58,8 @@ def sample_groups(
 
 
 def rehearse(state: TrainingState, count: int, precision: Precision, micro_batch: int) -> Batch:
-    """Return a batch of the first sample to time or to test. GRPO's gets made-up rewards."""
-    sample = state.read_batch(BatchInterval(0, 1))
-    if state.scorer is None:
-        return Batch(sample.objective, sample.tokens_bt.repeat(count, 1))
-    rows = _read_rows(state, sample.tokens_bt.cpu().numpy()) * count
+    """Return the rollouts of `count` copies of the run's first prompt, with made-up rewards."""
+    rows = _read_rows(state, state.samples.train_samples(BatchInterval(0, 1))) * count
     rollouts = _sample(state, rows, 0, 0, precision, micro_batch)
     rewards_g = np.arange(len(rollouts[0]), dtype=np.float32) % 2 * (rows[0] is not None)
     return make_batch(state, [Group(*pair, rewards_g) for pair in zip(rows, rollouts, strict=True)])

@@ -9,9 +9,9 @@ from functools import partial
 import torch
 
 from psyche_p2p.optim.optimizer import LocalWork
+from psyche_p2p.training.batches import BatchMaker
 from psyche_p2p.training.gradients import GradientAccumulator, wait_for_device
 from psyche_p2p.training.ipc.messages import Measured
-from psyche_p2p.training.rollouts import rehearse
 from psyche_p2p.training.state import TrainingState
 
 _TRIES = 3
@@ -24,18 +24,27 @@ _SATURATED_S = 0.02
 _GROWTH = 4
 
 
-def measure_speed(state: TrainingState, gradients: GradientAccumulator) -> Measured:
+def measure_speed(
+    state: TrainingState, gradients: GradientAccumulator, batches: BatchMaker
+) -> Measured:
     """Time the gradient of a few samples and one local step, on the working copy."""
 
     def compute(count: int) -> None:
-        gradients.compute(0, rehearse(state, count, gradients.precision, gradients.micro_batch))
+        gradients.compute(0, batches.make_trial(count))
 
     def step() -> None:
-        work = LocalWork(1, lambda _: gradients.read(), lambda: state.token_counts_v, 0.0, 1)
+        work = LocalWork(
+            samples=1,
+            backpropagate=lambda _: gradients.read(),  # those of the last timed pass
+            count_tokens=lambda: state.token_counts_v,
+            learning_rate=0.0,
+            local_steps=1,
+        )
         state.replica.optimizer.local(state.working, work)
         wait_for_device(state.device)
 
-    count, gpus = len(state.devices), [state.device] if state.device.type == "cuda" else []
+    count = len(state.devices)  # a sample for each rank
+    gpus = [state.device] if state.device.type == "cuda" else []
     with torch.random.fork_rng(gpus):
         seconds = _time(partial(compute, count))  # the first pass allocates and compiles
         if gradients.compiles:  # several samples have another graph than one

@@ -40,6 +40,7 @@ from psyche_p2p.ids import (
     Tier,
     short_id,
 )
+from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.checkpoint.reader import (
     Checkpoint,
     LoadStrategy,
@@ -94,7 +95,7 @@ from psyche_p2p.training.devices.memory import (
 )
 from psyche_p2p.training.devices.select import choose_devices, count_on_cpu, set_threads
 from psyche_p2p.training.ipc.formats import ANY_EPOCH, expect_parameters, require_possible_size
-from psyche_p2p.training.ipc.messages import Setup
+from psyche_p2p.training.ipc.messages import Setup, Train
 from psyche_p2p.training.lora_base import FrozenBase, load_adapted, open_frozen_base
 from psyche_p2p.training.options import TrainingOptions
 from psyche_p2p.training.ranks.leader import Launch
@@ -444,6 +445,21 @@ def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> T
         model, working = _make_helper(config, model, state.helper, state.peer, state.device)
     alone = replace(state, devices=(state.device,), base=base)
     return replace(alone, tier=tier, model=model, working=working)
+
+
+def make_origin(
+    state: ReplicaState, work: Train | MakeTargets, producer: PeerId, tier: Tier
+) -> Origin:
+    """Return the origin that a blob for this batch must state."""
+    return Origin(
+        run_id=state.run_id,
+        epoch=work.epoch,
+        round=work.round,
+        tier=tier,
+        schema_hash=state.schema_hash,
+        batch=work.batch,
+        producer=producer,
+    )
 
 
 def seal_parameters(state: ReplicaState, param_round: RoundIndex, tier: Tier) -> SealedBlob:

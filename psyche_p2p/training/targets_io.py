@@ -1,17 +1,20 @@
-"""Teacher targets as blobs: sealing by the teacher, validation and loading by the student."""
+"""Teacher targets as blobs: a teacher makes and seals them, and a student validates and loads them.
+
+Shape suffixes: b sample, t position.
+"""
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 import torch
 from torch import Tensor
 
 from psyche_p2p.annotators.on_policy import join_rollouts, prepare_prompts
-from psyche_p2p.annotators.targets import TeacherTargets
+from psyche_p2p.annotators.targets import TeacherTargets, make_targets
 from psyche_p2p.blobs import (
     BlobView,
-    Origin,
     SealedBlob,
     expect_run_targets,
     read_layout,
@@ -21,15 +24,18 @@ from psyche_p2p.blobs import (
     validate_blob,
 )
 from psyche_p2p.codec import TopLogits
-from psyche_p2p.coordinator.state.schedule import is_on_policy_round, needs_targets
-from psyche_p2p.errors import ExitCode, RemoteError, StorageError, Unavailable
-from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, Tier
+from psyche_p2p.coordinator.state.schedule import is_on_policy_round
+from psyche_p2p.errors import ExitCode, LossDiverged, RemoteError, StorageError, Unavailable
+from psyche_p2p.ids import BatchInterval, BlobHash, PeerId
 from psyche_p2p.member.effects import MakeTargets
+from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.objectives.distillation import plan_round, with_targets
 from psyche_p2p.objectives.objective import Batch
-from psyche_p2p.training.ipc.messages import Train
-from psyche_p2p.training.state import ReplicaState, TrainingState
+from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.ipc.messages import TargetsMade, Train
+from psyche_p2p.training.ipc.rounds import make_commitment
+from psyche_p2p.training.state import TrainingState, make_origin
 
 
 class MissingTargets(Unavailable):
@@ -53,6 +59,47 @@ class InvalidTargets(RemoteError):
         )
 
 
+def teach(
+    state: TrainingState, command: MakeTargets, gradients: GradientAccumulator, param_round: int
+) -> TargetsMade:
+    """Compute the targets of a student's batch, and put them into the store.
+
+    The run's model must have the weights after `param_round` rounds. It is the teacher itself,
+    unless this peer is a named teacher with a model of its own.
+    """
+    if state.teacher is None:
+        targets = _score_with_own_model(state, command, gradients)
+        rollouts_bt = None
+        metrics: dict[str, float] = {}
+    else:
+        targets, rollouts_bt, metrics = state.teacher.make_targets(
+            command.round, command.batch, command.student_batches, state.samples
+        )
+    if not math.isfinite(targets.mean_top_mass()):
+        raise LossDiverged("the teacher's targets are not finite", "lower the learning rate")
+    sealed = seal_targets(state, command, param_round, targets, rollouts_bt)
+    state.store.add(sealed)
+    return TargetsMade(make_commitment(sealed), metrics=metrics)
+
+
+def _score_with_own_model(
+    state: TrainingState, command: MakeTargets, gradients: GradientAccumulator
+) -> TeacherTargets:
+    tokens_bt = state.read_batch(command.batch).tokens_bt
+    state.model.suffix_gate = compute_gate(state.config, command.round)
+
+    def attempt() -> TeacherTargets:
+        return make_targets(
+            state.model,
+            tokens_bt,
+            state.config.distillation,
+            micro_batch=gradients.micro_batch,
+            precision=gradients.precision,
+        )
+
+    return gradients.fit_memory(command.round, attempt)
+
+
 def seal_targets(
     state: TrainingState,
     command: MakeTargets,
@@ -67,24 +114,22 @@ def seal_targets(
     return seal_teacher_targets(origin, top, state.config.model.vocab_size, rollouts)
 
 
-def annotate(state: TrainingState, command: Train, batch: Batch) -> Batch:
+def add_targets(state: TrainingState, command: Train, batch: Batch) -> Batch:
     """Add a student's teacher targets to its batch; on-policy, the rollouts too.
 
     Raises:
         MissingTargets: Required targets have not arrived; the student skips the round.
         InvalidTargets: The targets fail validation.
     """
-    config, teacher, signed = state.config.distillation, command.teacher, command.targets_commitment
-    is_student = teacher is not None if config.teachers else state.tier != UNIVERSAL
-    if not is_student or not needs_targets(config, command.round):
-        return batch
+    teacher = command.teacher
+    signed = command.targets_commitment
     if teacher is None:
         raise MissingTargets(command.batch, None, "no tier 0 peer trains in this round")
     if signed is None:
         raise MissingTargets(command.batch, teacher, "they did not come")
     blob = signed.commitment.blob_hash
     tokens_bt, targets = _read_scored_batch(state, command, teacher, blob, batch.tokens_bt)
-    plan = plan_round(config, command.round, targets.mean_top_mass())
+    plan = plan_round(state.config.distillation, command.round, targets.mean_top_mass())
     return with_targets(replace(batch, tokens_bt=tokens_bt), plan, targets)
 
 
@@ -96,30 +141,18 @@ def _read_scored_batch(
     tokens_bt: Tensor,
 ) -> tuple[Tensor, TeacherTargets]:
     """Return the tokens that the teacher scored (the data, or rollouts) and its targets."""
-    config, view = state.config.distillation, _read_targets(state, work, teacher, blob)
+    config = state.config.distillation
+    view = _read_targets(state, work, teacher, blob)
     if is_on_policy_round(config, work.round):
+        # The blob has only the rollouts. The student derives the prompts as the teacher did.
         rollouts_bt = torch.from_numpy(read_rollouts(view)).to(tokens_bt.device)
-        round_index, batch = work.round, work.batch
-        tokens_bt = prepare_prompts(tokens_bt, state.run_id, round_index, batch, config.on_policy)
-        tokens_bt = join_rollouts(tokens_bt, rollouts_bt, config.on_policy)
+        prompts_bt = prepare_prompts(
+            tokens_bt, state.run_id, work.round, work.batch, config.on_policy
+        )
+        tokens_bt = join_rollouts(prompts_bt, rollouts_bt, config.on_policy)
     top = read_teacher_targets(view)
-    arrays = top.indices, top.logits, top.logsumexp
-    return tokens_bt, TeacherTargets.from_arrays(*arrays, tokens_bt.device)
-
-
-def make_origin(
-    state: ReplicaState, work: Train | MakeTargets, producer: PeerId, tier: Tier
-) -> Origin:
-    """Return the origin that a blob for this batch must state."""
-    return Origin(
-        run_id=state.run_id,
-        epoch=work.epoch,
-        round=work.round,
-        tier=tier,
-        schema_hash=state.schema_hash,
-        batch=work.batch,
-        producer=producer,
-    )
+    targets = TeacherTargets.from_arrays(top.indices, top.logits, top.logsumexp, tokens_bt.device)
+    return tokens_bt, targets
 
 
 def _read_targets(state: TrainingState, work: Train, teacher: PeerId, blob: BlobHash) -> BlobView:

@@ -9,27 +9,20 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
-import torch
-from torch import Tensor
-
-from psyche_p2p.annotators.targets import TeacherTargets, make_targets
 from psyche_p2p.data.manifest import encode_manifest
-from psyche_p2p.data.samples import Samples
 from psyche_p2p.errors import LossDiverged, ModelError, PsycheError, ResourceError
 from psyche_p2p.ids import BlobHash, Tier
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.moe import measure_loads
-from psyche_p2p.model.nn.precision import Precision
-from psyche_p2p.objectives.evaluation import evaluate
-from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.optimizer import split_samples
-from psyche_p2p.training.audits.precision import MAX_ROUNDING, TEST_ROUNDS, measure_rounding
+from psyche_p2p.training.audits.precision import PrecisionTest
+from psyche_p2p.training.batches import RoundBatch, open_batch_maker
 from psyche_p2p.training.devices.health import require_sound_device
 from psyche_p2p.training.devices.memory import (
     available_bytes,
@@ -50,33 +43,19 @@ from psyche_p2p.training.ipc.messages import (
     TargetsMade,
     Train,
     Trained,
-    Warned,
 )
 from psyche_p2p.training.ipc.rounds import make_commitment
 from psyche_p2p.training.ranks.sharded import ShardedAccumulator, ShardedModel
 from psyche_p2p.training.replicator import Replicator
-from psyche_p2p.training.rollouts import (
-    HELDOUT_ROUND,
-    collect_rollouts,
-    evaluate_groups,
-    make_batch,
-    measure_groups,
-    rehearse,
-    sample_groups,
-    show_rollouts,
-)
 from psyche_p2p.training.sampling import generate_sample
-from psyche_p2p.training.scoring import Group
 from psyche_p2p.training.speed import measure_speed
 from psyche_p2p.training.state import TrainingState
 from psyche_p2p.training.step import (
     compute_update,
-    load_start,
     quantize_for_round,
 )
 from psyche_p2p.training.targets_io import (
-    annotate,
-    seal_targets,
+    teach,
 )
 
 
@@ -100,12 +79,13 @@ class Trainer(Replicator):
             compiles=bool(state.options.compile),
             pause=self._report_micro_batch,
         )
+        self._batches = open_batch_maker(state, self.gradients, emit)
+        self._precision_test = PrecisionTest(state, self.gradients, self._batches, emit)
         self._milestones: Iterator[Progress] = iter(())
         """The progress after each micro-batch of the current round."""
-        self._skipped_groups = 0
-        self._next_self_test = 0
-        """The round from which the precision is tested again."""
-        self._measured_at, self._measured_busy_s = time.perf_counter(), 0.0
+        self._measured_at = time.perf_counter()
+        self._measured_busy_s = 0.0
+        """The time in passes up to `_measured_at`, which is the last call of `measure_steps`."""
         self.has_begun = threading.Event()
         """Set once the current command has read the master weights, which may then change."""
         self.has_begun.set()
@@ -156,96 +136,43 @@ class Trainer(Replicator):
         """Benchmark the device on the working copy, which every other command reloads."""
         self._state.working.load(self._state.masters)
         self.has_begun.set()
-        return measure_speed(self._state, self.gradients)
+        return measure_speed(self._state, self.gradients, self._batches)
 
     def train(self, command: Train) -> Trained:
-        """Train on a batch (`step.py`), and put the resulting update into the store."""
-        began, state, gradients = time.monotonic(), self._state, self.gradients
-        param_round = state.replica.rounds  # a round may be applied while we train
-        if param_round != command.round - 1:
+        """Take the training step (`step.py`), put its update into the store, and time it."""
+        began_s = time.monotonic()
+        state = self._state
+        param_round = state.replica.rounds  # read now: a round may be applied while we train
+        if param_round != command.round - 1:  # looking ahead bridges exactly one round
             command = replace(command, previous=None)
-        data = state.read_batch(command.batch)
-        batch = annotate(state, command, data)
-        self._test_precision(command.round, data[:1])
-        steps_began, earlier_s = time.monotonic(), gradients.seconds
-        gradients.terms.clear()
-        load_start(state, command)
-        self.has_begun.set()
-        groups = self._explore(command)
-        batch = make_batch(state, groups) if groups else batch
-        self._milestones = _list_milestones(command, len(batch), gradients.micro_batch)
-        update = compute_update(state, command, gradients, batch)
+        self._precision_test.run_if_due(command)
+
+        step_began_s = time.monotonic()
+        earlier_passes_s = self.gradients.seconds
+        self.gradients.terms.clear()
+        make_batch = partial(self._make_batch, command)
+        batch, update = compute_update(state, command, self.gradients, make_batch)
         parts = quantize_for_round(state, command, update)
-        count = batch.count()
-        means = {name: total / max(1, count) for name, total in gradients.terms.items()}
-        loss, metrics = batch.objective.report(means)
-        rollouts = b""
-        if groups:
-            (loss, metrics), rollouts = (
-                self._measure(groups),
-                collect_rollouts(groups).encode(command.batch),
-            )
-        sealed = self.store_update(command, parts, count, loss, param_round, rollouts)
-        gradient_s, steps = gradients.seconds - earlier_s, min(command.local_steps, len(batch))
-        planned_tokens = command.batch.size * state.config.data.sequence_length
+        report = self._batches.report(command, batch)
+        sealed = self.store_update(
+            command, parts, batch.samples.count(), report.loss, param_round, report.attachment
+        )
+        ended_s = time.monotonic()
+
+        # The passes take longer with more samples. The rest is charged to the optimizer's steps.
+        passes_s = self.gradients.seconds - earlier_passes_s
+        rest_s = ended_s - step_began_s - batch.reading_s - passes_s
+        steps = min(command.local_steps, len(batch.samples))
+        tokens = command.batch.size * state.config.data.sequence_length
         return Trained(
             commitment=make_commitment(sealed),
-            loss=loss,
-            tokens=data.tokens_bt[:, 1:].numel(),
-            seconds=time.monotonic() - began,
-            speed=Measured(
-                planned_tokens / gradient_s, (time.monotonic() - steps_began - gradient_s) / steps
-            ),
-            examples=show_rollouts(state, groups),
-            metrics=self.measure_steps() | metrics,
+            loss=report.loss,
+            tokens=tokens,
+            seconds=ended_s - began_s,
+            speed=Measured(tokens_per_s=tokens / passes_s, step_s=rest_s / steps),
+            examples=self._batches.show(batch),
+            metrics=self.measure_steps() | report.metrics,
         )
-
-    def _explore(self, command: Train) -> list[Group]:
-        """Sample and score GRPO's rollouts, whose time counts as that of the gradient."""
-        state, gradients, began = self._state, self.gradients, time.perf_counter()
-        if state.scorer is None:
-            return []
-        samples_bt = state.samples.train_samples(command.batch)
-        groups = self._sample_groups(samples_bt, command.batch.start, command.round)
-        gradients.seconds += time.perf_counter() - began
-        return groups
-
-    def _sample_groups(self, samples_bt: Samples, first: int, round_index: int) -> list[Group]:
-        state, gradients = self._state, self.gradients
-        sample = partial(sample_groups, state, samples_bt, first, round_index, gradients.precision)
-        return gradients.fit_memory(state.replica.rounds, lambda: sample(gradients.micro_batch))
-
-    def _measure(self, groups: Sequence[Group]) -> tuple[float, dict[str, float]]:
-        """Return the loss and the metrics of a round's groups, and count the skipped ones."""
-        for failure in (group.failure for group in groups if group.failure):
-            self._skipped_groups += 1
-            if self._skipped_groups.bit_count() == 1:  # ever more rarely
-                self._emit(Warned(f"skipped groups: {self._skipped_groups}; {failure}"))
-        loss, metrics = measure_groups(groups)
-        return loss, metrics | {"groups_skipped_total": self._skipped_groups}
-
-    def _test_precision(self, round_index: int, sample: Batch) -> None:
-        """Give up torch.compile, then bf16, if the gradient is too far from fp32; ranks cannot."""
-        state, gradients = self._state, self.gradients
-        is_exact = gradients.precision is Precision.FLOAT32 and not gradients.compiles
-        is_due = round_index >= self._next_self_test and sample.count() > 0
-        if is_exact or isinstance(state.model, ShardedModel) or not is_due:
-            return
-        try:
-            if state.scorer is not None:
-                sample = rehearse(state, 1, gradients.precision, 1)
-            distance = measure_rounding(state, round_index, sample, gradients)
-        except ResourceError:  # a sample fits only in bf16, so there is nothing to change to
-            distance = 0.0
-        if distance > MAX_ROUNDING and gradients.compiles:
-            gradients.stop_compiling(f"its gradient is at distance {distance:.2f} from the exact")
-            self._test_precision(round_index, sample)
-            return
-        self._next_self_test = round_index + TEST_ROUNDS
-        if distance > MAX_ROUNDING:
-            gradients.precision, state.working.dtype = Precision.FLOAT32, torch.float32
-            found = f"this model's bf16 gradient is at distance {distance:.2f} from the exact one"
-            self._emit(Warned(f"{found}: training in float32 from now on, which is slower"))
 
     def make_targets(self, command: MakeTargets) -> TargetsMade:
         """Compute teacher targets for a student's batch, and put them into the store."""
@@ -253,37 +180,19 @@ class Trainer(Replicator):
         param_round = state.replica.rounds
         state.model.load_weights(state.masters)
         self.has_begun.set()
-        if state.teacher is None:
-            tokens_bt = self._tensor(state.samples.train_samples(command.batch))
-            state.model.suffix_gate = compute_gate(state.config, command.round)
-            targets = self.gradients.fit_memory(command.round, lambda: self._score(tokens_bt))
-            rollouts_bt, metrics = None, dict[str, float]()
-        else:
-            targets, rollouts_bt, metrics = state.teacher.make_targets(
-                command.round, command.batch, command.student_batches, state.samples
-            )
-        if not math.isfinite(targets.mean_top_mass()):
-            raise LossDiverged("the teacher's targets are not finite", "lower the learning rate")
-        sealed = seal_targets(state, command, param_round, targets, rollouts_bt)
-        state.store.add(sealed)
-        return TargetsMade(make_commitment(sealed), metrics=metrics)
+        return teach(state, command, self.gradients, param_round)
 
     def evaluate(self, command: Evaluate) -> Evaluated:
         """Compute the held-out loss of the master weights, not of the working copy."""
-        state, tiers = self._state, tuple(map(Tier, command.tiers))
-        rows_bt = self._tensor(state.samples.heldout_samples(command.first, command.samples))
-        if not len(rows_bt):
+        state = self._state
+        samples_bt = state.samples.heldout_samples(command.first, command.samples)
+        if not len(samples_bt):
             raise ModelError("there is nothing to evaluate on", "hold out more of the data")
         self._load_masters()
-        precision, objective = self.gradients.precision, state.objective
-        if state.scorer is None:
-            rows = [
-                evaluate(state.model, [row[None]], precision, tiers, objective) for row in rows_bt
-            ]
-        else:
-            groups = self._sample_groups(rows_bt.cpu().numpy(), command.first, HELDOUT_ROUND)
-            rows = evaluate_groups(groups, state)
-        tokens = sum(row[0].token_count for row in rows)
+        # a row for each sample, and a column for each tier
+        rows = self._batches.evaluate(samples_bt, command.first, tuple(map(Tier, command.tiers)))
+        at_first_tier = [row[0] for row in rows]
+        tokens = sum(result.token_count for result in at_first_tier)
         losses = tuple(
             sum(result.loss * result.token_count for result in column) / tokens
             for column in zip(*rows, strict=True)
@@ -292,13 +201,18 @@ class Trainer(Replicator):
         general_loss = measure_general_loss(state, self._canary) if wants_general else 0.0
         if not math.isfinite(total := sum(losses) + general_loss):
             raise LossDiverged(f"the held-out loss is {total}", "lower the learning rate")
-        sample_losses = tuple(row[0].loss for row in rows)
-        metrics = {
-            f"heldout_{key}": sum(row[0].metrics[key] * row[0].token_count for row in rows) / tokens
-            for key in rows[0][0].metrics
-        }
-        tiers = tuple(result.tier for result in rows[0])
-        return Evaluated(tiers, losses, tokens, sample_losses, general_loss, metrics=metrics)
+        metrics = {}
+        for key in at_first_tier[0].metrics:
+            weighted = sum(result.metrics[key] * result.token_count for result in at_first_tier)
+            metrics[f"heldout_{key}"] = weighted / tokens
+        return Evaluated(
+            tiers=tuple(result.tier for result in rows[0]),
+            losses=losses,
+            tokens=tokens,
+            sample_losses=tuple(result.loss for result in at_first_tier),
+            general_loss=general_loss,
+            metrics=metrics,
+        )
 
     def generate(self, command: Generate) -> Generated:
         """Continue a prompt with the master weights."""
@@ -307,9 +221,11 @@ class Trainer(Replicator):
 
     def measure_steps(self) -> dict[str, float]:
         """Return the metrics of the steps since the last call; a new entry reaches every sink."""
-        now, busy_s = time.perf_counter(), self.gradients.seconds
+        now = time.perf_counter()
+        busy_s = self.gradients.seconds
         utilization = (busy_s - self._measured_busy_s) / (now - self._measured_at)
-        self._measured_at, self._measured_busy_s = now, busy_s
+        self._measured_at = now
+        self._measured_busy_s = busy_s
         loads = enumerate(measure_loads(self._state.model))
         return {
             "device_utilization_ratio": round(utilization, 3),
@@ -317,32 +233,28 @@ class Trainer(Replicator):
             **{f"expert_load/quantile={decile / 10}": load for decile, load in loads},
         }
 
+    def _make_batch(self, command: Train) -> RoundBatch:
+        self.has_begun.set()  # the step asks for its batch once it has loaded the start weights
+        batch = self._batches.make(command)
+        self._milestones = _list_milestones(command, len(batch.samples), self.gradients.micro_batch)
+        return batch
+
     def _report_micro_batch(self) -> None:
         if (progress := next(self._milestones, None)) is not None:
             self._emit(progress)
-
-    def _score(self, tokens_bt: Tensor) -> TeacherTargets:
-        return make_targets(
-            self._state.model,
-            tokens_bt,
-            self._state.config.distillation,
-            micro_batch=self.gradients.micro_batch,
-            precision=self.gradients.precision,
-        )
 
     def _load_masters(self) -> None:
         self._state.model.load_weights(self._state.masters)
         self._state.model.suffix_gate = compute_gate(self._state.config, self._state.replica.rounds)
 
-    def _tensor(self, samples: object) -> Tensor:
-        return torch.as_tensor(samples).to(self._state.device)
-
 
 def _list_milestones(command: Train, count: int, micro_batch: int) -> Iterator[Progress]:
-    """Yield the progress in assigned samples. GRPO trains on another `count` of packed rollouts."""
-    total = command.batch.size
+    """Yield the progress after each micro-batch, in assigned samples.
+
+    The batch that was made of them may have another `count`.
+    """
+    assigned = command.batch.size
     for part in split_samples(count, command.local_steps):
         for begin in range(part.start, part.stop, micro_batch):
-            yield Progress(
-                command.round, min(begin + micro_batch, part.stop) * total // count, total
-            )
+            done = min(begin + micro_batch, part.stop)
+            yield Progress(command.round, done * assigned // count, assigned)

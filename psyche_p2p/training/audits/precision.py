@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import torch
+
+from psyche_p2p.errors import ResourceError
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.training.audits.distance import measure_distance
-from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.batches import BatchMaker
+from psyche_p2p.training.gradients import Emit, GradientAccumulator
+from psyche_p2p.training.ipc.messages import Train, Warned
+from psyche_p2p.training.ranks.sharded import ShardedModel
 from psyche_p2p.training.state import TrainingState
 from psyche_p2p.training.step import quantize_update
 
@@ -15,7 +21,50 @@ MAX_ROUNDING = 0.1
 """Beyond this a trainer changes to fp32. One sample in bf16 is usually at 0.03 to 0.05."""
 TEST_ROUNDS = 256
 """Rounds between two self-tests."""
-_BITS, _NO_BOUND = 8, 1e30
+_BITS = 8
+_NO_BOUND = 1e30
+
+
+class PrecisionTest:
+    """A trainer's periodic comparison of one sample's gradient with the eager fp32 one."""
+
+    def __init__(
+        self, state: TrainingState, gradients: GradientAccumulator, batches: BatchMaker, emit: Emit
+    ) -> None:
+        self._state = state
+        self._gradients = gradients
+        self._batches = batches
+        self._emit = emit
+        self._next_round = 0
+
+    def run_if_due(self, command: Train) -> None:
+        """Give up torch.compile, then bf16, if the gradient is too far from fp32.
+
+        This overwrites the working copy. Several ranks cannot change either, and are not tested.
+        """
+        state = self._state
+        gradients = self._gradients
+        is_exact = gradients.precision is Precision.FLOAT32 and not gradients.compiles
+        if is_exact or isinstance(state.model, ShardedModel) or command.round < self._next_round:
+            return
+        try:
+            sample = self._batches.make_trial(1, command.batch.start)
+            if not sample.count():  # all of it is masked, so the next round's sample is tested
+                return
+            distance = measure_rounding(state, command.round, sample, gradients)
+        except ResourceError:  # a sample fits only in bf16, so there is nothing to change to
+            self._next_round = command.round + TEST_ROUNDS
+            return
+        if distance > MAX_ROUNDING and gradients.compiles:
+            gradients.stop_compiling(f"its gradient is at distance {distance:.2f} from the exact")
+            self.run_if_due(command)
+            return
+        self._next_round = command.round + TEST_ROUNDS
+        if distance > MAX_ROUNDING:
+            gradients.precision = Precision.FLOAT32
+            state.working.dtype = torch.float32
+            found = f"this model's bf16 gradient is at distance {distance:.2f} from the exact one"
+            self._emit(Warned(f"{found}: training in float32 from now on, which is slower"))
 
 
 def measure_rounding(
@@ -31,8 +80,9 @@ def measure_rounding(
         return state.working.complete(gradients.read())
 
     state.working.load(state.masters, round_index)
-    stripes, found = list_stripes(state.config.model), compute(own.precision, compiles=own.compiles)
+    stripes = list_stripes(state.config.model)
+    found = compute(own.precision, compiles=own.compiles)
     rounded = quantize_update(found, stripes, state.tier, _BITS, _NO_BOUND)
-    del found
+    del found  # the device has room for one gradient
     exact = {name: part.cpu() for name, part in compute(Precision.FLOAT32).items()}
     return measure_distance(zip(stripes, rounded, strict=True), exact, state.tier)

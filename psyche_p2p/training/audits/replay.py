@@ -40,6 +40,7 @@ from psyche_p2p.optim.replica import Replica
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.training.audits.coroutine import Coroutine
 from psyche_p2p.training.audits.distance import FAR, measure_distance
+from psyche_p2p.training.batches import RoundBatch, read_batch
 from psyche_p2p.training.devices.memory import (
     choose_audit_device,
     require_replay_memory,
@@ -54,10 +55,9 @@ from psyche_p2p.training.state import TrainingState, open_beside
 from psyche_p2p.training.step import (
     apply_round,
     compute_update,
-    load_start,
+    find_start,
     quantize_update,
 )
-from psyche_p2p.training.targets_io import annotate
 from psyche_p2p.wire import BlobHeader
 
 MIN_LIMIT = 0.2
@@ -185,8 +185,7 @@ class Replay:
         state, command = self._state, _recall_command(self._state, self._work, header)
         if state.scorer is not None:
             return self._check_rollouts(header, command, precision)
-        batch = annotate(state, command, state.read_batch(command.batch))
-        return self._check_update(header, command, batch, precision)
+        return self._check_update(header, command, read_batch(state, command), precision)
 
     def _check_rollouts(
         self, header: BlobHeader, command: Train, precision: Precision
@@ -199,7 +198,7 @@ class Replay:
             return Reexecuted(work.round, FAR, MIN_LIMIT)
 
         def compute(precision: Precision) -> Tensor:
-            load_start(self._rebuild(header.param_round), command)
+            state.working.load(find_start(self._rebuild(header.param_round), command), work.round)
             return measure_margins(
                 state, groups, first, work.round, precision, self._on_micro_batch
             )
@@ -236,8 +235,10 @@ class Replay:
                 pause=self._on_micro_batch,
             )
             state.working.dtype = precision.dtype
-            load_start(self._rebuild(header.param_round), command)
-            update = compute_update(state, command, gradients, batch)
+            rebuild = partial(self._rebuild, header.param_round)
+            _, update = compute_update(
+                state, command, gradients, lambda: RoundBatch(batch), rebuild
+            )
             return {name: tensor.cpu() for name, tensor in update.items()}
 
         def measure(theirs: Tensors | None, ours: Tensors) -> float:
@@ -259,7 +260,7 @@ class Replay:
         student = read_header(state, replace(work, is_targets=False))
         command = _recall_command(state, work, student)
         data = state.read_batch(command.batch)
-        batch = annotate(replace(state, tier=student.tier), command, data)
+        batch = read_batch(replace(state, tier=student.tier), command)
         if not batch.columns:
             raise StorageError(f"round {work.round} had no targets")
         published = get_targets(batch)

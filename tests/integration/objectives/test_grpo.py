@@ -173,7 +173,7 @@ def test_gradient_of_other_advantages_fails_though_the_rollouts_are_true(run: Au
     def reverse(state: Any, groups: Any) -> Any:
         return make_batch(state, [replace(g, rewards_g=-g.rewards_g) for g in groups])
 
-    with patch("psyche_p2p.training.trainer.make_batch", reverse):
+    with patch("psyche_p2p.training.batches.make_batch", reverse):
         update = train_again(run)
     assert run.audit(0, update).outcome == "fail"
 
@@ -185,7 +185,7 @@ def test_tokens_that_only_differ_hide_no_false_gradient(run: AuditedRun) -> None
     def differ(theirs: object, *_: object, **__: object) -> float:
         return 1.5 if theirs is None else 0.0  # in units of the limit
 
-    with patch("psyche_p2p.training.trainer.make_batch", reverse):
+    with patch("psyche_p2p.training.batches.make_batch", reverse):
         false = train_again(run)
     with patch("psyche_p2p.training.audits.replay.compare_margins", differ):
         assert run.audit(0, tolerance=0.5).outcome == "differ"

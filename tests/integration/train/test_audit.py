@@ -86,7 +86,7 @@ def test_auditor_abstains_on_an_ill_conditioned_model_and_convicts_no_honest_tra
 ) -> None:
     """With huge weights a bf16 gradient is noise, and several ranks cannot change to fp32."""
     monkeypatch.setattr(precisions, "FLOAT32_PARAMETERS", 0)
-    monkeypatch.setattr("psyche_p2p.training.trainer.MAX_ROUNDING", math.inf)
+    monkeypatch.setattr("psyche_p2p.training.audits.precision.MAX_ROUNDING", math.inf)
     config = make_config("adamw", model={"init_std": 1.0, "num_layers": 8})
     run = AuditedRun(tmp_path, config, (Participant(Precision.BFLOAT16, noise=2e-4),))
     run.play()

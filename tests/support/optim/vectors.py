@@ -22,10 +22,11 @@ from psyche_p2p.data.samples import NoSamples, Samples
 from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex
 from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.optim.muon import muon_step_
+from psyche_p2p.training.batches import RoundBatch
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import Train
 from psyche_p2p.training.state import open_training_state
-from psyche_p2p.training.step import compute_update, load_start
+from psyche_p2p.training.step import compute_update
 from tests.support.optim.rounds import Way, take_steps
 from tests.support.train.teams import make_setup
 
@@ -80,10 +81,12 @@ def _compute_update(name: str) -> Mapping[str, Tensor]:
     command = Train(EpochIndex(0), RoundIndex(0), BatchInterval(0, 7), rate, local_steps=5)
     with TemporaryDirectory() as folder:
         state = open_training_state(make_setup(Path(folder), config, 0), samples=_Samples())
-        load_start(state, command)
         gradients = GradientAccumulator(config, state.model, 4, lambda _: None)
         tokens_bt = torch.as_tensor(state.samples.train_samples(command.batch))
-        return compute_update(state, command, gradients, as_text(tokens_bt))
+        _, update = compute_update(
+            state, command, gradients, lambda: RoundBatch(as_text(tokens_bt))
+        )
+        return update
 
 
 class _Samples(NoSamples):

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -34,6 +35,7 @@ from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.replica import Replica
 from psyche_p2p.training import lora_base, step
 from psyche_p2p.training import state as states
+from psyche_p2p.training.batches import BatchMaker
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import Previous
 from psyche_p2p.training.ipc.rounds import list_shards
@@ -120,8 +122,8 @@ def trace_round(state: states.TrainingState, meter: Meter, samples: int, steps: 
     state.working.release()
     meter.reset_peak()
     began_s = meter.host_s
-    step.load_start(state, command)
-    update = step.compute_update(state, command, gradients, state.read_batch(command.batch))
+    make_batch = partial(BatchMaker(state, gradients).make, command)
+    _, update = step.compute_update(state, command, gradients, make_batch)
     step.quantize_update(update, list_stripes(state.config.model), UNIVERSAL, _BITS, math.inf)
     return Traced(meter.host_s - began_s, passes_s, meter.peak_bytes)
 

@@ -1,0 +1,188 @@
+"""The seam that makes a round's batch, so that the trainer and the step know no objective.
+
+A batch is the samples that the log assigns. A student's also has its teacher's targets, and GRPO's
+consists of rollouts, which the model samples for the assigned prompts.
+
+Shape suffixes: b sample, t position.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import torch
+
+from psyche_p2p.coordinator.state.schedule import needs_targets
+from psyche_p2p.data.samples import Samples
+from psyche_p2p.ids import BatchInterval, Tier
+from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.objectives.evaluation import TierLoss, evaluate
+from psyche_p2p.objectives.objective import Batch
+from psyche_p2p.training.gradients import Emit, GradientAccumulator
+from psyche_p2p.training.ipc.messages import Generated, Train, Warned
+from psyche_p2p.training.rollouts import (
+    HELDOUT_ROUND,
+    collect_rollouts,
+    evaluate_groups,
+    make_batch,
+    measure_groups,
+    rehearse,
+    sample_groups,
+    show_rollouts,
+)
+from psyche_p2p.training.scoring import Group
+from psyche_p2p.training.state import TrainingState
+from psyche_p2p.training.targets_io import add_targets
+
+
+@dataclass(frozen=True, slots=True)
+class RoundBatch:
+    """The samples that a round's passes run on, and what their maker needs to report on them."""
+
+    samples: Batch
+    reading_s: float = 0.0
+    """The time spent on reading data, which says nothing about the device's speed."""
+    groups: Sequence[Group] = ()
+    """The scored rollouts that the samples were packed from, if they were sampled."""
+
+
+@dataclass(frozen=True, slots=True)
+class BatchReport:
+    """What a trainer says about a batch that it has trained on."""
+
+    loss: float
+    metrics: dict[str, float]
+    attachment: bytes = b""
+    """What the update must carry for an auditor to make the same batch."""
+
+
+def open_batch_maker(
+    state: TrainingState, gradients: GradientAccumulator, emit: Emit
+) -> BatchMaker:
+    """Return the batch maker that suits the run's objective."""
+    if state.scorer is None:
+        return BatchMaker(state, gradients)
+    return RolloutBatchMaker(state, gradients, emit)
+
+
+def read_batch(state: TrainingState, command: Train) -> Batch:
+    """Read a round's assigned samples, and their targets if this trainer is a student in it.
+
+    Raises:
+        MissingTargets: A student's targets have not arrived; it skips the round.
+        InvalidTargets: They fail validation.
+    """
+    batch = state.read_batch(command.batch)
+    distillation = state.config.distillation
+    # Named teachers teach whom the log assigns to them. Otherwise tier 0 teaches the smaller tiers.
+    is_student = command.teacher is not None if distillation.teachers else state.tier != UNIVERSAL
+    if is_student and needs_targets(distillation, command.round):
+        return add_targets(state, command, batch)
+    return batch
+
+
+class BatchMaker:
+    """The maker of batches that are read from the run's data.
+
+    `gradients` is the trainer's own, whose precision and micro-batch size may change at any time.
+    """
+
+    def __init__(self, state: TrainingState, gradients: GradientAccumulator) -> None:
+        self._state = state
+        self._gradients = gradients
+
+    def make(self, command: Train) -> RoundBatch:
+        """Make a round's batch. The round's start weights are on the device already."""
+        began_s = time.monotonic()
+        samples = read_batch(self._state, command)
+        return RoundBatch(samples, reading_s=time.monotonic() - began_s)
+
+    def report(self, command: Train, batch: RoundBatch) -> BatchReport:  # noqa: ARG002
+        """Report on the batch whose gradient has just been computed."""
+        count = max(1, batch.samples.count())
+        means = {name: total / count for name, total in self._gradients.terms.items()}
+        return BatchReport(*batch.samples.objective.report(means))
+
+    def show(self, batch: RoundBatch) -> tuple[Generated, ...]:  # noqa: ARG002
+        """Return texts that the model generated for a batch, for the dashboard."""
+        return ()
+
+    def make_trial(self, count: int, index: int = 0) -> Batch:
+        """Return `count` copies of one training sample, to time or to test the device with."""
+        sample = self._state.read_batch(BatchInterval(index, index + 1))
+        return Batch(sample.objective, sample.tokens_bt[:1].repeat(count, 1))
+
+    def evaluate(
+        self,
+        samples_bt: Samples,
+        first: int,  # noqa: ARG002
+        tiers: Sequence[Tier],
+    ) -> list[list[TierLoss]]:
+        """Return the loss of each held-out sample at each tier; `first` numbers the samples."""
+        state = self._state
+        precision = self._gradients.precision
+        return [
+            evaluate(state.model, [sample_t[None]], precision, tiers, state.objective)
+            for sample_t in torch.as_tensor(samples_bt).to(state.device)
+        ]
+
+
+class RolloutBatchMaker(BatchMaker):
+    """The maker of GRPO's batches, which samples and scores a group of rollouts for each prompt."""
+
+    def __init__(self, state: TrainingState, gradients: GradientAccumulator, emit: Emit) -> None:
+        super().__init__(state, gradients)
+        self._emit = emit
+        self._skipped_groups = 0
+
+    def make(self, command: Train) -> RoundBatch:
+        began_s = time.monotonic()
+        prompts_bt = self._state.samples.train_samples(command.batch)
+        read_s = time.monotonic()
+        groups = self._sample(prompts_bt, command.batch.start, command.round)
+        # Like the passes, sampling takes longer the more prompts the trainer is assigned.
+        self._gradients.seconds += time.monotonic() - read_s
+        return RoundBatch(make_batch(self._state, groups), read_s - began_s, groups)
+
+    def report(self, command: Train, batch: RoundBatch) -> BatchReport:
+        """Report the rewards: the value of GRPO's surrogate loss says nothing about progress."""
+        for group in batch.groups:
+            if group.failure:
+                self._count_skipped(group.failure)
+        loss, metrics = measure_groups(batch.groups)
+        metrics["groups_skipped_total"] = self._skipped_groups
+        return BatchReport(loss, metrics, collect_rollouts(batch.groups).encode(command.batch))
+
+    def show(self, batch: RoundBatch) -> tuple[Generated, ...]:
+        return show_rollouts(self._state, batch.groups)
+
+    def make_trial(self, count: int, index: int = 0) -> Batch:  # noqa: ARG002
+        """Return the rollouts of `count` copies of the run's first prompt, with made-up rewards."""
+        return rehearse(self._state, count, self._gradients.precision, self._gradients.micro_batch)
+
+    def evaluate(
+        self,
+        samples_bt: Samples,
+        first: int,
+        tiers: Sequence[Tier],  # noqa: ARG002 - only the trainer's own tier samples
+    ) -> list[list[TierLoss]]:
+        return evaluate_groups(self._sample(samples_bt, first, HELDOUT_ROUND), self._state)
+
+    def _sample(self, prompts_bt: Samples, first: int, round_index: int) -> list[Group]:
+        state = self._state
+        gradients = self._gradients
+
+        def attempt() -> list[Group]:
+            return sample_groups(
+                state, prompts_bt, first, round_index, gradients.precision, gradients.micro_batch
+            )
+
+        return gradients.fit_memory(state.replica.rounds, attempt)
+
+    def _count_skipped(self, failure: str) -> None:
+        self._skipped_groups += 1
+        is_power_of_two = self._skipped_groups.bit_count() == 1
+        if is_power_of_two:  # a reward that always fails must not flood the log
+            self._emit(Warned(f"skipped groups: {self._skipped_groups}; {failure}"))
