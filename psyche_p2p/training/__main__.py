@@ -44,7 +44,7 @@ def run_trainer() -> NoReturn:
 
 def main() -> int:
     """Serve one peer's commands; return 0 once it closes the pipe, or an error's exit code."""
-    gc.freeze()
+    gc.freeze()  # later collections skip the objects that the imports have made
     gc.enable()
     share_one_heap()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
@@ -64,9 +64,10 @@ def _serve(pipe: MessagePipe) -> int:
         return 0
     with ExitStack() as stack:
         try:
-            submit = (
-                _begin_applying(pipe, setup) if setup.only_applies else _begin(pipe, setup, stack)
-            )
+            if setup.only_applies:
+                submit = _begin_applying(pipe, setup)
+            else:
+                submit = _begin(pipe, setup, stack)
         except PsycheError as error:
             pipe.send(Failed.by("Setup", error))
             return 1
@@ -76,6 +77,7 @@ def _serve(pipe: MessagePipe) -> int:
 
 
 def _begin(pipe: MessagePipe, setup: Setup, stack: ExitStack) -> Callable[[object], None]:
+    """Open the trainer, report that it is ready, and return the function that takes commands."""
     began = time.monotonic()
     setup = settle_setup(setup)
     launch = launch_ranks(setup, stack, _exit_on_rank_loss(pipe))  # they start while we load
@@ -92,6 +94,7 @@ def _begin(pipe: MessagePipe, setup: Setup, stack: ExitStack) -> Callable[[objec
 
 
 def _begin_applying(pipe: MessagePipe, setup: Setup) -> Callable[[object], None]:
+    """Begin as `_begin` does, for a peer that only keeps the replicated state."""
     replicator = Replicator(open_replica_state(setup))
     pipe.send(replicator.ready(0.0))
     return lambda command: pipe.send(respond(replicator.execute, command))

@@ -31,8 +31,10 @@ from psyche_p2p.model.nn.hf_config import CONFIG_FILE
 
 _AT_ONCE = 8
 _PROBE_BYTES = 64 << 10
-_FIRST_PAUSE_S, _LONGEST_PAUSE_S = 1.0, 30.0
-_HUB_PIECE_BYTES, _HUB_TIMEOUT_S = 32 << 20, 300.0  # hubs limit the rate of requests
+_FIRST_PAUSE_S = 1.0
+_LONGEST_PAUSE_S = 30.0
+_HUB_PIECE_BYTES = 32 << 20  # large, since hubs limit the rate of requests
+_HUB_TIMEOUT_S = 300.0
 _log = get_logger(__name__)
 
 
@@ -65,7 +67,8 @@ def fetch_base(
 
     The URL `peers` followed by a number addresses one peer.
     """
-    files, pause_s = _PeerDownloader(folder, peers), _FIRST_PAUSE_S
+    files = _PeerDownloader(folder, peers)
+    pause_s = _FIRST_PAUSE_S
     for line in model.lora.files:
         while not files.fetch(line):
             if pause_s in (_FIRST_PAUSE_S, _LONGEST_PAUSE_S):
@@ -85,14 +88,15 @@ class _PeerDownloader:
         self._peers = peers
         self._policy = HostPolicy.trusting(peers)
         self._turn = range(_AT_ONCE)
+        """The numbers of the peers to probe next."""
 
     def fetch(self, line: str) -> bool:
         """Download a pinned file unless it exists; on failure rotate peers and return False."""
         name, size, _ = line.split()
         if (self._folder / name).exists():
             return True
-        seconds, source = self._find_fastest(name, int(size))
-        if seconds == math.inf:
+        source = self._find_fastest(name, int(size))
+        if source is None:
             self._turn = range(self._turn.stop, self._turn.stop + len(self._turn))
             return False
         with closing(Mirrors([f"{self._peers}{source}"], self._policy)) as peer:
@@ -105,11 +109,12 @@ class _PeerDownloader:
         self._turn = range(source + 1, source + 2)  # in turn: the fastest peer may be Byzantine
         return False
 
-    def _find_fastest(self, name: str, size: int) -> tuple[float, int]:
-        """Probe the current peers for a file's tail; return the best (seconds, peer number)."""
+    def _find_fastest(self, name: str, size: int) -> int | None:
+        """Probe the current peers for a file's tail; return the fastest, or None if all fail."""
 
         def measure(number: int) -> tuple[float, int]:
-            mirror, began_s = Mirror(f"{self._peers}{number}", self._policy), time.monotonic()
+            mirror = Mirror(f"{self._peers}{number}", self._policy)
+            began_s = time.monotonic()
             tried = min((size - 1) % PIECE_BYTES + 1, _PROBE_BYTES)  # within the last piece
             try:
                 mirror.get_range(name, size - tried, tried, size)
@@ -120,19 +125,23 @@ class _PeerDownloader:
             return time.monotonic() - began_s, number
 
         with ThreadPoolExecutor(_AT_ONCE) as pool:
-            return min(pool.map(measure, self._turn))
+            seconds, number = min(pool.map(measure, self._turn))
+        return number if math.isfinite(seconds) else None
 
 
 def _download_file(folder: Path, line: str, source: Mirrors, piece_bytes: int) -> None:
     """Download a pinned file unless it exists. It gets its name only once its hash is verified."""
     name, size_text, digest = line.split()
-    path, partial, size = folder / name, folder / f"{name}.partial", int(size_text)
+    size = int(size_text)
+    path = folder / name
+    partial = folder / f"{name}.partial"
     if path.exists():
         return
     try:
         folder.mkdir(exist_ok=True)
         with partial.open("ab") as file:
             while (start := file.tell()) < size:
+                # A resumed download first completes its piece, and is aligned from then on.
                 length = min(piece_bytes - start % piece_bytes, size - start)
                 file.write(source.get_range(name, start, length, size, lambda _: ""))
             os.fsync(file.fileno())

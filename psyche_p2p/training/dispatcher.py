@@ -46,16 +46,18 @@ class CommandDispatcher:
         self._trainer = trainer
         self._audits = audits
         self._send = send
-        self._training, self._masters = (_open_lane(name) for name in ("training", "masters"))
+        self._training = _open_lane("training")
+        self._masters = _open_lane("masters")
         self._last: dict[ThreadPoolExecutor, Future[None]] = {}
+        """The latest command of each lane. A lane is one thread, so the earlier ones end first."""
 
     def submit(self, command: object) -> None:
         """Schedule a command, blocking until the commands that it depends on allow that."""
         if isinstance(command, MASTER_WEIGHT_COMMANDS):
-            self._trainer.has_begun.wait()
+            self._trainer.has_begun.wait()  # an earlier command may still be reading the weights
             lane = self._masters
         else:
-            wait(self._last.values())
+            wait(self._last.values())  # it must not read weights that a step has half changed
             self._trainer.has_begun.clear()
             lane = self._training
         self._last[lane] = lane.submit(self._respond, command)
@@ -65,7 +67,7 @@ class CommandDispatcher:
         try:
             response = respond(partial(execute_command, self._trainer, self._audits), command)
         finally:
-            self._trainer.has_begun.set()
+            self._trainer.has_begun.set()  # the command may have failed before it did so
         self._send(response)
 
 

@@ -52,11 +52,13 @@ class GradientAccumulator:
         pause: Callable[[], None] = lambda: None,
     ) -> None:
         self.micro_batch = micro_batch
-        self._full_micro_batch = 0
-        """The micro-batch size before memory ran out; 0 if it has not."""
+        self._full_micro_batch: int | None = None
+        """The micro-batch size before memory ran out; None if it has not."""
         self._recomputes = False
         """True while even one sample fits only with activation checkpointing."""
-        self._backoff_rounds, self._grows_from = _FIRST_BACKOFF_ROUNDS, 0
+        self._backoff_rounds = _FIRST_BACKOFF_ROUNDS
+        self._grows_from = 0
+        """The round from which the full micro-batch size is tried again."""
         self._config = config
         self._model = model
         self.precision = precision or best_precision(model)
@@ -64,7 +66,7 @@ class GradientAccumulator:
         self._emit = emit
         self._pause = pause
         self.seconds = 0.0
-        """The time in `compute` so far."""
+        """The time in `compute` so far, and in sampling, which the batch's maker adds."""
         self.terms = defaultdict[str, float](float)
         """The sums of the objective's terms, each times its batch's count."""
 
@@ -97,7 +99,8 @@ class GradientAccumulator:
         """Repeat an attempt that runs out of memory, each time with a smaller `micro_batch`."""
         if round_index >= self._grows_from:  # memory may be free again
             self._grow()
-        has_shrunk, device = False, self._model.output_weight.device
+        has_shrunk = False
+        device = self._model.output_weight.device
         while True:
             try:
                 result = attempt()
@@ -105,6 +108,7 @@ class GradientAccumulator:
             except RuntimeError as error:
                 if not is_out_of_memory(error):
                     raise
+            # Outside the handler: its traceback holds the failed attempt's tensors.
             self._model.zero_grad(set_to_none=True)
             return_freed_memory(device)  # libraries that allocate by themselves have no cache
             self._shrink()
@@ -138,7 +142,7 @@ class GradientAccumulator:
             if not self.compiles or isinstance(error, PsycheError) or is_out_of_memory(error):
                 raise
             self.stop_compiling(describe_error(error))
-        return self._accumulate(batch)
+        return self._accumulate(batch)  # only once more: it is eager now
 
     def _shrink(self) -> None:
         """Halve the micro-batch, or else checkpoint activations, or else raise ResourceError."""
@@ -156,7 +160,8 @@ class GradientAccumulator:
 
     def _grow(self) -> None:
         self.micro_batch = self._full_micro_batch or self.micro_batch
-        self._full_micro_batch, self._recomputes = 0, False
+        self._full_micro_batch = None
+        self._recomputes = False
 
 
 def wait_for_device(device: torch.device) -> None:

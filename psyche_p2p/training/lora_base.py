@@ -53,7 +53,8 @@ def _require_declared_model(model: ModelConfig, base: Checkpoint) -> None:
 
     The founder chooses both, and memory was planned for the declared model.
     """
-    declared, stored = model_schema(without_adapter(model)), model_schema(base.config)
+    declared = model_schema(without_adapter(model))
+    stored = model_schema(base.config)
     if base.is_sliced or declared != stored:
         difference = describe_schema_difference(stored, declared)[:200] or "it is a slice"
         raise ModelError(
@@ -67,7 +68,8 @@ def _find_base(model: ModelConfig, setup: Setup) -> Checkpoint:
     if setup.base:
         return open_base(model, locate_base(setup.base))
     folder = Path(setup.base_dir)
-    if not (setup.base_dir and (setup.base_url or setup.base_peers or folder.exists())):
+    is_obtainable = setup.base_url or setup.base_peers or folder.exists()
+    if not (setup.base_dir and is_obtainable):
         raise ModelError(
             "this run trains LoRA adapters, and its base model is not here",
             "give the model's directory with --base",

@@ -45,6 +45,7 @@ class Replicator:
     def __init__(self, state: ReplicaState) -> None:
         self._replicated = state
         self.roots, self._optimizer_roots = state.replica.compute_roots(torch.get_num_threads())
+        """The roots of the state as it is, which only `apply` and `load` change."""
 
     def ready(self, seconds: float) -> Ready:
         state = self._replicated
@@ -83,7 +84,8 @@ class Replicator:
         rollouts: bytes = b"",
     ) -> SealedBlob:
         """Put the quantized stripes of an update into the store, and return its blob."""
-        state, model = self._replicated, self._replicated.config.model
+        state = self._replicated
+        model = state.config.model
         origin = make_origin(state, command, state.peer, state.tier)
         draft = draft_header(
             BlobKind.UPDATE,
@@ -98,7 +100,7 @@ class Replicator:
         )
         shards = list_shards(model, command.shard_count)
         sealed, pieces = seal_update(draft, shards, parts, torch.get_num_threads(), rollouts)
-        for blob in (*pieces, sealed):
+        for blob in (*pieces, sealed):  # an index goes in after the pieces that it names
             state.store.add(blob)
         return sealed
 
@@ -110,7 +112,9 @@ class Replicator:
         return Applied(command.closed.round, self.roots, time.monotonic() - began)
 
     def save(self, command: Save) -> Saved:
-        state, folder = self._replicated, Path(command.folder)
+        """Write the weights as a checkpoint, or as peft's adapter in a LoRA run."""
+        state = self._replicated
+        folder = Path(command.folder)
         saved = Saved(self.roots[-1], self._optimizer_roots)
         if state.config.model.lora.rank:
             save_adapters(folder, state.config.model, state.masters, state.base)
@@ -126,7 +130,8 @@ class Replicator:
     def snapshot(self, command: Snapshot) -> Snapshotted:
         """Put the state at a tier into the store, as a blob that is identical on all peers."""
         began = time.monotonic()
-        tier, rounds = Tier(command.tier), RoundIndex(command.param_round)
+        tier = Tier(command.tier)
+        rounds = RoundIndex(command.param_round)
         sealed = seal_parameters(self._replicated, rounds, tier)
         blob = self._replicated.store.add(sealed)
         offer = ParameterOffer(tier, rounds, blob, sealed.manifest.size_bytes)

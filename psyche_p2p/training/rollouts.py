@@ -35,8 +35,12 @@ HELDOUT_ROUND = 1 << 63
 """Held-out prompts always get the noise of this round, so that evaluations are comparable."""
 _ROLLOUTS_A_SAMPLE = 16
 """So many rollouts' KV caches take about the memory of one sample's activations."""
-_MAX_DEFICIT, _MEAN_DEFICIT, _SPARE_DEFICIT = 1.0, 0.01, 0.5
-"""Limits on negative margins, in nats: of one token, and of their sum by token and beside that."""
+# A deficit is the size of a negative margin, in nats.
+_MAX_DEFICIT = 1.0
+"""The limit on the deficit of any one token."""
+_MEAN_DEFICIT = 0.01
+_SPARE_DEFICIT = 0.5
+"""The limit on the sum of all deficits is this, plus `_MEAN_DEFICIT` for each token."""
 _SHOWN_CHARACTERS = 400
 _NO_TOKENS = np.empty(0, np.int64)
 
@@ -61,7 +65,9 @@ def rehearse(state: TrainingState, count: int, precision: Precision, micro_batch
     """Return the rollouts of `count` copies of the run's first prompt, with made-up rewards."""
     rows = _read_rows(state, state.samples.train_samples(BatchInterval(0, 1))) * count
     rollouts = _sample(state, rows, 0, 0, precision, micro_batch)
-    rewards_g = np.arange(len(rollouts[0]), dtype=np.float32) % 2 * (rows[0] is not None)
+    rewards_g = np.zeros(len(rollouts[0]), np.float32)
+    if rows[0] is not None:
+        rewards_g[1::2] = 1  # equal rewards would leave nothing to train on
     return make_batch(state, [Group(*pair, rewards_g) for pair in zip(rows, rollouts, strict=True)])
 
 
@@ -81,11 +87,12 @@ def measure_groups(groups: Sequence[Group]) -> tuple[float, dict[str, float]]:
     """Return the loss to show, which is the error rate, and the metrics of some groups."""
     rollouts, rewards_bg = collect_rollouts(groups)
     accuracy = fmean(group.accuracy for group in groups)
+    has_signal_b = np.ptp(rewards_bg, axis=1) > 0  # False for a skipped group's NaN, too
     return 1 - accuracy, {
         "reward/kind=mean": float(np.nan_to_num(rewards_bg).mean()),
         "reward/kind=accuracy": accuracy,
         "completion_tokens": fmean(map(len, rollouts)),
-        "groups_without_signal_ratio": float(1 - (np.ptp(rewards_bg, axis=1) > 0).mean()),
+        "groups_without_signal_ratio": float(1 - has_signal_b.mean()),
     }
 
 
@@ -102,7 +109,9 @@ def show_rollouts(state: TrainingState, groups: Sequence[Group]) -> tuple[Genera
     if group is None or group.row is None or state.scorer is None:
         return ()
     prompt = state.scorer.decode([group.row.tokens.tolist()])[0][-_SHOWN_CHARACTERS:]
-    ends = dict.fromkeys((int(group.rewards_g.argmax()), int(group.rewards_g.argmin())))
+    best = int(group.rewards_g.argmax())
+    worst = int(group.rewards_g.argmin())
+    ends = [best] if best == worst else [best, worst]
     return tuple(
         Generated(prompt, group.texts[at][:_SHOWN_CHARACTERS], float(group.rewards_g[at]))
         for at in ends
@@ -122,15 +131,20 @@ def recall_groups(
     """
     assert state.scorer is not None, "only GRPO has rollouts"
     state.scorer.load_tokenizer(state.read_tokenizer_files())
-    groups, size = [], published.rewards_bg.shape[1]
+    groups = []
+    size = published.rewards_bg.shape[1]
     for at, row in enumerate(_read_rows(state, state.samples.train_samples(batch))):
-        rollouts, claimed_g = published.tokens[at * size :][:size], published.rewards_bg[at]
-        if any(bool(len(rollout)) != (row is not None) for rollout in rollouts):
+        rollouts = published.tokens[at * size : (at + 1) * size]
+        claimed_g = published.rewards_bg[at]
+        # A usable prompt has only rollouts with tokens, and any other sample only empty ones.
+        is_usable = row is not None
+        if any((len(rollout) > 0) != is_usable for rollout in rollouts):
             return None
         own = state.scorer.score(row, rollouts)
-        may_fail = bool(state.config.objective.reward_hash) and row is not None
+        may_fail = bool(state.config.objective.reward_hash) and is_usable
         is_excused = may_fail and (own.failure or np.isnan(claimed_g).all())
-        if not is_excused and not np.allclose(claimed_g, own.rewards_g, 1e-4, 1e-6, equal_nan=True):
+        is_confirmed = np.allclose(claimed_g, own.rewards_g, rtol=1e-4, atol=1e-6, equal_nan=True)
+        if not is_excused and not is_confirmed:
             again_g = state.scorer.score(row, rollouts).rewards_g
             if not np.array_equal(own.rewards_g, again_g, equal_nan=True):
                 raise LocalError("the reward differs between two calls", "make it a pure function")
@@ -149,7 +163,9 @@ def measure_margins(
     pause: Callable[[], None],
 ) -> Tensor:
     """Return the margin of every sampled token at the working weights, by teacher forcing."""
-    decoding, model, margins = _make_decoding(state, round_index), state.model, [torch.zeros(1)]
+    decoding = _make_decoding(state, round_index)
+    model = state.model
+    margins = [torch.zeros(1)]  # so that the result has a maximum even without any token
     documents = [
         (group.row.tokens, rollout, decoding.noise.locate(sample, number, len(rollout)))
         for sample, group in enumerate(groups, first)
@@ -168,15 +184,17 @@ def measure_margins(
             for hidden_nd, labels_n1, windows_n in zip(*chunks, strict=True):
                 scores_nv = decoding.score(model.project(hidden_nd), windows_n)
                 own_n = scores_nv.gather(1, labels_n1)[:, 0]
-                margins.append((own_n - scores_nv.scatter_(1, labels_n1, -torch.inf).amax(1)).cpu())
+                best_other_n = scores_nv.scatter_(1, labels_n1, -torch.inf).amax(1)
+                margins.append((own_n - best_other_n).cpu())
         pause()
     return torch.cat(margins)
 
 
 def compare_margins(theirs_n: Tensor | None, ours_n: Tensor, *, has_experts: bool) -> float:
-    """Return the negative margins in units of their limit, or how far rounding has moved margins.
+    """Return the published tokens' deficits in units of their limit, if `theirs_n` is None.
 
-    The first is for `theirs_n` of None. With experts no single token decides: a route may flip.
+    Otherwise both are replays, and the result is how far rounding has moved their margins. With
+    experts no single token decides, since a route may flip.
     """
     if theirs_n is not None:  # the sum of deficits grows with the square of the error
         error = float((theirs_n - ours_n).abs().max())
@@ -200,12 +218,12 @@ def _sample(
     precision: Precision,
     micro_batch: int,
 ) -> list[list[Ids]]:
-    size, longest = (
-        state.config.objective.num_generations,
-        state.config.objective.max_completion_length,
-    )
+    """Return the rollouts of each row; those of an unusable one are empty."""
+    size = state.config.objective.num_generations
+    longest = state.config.objective.max_completion_length
     prompts = [Prompt(at, row.tokens, longest, size) for at, row in enumerate(rows, first) if row]
-    decoding, rollouts = _make_decoding(state, round_index), list[Ids]()
+    decoding = _make_decoding(state, round_index)
+    rollouts: list[Ids] = []
     at_once = max(1, _ROLLOUTS_A_SAMPLE * micro_batch // size)
     with emulate_if_slow(precision.dtype, state.device), precision.autocast(state.device):
         for begin in range(0, len(prompts), at_once):

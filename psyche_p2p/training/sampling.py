@@ -28,8 +28,12 @@ from psyche_p2p.training.ipc.messages import Generated
 from psyche_p2p.training.state import TrainingState
 
 BUILTIN_PROMPT = 'def parse(text):\n    """Return the'
-_PROMPT_TOKENS, _MAX_PROMPT_TOKENS, _MIN_QUESTION_TOKENS = 16, 256, 4
-_NEW_TOKENS, _NEW_BYTES, _MAX_CHARACTERS = 64, 200, 2000
+_PROMPT_TOKENS = 16
+_MAX_PROMPT_TOKENS = 256
+_MIN_QUESTION_TOKENS = 4
+_NEW_TOKENS = 64
+_NEW_BYTES = 200
+_MAX_CHARACTERS = 2000
 _CURE = "try a checkpoint: psyche-peer generate"
 _SAMPLING = Sampling(temperature=0.7)
 _UNCACHED_PARAMETERS = 20_000_000
@@ -57,21 +61,22 @@ def _generate_sample(state: TrainingState, limit_s: float) -> Generated:
     files = state.read_tokenizer_files()
     tokenizer = None
     if state.config.data.provider == "builtin":
-        prompt, count = list(BUILTIN_PROMPT.encode()), _NEW_BYTES
+        prompt = list(BUILTIN_PROMPT.encode())
     elif TOKENIZER_FILE in files:
-        prompt, count = choose_prompt(state.samples.heldout_samples(0, 1)[0]), _NEW_TOKENS
+        prompt = choose_prompt(state.samples.heldout_samples(0, 1)[0])
         tokenizer = files[TOKENIZER_FILE]
     elif is_byte_level(state.config.model):
-        prompt, count = choose_prompt(state.samples.heldout_samples(0, 1)[0]), _NEW_BYTES
+        prompt = choose_prompt(state.samples.heldout_samples(0, 1)[0])
     else:
         raise ModelError("no text sample: the model has no tokenizer", _CURE)
+    count = _NEW_BYTES if tokenizer is None else _NEW_TOKENS
     tokens: list[int] = []
     times_s: list[float] = []
 
     def on_token(token: int) -> None:
         tokens.append(token)
         times_s.append(time.monotonic())
-        if times_s[-1] - times_s[0] >= limit_s:
+        if times_s[-1] - times_s[0] >= limit_s:  # counted from the first token, not the imports
             raise _OutOfTime
 
     is_small = count_parameters(without_adapter(state.config.model)) < _UNCACHED_PARAMETERS
@@ -99,6 +104,7 @@ def continue_bytes(model: Transformer, prompt: str) -> str:
 def choose_prompt(sample_t: Samples) -> list[int]:
     """Return a chat's tokens up to its first reply, or else the first few tokens of a sample."""
     is_masked_t = sample_t < 0
+    # A reply starts where a masked token is followed by a predicted one.
     replies = np.flatnonzero(is_masked_t[:-1] & ~is_masked_t[1:]) + 1
     end = next((int(start) for start in replies if start >= _MIN_QUESTION_TOKENS), _PROMPT_TOKENS)
     return [int(token) for token in to_ids(sample_t)[:end][-_MAX_PROMPT_TOKENS:]]
@@ -113,7 +119,8 @@ def _generate_uncached(
     on_token: Callable[[int], None],
 ) -> None:
     """Sample tokens without a KV cache, and so without importing transformers."""
-    generator, device = torch.Generator().manual_seed(sampling.seed), model.output_weight.device
+    generator = torch.Generator().manual_seed(sampling.seed)
+    device = model.output_weight.device
     tokens = list(prompt)
     for _ in range(count):
         context_1t = torch.tensor([tokens[-model.config.max_seq_len :]], device=device)

@@ -1,4 +1,7 @@
-"""Scoring the rollouts of GRPO with a run's rewards."""
+"""Scoring the rollouts of GRPO with a run's rewards.
+
+Shape suffixes: g rollout of a group, k reward function.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +37,8 @@ class Group:
     accuracy: float = 0.0
     """The mean of the first reward, with each value clipped to [0, 1]."""
     texts: Sequence[str] = field(default_factory=list)
-    failure: str = ""
-    """Why the group is skipped."""
+    failure: str | None = None
+    """Why the group is skipped; None if it is not."""
 
 
 class Scorer:
@@ -46,7 +49,9 @@ class Scorer:
         pinned = config.objective.reward_hash
         if pinned != (hash_bytes(source).hex() if source else ""):
             needs = f"the file with BLAKE3 hash {pinned[:16]}..." if pinned else "no file"
-            cause = f"this run's reward is {needs}" + ", and --reward is another" * bool(source)
+            cause = f"this run's reward is {needs}"
+            if source:
+                cause += ", and --reward is another"
             cure = "get it from the run's owner, read it, and pass it as --reward: it runs as you"
             raise ConfigError(cause, cure if pinned else "leave out --reward")
         self._config = config
@@ -65,7 +70,8 @@ class Scorer:
 
     def score(self, row: PromptRow | None, rollouts: Sequence[Ids]) -> Group:
         """Return a group's rewards. Only an operator's own function can fail."""
-        objective, ids = self._config.objective, [rollout.tolist() for rollout in rollouts]
+        objective = self._config.objective
+        ids = [rollout.tolist() for rollout in rollouts]
         skipped_g = np.full(len(rollouts), np.nan, np.float32)
         if row is None:
             return Group(row, rollouts, skipped_g, failure="a sample is no prompt, or is too long")
@@ -74,21 +80,20 @@ class Scorer:
             Completion(text, len(tokens) / objective.max_completion_length, row.answer)
             for text, tokens in zip(texts, ids, strict=True)
         ]
+
+        def compute(name: str) -> list[float]:
+            if name == OWN:
+                return self._own.score(row.columns, texts, ids)
+            return [BUILT_IN[name](completion) for completion in completions]
+
         try:
-            rewards_kg = np.array(
-                [
-                    self._own.score(row.columns, texts, ids)
-                    if name == OWN
-                    else [*map(BUILT_IN[name], completions)]
-                    for name in objective.rewards
-                ],
-                np.float64,
-            )
+            rewards_kg = np.array([compute(name) for name in objective.rewards], np.float64)
         except RewardFailed as error:
             return Group(row, rollouts, skipped_g, failure=f"the reward fails: {error}")
         weights_k = np.array(objective.reward_weights or [1.0] * len(rewards_kg))
         rewards_g = (weights_k[:, None] * rewards_kg).sum(axis=0).astype(np.float32)
-        return Group(row, rollouts, rewards_g, float(rewards_kg[0].clip(0, 1).mean()), texts)
+        accuracy = float(rewards_kg[0].clip(0, 1).mean())
+        return Group(row, rollouts, rewards_g, accuracy, texts)
 
     def decode(self, ids: Sequence[Sequence[int]]) -> list[str]:
         """Return the texts of some sequences; without a tokenizer, tokens are bytes."""

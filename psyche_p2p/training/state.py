@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -104,8 +105,10 @@ from psyche_p2p.training.scoring import Scorer, open_scorer
 from psyche_p2p.training.teacher import RunTeacher, open_run_teacher
 from psyche_p2p.wire import BlobKind
 
-_COUNTED_TOKENS, _COUNTED_A_ROW = 1 << 18, 128
-"""Token frequencies are counted in the run's first tokens: so many, or fewer by the vocabulary."""
+_COUNTED_TOKENS = 1 << 18
+"""Token frequencies are counted in so many of the run's first tokens."""
+_COUNTED_A_ROW = 128
+"""A small vocabulary needs fewer: so many for each of its tokens."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -177,19 +180,18 @@ class TrainingState(ReplicaState):
     def estimate_memory(self, micro_batch: int) -> int:
         """Estimate this process's bytes on its device, with a micro-batch of this size."""
         config, tier = as_tier(self.config, self.tier, self.helper)
-        kind, ranks = plan_for(config, tier, self.device), len(self.devices)
+        kind = plan_for(config, tier, self.device)
         if self.base is not None:
             return estimate_adapter_bytes(config, micro_batch, self.base.form, kind)
         return estimate_bytes(
-            config, tier, micro_batch, kind, recomputes=self.recomputes, ranks=ranks
+            config, tier, micro_batch, kind, recomputes=self.recomputes, ranks=len(self.devices)
         )
 
     def read_tokenizer_files(self) -> TokenizerFiles:
         """Return the model's tokenizer files, which a LoRA run has in its base model."""
-        base = self.base
-        return (
-            self.tokenizer_files if base is None else read_tokenizer_files(base.checkpoint.folder)
-        )
+        if self.base is None:
+            return self.tokenizer_files
+        return read_tokenizer_files(self.base.checkpoint.folder)
 
     def read_batch(self, samples: BatchInterval) -> Batch:
         """Put training samples on the device, as a batch of the run's objective."""
@@ -208,7 +210,7 @@ class TrainingState(ReplicaState):
     def token_counts_v(self) -> Tensor:
         """The frequency of each token, which is the same on every trainer."""
         if not any(map(is_token_table, self.masters)):
-            return torch.ones(1)
+            return torch.ones(1)  # only the steps of token tables use it
         return count_frequencies(self.samples, self.config.model.vocab_size).to(self.device)
 
 
@@ -233,7 +235,7 @@ def count_frequencies(samples: SampleSource, vocab_size: int) -> Tensor:
     """Count each token id in a run's first samples."""
     length = samples.train_samples(BatchInterval(0, 1)).shape[1] - 1
     tokens = min(_COUNTED_TOKENS, _COUNTED_A_ROW * vocab_size)
-    ids_bt = samples.train_samples(BatchInterval(0, -(-tokens // length)))
+    ids_bt = samples.train_samples(BatchInterval(0, math.ceil(tokens / length)))
     return torch.from_numpy(np.bincount(to_ids(ids_bt).ravel(), minlength=vocab_size)).float()
 
 
@@ -241,7 +243,8 @@ def open_replica_state(setup: Setup) -> ReplicaState:
     """Open the state of a peer that has no model here: its checkpoint's weights, or else zeros."""
     config = decode_run_config(setup.config.encode(), "the run's configuration")
     require_possible_size(config.model)
-    require_host_memory(config, tier := Tier(setup.tier), None)
+    tier = Tier(setup.tier)
+    require_host_memory(config, tier, device=None)
     state = ReplicaState(
         config=config,
         peer=PeerId(setup.peer),
@@ -278,25 +281,28 @@ def open_training_state(
 def _open_state(
     config: RunConfig, setup: Setup, launch: Launch | None, samples: SampleSource | None
 ) -> TrainingState:
-    tier, devices = Tier(setup.tier), choose_devices(setup.device)
+    tier = Tier(setup.tier)
+    devices = choose_devices(setup.device)
     device = devices[0]
     scorer = open_scorer(config, read_reward_file(setup.reward))
     if launch is not None and (setup.teacher or scorer):
         cause = "a peer that samples rollouts needs a single device"
         raise ResourceError(cause, "name one with --device, and start a peer for each other")
     set_threads(setup.threads, count_on_cpu(devices))
-    trained = as_tier(config, tier, setup.helper)
-    refuse_tf32(count_parameters(trained[0].model, trained[1]))
+    trained_config, trained_tier = as_tier(config, tier, setup.helper)
+    refuse_tf32(count_parameters(trained_config.model, trained_tier))
     require_sound_device(device)
     plan = _plan_memory(config, setup, device, is_sharded=launch is not None)
     require_host_memory(config, tier, device)
+    # A successor begins from its predecessor's snapshot, which has the optimizer's state too.
     snapshot = setup.checkpoint if config.resume.run else None
     checkpoint = None if snapshot else _open_checkpoint(config, setup.checkpoint)
     if config.model.lora.rank:
         model = load_adapted(config, checkpoint, plan.base, device)
     else:
         model = _load_model(config, setup, checkpoint)
-        model = model if launch or setup.helper else model.to(device)
+        if launch is None and setup.helper is None:  # otherwise only a part goes to the device
+            model = model.to(device)
     replica = make_replica(config, tier, model)
     if launch is None:
         engine = _open_alone(config, setup, model, devices, plan)
@@ -312,9 +318,7 @@ def _open_state(
         samples=samples or _load_samples(config, setup),
         store=BlobStore.open(Path(setup.store), setup.store_bytes),
         first_roots=() if checkpoint is None else checkpoint.compute_roots(config.model),
-        tokenizer_files=dict(read_tokenizer_files(checkpoint.folder))
-        if checkpoint is not None and bundled_files(config.model)
-        else {},
+        tokenizer_files=_read_bundled_files(config, checkpoint),
         base=plan.base,
         teacher=open_run_teacher(config, setup, engine.model),
         helper=setup.helper,
@@ -323,6 +327,13 @@ def _open_state(
     if scorer is not None and plan.base is not None:  # other tokenizers come with the weights
         scorer.load_tokenizer(state.read_tokenizer_files())
     return state if snapshot is None else _inherit_state(state, snapshot)
+
+
+def _read_bundled_files(config: RunConfig, checkpoint: Checkpoint | None) -> dict[str, bytes]:
+    """Read the tokenizer files that travel with the run's weights, if the checkpoint is here."""
+    if checkpoint is None or not bundled_files(config.model):
+        return {}
+    return dict(read_tokenizer_files(checkpoint.folder))
 
 
 def _inherit_state(state: StateT, path: Path) -> StateT:
@@ -334,7 +345,7 @@ def _inherit_state(state: StateT, path: Path) -> StateT:
         raise storage_error("cannot read", path, error) from error
     expected = expect_parameters(config, Tier(0), RoundIndex(config.resume.round), len(data))
     expected = replace(expected, run_id=RunId(bytes.fromhex(config.resume.run)))
-    _load_snapshot(state, data, expected, repr(str(path)), None)
+    _load_snapshot(state, data, expected, repr(str(path)), rounds=None)
     return replace(state, first_roots=state.replica.compute_roots()[0])
 
 
@@ -359,7 +370,9 @@ def _open_alone(
     plan: _MemoryPlan,
 ) -> _Engine:
     """Size the micro-batch and build the working copy of a single process."""
-    tier, device, batch = Tier(setup.tier), devices[0], config.rounds.global_batch_size
+    tier = Tier(setup.tier)
+    device = devices[0]
+    batch = config.rounds.global_batch_size
     recomputes = plan.recomputes if plan.base is None else plan.base.form.recomputes
     micro_batch = setup.micro_batch or largest_micro_batch(
         *as_tier(config, tier, setup.helper), device, batch, recomputes=recomputes
@@ -368,7 +381,7 @@ def _open_alone(
         working = WorkingCopy(dict(model.named_parameters()), config.optimizer.max_grad_norm)
     else:
         model, working = _make_helper(config, model, setup.helper, setup.peer, device)
-    if plan.recomputes:
+    if plan.recomputes:  # `load_adapted` has done so for a LoRA model
         recompute_activations(model)
     return _Engine(model, working, devices, micro_batch, recomputes)
 
@@ -377,7 +390,8 @@ def _make_helper(
     config: RunConfig, full: Transformer, helper: Helper, peer: str, device: torch.device
 ) -> tuple[Transformer, WorkingCopy]:
     """Build a helper's narrow model on a device, from the full model on the host."""
-    width, seed = helper_width(config.model, helper), helper_seed(run_id(config), peer)
+    width = helper_width(config.model, helper)
+    seed = helper_seed(run_id(config), peer)
     narrow = slice_state(dict(full.named_parameters()), width)
     model = model_from_state(full.config, narrow, helper.tier, width).to(device)
     return model, HelperCopy(
@@ -401,8 +415,9 @@ def _open_sharded(
     config: RunConfig, whole: Transformer, device: torch.device, launch: Launch
 ) -> _Engine:
     """Join the ranks, and send them the weights of a model in host memory."""
-    gains = is_large(count_parameters(config.model, whole.held_tier)) and is_bfloat16_fast(device)
-    team = launch.join(Precision.BFLOAT16 if gains else Precision.FLOAT32)
+    parameters = count_parameters(config.model, whole.held_tier)
+    gains_from_bf16 = is_large(parameters) and is_bfloat16_fast(device)
+    team = launch.join(Precision.BFLOAT16 if gains_from_bf16 else Precision.FLOAT32)
     model = ShardedModel(team)
     model.load_weights(dict(whole.named_parameters()))
     devices = tuple(torch.device(member.device) for member in team.members)
@@ -423,8 +438,10 @@ def settle_setup(setup: Setup) -> Setup:
     if config.model.lora.rank and not is_alone:
         cure = "name one, and start a peer for each other"
         raise ResourceError("LoRA needs a single device", cure)
-    is_default = is_alone and device.type == "cuda"  # one rank cannot fall back without the others
-    return replace(setup, compile=is_default if setup.compile is None else setup.compile)
+    if setup.compile is not None:
+        return setup
+    # If compiling fails, one rank cannot fall back without the others.
+    return replace(setup, compile=is_alone and device.type == "cuda")
 
 
 def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> TrainingState:
@@ -432,7 +449,8 @@ def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> T
 
     `precision` is that of the base model in a LoRA run. A helper's is that of `state.peer`.
     """
-    config, base = state.config, None
+    config = state.config
+    base = None
     if state.base is None:
         model = initial_model(config.model, config.run.seed, tier)
     else:
@@ -512,6 +530,7 @@ def _open_checkpoint(config: RunConfig, folder: Path | None) -> Checkpoint | Non
     if folder is None:
         return None
     checkpoint = open_checkpoint(folder, base_width=config.model.intermediate_size)
+    # A run chooses its own tiers. Other differences count only if they change the schema.
     if checkpoint.config.model_copy(update={"max_tier": config.model.max_tier}) != config.model:
         stored = schema_hash(checkpoint.schema).hex()
         wanted = schema_hash(model_schema(config.model)).hex()

@@ -1,6 +1,8 @@
 """A run's named teacher, which has a model of its own that may be far larger than the run's.
 
 It scores the students' data, or generates rollouts of the run's model and scores those.
+
+Shape suffixes: b sample, t position, k top-k token.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from psyche_p2p.annotators.on_policy import (
     measure_rollouts,
     prepare_prompts,
 )
-from psyche_p2p.annotators.sampler import CachedSampler, Decoding, Noise, Prompt, Sampler
+from psyche_p2p.annotators.sampler import CachedSampler, Decoding, Ids, Noise, Prompt, Sampler
 from psyche_p2p.annotators.targets import TeacherTargets
 from psyche_p2p.annotators.teachers import (
     Api,
@@ -45,6 +47,7 @@ from psyche_p2p.training.ipc.messages import Setup
 
 _ROLLOUT_BATCH_SIZE = 64
 _PAUSES_S = (1.0,)
+"""In a run a server gets only one retry, since students are waiting for the targets."""
 
 
 def open_teacher(place: str, api: Api, device: str, vocab_size: int) -> Teacher:
@@ -78,10 +81,11 @@ def open_run_teacher(config: RunConfig, setup: Setup, model: Transformer) -> Run
     """Open this trainer's teacher model; None if the peer is not a named teacher."""
     if not setup.teacher:
         return None
-    device, vocab_size = model.output_weight.device, config.model.vocab_size
-    teacher = open_teacher(setup.teacher, setup.teacher_api, str(device), vocab_size)
+    device = model.output_weight.device
+    teacher = open_teacher(setup.teacher, setup.teacher_api, str(device), config.model.vocab_size)
     if isinstance(teacher, ServerTeacher):  # the run goes on, and the next round is another chance
-        teacher.pauses_s, teacher.timeout_s = _PAUSES_S, config.distillation.targets_wait_s
+        teacher.pauses_s = _PAUSES_S
+        teacher.timeout_s = config.distillation.targets_wait_s
     return RunTeacher(config, teacher, model)
 
 
@@ -114,7 +118,8 @@ class RunTeacher:
         if (round_index, batch) not in self._rollouts:
             self._rollouts = self._generate_rollouts(round_index, {batch, *round_batches}, samples)
         rollouts_bt = self._rollouts.pop((round_index, batch))
-        prompts_bt, config = self._prompts(round_index, batch, samples), self._config.distillation
+        prompts_bt = self._prompts(round_index, batch, samples)
+        config = self._config.distillation
         joined_bt = join_rollouts(prompts_bt, rollouts_bt, config.on_policy)
         metrics = measure_rollouts(joined_bt, config.on_policy, self._config.data.answer_token_id)
         return self._score(joined_bt, is_sampled=config.top_k == 1), rollouts_bt, metrics
@@ -129,13 +134,17 @@ class RunTeacher:
     def _generate_rollouts(
         self, round_index: RoundIndex, batches: Collection[BatchInterval], samples: SampleSource
     ) -> dict[tuple[RoundIndex, BatchInterval], Tensor]:
-        config, device = self._config.distillation.on_policy, self._model.output_weight.device
+        """Sample each batch's rollouts. They are shaped like its samples, and zero elsewhere."""
+        config = self._config.distillation.on_policy
+        device = self._model.output_weight.device
         tokens_bt = torch.cat([self._prompts(round_index, batch, samples) for batch in batches])
         numbers = [number for batch in batches for number in range(batch.start, batch.end)]
         noise = Noise(self._run_id, round_index, self._config.model.vocab_size, device)
         decoding = Decoding(noise, [config.stop_token] if config.stop_token else [])
-        read_bt, length = to_ids(tokens_bt).numpy(), tokens_bt.shape[1]
-        rollouts_bt, starts = torch.zeros_like(tokens_bt), find_starts(tokens_bt, config).tolist()
+        read_bt = to_ids(tokens_bt).numpy()
+        length = tokens_bt.shape[1]
+        rollouts_bt = torch.zeros_like(tokens_bt)
+        starts = find_starts(tokens_bt, config).tolist()
         # prompts of similar length need little padding
         by_length = sorted((start, row) for row, start in enumerate(starts) if start < length)
         for first in range(0, len(by_length), _ROLLOUT_BATCH_SIZE):
@@ -160,14 +169,7 @@ class RunTeacher:
         indices = np.broadcast_to(np.arange(top_k), shape).copy()
         logits = np.zeros(shape, np.float32)
         logsumexp = np.full(shape[:2], math.log(top_k), np.float32)
-        read_bt = to_ids(tokens_bt).numpy()
-        begins_bt, spans, replies = find_begins(tokens_bt).numpy(), [], []
-        for row, sample_t in enumerate(tokens_bt.numpy()):
-            starts = sorted({0, *np.flatnonzero(begins_bt[row]).tolist(), length})
-            for start, end in pairwise(starts):  # each packed document by itself
-                if len(at := start + np.flatnonzero(sample_t[start + 1 : end] >= 0)):
-                    spans.append((row, at))
-                    replies.append(Reply(read_bt[row, start : at[-1] + 2], int(at[0]) + 1 - start))
+        spans, replies = _find_replies(tokens_bt)
         results = self._teacher.score(replies, 0 if is_sampled else top_k) if replies else []
         if is_sampled:
             results = [
@@ -176,14 +178,34 @@ class RunTeacher:
             ]
         for (row, at), result in zip(spans, results, strict=True):
             part = slice(int(at[0]), int(at[-1]) + 1)
-            order_tk, best_t1 = (
-                result.top_ids_tk.argsort(axis=1),
-                result.top_logprobs_tk.max(axis=1),
-            )
+            # As in `TeacherTargets`: tokens sorted by id, and logits shifted so that the best is 0.
+            order_tk = result.top_ids_tk.argsort(axis=1)
+            best_t = result.top_logprobs_tk.max(axis=1)
             indices[row, part] = np.take_along_axis(result.top_ids_tk, order_tk, axis=1)
             sorted_tk = np.take_along_axis(result.top_logprobs_tk, order_tk, axis=1)
-            logits[row, part] = sorted_tk - best_t1[:, None]
+            logits[row, part] = sorted_tk - best_t[:, None]
             # a server's rounded probabilities may add up to more than 1, which students refuse
             mass_t = np.maximum(np.exp(sorted_tk).sum(axis=1), 1)
-            logsumexp[row, part] = np.log(mass_t) - best_t1
+            logsumexp[row, part] = np.log(mass_t) - best_t
         return TeacherTargets.from_arrays(indices, logits, logsumexp, tokens_bt.device)
+
+
+def _find_replies(tokens_bt: Tensor) -> tuple[list[tuple[int, Ids]], list[Reply]]:
+    """Return the row and the predicting positions of each packed document, and its reply.
+
+    Position i predicts token i + 1. A document without a predicted token is left out.
+    """
+    read_bt = to_ids(tokens_bt).numpy()
+    begins_bt = find_begins(tokens_bt).numpy()
+    spans = []
+    replies = []
+    for row, sample_t in enumerate(tokens_bt.numpy()):
+        edges = sorted({0, *np.flatnonzero(begins_bt[row]).tolist(), len(sample_t)})
+        for start, end in pairwise(edges):
+            positions = start + np.flatnonzero(sample_t[start + 1 : end] >= 0)
+            if len(positions):
+                first_label = int(positions[0]) + 1
+                last_label = int(positions[-1]) + 1
+                spans.append((row, positions))
+                replies.append(Reply(read_bt[row, start : last_label + 1], first_label - start))
+    return spans, replies

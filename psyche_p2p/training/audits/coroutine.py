@@ -23,8 +23,11 @@ class Coroutine(Generic[ResultT]):
     def __init__(self, device: torch.device, clock: Callable[[], float]) -> None:
         self._device = device
         self._clock = clock
-        self._resumed, self._suspended = threading.Semaphore(0), threading.Semaphore(0)
+        # Each side releases one and waits for the other, so only one thread runs at a time.
+        self._resumed = threading.Semaphore(0)
+        self._suspended = threading.Semaphore(0)
         self._call: Future[ResultT] | None = None
+        """The unfinished call. It is never marked as running, so it can always be cancelled."""
         self._deadline_s = math.inf
 
     @property

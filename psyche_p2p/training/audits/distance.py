@@ -7,6 +7,8 @@ p is rounded, so the distance is the error that rounding does not explain:
 For a trainer that rounded x + e this is about |e| / |x|, whatever the bits. `round` takes the
 published grid of block b, unless that is much coarser than ours: a huge grid would explain
 anything. w_b = 1 / (|x_b|^2 + a floor), since the optimizers move small and large blocks alike.
+
+Shape suffixes: b block, k value within a block.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ def measure_distance(
 
     columns = list(map_in_threads(compare, published, torch.get_num_threads()))
     excess_b, squares_b = np.concatenate(columns, axis=1)
-    if not squares_b.any():
+    if not squares_b.any():  # a replay of zeros explains only zeros
         return FAR if excess_b.any() else 0.0
     weights_b = 1 / (squares_b + _BLOCK_FLOOR * squares_b.mean())
     return min(FAR, math.sqrt((excess_b @ weights_b) / (squares_b @ weights_b)))
@@ -56,14 +58,13 @@ def _compare_blocks(
     """Return each block's unexplained squared error, and its squared norm."""
     ours_b = quantize(values_bk, counts_b, theirs.bits).codes_b.astype(int)
     codes_b = np.minimum(theirs.codes_b, ours_b + 1)  # an honest scale may be rounded the other way
-    if theirs.bits == 1:
+    if theirs.bits == 1:  # a sign takes its size from the grid, so a finer one is bounded too
         rounded_bk = np.sign(values_bk) * STEPS[np.maximum(codes_b, ours_b - 1)][:, None]
     else:
         rounded_bk = np.round(values_bk / STEPS[codes_b][:, None]) * STEPS[codes_b][:, None]
-    error_bk, rounding_bk, squares_bk = (
-        np.square(part_bk, dtype=np.float64)
-        for part_bk in (theirs.expand() - values_bk, rounded_bk - values_bk, values_bk)
-    )
+    error_bk = np.square(theirs.expand() - values_bk, dtype=np.float64)
+    rounding_bk = np.square(rounded_bk - values_bk, dtype=np.float64)
+    squares_bk = np.square(values_bk, dtype=np.float64)
     # a value that is closer than its rounding must not make up for another's error
     excess_b = np.maximum(error_bk - rounding_bk, 0).sum(1)
     return np.stack((excess_b * (_SIGN_GAIN if theirs.bits == 1 else 1), squares_bk.sum(1)))

@@ -83,6 +83,6 @@ def measure_rounding(
     stripes = list_stripes(state.config.model)
     found = compute(own.precision, compiles=own.compiles)
     rounded = quantize_update(found, stripes, state.tier, _BITS, _NO_BOUND)
-    del found  # the device has room for one gradient
+    del found  # or the device would hold two gradients
     exact = {name: part.cpu() for name, part in compute(Precision.FLOAT32).items()}
     return measure_distance(zip(stripes, rounded, strict=True), exact, state.tier)

@@ -64,8 +64,10 @@ MIN_LIMIT = 0.2
 """A distance that always passes. Honest bf16 lies at about 0.04, and other data at 1.3."""
 _ROUTED_LIMIT = 0.75
 """The least limit with experts: a trainer's rounding may flip routes where ours flips none."""
-_MARGIN, _LOCAL_STEPS_MARGIN = 4, 8
-"""The limit in units of our own bf16 error, which local steps amplify unevenly."""
+_MARGIN = 4
+"""The limit in units of our own bf16 error."""
+_LOCAL_STEPS_MARGIN = 8
+"""The same for several local steps, which amplify an error unevenly."""
 _SEVERITY: tuple[AuditOutcome, ...] = ("pass", "abstain", "differ", "fail")
 ResultT = TypeVar("ResultT")
 
@@ -111,22 +113,28 @@ class AuditExecutor:
         try:
             return self._replay.check(precision)
         finally:
-            self._earlier_samples, self._replay = self.samples, None
+            self._earlier_samples = self.samples
+            self._replay = None
 
     def _open(self, header: BlobHeader) -> TrainingState:
         """Return a model like that of the work's producer; another base gives other gradients."""
-        own, tier, helper = self._state, header.tier, header.helper
+        own = self._state
+        tier = header.tier
+        helper = header.helper
         base = BasePrecision(header.base_precision or BasePrecision.FLOAT32)
         if tier < own.tier:
             raise ResourceError(f"work at tier {tier} takes more of the model than we hold")
         require_replay_memory(own.config, tier)
-        is_like_ours = (tier, helper) == (own.tier, None) and type(own.working) is WorkingCopy
-        if is_like_ours and (own.base is None or own.base.form.precision is base):
+        is_plain = helper is None and type(own.working) is WorkingCopy  # no helper, and no ranks
+        has_same_base = own.base is None or own.base.form.precision is base
+        if tier == own.tier and is_plain and has_same_base:
+            # Our parameters, but a momentum of its own, which must outlast our rounds.
             parameters = dict(own.model.named_parameters())
             return replace(own, working=WorkingCopy(parameters, own.config.optimizer.max_grad_norm))
         gc.collect()
         return_freed_memory(own.device)
         loaded = sum(tensor.nbytes for tensor in (*own.model.parameters(), *own.model.buffers()))
+        # Our own rounds go on, and need their activations and gradients beside the second model.
         reserved = own.estimate_memory(own.micro_batch) - loaded
         device = choose_audit_device(*as_tier(own.config, tier, helper), own.device, base, reserved)
         producer = PeerId(header.producer or "")
@@ -182,7 +190,8 @@ class Replay:
         header = read_header(self._state, self._work)
         if self._work.is_targets:
             return self._check_targets(header, precision)
-        state, command = self._state, _recall_command(self._state, self._work, header)
+        state = self._state
+        command = _recall_command(state, self._work, header)
         if state.scorer is not None:
             return self._check_rollouts(header, command, precision)
         return self._check_update(header, command, read_batch(state, command), precision)
@@ -191,7 +200,9 @@ class Replay:
         self, header: BlobHeader, command: Train, precision: Precision
     ) -> Reexecuted:
         """Check GRPO's rewards, then its tokens against their noise, and then their gradient."""
-        state, work, first = self._state, self._work, command.batch.start
+        state = self._state
+        work = self._work
+        first = command.batch.start
         view = read_layout(state.store.read(work.update.blob_hash))
         groups = recall_groups(state, command.batch, decode_rollouts(state.config, view))
         if groups is None:
@@ -204,9 +215,8 @@ class Replay:
             )
 
         def measure(theirs: Tensor | None, ours: Tensor) -> float:
-            return min(
-                FAR, MIN_LIMIT * compare_margins(theirs, ours, has_experts=self._has_experts)
-            )
+            in_limits = compare_margins(theirs, ours, has_experts=self._has_experts)
+            return min(FAR, MIN_LIMIT * in_limits)
 
         tokens = self._judge(compute, measure, precision, _MARGIN)
         if tokens.outcome == "fail":
@@ -218,9 +228,12 @@ class Replay:
     def _check_update(
         self, header: BlobHeader, command: Train, batch: Batch, precision: Precision
     ) -> Reexecuted:
-        state, work = self._state, self._work
+        """Run the trainer's step on the batch, and compare it with the published update."""
+        state = self._state
+        work = self._work
         named = None if command.previous is None else command.previous.blob
-        if (header.previous, header.tokens) != (named, batch.count()):
+        # `tokens` is the update's weight in the mean, so a false count would buy influence.
+        if header.previous != named or header.tokens != batch.count():
             return Reexecuted(work.round, FAR, MIN_LIMIT)
         stripes = list_stripes(state.config.model, work.closed.shard_count)
         bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
@@ -245,7 +258,7 @@ class Replay:
             parts: Iterable[tuple[Stripe, Quantized]]
             if theirs is None:
                 parts = read_update(state.config, state.store, work.update.blob_hash)
-            else:
+            else:  # our bf16 replay, as if we had published it
                 rounded = quantize_update(theirs, stripes, state.tier, command.bits, bound)
                 parts = zip(stripes, rounded, strict=True)
             return measure_distance(parts, ours, state.tier)
@@ -254,8 +267,12 @@ class Replay:
         return self._judge(compute, measure, precision, margin)
 
     def _check_targets(self, header: BlobHeader, precision: Precision) -> Reexecuted:
-        state, work, config = self._state, self._work, self._state.config
-        if not 0 <= work.round - header.param_round <= config.optimizer.pipeline_depth:
+        """Score the student's samples as its teacher, and compare with the published targets."""
+        state = self._state
+        work = self._work
+        config = state.config
+        lag = work.round - header.param_round
+        if not 0 <= lag <= config.optimizer.pipeline_depth:  # it taught with stale weights
             return Reexecuted(work.round, FAR, MIN_LIMIT)
         student = read_header(state, replace(work, is_targets=False))
         command = _recall_command(state, work, student)
@@ -289,13 +306,18 @@ class Replay:
         precision: Precision,
         margin: int,
     ) -> Reexecuted:
-        """Apply the limit; `measure` takes None for the published result."""
+        """Replay in one precision, and in both if that is too far; return distance and limit.
+
+        `measure(theirs, ours)` is the distance between two results, where None is the published.
+        """
         results = {precision: compute(precision)}
         if (distance := measure(None, results[precision])) <= MIN_LIMIT:
             return Reexecuted(self._work.round, distance, MIN_LIMIT)
         self.is_confirming = True
         # bf16 even for a float32 model: ill-conditioning amplifies any rounding
-        results |= {other: compute(other) for other in Precision if other is not precision}
+        for other in Precision:
+            if other is not precision:
+                results[other] = compute(other)
         exact = results[Precision.FLOAT32]
         rounding = measure(results[Precision.BFLOAT16], exact)
         limit = max(_ROUTED_LIMIT if self._has_experts else MIN_LIMIT, margin * rounding)
@@ -305,12 +327,13 @@ class Replay:
 
     def _rebuild(self, rounds: int) -> TrainingState:
         """Return the state with a replica of its own, as it was after so many rounds."""
-        config, view = self._state.config, read_layout(self._state.store.read(self._work.snapshot))
+        config = self._state.config
+        view = read_layout(self._state.store.read(self._work.snapshot))
         replica = Replica(config.optimizer, config.model, self._state.tier)
         replica.load(read_dense(view), view.header.tier, view.header.round)
         state = replace(self._state, replica=replica)
         for closed in self._work.earlier:
-            if replica.rounds == closed.round < rounds:
+            if closed.round == replica.rounds and closed.round < rounds:
                 self._pause()
                 apply_round(state, closed)
         if replica.rounds != rounds:
@@ -324,10 +347,14 @@ class Replay:
 
 def _recall_command(state: TrainingState, work: Work, header: BlobHeader) -> Train:
     """Return the command that the trainer had, with the teacher targets that its header names."""
-    closed, signed, teacher, previous = work.closed, header.targets_commitment, None, None
+    closed = work.closed
+    signed = header.targets_commitment
+    teacher = None
     if signed is not None:
         teacher = read_layout(state.store.read(signed.commitment.blob_hash)).header.producer
+    previous = None
     if header.previous is not None:
+        # From the log, not from the header: the trainer must not choose what it looked ahead by.
         before = next((past for past in work.earlier if past.round == closed.round - 1), None)
         if before is None:
             raise StorageError(f"round {closed.round - 1} is no longer in the local history")

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import torch
 from torch import Tensor
 
@@ -41,18 +43,21 @@ def require_sound_device(device: torch.device) -> None:
         cause = f"{device} cannot compute: {describe_error(failure)}"
         raise ResourceError(cause, _DRIVER_CURE) from failure
     exact_n = _compute_gradient(torch.device("cpu"), Precision.FLOAT32)
-    if not (error := float((found_n - exact_n).norm() / exact_n.norm())) <= _MAX_ERROR:
+    error = float((found_n - exact_n).norm() / exact_n.norm())
+    if math.isnan(error) or error > _MAX_ERROR:
         cause = f"{device} computes wrong results: a test gradient has a relative error of"
         raise ResourceError(f"{cause} {error:.2g}", _DRIVER_CURE)
 
 
 def describe_error(error: Exception) -> str:
     """Return the first line of a library's error, which may have hundreds."""
-    return next(iter(str(error).strip().splitlines()), type(error).__name__)[:200]
+    lines = str(error).strip().splitlines()
+    return lines[0][:200] if lines else type(error).__name__
 
 
 def _compute_gradient(device: torch.device, precision: Precision) -> Tensor:
     model = initial_model(_MODEL, 0).to(device)
-    tokens_bt = torch.arange(130).square().view(2, -1) % _MODEL.vocab_size
+    # Two full samples of varied tokens, without drawing random numbers.
+    tokens_bt = torch.arange(2 * (_MODEL.max_seq_len + 1)).square().view(2, -1) % _MODEL.vocab_size
     accumulate_gradients(model, as_text(tokens_bt.to(device)), precision=precision)
     return torch.cat([p.grad.flatten().cpu() for p in model.parameters() if p.grad is not None])

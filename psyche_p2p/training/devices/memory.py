@@ -39,10 +39,17 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 
 _CPU = torch.device("cpu")
 _TENSOR_BYTES = 24 << 10  # measured: Python objects and autograd nodes of any one tensor
-_TOKEN_BYTES, _SAMPLE_BYTES = 24, 512  # of a batch while it is read: three int64 copies, and lists
+_TOKEN_BYTES = 24  # of a batch while it is read: three int64 copies
+_SAMPLE_BYTES = 512  # of the lists that hold them
 _GPU_SHARE = 0.8  # of what is free; the rest is for fragmentation, and for errors of the estimate
-_M_MXFAST, _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = 1, -1, -3, -8  # <malloc.h>
-_LARGEST_REUSED_BYTES, _LARGEST_FRUGAL_BYTES = 32 << 20, 256 << 10
+# The options of glibc's mallopt, from <malloc.h>.
+_M_MXFAST = 1
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
+_M_ARENA_MAX = -8
+# Blocks from such a size on get a mapping of their own, which freeing returns to the kernel.
+_LARGEST_REUSED_BYTES = 32 << 20
+_LARGEST_FRUGAL_BYTES = 256 << 10
 
 
 @dataclass(slots=True)
@@ -72,7 +79,7 @@ def share_one_heap() -> None:
     _set_malloc_option(_M_ARENA_MAX, 1)
     _set_malloc_option(_M_MXFAST, 0)
     _set_malloc_option(_M_MMAP_THRESHOLD, _LARGEST_REUSED_BYTES)
-    _set_malloc_option(_M_TRIM_THRESHOLD, (1 << 31) - 1)
+    _set_malloc_option(_M_TRIM_THRESHOLD, (1 << 31) - 1)  # the largest C int: never trim
 
 
 def unmap_freed_tensors() -> None:
@@ -95,7 +102,8 @@ def _overhead_bytes(config: RunConfig) -> int:
     It is negligible in an honest run, but a founder chooses both numbers.
     """
     tensors = len(parameter_shapes(without_adapter(config.model)))
-    tensors += len(parameter_shapes(config.model)) if config.model.lora.rank else 0
+    if config.model.lora.rank:
+        tensors += len(parameter_shapes(config.model))
     sample = (config.data.slot_length + 1) * _TOKEN_BYTES + _SAMPLE_BYTES
     return tensors * _TENSOR_BYTES + config.rounds.global_batch_size * sample
 
@@ -103,7 +111,8 @@ def _overhead_bytes(config: RunConfig) -> int:
 def require_host_memory(config: RunConfig, tier: Tier, device: torch.device | None) -> None:
     """Raise ResourceError if the host lacks what the checks of a training device do not cover.
 
-    That is the run's overhead, and the replica beside a CUDA GPU. A recount has no `device`.
+    That is the run's overhead, and the replica beside a CUDA GPU. `device` is None for a peer that
+    has no model here, and only applies rounds.
     """
     need = estimate_process_bytes(config.model) + _overhead_bytes(config)
     if device is None or device.type == "cuda":
@@ -131,9 +140,8 @@ def available_bytes(device: torch.device) -> int:
 def plan_for(config: RunConfig, tier: Tier, device: torch.device) -> Device:
     """Describe a device to the estimates, with the precision in which it will compute a model."""
     count = count_parameters(without_adapter(config.model), tier)
-    return Device(
-        device.type, device.type != "cpu" and is_large(count) and is_bfloat16_fast(device)
-    )
+    uses_bf16 = device.type != "cpu" and is_large(count) and is_bfloat16_fast(device)
+    return Device(device.type, uses_bf16)
 
 
 def is_out_of_memory(error: Exception) -> bool:
@@ -180,7 +188,9 @@ def require_memory(
         kind = plan_for(config, tier, device)
         return processes * estimate_bytes(config, tier, 1, kind, recomputes=True, ranks=ranks)
 
-    if (need := find_need(tier)) <= (have := available_bytes(device)):
+    need = find_need(tier)
+    have = available_bytes(device)
+    if need <= have:
         return
     where = "this device" if processes == 1 else f"{device}, where it is shared,"
     cause = f"tier {tier} needs about {_gigabytes(need)}, {where} has {_show_free(have)}"
@@ -191,15 +201,13 @@ def require_memory(
 
 
 def _show_free(have: int) -> str:
-    return _gigabytes(have) + " left by --max-memory" * _is_limited()
+    return f"{_gigabytes(have)} left by --max-memory" if _is_limited() else _gigabytes(have)
 
 
 def _ask_for_more() -> str:
-    return (
-        "raise --max-memory"
-        if _is_limited()
-        else "close other programs, or use a device with more memory"
-    )
+    if _is_limited():
+        return "raise --max-memory"
+    return "close other programs, or use a device with more memory"
 
 
 def _is_limited() -> bool:
@@ -230,19 +238,18 @@ def choose_base_form(config: RunConfig, wanted: str, device: torch.device) -> Ba
     if wanted != "auto":
         precisions = [BasePrecision(wanted)]
     elif device.type != "cpu":
-        precisions = precisions[1:]
+        precisions.remove(BasePrecision.FLOAT32)
     forms = [BaseForm(each, recomputes) for each in precisions for recomputes in (False, True)]
     if device.type == "cpu":
         forms.sort(key=lambda form: form.recomputes)
-    have, ample = available_bytes(device), _find_ample_bytes(device)
+    have = available_bytes(device)
+    ample = _find_ample_bytes(device)
     kind = plan_for(config, UNIVERSAL, device)
     for form in forms:
         if estimate_adapter_bytes(config, 1, form, kind) <= (have if form.recomputes else ample):
             return form
-    need, smallest = (
-        estimate_adapter_bytes(config, 1, BaseForm(precision, recomputes=True), kind)
-        for precision in (precisions[-1], BasePrecision.NF4)
-    )
+    need = estimate_adapter_bytes(config, 1, BaseForm(precisions[-1], recomputes=True), kind)
+    smallest = estimate_adapter_bytes(config, 1, BaseForm(BasePrecision.NF4, recomputes=True), kind)
     raise ResourceError(
         f"with the model in {precisions[-1].value} a trainer needs about {_gigabytes(need)}, this "
         f"device has {_show_free(have)}",
@@ -254,7 +261,9 @@ def choose_base_form(config: RunConfig, wanted: str, device: torch.device) -> Ba
 
 def require_replay_memory(config: RunConfig, tier: Tier) -> None:
     """Raise ResourceError if the host cannot hold the replicated state of an audited round."""
-    if (need := estimate_replay_bytes(config, tier)) > (have := available_bytes(_CPU)):
+    need = estimate_replay_bytes(config, tier)
+    have = available_bytes(_CPU)
+    if need > have:
         cause = f"an audit needs about {_gigabytes(need)}, the host has {_show_free(have)}"
         raise ResourceError(cause, "audit on a machine with more memory")
 
@@ -269,7 +278,9 @@ def choose_audit_device(
     """
     for place in (device, _CPU):
         need = estimate_audit_bytes(config, tier, precision, plan_for(config, tier, place))
-        have = available_bytes(place) - reserved * (place != _CPU)
+        have = available_bytes(place)
+        if place != _CPU:
+            have -= reserved
         if need <= have:
             return place
     cause = f"a second model needs about {_gigabytes(need)}, the host has {_show_free(have)}"
@@ -295,8 +306,10 @@ def largest_micro_batch(
     share = _GPU_SHARE if device.type == "cuda" else 0.5
     usable = available_bytes(device) * share / processes
     kind = plan_for(config, tier, device)
-    allocated = estimate_process_bytes(config.model) * (device.type != "cuda")
-    allocated += count_parameters(config.model, tier) * FLOAT_BYTES * (ranks == 1)
+    # The estimates include what is loaded already, which is no longer among the free bytes.
+    allocated = 0 if device.type == "cuda" else estimate_process_bytes(config.model)
+    if ranks == 1:
+        allocated += count_parameters(config.model, tier) * FLOAT_BYTES
     is_frugal = recomputes and device.type != "cpu"
 
     def fits(size: int) -> bool:

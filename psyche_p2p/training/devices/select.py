@@ -19,7 +19,8 @@ _NAMED_DEVICES = 8
 _GPU_CURE = 'see docs/how-to/troubleshoot.md, "If the GPU is not used"'
 _GPU_DEVICE_NODES = (Path("/dev/nvidia0"), Path("/dev/dxg"), Path("/dev/kfd"))
 """Device nodes of NVIDIA GPUs, of any GPU under WSL, and of AMD GPUs."""
-_PCI_DEVICES, _NVIDIA = Path("/sys/bus/pci/devices"), "0x10de"
+_PCI_DEVICES = Path("/sys/bus/pci/devices")
+_NVIDIA = "0x10de"  # its PCI vendor id
 
 
 def choose_device(wanted: str) -> torch.device:
@@ -27,7 +28,8 @@ def choose_device(wanted: str) -> torch.device:
     if wanted == "auto":
         return torch.device(_best_kind())
     kind, _, number = wanted.partition(":")
-    if wanted not in ("cpu", "cuda", "mps", "mps:0") and not (kind == "cuda" and number.isdigit()):
+    is_numbered_gpu = kind == "cuda" and number.isdigit()
+    if wanted not in ("cpu", "cuda", "mps", "mps:0") and not is_numbered_gpu:
         raise ResourceError(f"there is no device {wanted!r}", f"choose {DEVICE_HELP}")
     if kind == "mps" and not torch.backends.mps.is_available():
         raise ResourceError("this machine has no Metal device", "use --device cpu or auto")
@@ -84,7 +86,8 @@ def describe_driver(device: torch.device) -> str:
 
 def set_threads(threads: int, processes: int = 1) -> None:
     """Give torch one process's share of `threads`; 0 is OMP_NUM_THREADS, or 3/4 of the cores."""
-    cores, stated = available_cores(), os.environ.get("OMP_NUM_THREADS", "")
+    cores = available_cores()
+    stated = os.environ.get("OMP_NUM_THREADS", "")
     threads = threads or (int(stated) if stated.isdecimal() else cores - cores // 4)
     torch.set_num_threads(max(1, threads // processes))
 
@@ -101,10 +104,9 @@ def find_device_problem(wanted: str, device: torch.device) -> str | None:
     if device.type == "cuda" and not is_bfloat16_fast(device):
         cost = "training in float32, which is slower and takes more memory"
         return f"{device} has no bf16: {cost}; use an RTX 30 or a newer GPU if you can"
-    is_there = any(path.exists() for path in _GPU_DEVICE_NODES)
     if wanted != "auto" or device.type != "cpu":
         return None
-    if is_there:
+    if any(path.exists() for path in _GPU_DEVICE_NODES):
         return f"this machine seems to have a GPU that PyTorch cannot use: {_GPU_CURE}"
     if torch.version.cuda and _has_nvidia_chip():
         return f"training on the CPU, since the NVIDIA GPU has no driver: install it; {_GPU_CURE}"

@@ -21,7 +21,9 @@ from psyche_p2p.wire import BlobHeader, BlobKind, TensorEntry, max_encoded_bytes
 ANY_EPOCH = EpochIndex(0)
 """The epoch in weight blobs: weights are identified by their round count alone."""
 _BESIDE_BYTES = 256 << 20  # the blob's header, and the tokenizer's files
-MAX_PARAMETERS = (MAX_BLOB_BYTES - _BESIDE_BYTES) // 12  # with AdamW's moments
+_PARAMETER_BYTES = 3 * 4  # a weight and AdamW's two moments, in fp32
+MAX_PARAMETERS = (MAX_BLOB_BYTES - _BESIDE_BYTES) // _PARAMETER_BYTES
+"""The most trained parameters whose snapshot fits into one blob."""
 
 
 def require_possible_size(model: ModelConfig) -> None:
@@ -52,7 +54,8 @@ def expect_parameters(
     """Describe a valid snapshot of a tier and round; of any round if `param_round` is None."""
     moments = make_optimizer(config.optimizer, config.model).moment_names
     flat = (count_parameters(config.model, tier),)
-    shapes = {**parameter_shapes(config.model, tier), **{STATE_PREFIX + m: flat for m in moments}}
+    moment_shapes = {STATE_PREFIX + name: flat for name in moments}
+    shapes = {**parameter_shapes(config.model, tier), **moment_shapes}
     step_count = TensorEntry(STEP_COUNT, (1,), "uint32")
     entries = (*tokenizer_file_entries(config.model), *list_tensors(shapes), step_count)
     return Expectation(

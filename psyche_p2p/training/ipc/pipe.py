@@ -22,7 +22,7 @@ from psyche_p2p.errors import LocalError
 from psyche_p2p.training.ipc import messages
 
 MAX_LINE_BYTES = 128 << 20  # an audit lists every round since its snapshot
-_PR_SET_PDEATHSIG = 1
+_PR_SET_PDEATHSIG = 1  # <linux/prctl.h>
 _TYPES = {
     kind.__name__: kind
     for kind in (

@@ -21,6 +21,7 @@ from psyche_p2p.wire import BlobHeader, Commitment
 from psyche_p2p.wire.records import ClosedRound, OpenRound
 
 MAX_SCRIPT_WEIGHT = 1 << 30
+"""The largest weight that a script may state for its update."""
 
 
 def list_shards(model: ModelConfig, count: int) -> list[Shard]:
@@ -41,14 +42,14 @@ def bound_payload_bytes(config: RunConfig, bits: int, samples: int) -> int:
 
 def make_commitment(sealed: SealedBlob) -> Commitment:
     """Build the commitment to an update or to targets, as yet without its trainer's speed."""
-    header, size_bytes = sealed.header, sealed.manifest.size_bytes
+    header = sealed.header
     assert header.batch is not None, "only weights and sums have none"
     return Commitment(
         header.epoch,
         header.round,
         header.batch,
         sealed.blob_hash,
-        size_bytes,
+        sealed.manifest.size_bytes,
         header.payload_hash,
         0,
         needs_previous=header.previous is not None,
@@ -61,7 +62,7 @@ def check_update(config: RunConfig, opened: OpenRound, view: BlobView) -> None:
     assert header.batch is not None, "validated"
     is_nominal = config.data.provider == "custom"  # a script's batch is its own
     most = MAX_SCRIPT_WEIGHT if is_nominal else header.batch.size * config.data.sequence_length
-    if header.tokens > most:
+    if header.tokens > most:  # they are the update's weight in the mean
         raise BlobError(f"{header.tokens} predicted tokens, the batch has {most}")
     if header.max_tier != config.model.max_tier:
         raise BlobError(f"max_tier {header.max_tier}, the run has {config.model.max_tier}")
@@ -72,8 +73,9 @@ def check_update(config: RunConfig, opened: OpenRound, view: BlobView) -> None:
         raise BlobError("it looks ahead from weights that have the previous round")
     max_norm = ROUNDING * compute_norm_bound(config, opened.local_steps)
     check_update_values(view, list_shards(config.model, 1)[0], opened.bits, max_norm)
-    if bound_rollouts_bytes(config, header.batch.size):
-        decode_rollouts(config, view)
+    has_rollouts = bound_rollouts_bytes(config, header.batch.size) > 0
+    if has_rollouts:
+        decode_rollouts(config, view)  # which validates them
     elif header.sections[-1].name == ROLLOUTS:
         raise BlobError("the updates of this run have no rollouts")
 
@@ -140,7 +142,8 @@ def open_means(
         mean = WeightedMean(config.model, open_contributions(config, store, closed))
         stripes = list_stripes(config.model)
         return map_in_threads(lambda stripe: (stripe, mean.compute(stripe, tier)), stripes, threads)
-    shards, sums = list_shards(config.model, closed.shard_count), dict[int, memoryview]()
+    shards = list_shards(config.model, closed.shard_count)
+    sums: dict[int, memoryview] = {}
     for named in closed.sums:
         sums |= map_stripes(read_layout(store.read(named.blob_hash)), shards[named.shard])
 
@@ -148,5 +151,6 @@ def open_means(
         mean = Quantized.decode(sums[stripe.index], stripe.count_blocks(UNIVERSAL))
         return stripe, stripe.unpack(mean.expand(), tier)
 
+    # A void shard has no sum, so its stripes take no step in this round.
     stripes = list_stripes(config.model, closed.shard_count)
     return map_in_threads(expand, (stripe for stripe in stripes if stripe.index in sums), threads)

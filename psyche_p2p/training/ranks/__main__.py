@@ -65,7 +65,7 @@ def serve(host: str, port: int) -> None:
     try:
         group = init_group(store, host, number, setup.ranks, device)
         rank = Rank(config, model, setup, group)
-        while True:
+        while True:  # the other end of `Team.call`
             name, arguments = group.broadcast()
             group.gather(vars(Rank)[name](rank, *arguments))
     except RuntimeError:

@@ -27,9 +27,11 @@ from torch import Tensor
 from psyche_p2p.model.nn.feed_forward import GatedView, PrefixView, SuffixGate
 
 LOOPBACK = "127.0.0.1"
-HEARTBEAT_S, SILENCE = 0.25, timedelta(minutes=2)
+HEARTBEAT_S = 0.25
+SILENCE = timedelta(minutes=2)
 """A rank or a rendezvous that is silent for so long counts as lost."""
 _IDLE = timedelta(days=3650)
+"""A rank may wait for its next call for any time; the heartbeats detect a loss."""
 _ALLOWED = (PrefixView, GatedView, SuffixGate)
 """The only classes that a message may name, beside the dataclasses of `objectives`."""
 Transfer = Callable[[Tensor], object]
@@ -41,7 +43,9 @@ class RankGroup:
 
     def __init__(self, rank: int, ranks: int, device: torch.device) -> None:
         """All ranks must call this at once, after `init_group`."""
-        self.rank, self.ranks, self.device = rank, ranks, device
+        self.rank = rank
+        self.ranks = ranks
+        self.device = device
         self._calls = dist.new_group(backend="gloo", timeout=_IDLE)
 
     def broadcast(self, value: Any = None) -> Any:
@@ -69,7 +73,9 @@ def init_group(store: Any, host: str, rank: int, ranks: int, device: torch.devic
     for name, addresses in psutil.net_if_addrs().items():
         if any(address.address == own for address in addresses):
             for variable in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
-                os.environ[variable] = name if own == LOOPBACK else os.environ.get(variable, name)
+                # The operator's choice holds, but ranks of one machine never leave the loopback.
+                if own == LOOPBACK or variable not in os.environ:
+                    os.environ[variable] = name
     is_gpu = device.type == "cuda"
     if is_gpu:
         torch.cuda.set_device(device)
@@ -85,7 +91,8 @@ def init_group(store: Any, host: str, rank: int, ranks: int, device: torch.devic
 
 def write_value(value: Any, send: Transfer) -> None:
     """Send a value as a pickle without its tensors and arrays, which follow as they are."""
-    outline, tensors = io.BytesIO(), list[Tensor]()
+    outline = io.BytesIO()
+    tensors: list[Tensor] = []
 
     class Pickler(pickle.Pickler):
         def persistent_id(self, item: Any) -> Any:
@@ -104,9 +111,11 @@ def read_value(receive: Transfer, device: torch.device) -> Any:
     """Invert `write_value`, with tensors on `device`; other classes than ours are refused."""
 
     def fill(dtype: str, *shape: int) -> Tensor:
-        receive(tensor := torch.from_numpy(np.empty(shape, dtype)))
+        tensor = torch.from_numpy(np.empty(shape, dtype))
+        receive(tensor)
         return tensor
 
+    # The ranks' ports have no authentication, and a pickle can call whatever it may name.
     class Unpickler(pickle.Unpickler):
         def find_class(self, module: str, name: str) -> Any:
             for allowed in _ALLOWED:
@@ -122,4 +131,6 @@ def read_value(receive: Transfer, device: torch.device) -> Any:
             is_tensor, dtype, shape = described
             return fill(dtype, *shape).to(device) if is_tensor else fill(dtype, *shape).numpy()
 
-    return Unpickler(io.BytesIO(fill("u1", int(fill("i8", 1))).numpy().tobytes())).load()
+    size = int(fill("i8", 1))
+    outline = fill("u1", size).numpy().tobytes()
+    return Unpickler(io.BytesIO(outline)).load()

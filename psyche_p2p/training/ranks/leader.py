@@ -33,7 +33,9 @@ from psyche_p2p.training.ranks.group import HEARTBEAT_S, LOOPBACK, SILENCE, init
 from psyche_p2p.training.ranks.rank import Rank, prepare_rank
 
 RANK_COMMAND = module_command("psyche_p2p.training.ranks")
-_JOIN_S, _POLL_S = 900.0, 0.05
+_JOIN_S = 900.0
+_POLL_S = 0.05
+_MAX_PORT = 65_535
 _P = ParamSpec("_P")
 _ResultT = TypeVar("_ResultT")
 _log = get_logger(__name__)
@@ -82,14 +84,17 @@ class Launch:
 
     def join(self, precision: Precision) -> Team:
         """Send the ranks their setup, wait for them, and shard the model."""
-        setup, devices = self.setup, choose_devices(self.setup.device)
-        ranks, device = len(devices) + setup.remote_ranks, devices[0]
+        setup = self.setup
+        devices = choose_devices(setup.device)
+        device = devices[0]
+        ranks = len(devices) + setup.remote_ranks
         # anyone who reaches the store can read it, so paths, hosts and URLs stay here
         given = get_training_options(setup).items()
         options: dict[str, Any] = {k: v for k, v in given if isinstance(v, int | float)}
         shared = RankSetup(setup.config, setup.tier, ranks, device.type, precision.value, **options)
         config, model, own = prepare_rank(shared, device, count_on_cpu(devices))
-        if ranks > (tensors := len(model.state_dict())):
+        tensors = len(model.state_dict())
+        if ranks > tensors:  # every rank must own one
             raise ModelError(f"this model has only {tensors} tensors", "use fewer ranks")
         self.store.set("setup", encode_message(shared))
         deadline_s = time.monotonic() + _JOIN_S
@@ -107,17 +112,20 @@ class Launch:
 
     def _watch(self, ranks: int, is_stopping: threading.Event) -> None:
         """Report a lost rank, for which the collectives would wait; at the end, dismiss all."""
-        store, most = self.store.clone(), SILENCE.total_seconds() / HEARTBEAT_S
+        store = self.store.clone()
+        most = SILENCE.total_seconds() / HEARTBEAT_S
         while not is_stopping.wait(HEARTBEAT_S):
+            # We count each rank's silence up, and its heartbeat resets it: no clocks are compared.
             is_silent = any(store.add(f"silence {rank}", 1) > most for rank in range(1, ranks))
             if is_silent or any(child.poll() is not None for child in self.children):
                 self.on_loss("one of the trainer's ranks is gone")
-            elif store.add("joined", 0) >= ranks:
+            elif store.add("joined", 0) >= ranks:  # the count leaves out rank 0
                 self.on_loss(
                     "one of the trainer's ranks has restarted, or --remote-ranks is too low"
                 )
         store.set("stop", b"")
-        time.sleep(3 * HEARTBEAT_S if self.setup.remote_ranks else 0)
+        if self.setup.remote_ranks:  # the store ends with us, so let them read this first
+            time.sleep(3 * HEARTBEAT_S)
 
     def _await(self, rank: int, own: RankReady, deadline_s: float) -> RankReady:
         """Wait for a rank's report; raise its error, or that it has built another model."""
@@ -145,7 +153,7 @@ class Launch:
 
 def _parse_place(place: str) -> tuple[str, int]:
     host, _, port = place.rpartition(":")
-    if IPv4Address(socket.gethostbyname(host)).is_unspecified or int(port) >> 16:
+    if IPv4Address(socket.gethostbyname(host)).is_unspecified or not 0 <= int(port) <= _MAX_PORT:
         raise ValueError("not a single interface and port")
     return host, int(port)
 

@@ -44,7 +44,8 @@ def prepare_rank(
     setup: RankSetup, device: torch.device, sharing: int
 ) -> tuple[RunConfig, Transformer, RankReady]:
     """Build the model without weights, and plan a device that `sharing` ranks use."""
-    config, tier = decode_run_config(setup.config.encode(), "the run"), Tier(setup.tier)
+    config = decode_run_config(setup.config.encode(), "the run")
+    tier = Tier(setup.tier)
     refuse_tf32(count_parameters(config.model, tier))
     require_memory(config, tier, device, sharing, setup.ranks)
     model = unfilled_model(config.model, tier)
@@ -54,6 +55,7 @@ def prepare_rank(
     size = setup.micro_batch or largest_micro_batch(
         config, tier, device, share, sharing, setup.ranks
     )
+    # Rank 0 refuses a rank with another build. A suffix such as +cu128 does not count.
     tensors = [(name, *tensor.shape) for name, tensor in model.state_dict().items()]
     libraries = (f"{name} {version(name).partition('+')[0]}" for name in ("torch", "transformers"))
     build = f"tensors {hash_bytes(repr(tensors).encode()).hex()[:8]}, protocol {PROTOCOL_VERSION}"
@@ -62,7 +64,8 @@ def prepare_rank(
 
 def assign_owners(layout: VectorLayout, ranks: int) -> dict[str, int]:
     """Give each tensor, largest first, to the rank that owns the fewest parameters."""
-    owners, loads = dict.fromkeys(layout.shapes, 0), [0] * ranks
+    owners = dict.fromkeys(layout.shapes, 0)  # in the model's order, in which ranks exchange them
+    loads = [0] * ranks
     for name in sorted(owners, key=lambda name: -math.prod(layout.shapes[name])):
         owners[name] = loads.index(min(loads))
         loads[owners[name]] += math.prod(layout.shapes[name])
@@ -76,11 +79,13 @@ class Rank:
         self, config: RunConfig, model: Transformer, setup: RankSetup, group: RankGroup
     ) -> None:
         """Shard `model` in place."""
-        precision, self._compiles = Precision(setup.precision), bool(setup.compile)
-        self.model, self.group, self.precision = model, group, precision
+        self.model = model
+        self.group = group
+        self.precision = Precision(setup.precision)
+        self._compiles = bool(setup.compile)
         self.layout = VectorLayout.of({name: p.shape for name, p in model.named_parameters()})
         self._owners = assign_owners(self.layout, group.ranks)
-        self._units = _shard_model(model, precision, group)
+        self._units = _shard_model(model, self.precision, group)
         self._shards: dict[str, Any] = dict(model.named_parameters())
         self._working = {
             name: torch.empty(shape, device=group.device)
@@ -88,7 +93,7 @@ class Rank:
             if self._owners[name] == group.rank
         }
         self._owned = WorkingCopy(self._working, config.optimizer.max_grad_norm)
-        self._owned.dtype = precision.dtype
+        self._owned.dtype = self.precision.dtype
         self._has_descended = False
         self.masters: Mapping[str, Tensor] = {}
         """On rank 0, the weights of the whole model that the next call reads or writes."""
@@ -107,6 +112,7 @@ class Rank:
     def gather_update(self) -> None:
         """Copy the owners' steps to `masters`, or their gradients if they have taken none."""
         update = self._owned.descent if self._has_descended else self.gradients
+        # An expert that got no token has taken no step.
         self._gather({name: update.get(name, 0 * w) for name, w in self._working.items()})
 
     @torch.no_grad()
@@ -121,7 +127,8 @@ class Rank:
         self, batch: Batch, gate: SuffixGate | None, micro_batch: int
     ) -> dict[str, float]:
         """Fill `gradients`, and return this rank's share of the objective's terms."""
-        self.gradients, self.model.suffix_gate = {}, gate
+        self.gradients = {}  # frees the last ones before the passes
+        self.model.suffix_gate = gate
         with run_layers(self.model, compiles=self._compiles):
             terms = accumulate_gradients(
                 self.model,
@@ -156,7 +163,8 @@ class Rank:
             if self.group.rank == owner == 0:
                 self.masters[name].copy_(owned[name])
             elif self.group.rank == 0:
-                dist.recv(arrived := self.masters[name].to(self.group.device), owner)
+                arrived = self.masters[name].to(self.group.device)
+                dist.recv(arrived, owner)
                 self.masters[name].copy_(arrived)
             elif self.group.rank == owner:
                 dist.send(owned[name], 0)
@@ -170,7 +178,8 @@ class Rank:
             elif self.group.rank == 0:
                 dist.send(self.masters[name].contiguous().to(self.group.device), owner)
             elif self.group.rank == owner:
-                dist.recv(arrived := torch.empty_like(self._working[name]), 0)
+                arrived = torch.empty_like(self._working[name])
+                dist.recv(arrived, 0)
                 owned[name].copy_(arrived)
 
     @torch.no_grad()
@@ -185,20 +194,23 @@ class Rank:
         self, shards: Mapping[str, Tensor], owned: Mapping[str, Tensor], *, to_owners: bool
     ) -> None:
         """Copy between each rank's rows of all tensors and the whole tensors at their owners."""
-        outward, inward = (dist.isend, dist.irecv) if to_owners else (dist.irecv, dist.isend)
+        at_shard = dist.isend if to_owners else dist.irecv
+        at_owner = dist.irecv if to_owners else dist.isend
         moves: list[tuple[Any, Tensor, int]] = []
         for name, owner in self._owners.items():
             if owner != self.group.rank:
-                moves.append((outward, shards[name], owner))
+                moves.append((at_shard, shards[name], owner))
                 continue
             for rank, rows in enumerate(owned[name].chunk(self.group.ranks)):
                 if rank != owner:
-                    moves.append((inward, rows, rank))
+                    moves.append((at_owner, rows, rank))
                 elif to_owners:
                     rows.copy_(shards[name])
                 else:
                     shards[name].copy_(rows)
-        for work in dist.batch_isend_irecv([dist.P2POp(*move) for move in moves if len(move[1])]):
+        # A tensor with fewer rows than there are ranks leaves some shards empty.
+        operations = [dist.P2POp(move, rows, rank) for move, rows, rank in moves if len(rows)]
+        for work in dist.batch_isend_irecv(operations):
             work.wait()
 
 
@@ -223,6 +235,8 @@ def _shard_model(model: Transformer, precision: Precision, group: RankGroup) -> 
     fsdp.register_fsdp_forward_method(model, "hidden")
     for unit in units:
         unit.set_gradient_divide_factor(1.0)
-        unit.set_force_sum_reduction_for_comms(True)
-        unit.set_reduce_scatter_unused_params(True)  # an expert may get no token on some rank
+        unit.set_force_sum_reduction_for_comms(enable=True)
+        unit.set_reduce_scatter_unused_params(
+            reduce_scatter_unused_params=True
+        )  # an expert may get no token on some rank
     return units

@@ -26,10 +26,15 @@ class ShardedModel(Transformer):
     """A model for inference whose forward pass runs on all ranks."""
 
     def __init__(self, team: Team) -> None:
-        nn.Module.__init__(self)
-        own, self.team, self.suffix_gate = team.rank.model, team, None
-        self.config, self.held_tier, self.softcap = own.config, own.held_tier, own.softcap
-        self.model, self.lm_head = own.model, own.lm_head
+        nn.Module.__init__(self)  # not `Transformer`'s: the modules are those of rank 0's shard
+        own = team.rank.model
+        self.team = team
+        self.suffix_gate = None
+        self.config = own.config
+        self.held_tier = own.held_tier
+        self.softcap = own.softcap
+        self.model = own.model
+        self.lm_head = own.lm_head
 
     def hidden(
         self,
@@ -83,12 +88,14 @@ class ShardedCopy(WorkingCopy):
         self, gradients: Tensors, token_counts_v: Tensor, learning_rate: float, gain: float = 1.0
     ) -> Tensors:
         norms = torch.cat(self._team.call(Rank.measure_gradients))
+        # The norm of all tensors' norms is the global one.
         scale = compute_clip_scale({"all": norms}, self._max_grad_norm)
         self._team.call(Rank.descend, scale, token_counts_v, learning_rate, gain)
         return gradients  # `complete` gathers the steps
 
     def complete(self, update: Tensors) -> Tensors:  # noqa: ARG002 - only rank 0's part
         rank = self._team.rank
-        whole = rank.masters = rank.layout.split(torch.empty(rank.layout.size))
+        whole = rank.layout.split(torch.empty(rank.layout.size))
+        rank.masters = whole
         self._team.call(Rank.gather_update)
         return whole
