@@ -1,6 +1,7 @@
 """On-policy rollouts in a run: their prompts, and their place in a sample.
 
 The teacher samples the rollouts of the run's model, since it can batch many students' prompts.
+A prompt's tokens are masked, and so stored as `~token` (`model/spec/packing.py`).
 
 Shape suffixes: b sample, t token.
 """
@@ -41,7 +42,7 @@ def prepare_prompts(
         config.reasoning_effort[-1],
     )
     rows_b = torch.arange(len(tokens_bt), device=tokens_bt.device)
-    rows_b -= rows_b % phase.rollouts_per_prompt
+    rows_b -= rows_b % phase.rollouts_per_prompt  # consecutive samples repeat the first of them
     prompts_bt = tokens_bt[rows_b]
     low_end, medium_end, total = np.cumsum([phase.low, phase.medium, phase.high])
     uniforms_b = _draw(run_id, round_index, batch)[rows_b.cpu().numpy()]
@@ -50,10 +51,8 @@ def prepare_prompts(
     effort_b1 = ~effort_tokens[torch.from_numpy(chosen_b).to(effort_tokens.device)].unsqueeze(1)
     is_effort_bt = torch.isin(~prompts_bt, effort_tokens)
     positions_b1 = is_effort_bt.to(torch.int8).argmax(dim=1, keepdim=True)
-    original_b1, has_effort_b1 = (
-        prompts_bt.gather(1, positions_b1),
-        is_effort_bt.gather(1, positions_b1),
-    )
+    original_b1 = prompts_bt.gather(1, positions_b1)
+    has_effort_b1 = is_effort_bt.gather(1, positions_b1)
     return prompts_bt.scatter(1, positions_b1, torch.where(has_effort_b1, effort_b1, original_b1))
 
 
@@ -63,7 +62,7 @@ def find_starts(tokens_bt: Tensor, config: OnPolicyConfig) -> Tensor:
     if config.prompt_tokens:
         return torch.full_like(tokens_bt[:, 0], config.prompt_tokens)
     mask_bt = tokens_bt >= 0
-    mask_bt[:, 0] = False
+    mask_bt[:, 0] = False  # a prompt needs at least one token
     starts_b = mask_bt.to(torch.int8).argmax(dim=1)
     return starts_b.masked_fill(~mask_bt.any(dim=1), length)
 
@@ -77,7 +76,7 @@ def join_rollouts(tokens_bt: Tensor, rollouts_bt: Tensor, config: OnPolicyConfig
     if not config.stop_token:
         return joined_bt
     stops_bt = is_rollout_bt & (rollouts_bt == config.stop_token)
-    is_over_bt = stops_bt.cumsum(dim=1) > stops_bt
+    is_over_bt = stops_bt.cumsum(dim=1) > stops_bt  # after the first stop token, which is kept
     return joined_bt.masked_fill(is_over_bt, _PADDING)
 
 
@@ -88,22 +87,21 @@ def measure_rollouts(
 
     A finished rollout has ended by itself, and after one answer if the run has a token for that.
     """
-    effort_tokens = (
-        dict(zip(config.reasoning_effort_tokens, _MODES, strict=True))
-        if config.reasoning_effort
-        else {}
-    )
+    effort_tokens: dict[int, str] = {}
+    if config.reasoning_effort:
+        effort_tokens = dict(zip(config.reasoning_effort_tokens, _MODES, strict=True))
     lengths: dict[str, list[int]] = {mode: [] for mode in (*_MODES, "any")}
     ended = 0
     for sample in joined_bt.tolist():
         rollout = [token for token in sample if token >= 0]
         if rollout:
-            mode = next(
-                (effort_tokens[~token] for token in sample if ~token in effort_tokens), "any"
-            )
+            efforts = (effort_tokens[~token] for token in sample if ~token in effort_tokens)
+            mode = next(efforts, "any")
             lengths[mode].append(len(rollout))
             has_answer = not answer_token or rollout.count(answer_token) == 1
-            ended += has_answer and rollout[-1] == config.stop_token != 0
+            has_stopped = config.stop_token != 0 and rollout[-1] == config.stop_token
+            if has_answer and has_stopped:
+                ended += 1
     metrics = {"rollouts_finished_ratio": ended / max(1, sum(map(len, lengths.values())))}
     for mode, sizes in lengths.items():
         if sizes:

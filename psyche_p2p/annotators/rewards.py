@@ -28,6 +28,7 @@ MAX_REWARD = 1e6
 TIMEOUT_S = 20.0
 """The longest that an operator's function may take for one group."""
 _IMPORT_S = 300.0
+# A minus after a digit is no sign, and a comma counts only before exactly three digits.
 _NUMBER = re.compile(r"(?:(?<![0-9])-)?[0-9]+(?:,[0-9]{3}(?![0-9]))*(?:\.[0-9]+)?")
 _CHOICE = re.compile(r"\b[A-H]\b", re.ASCII)
 _MAX_BRACKETS = 200  # how deep JSON may nest depends on Python's version
@@ -50,8 +51,13 @@ def _match_exactly(completion: Completion) -> float:
 
 
 def _match_last_number(completion: Completion) -> float:
-    given, wanted = (_NUMBER.findall(text)[-1:] for text in (completion.text, completion.answer))
-    return len(both := [Decimal(n.replace(",", "")) for n in given + wanted]) == 2 > len({*both})
+    given = _find_last_number(completion.text)
+    return given is not None and given == _find_last_number(completion.answer)
+
+
+def _find_last_number(text: str) -> Decimal | None:
+    numbers = _NUMBER.findall(text)
+    return Decimal(numbers[-1].replace(",", "")) if numbers else None
 
 
 def _match_choice(completion: Completion) -> float:
@@ -59,6 +65,7 @@ def _match_choice(completion: Completion) -> float:
 
 
 def _check_tags(completion: Completion) -> float:
+    """Return whether the text is one thought in tags, and then a reply."""
     thought, _, reply = completion.text.strip().partition("</think>")
     return thought.rfind("<think>") == 0 and bool(reply) and "think>" not in reply
 
@@ -68,6 +75,7 @@ def _check_json(completion: Completion) -> float:
     if text.count("[") + text.count("{") > _MAX_BRACKETS:
         return False
     try:
+        # Numbers stay text, since Python limits their digits. `int` refuses NaN and Infinity.
         value = json.loads(text, parse_int=str, parse_float=str, parse_constant=int)
     except ValueError:
         return False
@@ -113,7 +121,8 @@ class OwnReward:
             raise RewardFailed(f"it exits, or takes over {self._timeout_s:g} s") from error
         if isinstance(reply, str):
             raise RewardFailed(make_printable(reply[:200]))
-        if len(reply) != len(texts) or not all(abs(value) <= MAX_REWARD for value in reply):
+        are_in_range = all(abs(value) <= MAX_REWARD for value in reply)  # NaN is not
+        if len(reply) != len(texts) or not are_in_range:
             raise RewardFailed(f"it returns {reply!r:.80} for {len(texts)} completions")
         return list(reply)
 
@@ -136,8 +145,10 @@ def _load(source: str) -> Any:
 
 
 def _respond(source: str, timeout_s: float, arguments: dict[str, Any]) -> list[float] | str:
+    """In the child process: return the rewards, or else a description of the error."""
     try:
-        faulthandler.dump_traceback_later(_IMPORT_S, exit=True)  # unlike an alarm, not theirs too
+        # A watchdog rather than an alarm signal, which the operator's code may use itself.
+        faulthandler.dump_traceback_later(_IMPORT_S, exit=True)
         reward = _load(source)
         faulthandler.dump_traceback_later(timeout_s, exit=True)
         return [0.0 if value is None else float(value) for value in reward(**arguments)]

@@ -29,6 +29,7 @@ from psyche_p2p.model.nn.transformer import Transformer
 
 Ids = npt.NDArray[np.int64]
 _WINDOWS = 1 << 18
+"""The number of places in a round's table at which a token's noise can begin."""
 
 
 @dataclass(frozen=True)
@@ -50,6 +51,7 @@ class Noise:
 
     @cached_property
     def _table(self) -> Tensor:
+        # The half keeps them strictly between 0 and 1, so that both logarithms are finite.
         uniforms = (self._draw("table", _WINDOWS + self.vocab_size) + 0.5) / 2**32
         return torch.from_numpy(-np.log(-np.log(uniforms))).float().to(self.device)
 
@@ -104,7 +106,8 @@ class CachedSampler:
 
     @torch.no_grad()
     def sample(self, prompts: Sequence[Prompt], decoding: Decoding) -> list[Ids]:
-        decoder, device = self._decoder, self._model.output_weight.device
+        decoder = self._decoder
+        device = self._model.output_weight.device
         select_own_width(self._model)
         is_renamed = "cache" in signature(decoder.forward).parameters  # by newer transformers
         cache_name = "cache" if is_renamed else "past_key_values"
@@ -115,9 +118,11 @@ class CachedSampler:
         ]
         rollouts: list[list[int]] = [[] for _ in windows]
         feed_bt, mask_bt = (part_bt.to(device) for part_bt in _pad_left(prompts))
-        live, cache = list(range(len(windows))), None
+        cache = None
+        live = list(range(len(windows)))  # the rollouts that have not ended
+        # The row of the cache that each of them continues. At first, a prompt's share one.
         rows = [row for row, prompt in enumerate(prompts) for _ in range(prompt.count)]
-        while True:  # `rows` has the row of the cache that each live rollout continues
+        while True:
             positions_bt = (mask_bt.cumsum(1) - 1).clamp(min=0)[:, -feed_bt.shape[1] :]
             out = decoder(
                 input_ids=feed_bt,
@@ -126,11 +131,10 @@ class CachedSampler:
                 use_cache=True,
                 **{cache_name: cache},
             )
-            logits_bv, cache = (
-                self._model.project(out.last_hidden_state[:, -1]),
-                getattr(out, cache_name),
-            )
-            logits_bv = logits_bv[rows] if len(rows) > len(logits_bv) else logits_bv
+            cache = getattr(out, cache_name)
+            logits_bv = self._model.project(out.last_hidden_state[:, -1])
+            if len(rows) > len(logits_bv):
+                logits_bv = logits_bv[rows]
             windows_b = torch.tensor([windows[at][len(rollouts[at])] for at in live], device=device)
             chosen = decoding.score(logits_bv, windows_b).argmax(dim=1).tolist()
             going = []
@@ -141,10 +145,12 @@ class CachedSampler:
             if not going:
                 return [np.array(rollout, np.int64) for rollout in rollouts]
             kept, live, tokens = map(list, zip(*going, strict=True))
-            if kept != list(range(len(mask_bt))):
-                cache.reorder_cache(kept_b := torch.tensor(kept, device=device))
+            if kept != list(range(len(mask_bt))):  # copy shared rows, and drop finished ones
+                kept_b = torch.tensor(kept, device=device)
+                cache.reorder_cache(kept_b)
                 mask_bt = mask_bt[kept_b]
-            feed_bt, rows = torch.tensor(tokens, device=device)[:, None], list(range(len(live)))
+            rows = list(range(len(live)))
+            feed_bt = torch.tensor(tokens, device=device)[:, None]
             mask_bt = torch.cat([mask_bt, torch.ones_like(feed_bt)], dim=1)
 
 
@@ -153,5 +159,6 @@ def _pad_left(prompts: Sequence[Prompt]) -> tuple[Tensor, Tensor]:
     width = max(len(prompt.tokens) for prompt in prompts)
     tokens_bt, mask_bt = np.zeros((2, len(prompts), width), np.int64)
     for tokens_t, mask_t, prompt in zip(tokens_bt, mask_bt, prompts, strict=True):
-        tokens_t[-len(prompt.tokens) :], mask_t[-len(prompt.tokens) :] = prompt.tokens, 1
+        tokens_t[-len(prompt.tokens) :] = prompt.tokens
+        mask_t[-len(prompt.tokens) :] = 1
     return torch.from_numpy(tokens_bt), torch.from_numpy(mask_bt)

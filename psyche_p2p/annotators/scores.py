@@ -10,6 +10,7 @@ Scoring takes days, so it is resumable: the same command continues where it stop
 from __future__ import annotations
 
 import json
+import math
 import os
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
@@ -29,7 +30,8 @@ from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.model.spec.packing import MAX_WEIGHT_STEPS, STEPS_PER_DOUBLING, mark_weights
 
-_SCORES, _METADATA = "scores.bin", "scores.json"
+_SCORES = "scores.bin"
+_METADATA = "scores.json"
 _TYPE = np.dtype("<f4")
 _AT_ONCE = 16
 OnDone = Callable[[int], None]
@@ -63,7 +65,8 @@ class Scores:
 
     def __getitem__(self, number: int) -> npt.NDArray[np.float32]:
         """Return the logprobs of a conversation's tokens; NaN for unscored ones."""
-        end, length = self.conversations.starts[number + 1], len(self.conversations[number])
+        end = self.conversations.starts[number + 1]
+        length = len(self.conversations[number])
         if number >= self.scoring.conversations:
             return np.full(length, np.nan, _TYPE)
         return self.logprobs[end - length : end]
@@ -114,9 +117,11 @@ def write_weighted(scores: Scores, data: DataConfig, path: Path) -> None:
 
     A token's weight is exp(its logprob - its span's mean), between 1/4 and 4.
     """
-    conversations, length = scores.conversations, data.sequence_length
+    conversations = scores.conversations
+    length = data.sequence_length
     heldout = TokenSamples(conversations.manifest, conversations.tokens, data).list_heldout_slots()
-    slots = sorted(set(range(-(-len(scores.logprobs) // length))).difference(heldout))
+    scored = range(math.ceil(len(scores.logprobs) / length))
+    slots = sorted(set(scored).difference(heldout))
     if len(slots) < 2:
         raise DataError("too few conversations are scored", "raise --share of data score")
     means = scores.scoring.reasoning_mean, scores.scoring.answer_mean
@@ -127,6 +132,7 @@ def write_weighted(scores: Scores, data: DataConfig, path: Path) -> None:
                 tokens_t = conversations.tokens[span].astype(np.int64)
                 logprobs_t = scores.logprobs[span]
                 is_answer_t = _find_answers(tokens_t, conversations.dialect.answer_token)
+                # The last sample may reach beyond the scores. An unscored token gets weight 1.
                 excess_t = logprobs_t - np.array(means)[is_answer_t[: len(logprobs_t)].astype(int)]
                 steps_t = np.nan_to_num(excess_t / np.log(2) * STEPS_PER_DOUBLING).round()
                 steps_t = steps_t.clip(-MAX_WEIGHT_STEPS, MAX_WEIGHT_STEPS).astype(np.int64)
@@ -140,10 +146,9 @@ def write_weighted(scores: Scores, data: DataConfig, path: Path) -> None:
 def _find_answers(stored_t: Ids, answer_token: int) -> npt.NDArray[np.bool_]:
     """Return True from each predicted `answer_token` to the next prompt."""
     places_t = np.arange(len(stored_t))
-    answered_t, asked_t = (
-        np.maximum.accumulate(np.where(found_t, places_t, -1))
-        for found_t in (stored_t == answer_token, stored_t >= READ_ONLY)
-    )
+    # The latest place of each, up to every position; -1 before the first.
+    answered_t = np.maximum.accumulate(np.where(stored_t == answer_token, places_t, -1))
+    asked_t = np.maximum.accumulate(np.where(stored_t >= READ_ONLY, places_t, -1))
     is_answer_t: npt.NDArray[np.bool_] = answered_t > asked_t
     return is_answer_t
 
@@ -159,6 +164,7 @@ def _write_scores(
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / _SCORES).open("ab") as file:
         first = _count_whole(conversations, file.tell() // _TYPE.itemsize) if is_begun else 0
+        # An interrupted job may have left part of a conversation.
         file.truncate(int(conversations.starts[first]) * _TYPE.itemsize)
         for number in range(first, scoring.conversations, _AT_ONCE):
             on_done(int(conversations.starts[number]) * _TYPE.itemsize)
@@ -192,16 +198,20 @@ def _score(
     ]
     results = teacher.score(replies, top=0) if replies else []
     for at, reply, result in zip(selected, replies, results, strict=True):
-        scores[at][-len(reply.tokens) :][reply.start :] = result.logprobs_t
+        unpadded_t = scores[at][-len(reply.tokens) :]  # a view; padding precedes a conversation
+        unpadded_t[reply.start :] = result.logprobs_t
     return scores
 
 
 def _finalize(scores: Scores) -> Scoring:
     """Add the span means and the hash; stored means give every student the same token weights."""
-    scoring, conversations = scores.scoring, scores.conversations
-    sums, counts = np.zeros(3), np.zeros(3)
+    scoring = scores.scoring
+    conversations = scores.conversations
+    sums = np.zeros(3)  # by span: prompt, reasoning and answer
+    counts = np.zeros(3)
     for number in range(scoring.conversations):
-        spans, logprobs = conversations.dialect.spans_of(conversations[number]), scores[number]
+        spans = conversations.dialect.spans_of(conversations[number])
+        logprobs = scores[number]
         is_scored = np.isfinite(logprobs)
         sums += np.bincount(spans[is_scored], logprobs[is_scored], minlength=3)
         counts += np.bincount(spans[is_scored], minlength=3)

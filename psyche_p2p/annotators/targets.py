@@ -47,9 +47,9 @@ class TeacherTargets:
 
         It is only a bound because both sides keep just their top-k logits.
         """
-        error = (
-            self._find_excess(replayed).square().sum() + replayed._find_excess(self).square().sum()
-        )
+        too_high = self._find_excess(replayed).square().sum()
+        too_low = replayed._find_excess(self).square().sum()
+        error = too_high + too_low
         return float((error / replayed._probabilities().square().sum()).sqrt())
 
     def _find_excess(self, other: TeacherTargets) -> Tensor:
@@ -99,7 +99,8 @@ def make_targets(
     pause: Callable[[], None] = lambda: None,
 ) -> TeacherTargets:
     """Compute a model's targets for samples [b, t + 1], whose last token is only a label."""
-    parts, device = [], tokens_bt.device
+    device = tokens_bt.device
+    parts = []
     for part_bt in torch.split(tokens_bt, micro_batch or len(tokens_bt)):
         with emulate_if_slow(precision.dtype, device), precision.autocast(device):
             parts.append(_top(model.hidden(split_tokens(part_bt)[0]), model, config.top_k))
@@ -109,7 +110,10 @@ def make_targets(
 
 
 def _top(hidden_btd: Tensor, model: Transformer, top_k: int) -> tuple[Tensor, Tensor, Tensor]:
-    indices, logits, sums = [], [], []
+    """Return the fields of `TeacherTargets`, without ever holding all positions' logits."""
+    indices = []
+    logits = []
+    sums = []
     for hidden_nd in torch.split(hidden_btd.flatten(0, 1), _POSITIONS_AT_ONCE):
         logits_nv = model.project(hidden_nd).float()
         top = logits_nv.topk(top_k, dim=1)

@@ -15,6 +15,7 @@ import urllib.request
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from http import HTTPStatus
 from http.client import HTTPException
 from typing import Any, Literal, Protocol
 
@@ -30,6 +31,7 @@ Floats = npt.NDArray[np.float32]
 Api = Literal["vllm", "sglang"]
 
 _IMPOSSIBLE = -9999.0  # how vLLM writes minus infinity
+_MAX_LOGPROB = 1e-3  # rounding may take a certain token's slightly above 0
 _TIMEOUT_S = 600.0
 _PAUSES_S = (1.0, 4.0, 16.0, *[60.0] * 30)
 """Retry delays. A large model takes minutes to load, and a stage of days must survive that."""
@@ -110,6 +112,7 @@ class ModelTeacher:
         rows = [torch.from_numpy(reply.tokens) for reply in replies]
         tokens_bt = torch.nn.utils.rnn.pad_sequence(rows, batch_first=True).to(self._model.device)
         out = self._model.base_model(input_ids=tokens_bt, use_cache=False)
+        # A token is predicted by the hidden state before it.
         return [
             self._score_reply(hidden_td[reply.start - 1 : len(reply.tokens) - 1], reply, top)
             for hidden_td, reply in zip(out.last_hidden_state, replies, strict=True)
@@ -141,14 +144,15 @@ class ServerTeacher:
         self._api = api
         self._vocab_size = vocab_size
         self._pause = pause
-        self._name = ""
+        self._name: str | None = None
+        """The name of vLLM's model, once it has been asked for it."""
         self.pauses_s: Sequence[float] = _PAUSES_S
         self.timeout_s = _TIMEOUT_S
 
     def score(self, replies: Sequence[Reply], top: int) -> list[Logprobs]:
         """Score the replies with concurrent requests, retrying while the server is unavailable."""
         try:
-            if self._api == "vllm" and not self._name:
+            if self._api == "vllm" and self._name is None:
                 self._name = str(_look_up(self._request("/v1/models", None), "data", 0, "id"))
             with ThreadPoolExecutor(_REQUESTS_AT_ONCE) as pool:
                 return list(pool.map(lambda reply: self._score_reply(reply, top), replies))
@@ -214,7 +218,8 @@ class ServerTeacher:
                     return json.load(response)
             except urllib.error.HTTPError as error:
                 reason = f"{error.code} {error.read(200).decode(errors='replace')}"
-                if error.code < 500 and error.code != 429:
+                is_temporary = error.code >= 500 or error.code == HTTPStatus.TOO_MANY_REQUESTS
+                if not is_temporary:
                     break
             except (OSError, HTTPException, ValueError) as error:
                 reason = str(error) or type(error).__name__
@@ -243,7 +248,8 @@ def _parse_logprobs(
     positions: Sequence[Mapping[int, float]], reply: Reply, top: int, vocab_size: int
 ) -> Logprobs:
     """Validate a server's scores at every position of a reply, and convert them to arrays."""
-    own, best = [], []
+    own = []
+    best = []
     for token, scores in zip(reply.tokens[reply.start :].tolist(), positions, strict=True):
         if token not in scores:
             raise RemoteError(f"the teacher scored other tokens than {token}", _SERVER_HINT)
@@ -252,7 +258,7 @@ def _parse_logprobs(
             if not 0 <= number < vocab_size:
                 cause = f"the teacher named token {number}, the student has only {vocab_size}"
                 raise RemoteError(cause, "teacher and student need the same vocabulary")
-            if not math.isfinite(score) or not _IMPOSSIBLE < score <= 1e-3:
+            if not math.isfinite(score) or not _IMPOSSIBLE < score <= _MAX_LOGPROB:
                 raise RemoteError(f"the teacher scored token {number} with {score}", _SERVER_HINT)
         if len(ranked) < top:
             cause = f"the teacher named {len(ranked)} top-k tokens instead of {top}"

@@ -29,13 +29,11 @@ class CrossEntropy(Objective):
     answer_weight: float = 0.5
 
     def weigh(self, batch: Batch) -> Columns:
-        trust_bt, shares = (
-            read_weights(batch.tokens_bt),
-            (1 - self.answer_weight, self.answer_weight),
-        )
+        trust_bt = read_weights(batch.tokens_bt)
         if not self.answer_token_id:
             return {WEIGHTS: weigh_evenly(trust_bt[:, 1:])}
         spans_bt = find_spans(batch.tokens_bt, self.answer_token_id)
+        shares = (1 - self.answer_weight, self.answer_weight)
         return {WEIGHTS: span_shares(spans_bt, shares, trust_bt)[:, 1:]}
 
     def compute(self, policy: Policy, batch: Batch) -> Terms:
@@ -62,11 +60,14 @@ def weigh_evenly(is_counted_bt: Tensor) -> Tensor:
 def find_spans(tokens_bt: Tensor, answer_token: int) -> Tensor:
     """Return each token's span: 0 if masked, 2 from `answer_token` to the next mask, else 1."""
     places_t = torch.arange(tokens_bt.shape[1], device=tokens_bt.device)
-    answered_bt, masked_bt = (
-        torch.where(found_bt, places_t, -1).cummax(dim=1).values
-        for found_bt in (to_ids(tokens_bt) == answer_token, tokens_bt < 0)
-    )
-    return (1 + (answered_bt > masked_bt)) * ((tokens_bt >= 0) & (places_t > 0))
+
+    def find_latest(found_bt: Tensor) -> Tensor:
+        """Return the latest place up to each position at which something was found, or -1."""
+        return torch.where(found_bt, places_t, -1).cummax(dim=1).values
+
+    is_answer_bt = find_latest(to_ids(tokens_bt) == answer_token) > find_latest(tokens_bt < 0)
+    is_predicted_bt = (tokens_bt >= 0) & (places_t > 0)
+    return torch.where(is_predicted_bt, 1 + is_answer_bt, 0)
 
 
 def span_shares(

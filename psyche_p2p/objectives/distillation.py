@@ -113,7 +113,8 @@ class Distillation(CrossEntropy):
         labels_bt = split_tokens(batch.tokens_bt)[1]
         kd_weight = self.plan.beta * self.plan.kd_scale
         loss = kind(labels_bt, get_targets(batch), kd_weight, batch.columns)
-        value, sums = policy.reduce(batch.tokens_bt, loss), loss.sums
+        value = policy.reduce(batch.tokens_bt, loss)
+        sums = loss.sums  # filled by that call
         return {
             LOSS: value,
             "ce": sums.cross_entropy,
@@ -176,6 +177,7 @@ class DistilledLoss:
         self._span_shares = {name: shares[name].flatten() for name in _SPANS if name in shares}
         self.sums = LossSums(*torch.zeros(3, device=labels_bt.device))
         self._kd_weight = kd_weight
+        # A masked label has no share in the loss, so any valid id can stand for it.
         self._labels_n1 = labels_bt.flatten().clamp(min=0).unsqueeze(1)
         self._indices_nk = targets.indices_btk.flatten(0, 1)
         self._logits_nk = targets.logits_btk.flatten(0, 1)
@@ -184,12 +186,15 @@ class DistilledLoss:
     def run(
         self, logits_nv: Tensor, part: slice, wants_gradient: bool
     ) -> tuple[Tensor, Tensor | None]:
-        labels_n1, indices_nk = self._labels_n1[part], self._indices_nk[part]
+        labels_n1 = self._labels_n1[part]
+        indices_nk = self._indices_nk[part]
         logprobs_nv = logits_nv.log_softmax(dim=1, dtype=sum_type(logits_nv))
         ce_n = -logprobs_nv.gather(1, labels_n1).squeeze(1)
         log_p_nk = logprobs_nv.gather(1, indices_nk)
+        # One buffer of the logits' size becomes the tail's probabilities, and then the gradient.
         rest_nv = logprobs_nv.exp_().scatter_(1, indices_nk, 0.0)
-        p_rest_n, p_nk = rest_nv.sum(dim=1), log_p_nk.exp()
+        p_rest_n = rest_nv.sum(dim=1)
+        p_nk = log_p_nk.exp()
         q_nk, q_rest_n = self._teacher(part, vocab_size=logits_nv.shape[1])
         divergence_n = _divergence(q_nk, q_rest_n, log_p_nk, p_rest_n)
 
@@ -198,6 +203,7 @@ class DistilledLoss:
         losses_n = ce_n + weight * divergence_n
         if not wants_gradient:
             return losses_n, None
+        # The gradient is p - onehot(label) + weight * (p - q'). In the tail, p - q' = p * excess.
         excess_n1 = 1 - (q_rest_n / p_rest_n.clamp(min=_MIN_PROBABILITY)).unsqueeze(1)
         grad_nv = rest_nv.mul_(1 + weight * excess_n1)
         grad_nv.scatter_(1, indices_nk, p_nk + weight * (p_nk - q_nk))
@@ -228,14 +234,16 @@ class OnPolicyLoss(DistilledLoss):
     def run(
         self, logits_nv: Tensor, part: slice, wants_gradient: bool
     ) -> tuple[Tensor, Tensor | None]:
-        labels_n1, indices_nk = self._labels_n1[part], self._indices_nk[part]
+        labels_n1 = self._labels_n1[part]
+        indices_nk = self._indices_nk[part]
         top_logprobs_nk = self._logits_nk[part] - self._logsumexp_n[part].unsqueeze(1)
         logits_nv = logits_nv.detach().float().requires_grad_(wants_gradient)
         with torch.set_grad_enabled(wants_gradient):
             logprobs_nv = logits_nv.log_softmax(dim=1)
             formula = sampled_divergence if indices_nk.shape[1] == 1 else reverse_divergence
             losses_n = formula(logprobs_nv, indices_nk, top_logprobs_nk)
-        detached_n, detached_nv = losses_n.detach(), logprobs_nv.detach()
+        detached_n = losses_n.detach()
+        detached_nv = logprobs_nv.detach()
         ce_n = -detached_nv.gather(1, labels_n1).squeeze(1)
         self._accumulate(part, ce_n, detached_n, detached_nv.gather(1, indices_nk).exp())
         if not wants_gradient:
@@ -259,7 +267,9 @@ def reverse_divergence(log_p_nv: Tensor, top_ids_nk: Tensor, top_logprobs_nk: Te
 def sampled_divergence(log_p_nv: Tensor, sampled_n1: Tensor, teacher_logprobs_n1: Tensor) -> Tensor:
     """Estimate KL(student || teacher) from the sampled tokens, and its gradient by REINFORCE."""
     own_n1 = log_p_nv.gather(1, sampled_n1)
-    return ((own_n1 - teacher_logprobs_n1).detach() * (1 + own_n1 - own_n1.detach())).squeeze(1)
+    log_ratio_n1 = (own_n1 - teacher_logprobs_n1).detach()
+    one_n1 = 1 + own_n1 - own_n1.detach()  # its value is 1, and its gradient that of log p
+    return (log_ratio_n1 * one_n1).squeeze(1)
 
 
 def _divergence(q_nk: Tensor, q_rest_n: Tensor, log_p_nk: Tensor, p_rest_n: Tensor) -> Tensor:

@@ -21,11 +21,14 @@ from psyche_p2p.errors import DataError
 from psyche_p2p.model.spec.packing import find_begins
 from psyche_p2p.objectives.objective import LOSS, Batch, Columns, Objective, Policy, Terms
 
-ACCURACY, MARGIN = "reward/kind=accuracy", "reward/kind=margin"
+ACCURACY = "reward/kind=accuracy"
+MARGIN = "reward/kind=margin"
 
 
 @dataclass(frozen=True)
 class DPO(Objective):
+    """The objective of packed pairs; a larger `beta` keeps the model closer to its reference."""
+
     beta: float = 0.1
 
     def count(self, tokens_bt: Tensor) -> int:
@@ -36,10 +39,12 @@ class DPO(Objective):
         return {"weight": (1 / pairs_b.sum()).expand(len(batch))}
 
     def compute(self, policy: Policy, batch: Batch) -> Terms:
-        tokens_bt, weight = batch.tokens_bt, batch.columns["weight"][0]
+        tokens_bt = batch.tokens_bt
+        weight = batch.columns["weight"][0]  # the same for every pair
         with policy.as_reference():
             reference_bt = policy.logprobs(tokens_bt)
         rewards_bt = self.beta * (policy.logprobs(tokens_bt) - reference_bt)
+        # Add up the tokens' rewards by document. Chosen and rejected replies alternate.
         documents_n = find_begins(tokens_bt[:, :-1]).flatten().cumsum(0) - 1
         rewards_p2 = rewards_bt.new_zeros(2 * batch.count())
         rewards_p2 = rewards_p2.index_add(0, documents_n, rewards_bt.flatten()).view(-1, 2)

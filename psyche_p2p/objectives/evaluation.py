@@ -35,7 +35,7 @@ class TierLoss:
 
     @property
     def perplexity(self) -> float:
-        return math.exp(self.loss) if self.loss < 700 else math.inf
+        return math.exp(self.loss) if self.loss < 700 else math.inf  # exp overflows at 710
 
 
 def held_tiers(model: Transformer) -> list[Tier]:
@@ -56,7 +56,8 @@ def evaluate(
     total = 0
     for tokens_bt in batches:
         batch = Batch(objective, tokens_bt).weighed()
-        total += (count := max(1, batch.count()))
+        count = max(1, batch.count())
+        total += count
         for tier, found in parts.items():
             with torch.no_grad(), precision.autocast(tokens_bt.device):
                 terms = objective.compute(Policy(model, model.view_at(tier)), batch)

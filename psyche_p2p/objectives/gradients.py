@@ -32,19 +32,24 @@ def accumulate_gradients(
     that the ranks' results add up. `pause` is called after each micro-batch, when no activations
     are held.
     """
-    whole, size, parts = batch.weighed(), micro_batch or len(batch), list[Terms]()
+    whole = batch.weighed()  # before it is split, so that the parts' terms add up to its means
+    size = micro_batch or len(batch)
     labels_bt = batch.tokens_bt[:, 1:]
+    # Both counts in one transfer, since the host waits for the device at each.
     predicted, begins = torch.stack(((labels_bt >= 0).sum(), find_begins(labels_bt).sum())).tolist()
-    policy, predicted = Policy(model, may_be_packed=begins > 0), max(1, predicted)
+    predicted = max(1, predicted)
+    policy = Policy(model, may_be_packed=begins > 0)
+    parts: list[Terms] = []
     for begin in range(0, len(batch), max(1, size)):
-        if own := share_of(range(len(batch))[begin : begin + size], *shard):
+        own = share_of(range(begin, min(begin + size, len(batch))), *shard)
+        if own:
             parts.append(backpropagate(whole[own.start : own.stop], policy, precision, predicted))
         else:  # a rank without samples still joins the collectives
             backpropagate(whole[:1], policy, precision, predicted, 0.0)
         pause()
     if not parts:
         return {LOSS: 0.0}
-    # one transfer for all: the host waits for the device at each
+    # Again one transfer for all.
     read = torch.stack([torch.stack([*part.values()]) for part in parts]).tolist()
     return add_terms(dict(zip(parts[0], values, strict=True)) for values in read)
 
@@ -57,9 +62,8 @@ def backpropagate(
     with emulate_if_slow(precision.dtype, device):
         with precision.autocast(device, caches=False):  # checkpointing would not free the copies
             terms = part.objective.compute(policy, part)
-            if (
-                balance := balance_loads(policy.model)
-            ) is not None:  # experts see masked tokens too
+            balance = balance_loads(policy.model)
+            if balance is not None:  # by all of the part's tokens: experts see masked ones too
                 terms[LOSS] = terms[LOSS] + balance * (part.tokens_bt[:, 1:].numel() / predicted)
         (scale * terms[LOSS]).backward()  # type: ignore[no-untyped-call]
     return {name: term.detach() for name, term in terms.items()}
@@ -77,4 +81,6 @@ def add_terms(parts: Iterable[Mapping[str, torch.Tensor | float]]) -> dict[str, 
 def share_of(samples: range, rank: int, ranks: int) -> range:
     """Return a rank's share of the samples; the first ranks take one extra each."""
     each, rest = divmod(len(samples), ranks)
-    return samples[rank * each + min(rank, rest) :][: each + (rank < rest)]
+    start = rank * each + min(rank, rest)
+    size = each + 1 if rank < rest else each
+    return samples[start : start + size]

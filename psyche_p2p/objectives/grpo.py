@@ -35,10 +35,11 @@ class GRPO(Objective):
     """The objective of a batch from `weigh_rollouts`, which holds the rollouts of `groups`."""
 
     temperature: float
-    groups: int = 0
+    groups: int | None = None
+    """The number of prompts behind the batch; None while its samples are those prompts."""
 
     def count(self, tokens_bt: Tensor) -> int:
-        return self.groups or len(tokens_bt)
+        return len(tokens_bt) if self.groups is None else self.groups
 
     def weigh(self, batch: Batch) -> Columns:
         return batch.columns
@@ -48,9 +49,11 @@ class GRPO(Objective):
             if self.temperature != 1:
                 log_p_nv = (log_p_nv / self.temperature).log_softmax(dim=1)
             log_p_n = log_p_nv.gather(1, labels_n[:, None])[:, 0]
+            # The importance ratio: its value is 1, and its gradient is that of log p.
             return -(log_p_n - log_p_n.detach()).exp()
 
-        tokens_bt, weights_bt = batch.tokens_bt, batch.columns[_WEIGHTS]
+        tokens_bt = batch.tokens_bt
+        weights_bt = batch.columns[_WEIGHTS]
         return {LOSS: policy.token_loss(tokens_bt, weights_bt, surrogate, tokens_bt[:, 1:])}
 
 
@@ -65,13 +68,15 @@ def weigh_rollouts(
     rewards_bg: npt.NDArray[np.float32],
 ) -> Batch:
     """Return the batch of the rollouts that have an advantage. A group with a NaN has none."""
-    exact_bg, size = rewards_bg.astype(np.float64), rewards_bg.shape[1]
+    size = rewards_bg.shape[1]
+    exact_bg = rewards_bg.astype(np.float64)
     advantages = np.nan_to_num(exact_bg - exact_bg.mean(axis=1, keepdims=True)).ravel()
     weights = advantages / (len(rollouts) * config.objective.max_completion_length)
     documents: list[Document] = [
         (prompts[at // size], rollouts[at], np.full(len(rollouts[at]), weights[at], np.float32))
         for at in np.flatnonzero(weights).tolist()
     ]
+    # Without any advantage, one document of weight 0 gives the round a gradient of zeros.
     nothing = (np.zeros(1, np.int64), np.zeros(1, np.int64), np.zeros(1, np.float32))
     tokens_bt, weights_bt = pack_documents(documents or [nothing], count_positions(config))
     return Batch(
@@ -86,14 +91,20 @@ def count_positions(config: RunConfig) -> int:
 
 def pack_documents(documents: Sequence[Document], length: int) -> tuple[Tensor, Tensor]:
     """Return documents packed into samples of at most `length` tokens, and each label's value."""
-    places, row, end = [], 0, 0
+    places = []  # each document's row, and where its prompt begins, its rollout begins, and it ends
+    row = 0
+    end = 0
     for prompt, rollout, _ in documents:
         size = len(prompt) + len(rollout)
-        row, end = (row + 1, size) if end + size > length else (row, end + size)
+        if end + size > length:
+            row += 1
+            end = 0
+        end += size
         places.append((row, end - size, end - len(rollout), end))
     tokens_bt = np.full((row + 1, max(end for *_, end in places)), PADDING, np.int64)
     values_bt = np.zeros(tokens_bt.shape, documents[0][2].dtype)
     for (prompt, rollout, values), (row, begin, middle, end) in zip(documents, places, strict=True):
+        # The prompt is masked (`packing.py`), so that only the rollout is predicted.
         tokens_bt[row, begin:end] = np.r_[mark_begin(prompt[0]), ~prompt[1:], rollout]
         values_bt[row, middle:end] = values
     return torch.from_numpy(tokens_bt), torch.from_numpy(values_bt[:, 1:])

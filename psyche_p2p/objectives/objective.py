@@ -100,18 +100,22 @@ class Policy:
 
     model: Transformer
     view: FfnView | None = None
+    """The part of the FFNs to run; None for the model's own tier."""
     may_be_packed: bool = True
+    """False if no sample holds several documents, which spares the model looking for them."""
 
     def cross_entropy(self, tokens_bt: Tensor, weights_bt: Tensor) -> Tensor:
         """Return the weighted sum of the labels' negative log-probabilities."""
-        (hidden_nd, labels_n), model = self._run(tokens_bt), self.model
+        model = self.model
+        hidden_nd, labels_n = self._run(tokens_bt)
         return linear_cross_entropy(
             hidden_nd, model.output_weight, labels_n, model.softcap, weights_bt.flatten()
         )
 
     def logprobs(self, tokens_bt: Tensor) -> Tensor:
         """Return each label's differentiable log-probability; 0 where it is masked."""
-        (hidden_nd, labels_n), model = self._run(tokens_bt), self.model
+        model = self.model
+        hidden_nd, labels_n = self._run(tokens_bt)
         kept_n = labels_n != IGNORED
         found = linear_logprobs(
             hidden_nd[kept_n], model.output_weight, labels_n[kept_n], model.softcap
@@ -126,7 +130,8 @@ class Policy:
         *columns: Tensor,
     ) -> Tensor:
         """Return the weighted sum of `formula(logprobs_nv, *columns)`, a loss for each token."""
-        kept_bt, model = weights_bt != 0, self.model
+        model = self.model
+        kept_bt = weights_bt != 0  # the other positions never reach the LM head
         hidden_nd = self._run(tokens_bt)[0][kept_bt.flatten()]
         loss = _TokenLoss(weights_bt[kept_bt], formula, [column[kept_bt] for column in columns])
         return linear_loss(hidden_nd, model.output_weight, loss, model.softcap)
