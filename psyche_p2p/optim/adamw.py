@@ -46,7 +46,10 @@ class AdamW:
         return work.backpropagate(slice(0, work.samples))
 
     def step(self, state: Sequence[Vector], mean_n: Vector, step: Step, count: int) -> None:
-        beta1, beta2, f32 = self._config.adam_beta1, self._config.adam_beta2, np.float32
+        beta1 = self._config.adam_beta1
+        beta2 = self._config.adam_beta2
+        f32 = np.float32
+        # Both bias corrections are folded into scalars: the rate, and epsilon below.
         root = math.sqrt(1 - _power(beta2, count))
         rate = step.learning_rate * root / (1 - _power(beta1, count))
         for weights, first, second, gradient in in_chunks(*state, mean_n):
@@ -70,5 +73,6 @@ def _power(base: float, exponent: int) -> float:
     """Square and multiply: `pow` differs between math libraries."""
     result = 1.0
     for bit in f"{exponent:b}":
-        result *= result * base if bit == "1" else result
+        factor = result * base if bit == "1" else result
+        result *= factor
     return result

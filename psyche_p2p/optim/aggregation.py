@@ -83,14 +83,18 @@ class WeightedMean:
 
     def __init__(self, model: ModelConfig, updates: Sequence[Contribution]) -> None:
         width = model.intermediate_size
-        holders = Holders([u.neurons or (range(width >> u.tier),) for u in updates], width)
+        # Each tier halves the width.
+        neurons = [update.neurons or (range(width >> update.tier),) for update in updates]
+        holders = Holders(neurons, width)
         self.included = _cap_untrusted(updates, holders.is_held_pb)
         """For each update, False if the cap on untrusted ones leaves it out."""
         self._holders = holders
         self._terms = list(compress(zip(updates, holders.is_held_pb, strict=True), self.included))
-        weights_p = np.array([update.weight for update in updates], np.int64) * self.included
+        weights_p = np.array([update.weight for update in updates], np.int64)
+        weights_p = np.where(self.included, weights_p, 0)
         self._total = max(1, int(weights_p.sum()))
         held_b = (weights_p @ holders.is_held_pb).tolist()
+        # `compute` divides by W. These turn that into sqrt(T * W).
         self._factors_b = [math.sqrt(self._total / held) if held else 1.0 for held in held_b]
 
     def compute(self, stripe: Stripe, tier: Tier) -> Vector:
@@ -100,6 +104,7 @@ class WeightedMean:
             values_bk = update.decode(stripe).expand(update.weight / self._total)
             if update.neurons:  # a helper's weight must not count where it is no holder
                 values_bk *= self._mask(stripe, is_held_b)
+            # A smaller tier's blocks are the first of a larger one's, so add those that both have.
             sum_bk[: len(values_bk)] += values_bk[: len(sum_bk)]
         mean_n = stripe.unpack(sum_bk, tier)
         if any(factor != 1 for factor in self._factors_b):
@@ -132,8 +137,10 @@ def _cap_untrusted(updates: Sequence[Contribution], is_held_pb: NDArray[np.bool_
     The coordinator's slots alone do not ensure that: trusted updates may be missing.
     """
     included = [update.is_trusted for update in updates]
-    for index in (index for index, update in enumerate(updates) if not update.is_trusted):
-        included[index] = True
+    for index, update in enumerate(updates):
+        if update.is_trusted:
+            continue
+        included[index] = True  # on trial, in the bands that it holds
         shared_pb = is_held_pb[included][:, is_held_pb[index]]
         included[index] = _is_mostly_trusted([*compress(updates, included)], shared_pb)
     return included
@@ -144,10 +151,11 @@ def _is_mostly_trusted(updates: Sequence[Contribution], is_held_pb: NDArray[np.b
     members: dict[tuple[bool, PeerId | int], list[int]] = {}
     for index, update in enumerate(updates):
         members.setdefault((update.is_trusted, update.peer or index), []).append(index)
+    # The untrusted are under a third if the trusted are more than twice as many.
     lead_b = sum(
         is_held_pb[own].any(0) * (1 if is_trusted else -2)
         for (is_trusted, _), own in members.items()
     )
     total_b = [update.weight for update in updates] @ is_held_pb
-    weight_b = [update.weight * (not update.is_trusted) for update in updates] @ is_held_pb
-    return bool(np.all((lead_b > 0) & (3 * weight_b < total_b)))
+    untrusted_b = [0 if update.is_trusted else update.weight for update in updates] @ is_held_pb
+    return bool(np.all((lead_b > 0) & (3 * untrusted_b < total_b)))

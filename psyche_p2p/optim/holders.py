@@ -22,8 +22,10 @@ class Holders:
     """The bands of an FFN of `width` neurons, given the neurons of each update."""
 
     def __init__(self, neurons: Sequence[Neurons], width: int) -> None:
-        ends = (end for own in neurons for part in own if part for end in (part.start, part.stop))
-        self._edges = sorted({0, width, *ends})
+        parts = [part for own in neurons for part in own if part]
+        starts = {part.start for part in parts}
+        stops = {part.stop for part in parts}
+        self._edges = sorted({0, width} | starts | stops)
         starts_b = np.array(self._edges[:-1])
         self.is_held_pb = np.zeros((len(neurons), len(starts_b)), np.bool_)
         for index, own in enumerate(neurons):
@@ -37,7 +39,9 @@ class Holders:
         for name, tensor in stripe.layouts[tier].split(values_n).items():
             if (dimension := matformer_prefix_dim(name)) is None:
                 continue
-            first = 0 if dimension else stripe.rows[name].start
+            # A stripe has some of a tensor's rows, but all of its columns.
+            first = stripe.rows[name].start if dimension == 0 else 0
             for factor, (begin, end) in zip(factors_b, pairwise(self._edges), strict=True):
                 part = slice(max(0, begin - first), max(0, end - first))
-                tensor[(slice(None),) * dimension + (part,)] *= np.float32(factor)
+                band = tensor[part] if dimension == 0 else tensor[:, part]
+                band *= np.float32(factor)

@@ -35,11 +35,14 @@ from psyche_p2p.optim.optimizer import (
 )
 
 OUTER_MOMENTUM = 0.6
-MATRIX_SIZE, TABLE_SIZE, VECTOR_SIZE = 0.2, 0.6, 0.8
-"""The RMS of a Muon step, in learning rates. They must differ, since they also tell the kind."""
+# The RMS of a Muon step, in learning rates. They must differ, since they also tell the kind.
+MATRIX_SIZE = 0.2
+TABLE_SIZE = 0.6
+VECTOR_SIZE = 0.8
 _LAST_GAINS = (2.0, 1.75, 1.5, 1.25)
 """Gains of a round's last steps, last step first: their momentum is about to be lost."""
 _RATE_STEPS = 128
+"""The outer rate is a multiple of one over this."""
 
 
 class MuLoCo:
@@ -59,16 +62,15 @@ class MuLoCo:
         return sum(_list_gains(local_steps)) * self._step_norm
 
     def local(self, working: Descending, work: LocalWork) -> Tensors:
-        parts, counts_v = split_samples(work.samples, work.local_steps), work.count_tokens()
+        parts = split_samples(work.samples, work.local_steps)
+        counts_v = work.count_tokens()
         for part, gain in zip(parts, _list_gains(len(parts)), strict=True):
             descent = working.descend(work.backpropagate(part), counts_v, work.learning_rate, gain)
         return descent
 
     def step(self, state: Sequence[Vector], mean_n: Vector, step: Step, count: int) -> None:  # noqa: ARG002
-        outer_rate, momentum = (
-            np.float32(compute_outer_rate(step.batches)),
-            np.float32(OUTER_MOMENTUM),
-        )
+        outer_rate = np.float32(compute_outer_rate(step.batches))
+        momentum = np.float32(OUTER_MOMENTUM)
         for weights, velocity, move in in_chunks(*state, mean_n):
             move *= np.float32(step.learning_rate)
             velocity *= momentum
@@ -94,10 +96,13 @@ def compute_outer_rate(batches: Sequence[int]) -> float:
 
     It is rounded down by integer arithmetic, since a cube root differs between math libraries.
     """
-    squares, limit = sum(batch**2 for batch in batches), _RATE_STEPS**3 * sum(batches) ** 2
+    # The largest i with i / steps <= cbrt(n) / 2, that is, 8 i^3 sum b^2 <= steps^3 (sum b)^2.
+    squares = sum(batch**2 for batch in batches)
+    limit = _RATE_STEPS**3 * sum(batches) ** 2
     candidates = range(1, _RATE_STEPS + 1)
     return bisect_right(candidates, limit, key=lambda i: 8 * i**3 * squares) / _RATE_STEPS
 
 
 def _list_gains(steps: int) -> list[float]:
-    return [*[1.0] * (steps - len(_LAST_GAINS)), *reversed(_LAST_GAINS[:steps])]
+    last = list(reversed(_LAST_GAINS[:steps]))
+    return [1.0] * (steps - len(last)) + last

@@ -13,6 +13,8 @@ Newton-Schulz iterations to do.
 c_i is the count of token i in the data. A token's row has a large gradient in the few batches that
 hold it, and a small opposite one in all others. Dividing a row by its own RMS would even these out,
 a bias that no mean over trainers removes. Dividing by a public function of c_i is linear.
+
+Shape suffixes: n matrix of a batch, r row, c column, v vocabulary, d hidden.
 """
 
 from __future__ import annotations
@@ -55,7 +57,7 @@ def muon_step_(
 
     Matrices are orthogonalized in `dtype` (or `choose_dtype`).
     """
-    alike: dict[torch.Size, list[Tensor]] = {}
+    alike: dict[torch.Size, list[Tensor]] = {}  # hidden matrices of one shape go in batches
     dtype = dtype or choose_dtype(momentum.values())
     for name, tensor in momentum.items():
         size = choose_step_size(name, tensor.shape, len(token_counts_v))
@@ -73,6 +75,7 @@ def muon_step_(
         for first in range(0, len(tensors), at_once):
             part = tensors[first : first + at_once]
             stacked = torch.stack(part)
+            # A view, so the steps arrive in `stacked`. Wide matrices have the smaller X X^T.
             wide_nrc = _balance(stacked if rows < columns else stacked.mT)
             with emulate_if_slow(dtype, stacked.device):
                 orthogonalize(wide_nrc, dtype, MATRIX_SIZE * max(rows, columns) ** 0.5)
@@ -124,11 +127,13 @@ def orthogonalize(
     wide as high, the iterations run on A alone and their product is applied once; bf16 is too
     coarse for that.
     """
-    x_nrc, (rows, columns) = matrices_nrc.to(dtype), matrices_nrc.shape[1:]
+    x_nrc = matrices_nrc.to(dtype)
+    rows, columns = matrices_nrc.shape[1:]
     first, *others = _NARROW_POLYNOMIALS if rows <= _NARROW else _POLYNOMIALS
     is_deferred = dtype == torch.float32 and columns >= 2 * rows
     square_nrr = x_nrc @ x_nrc.mT
-    factor_nrr = product_nrr = _compute_first_factor(square_nrr, first)
+    factor_nrr = _compute_first_factor(square_nrr, first)
+    product_nrr = factor_nrr  # of the factors that x has not been multiplied by yet
     for a, b, c in others:
         if is_deferred:
             square_nrr = factor_nrr @ square_nrr @ factor_nrr

@@ -28,6 +28,7 @@ Tensors: TypeAlias = "Mapping[str, Tensor]"
 Vector: TypeAlias = NDArray[np.float32]
 _IN_CACHE = 1 << 16  # parameters; with fewer, threads would mostly wait for the GIL
 _FLOOR = np.float32(2.0**-36)
+"""fp32 has 24 bits, so adding this and taking it away again drops all bits below 2^-60."""
 
 
 class Descending(Protocol):
@@ -85,7 +86,8 @@ class Optimizer(Protocol):
 def split_samples(samples: int, local_steps: int) -> list[slice]:
     """Divide a batch among the local steps; with fewer samples, each gets a step of its own."""
     steps = min(samples, local_steps)
-    return [slice(*ends) for ends in pairwise(samples * i // steps for i in range(steps + 1))]
+    edges = [samples * step // steps for step in range(steps + 1)]
+    return [slice(start, stop) for start, stop in pairwise(edges)]
 
 
 def in_chunks(*vectors: Vector) -> Iterator[list[Vector]]:

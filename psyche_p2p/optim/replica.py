@@ -67,20 +67,22 @@ class Replica:
         self._step_count += 1
 
         def take(pair: tuple[Stripe, Vector]) -> None:
-            part = pair[0].parts[self._tier]
+            stripe, mean_n = pair
+            part = stripe.parts[self._tier]
             state = [vector[part] for vector in (self._weights_n, *self._moments.values())]
-            self._step_stripe(*pair, state, step, self._step_count)
+            self._step_stripe(stripe, mean_n, state, step, self._step_count)
 
-        list(map_in_threads(take, means, threads))
+        list(map_in_threads(take, means, threads))  # stripes do not overlap, so any order will do
 
     def look_ahead(self, means: Means, step: Step, threads: int = 1) -> dict[str, Vector]:
         """Return the weights that `step` would give, and change nothing."""
         ahead_n = self._weights_n.copy()
 
         def take(pair: tuple[Stripe, Vector]) -> None:
-            part = pair[0].parts[self._tier]
+            stripe, mean_n = pair
+            part = stripe.parts[self._tier]
             state = [ahead_n[part], *(vector[part].copy() for vector in self._moments.values())]
-            self._step_stripe(*pair, state, step, self._step_count + 1)
+            self._step_stripe(stripe, mean_n, state, step, self._step_count + 1)
 
         list(map_in_threads(take, means, threads))
         return self._layout.split(ahead_n)
@@ -95,7 +97,8 @@ class Replica:
 
     def to_arrays(self, tier: Tier) -> dict[str, NDArray[Any]]:
         """Return the state at this tier or a smaller one; each moment is one flat vector."""
-        layout, moments = _find_layout(self._model, tier), self._moments
+        layout = _find_layout(self._model, tier)
+        moments = self._moments
         if tier != self._tier:
             moments = {name: np.empty(layout.size, np.float32) for name in moments}
             for name, vector in moments.items():
@@ -109,7 +112,8 @@ class Replica:
         _copy_corners(arrays, self.weights)
         for name, vector in self._moments.items():
             _copy_corners(layout.split(arrays[name]), self._layout.split(vector))
-        self._step_count, self.rounds = int(arrays[STEP_COUNT][0]), rounds
+        self._step_count = int(arrays[STEP_COUNT][0])
+        self.rounds = rounds
 
     def _step_stripe(
         self, stripe: Stripe, mean_n: Vector, state: Sequence[Vector], step: Step, count: int
@@ -127,9 +131,11 @@ def compute_optimizer_roots(
     """Hash the optimizer's part of a state, for each tier up to `tier`; none if it is initial."""
     state = {name: arrays[name] for name in sorted(arrays) if name.startswith(STATE_PREFIX)}
     count = state.pop(STEP_COUNT)
+    # By bits, or a negative zero would pass for the initial state.
     if not any(array.view(np.uint32).any() for array in (count, *state.values())):
         return ()
-    roots, layout = [], _find_layout(model, tier)
+    layout = _find_layout(model, tier)
+    roots = []
     for vector in state.values():
         tree = ParamTree(model, tier, threads)
         tree.update(layout.split(vector))

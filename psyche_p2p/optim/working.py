@@ -45,7 +45,8 @@ class WorkingCopy:
 
     def release(self) -> None:
         """Free the gradients, the momentum and the descent of a finished round."""
-        self._momentum, self.descent = {}, {}
+        self._momentum = {}
+        self.descent = {}
         for parameter in self._parameters.values():
             parameter.grad = None
 
@@ -83,7 +84,10 @@ class WorkingCopy:
         for name, gradient in steps.items():
             if name not in self._momentum:
                 self._momentum[name], self.descent[name] = gradient.new_zeros(2, *gradient.shape)
-            gradient.lerp_(self._momentum[name].lerp_(gradient.mul_(scale), 1 - MOMENTUM), MOMENTUM)
+            # In place throughout: the gradient's memory becomes Nesterov's blend, then the step.
+            gradient.mul_(scale)
+            self._momentum[name].lerp_(gradient, 1 - MOMENTUM)
+            gradient.lerp_(self._momentum[name], MOMENTUM)
         muon_step_(steps, counts_v, self.dtype)
         for name, step in steps.items():
             self.descent[name].add_(step.mul_(gain))
@@ -112,6 +116,7 @@ class HelperCopy(WorkingCopy):
         self._full_width = full_width
         self._draw_neurons = draw_neurons
         self._neurons_f = torch.arange(0)
+        """The place in the full FFN of each neuron that the current round trains."""
 
     def load(self, weights: Tensors, round_index: int = 0) -> None:
         parts = self._draw_neurons(round_index)
@@ -151,7 +156,7 @@ def _without_idle_experts(gradients: Tensors) -> Tensors:
 def compute_clip_scale(tensors: Tensors, max_norm: float) -> float:
     """Return the factor that clips the global norm to `max_norm` (0: no clipping).
 
-    Raises ModelError for a non-finite norm, before it can reach an update.
+    Raises LossDiverged for a non-finite norm, before it can reach an update.
     """
     norms = torch.stack([torch.linalg.vector_norm(tensor) for tensor in tensors.values()])
     norm = float(torch.linalg.vector_norm(norms))
