@@ -24,7 +24,8 @@ from psyche_p2p.model.spec.hf_names import has_other_names
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE, read_tokenizer_files
 
-_EMBEDDING, _HEAD = "model.embed_tokens.weight", "lm_head.weight"
+_EMBEDDING = "model.embed_tokens.weight"
+_HEAD = "lm_head.weight"
 
 
 def describe_base(base: Checkpoint) -> tuple[str, ...]:
@@ -52,7 +53,7 @@ def locate_base(source: str) -> Path:
 def open_base(config: ModelConfig, folder: Path) -> Checkpoint:
     """Open the base model in a directory. Raises ModelError unless it has the pinned files."""
     wanted = config.lora.files
-    base = open_checkpoint(folder, verify_hashes=False)
+    base = open_checkpoint(folder, verify_hashes=False)  # the run's pins decide, not a manifest
     actual = describe_base(base)
     if actual != wanted:
         differing = sorted(set(actual) ^ set(wanted))[0].partition(" ")[0]
@@ -71,7 +72,8 @@ def merge_adapter(folder: Path, base: Checkpoint) -> tuple[ModelConfig, dict[str
     Tied embeddings are untied if the adapter makes the input and output embeddings differ, as
     peft's `modules_to_save` does.
     """
-    config, state = base.config, base.read_state()
+    config = base.config
+    state = base.read_state()
     if not config.tie_word_embeddings or _EMBEDDING not in state:
         return config, merge_lora(folder, model_from_state(config, state, base.held_tier))
     untie = {"tie_word_embeddings": False}
@@ -110,6 +112,7 @@ def load_quantized(
     if base.is_sliced or base.suffix_gate or has_other_names(read_values(base.folder)):
         cause = f"{str(base.folder)!r} cannot be quantized: it is not a whole Llama-style model"
         raise ModelError(cause, "omit --base-precision")
+    # Only an adapted model has a quantized base, so a plain one gets the smallest adapter.
     lora, stored = read_lora(folder) if is_adapter(folder) else (LoRAConfig(rank=1), {})
     config = base.config.model_copy(update={"lora": lora, "max_tier": 0})
     adapters = initial_state(config, 0) | stored  # an initial adapter changes nothing
@@ -128,8 +131,9 @@ def find_base_of(adapters: Path) -> Path:
     The name in the checkpoint was chosen by the run's founder, so it starts no download.
     """
     parent = adapters.resolve().parent
-    beside = (parent.parent if parent.name == "checkpoints" else parent) / "base"
-    is_of_a_run = parent.name == "checkpoints" or (adapters / MANIFEST_FILE).exists()
+    is_of_a_round = parent.name == "checkpoints"
+    beside = (parent.parent if is_of_a_round else parent) / "base"
+    is_of_a_run = is_of_a_round or (adapters / MANIFEST_FILE).exists()
     if is_of_a_run and (beside / CONFIG_FILE).exists():
         return beside
     return locate_base(read_base_name(adapters))

@@ -33,7 +33,7 @@ def stack_experts(
     for name in filter(is_experts, shapes.keys() - stacked.keys()):
         count, rows, columns = shapes[name]
         names = _name_parts(name, count)
-        shape = (count * rows // len(names), columns)
+        shape = (count * rows // len(names), columns)  # `gate_up_proj` is two matrices an expert
         if all(part in stacked and stacked[part].shape == shape for part in names):
             parts = tuple(map(stacked.pop, names))
             stacked[name] = replace(parts[0], shape=shapes[name], parts=parts)

@@ -117,7 +117,8 @@ class CheckpointManifest:
 
 def digest_file(path: Path) -> FileDigest:
     """Return the size and BLAKE3 hash of a file, in constant memory."""
-    hasher, size = blake3(), 0
+    hasher = blake3()
+    size = 0
     try:
         with open_regular_file(path) as file:
             while piece := file.read(_READ_BYTES):
@@ -146,7 +147,7 @@ def read_manifest(folder: Path) -> CheckpointManifest | None:
         )
         origin = _origin(values["origin"]) if "origin" in values else None
         return replace(manifest, origin=origin)
-    except VersionError:
+    except VersionError:  # only decoding the origin raises it
         return manifest
     except (KeyError, TypeError, ValueError, AttributeError, ConfigError) as error:
         raise ModelError(f"{str(path)!r} is not a checkpoint's manifest: {error}", _CURE) from error
@@ -195,7 +196,7 @@ def _count(value: Any) -> int:
 
 
 def _file_digest(name: str, entry: Mapping[str, Any]) -> FileDigest:
-    if Path(name).name != name:
+    if Path(name).name != name:  # a path could make `verify_files` read outside the checkpoint
         raise ValueError(f"{name[:100]!r} is not the name of a file in the checkpoint")
     size = entry["size_bytes"]
     if type(size) is not int or size < 0:

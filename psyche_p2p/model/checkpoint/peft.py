@@ -32,7 +32,8 @@ ADAPTER_CONFIG = "adapter_config.json"
 _TENSORS = "adapter_model.safetensors"
 _PREFIX = "base_model.model."
 _MAX_BYTES = 1 << 20
-_A, _B = ".lora_A.weight", ".lora_B.weight"
+_A = ".lora_A.weight"
+_B = ".lora_B.weight"
 _PLAIN_KEYS = frozenset(
     {"auto_mapping", "base_model_name_or_path", "inference_mode", "peft_version", "revision"}
     | {"bias", "ensure_weight_tying", "exclude_modules", "layers_pattern", "layers_to_transform"}
@@ -67,6 +68,7 @@ def write_adapter(
     with new_folder(folder, replace=True) as partial:
         text = json.dumps(_describe(config, state, base), indent=2) + "\n"
         (partial / ADAPTER_CONFIG).write_text(text)
+        # peft loads it into the published model, where our decoder may be just the text tower.
         tower = "model.language_model." if config.lora.multimodal else "model."
         named = {_PREFIX + name.replace("model.", tower, 1): stored[name] for name in stored}
         save_file(named, partial / _TENSORS, metadata={"format": "pt"})
@@ -133,7 +135,8 @@ def merge_lora(folder: Path, model: Transformer) -> dict[str, Tensor]:
     Raises:
         ModelError: The adapter is not plain LoRA, does not fit the model, or is not finite.
     """
-    settings, stored = _read_settings(folder), find_adapters(folder)
+    settings = _read_settings(folder)
+    stored = find_adapters(folder)
     layers = sorted({name.removesuffix(_A) for name in stored if name.endswith(_A)})
     factors = _factor_shapes(model, layers, settings.r)
     shapes = {name: tuple(value.shape) for name, value in model.named_parameters()} | factors

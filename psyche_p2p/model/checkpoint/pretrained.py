@@ -84,7 +84,8 @@ def _explain_missing(source: str, error: Exception) -> ModelError:
     from huggingface_hub.errors import HFValidationError
 
     causes = (error, error.__cause__)
-    statuses = {getattr(getattr(cause, "response", None), "status_code", 0) for cause in causes}
+    responses = (getattr(cause, "response", None) for cause in causes)
+    statuses = {getattr(response, "status_code", None) for response in responses}
     search = _SEARCH + quote(source.rpartition("/")[2])
     if HTTPStatus.FORBIDDEN in statuses:
         return ModelError(
@@ -144,7 +145,8 @@ def require_same_loss(model: Transformer, tokens_bt: Tensor) -> None:
     logits_btv = reference(input_ids=inputs_bt, use_cache=False).logits
     expected = F.cross_entropy(logits_btv.flatten(0, 1), targets_bt.flatten()).item()
     actual = compute_loss(model, tokens_bt).item()
-    if not abs(actual - expected) < _LOSS_TOLERANCE:
+    is_same = abs(actual - expected) < _LOSS_TOLERANCE  # False for NaN
+    if not is_same:
         raise ModelError(
             f"this model's loss is {expected:.4f} in transformers and would be {actual:.4f} here",
             "use a model whose logits are its last hidden states times its output layer",

@@ -46,7 +46,8 @@ from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import Schema, describe_parameters, model_schema, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, matformer_prefix_dim, tier_width
 
-_FIRST_MLP, _FIRST_GATE = "model.layers.0.mlp.", "gate_proj.weight"
+_FIRST_GATE = "model.layers.0.mlp.gate_proj.weight"
+_FIRST_SHARED_GATE = "model.layers.0.mlp.shared_experts.gate_proj.weight"
 _CURE = "fetch the checkpoint again, or correct its config.json"
 _log = get_logger(__name__)
 
@@ -106,13 +107,12 @@ class Checkpoint:
                 f"{str(self.folder)!r} holds tier {self.held_tier}, not the larger tier {tier}",
                 "use the universal checkpoint it was sliced from",
             )
-        tier_width(self.config, tier)
+        tier_width(self.config, tier)  # raises for a tier that the model does not have
 
     def _read(self, name: str, width: int) -> Tensor:
         is_whole = width == tier_width(self.config, self.held_tier)
-        return read_tensor(
-            self.tensors[name], None if is_whole else matformer_prefix_dim(name), width
-        )
+        dimension = None if is_whole else matformer_prefix_dim(name)
+        return read_tensor(self.tensors[name], dimension, width)
 
 
 class LoadStrategy(Enum):
@@ -180,12 +180,12 @@ def open_checkpoint(
         values["tie_word_embeddings"] = may_be_tied and "lm_head.weight" not in tensors
     stored = check_config(values, folder)
     if stored.model.pretrained.tensors:
-        tensors = stack_experts(tensors, shapes := parameter_shapes(stored.model), values)
+        shapes = parameter_shapes(stored.model)
+        tensors = stack_experts(tensors, shapes, values)
         if is_multimodal(values):  # without the other towers, and what only they or a drafter use
             tensors = {name: tensor for name, tensor in tensors.items() if name in shapes}
     is_tied = stored.model.tie_word_embeddings
-    for name in [name for name in tensors if is_superfluous(name, is_tied=is_tied)]:
-        del tensors[name]
+    tensors = {name: tensors[name] for name in tensors if not is_superfluous(name, is_tied=is_tied)}
     config, held_tier = _infer_tier(folder, stored, tensors, base_width)
     _require_tensors(folder, config, held_tier, tensors)
     manifest = read_manifest(folder)
@@ -202,7 +202,8 @@ def _name_files(tensors: dict[str, StoredTensor]) -> set[str]:
 
 
 def _open_adapter(folder: Path, *, verify_hashes: bool) -> Checkpoint:
-    manifest, tensors = read_manifest(folder), find_adapters(folder)
+    manifest = read_manifest(folder)
+    tensors = find_adapters(folder)
     if manifest is None or manifest.origin is None:
         raise ModelError(
             f"{str(folder)!r} holds a LoRA adapter that was not saved by a peer during a run",
@@ -268,13 +269,14 @@ def _infer_tier(
     """Return the tier-0 config and the held tier, from metadata or the ratio of FFN widths."""
     if not has_tiers(stored.model):
         return stored.model, UNIVERSAL
-    name = _FIRST_MLP + "shared_experts." * bool(stored.model.num_experts) + _FIRST_GATE
+    name = _FIRST_SHARED_GATE if stored.model.num_experts else _FIRST_GATE
     gate = tensors.get(name)
     if gate is None or len(gate.shape) != 2:
         raise _missing(folder, name)
-    width, base = gate.shape[0], stored.model.intermediate_size
+    width = gate.shape[0]
+    base = stored.model.intermediate_size
     if base_width is not None and not stored.names_base and stored.claimed_tier is None:
-        base = base_width
+        base = base_width  # the file says nothing about tiers, so the run's width decides
     tier = next((t for t in range(MAX_TIER + 1) if width << t == base), None)
     if tier is None:
         raise ModelError(

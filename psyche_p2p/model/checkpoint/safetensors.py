@@ -82,7 +82,8 @@ def shard_name(number: int, count: int) -> str:
 
 def find_tensors(folder: Path) -> dict[str, StoredTensor]:
     """Return every tensor of a checkpoint by name; only headers are read."""
-    index, single = folder / INDEX_FILE, folder / SINGLE_FILE
+    index = folder / INDEX_FILE
+    single = folder / SINGLE_FILE
     if index.exists():
         return _indexed_tensors(folder, index)
     if not single.exists():
@@ -127,19 +128,19 @@ def read_tensor(tensor: StoredTensor, dimension: int | None = None, width: int =
     """
     if tensor.parts:
         is_mixed = any(part.type != tensor.type for part in tensor.parts)
-        whole = torch.empty(
-            tensor.shape, dtype=torch.float32 if is_mixed else tensor.type.torch_type
-        )
+        dtype = torch.float32 if is_mixed else tensor.type.torch_type
+        whole = torch.empty(tensor.shape, dtype=dtype)
         for place, part in zip(whole.view(len(tensor.parts), -1), tensor.parts, strict=True):
             place.copy_(read_tensor(part).flatten())
         return whole
     with _translating_errors(tensor.path):
         value: Tensor = tensor.file.get_tensor(tensor.name)
     if value.shape != tensor.shape:  # of a model that is cut off after its first layers
-        value = value[tuple(map(slice, tensor.shape))].clone(memory_format=torch.contiguous_format)
+        corner = tuple(slice(size) for size in tensor.shape)
+        value = value[corner].clone(memory_format=torch.contiguous_format)
     if dimension is not None and width != tensor.shape[dimension]:
         value = value.narrow(dimension, 0, width).clone(memory_format=torch.contiguous_format)
-    # 100x faster than isfinite on every value
+    # A NaN or an infinity shows in the extremes, 100 times as fast as by testing every value.
     if value.numel() and not all(map(torch.isfinite, torch.aminmax(value))):
         raise ModelError(
             f"tensor {tensor.name!r} in {str(tensor.path)!r} holds "
@@ -202,7 +203,8 @@ def _require_strict_header(path: Path) -> None:
     if path.exists() and not path.is_file():
         raise _damaged(path, "it is not a regular file")
     with path.open("rb") as file:
-        prefix, file_bytes = file.read(_LENGTH_BYTES), path.stat().st_size
+        prefix = file.read(_LENGTH_BYTES)
+        file_bytes = path.stat().st_size
         if len(prefix) < _LENGTH_BYTES:
             raise _damaged(path, "it ends inside its header")
         size = int.from_bytes(prefix, "little")
@@ -219,7 +221,8 @@ def _require_strict_header(path: Path) -> None:
 
 def _describe_tensor(path: Path, file: Any, name: str) -> StoredTensor:
     view = file.get_slice(name)
-    dtype, shape = view.get_dtype(), tuple(view.get_shape())
+    dtype = view.get_dtype()
+    shape = tuple(view.get_shape())
     types = STORED_TYPES | _MASK_TYPES if name.endswith(CONSTANTS) else STORED_TYPES
     if dtype not in types:
         known = ", ".join(STORED_TYPES)

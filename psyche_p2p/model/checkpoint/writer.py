@@ -74,6 +74,7 @@ def write_checkpoint(
 ) -> CheckpointManifest:
     """Write the weights of tier `held_tier`; `config` describes the tier-0 model."""
     require_state(parameter_shapes(config, held_tier), state)
+    # Replacing deletes the directory, which a mistyped path must not do to any other.
     if options.replace and folder.exists() and not (folder / CONFIG_FILE).is_file():
         raise StorageError(f"{str(folder)!r} is not a checkpoint", "it will not be replaced")
     stored = {
@@ -90,8 +91,8 @@ def write_checkpoint(
             files |= make_byte_tokenizer_files()
         for name, data in files.items():
             (partial / name).write_bytes(data)
-        can_generate = config.architecture != "custom" and not config.pretrained.config
-        if can_generate and GENERATION_FILE not in options.tokenizer_files:
+        is_from_scratch = config.architecture != "custom" and not config.pretrained.config
+        if is_from_scratch and GENERATION_FILE not in options.tokenizer_files:
             (partial / GENERATION_FILE).write_bytes(OWN_GENERATION)
         manifest = CheckpointManifest(
             schema_hash(model_schema(config, dict.fromkeys(stored, options.dtype))),

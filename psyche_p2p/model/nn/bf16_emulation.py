@@ -43,7 +43,7 @@ class Bf16Emulation(TorchDispatchMode):  # type: ignore[no-untyped-call]
         result = func(*map(_widen, args), **{name: _widen(value) for name, value in kwargs.items()})
         if func is _ATTENTION:
             output, logsumexp = result
-            return output.bfloat16(), logsumexp
+            return output.bfloat16(), logsumexp  # which the bf16 kernel returns in float32 too
         if func is _ATTENTION_BACKWARD:
             return tuple(gradient.bfloat16() for gradient in result)
         return result.bfloat16()

@@ -158,7 +158,8 @@ def fold_gate(state: Mapping[str, Tensor], gate: SuffixGate | None) -> dict[str,
 def fold_learned_gate(state: Mapping[str, Tensor], prefix_width: int) -> dict[str, Tensor]:
     """Fold the learnable scalars into `down_proj`, and drop them."""
     folded = dict(state)
-    for name in (name for name in state if name.endswith(GATE_SCALAR)):
+    scalars = [name for name in state if name.endswith(GATE_SCALAR)]
+    for name in scalars:
         down = name.replace(GATE_SCALAR, "down_proj.weight")
         folded[down] = state[down].detach().clone()
         folded[down][:, prefix_width:] *= folded.pop(name).detach()

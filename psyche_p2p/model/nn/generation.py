@@ -51,12 +51,14 @@ def generate_tokens(
         ModelError: The prompt is empty, or has a token outside the vocabulary.
     """
     _require_tokens(model, prompt)
-    causal_lm, window = _as_causal_lm(model), model.config.max_seq_len
+    causal_lm = _as_causal_lm(model)
+    window = model.config.max_seq_len
     settings: dict[str, Any] = {"eos_token_id": sorted(eos_ids) or None, "pad_token_id": 0}
     if sampling.temperature:
         settings |= {"do_sample": True, "temperature": float(sampling.temperature)}
         settings |= {"top_k": sampling.top_k, "top_p": sampling.top_p}
-    tokens, end = list(prompt), len(prompt) + max_new_tokens
+    tokens = list(prompt)
+    end = len(prompt) + max_new_tokens
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(sampling.seed)  # transformers samples from the global generator
         while len(tokens) < end:
@@ -107,7 +109,8 @@ class _BoundFfn(nn.Module):
 
     def __init__(self, ffn: nn.Module, view: FfnView) -> None:
         super().__init__()
-        self.ffn, self._view = ffn, view
+        self.ffn = ffn
+        self._view = view
 
     def forward(self, x_btd: Tensor) -> Any:
         return self.ffn(x_btd, self._view)
@@ -141,7 +144,8 @@ def select_own_width(model: Transformer) -> None:
 
 def _list_modules(model: Transformer) -> Iterator[tuple[str, nn.Module]]:
     """Yield modules that hold all the decoder's weights, and that transformers can call."""
-    view, decoder = model.view_at(model.held_tier), model.model
+    view = model.view_at(model.held_tier)
+    decoder = model.model
     if isinstance(decoder, HFDecoder):
         yield from ((f"model.{name}", part) for name, part in decoder.named_children())
         return

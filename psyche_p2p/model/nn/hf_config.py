@@ -35,7 +35,8 @@ from psyche_p2p.model.spec.tiers import tier_width
 from psyche_p2p.model.spec.tokenizer_files import describe_tokenizer_files, read_tokenizer_files
 
 CONFIG_FILE = "config.json"
-_GATE, _LEARNED_GATE = "matformer_suffix_gate", "matformer_learned_gate_tier"
+_GATE = "matformer_suffix_gate"
+_LEARNED_GATE = "matformer_learned_gate_tier"
 _MAX_BYTES = 1 << 20
 _ACTIVATIONS = {"silu": "silu", "relu_squared": "relu2"}
 _CURE = "use a model of a supported family, or correct its config.json"
@@ -67,6 +68,7 @@ class StoredConfig:
     width: int
     claimed_tier: Tier | None
     names_base: bool
+    """True if the file states the tier-0 FFN width."""
     suffix_gate: SuffixGate | None = None
 
 
@@ -151,11 +153,15 @@ def read_values(folder: Path) -> dict[str, Any]:
 
 def check_config(values: Mapping[str, Any], folder: Path) -> StoredConfig:
     """Validate a checkpoint's config.json, and return the model that it describes."""
-    source, values = str(folder / CONFIG_FILE), take_text_config(values)
+    source = str(folder / CONFIG_FILE)
+    values = take_text_config(values)
     try:
         claimed = _optional_tier(values, "matformer_tier")
-        is_ours = _ARCHITECTURE_KEY in values or values.items() >= _MOE_SETTINGS.items()
-        model, width = (_own_model if is_ours else _pretrained_model)(values, claimed)
+        is_our_moe = _MOE_SETTINGS.items() <= values.items()
+        if _ARCHITECTURE_KEY in values or is_our_moe:
+            model, width = _own_model(values, claimed)
+        else:
+            model, width = _pretrained_model(values, claimed)
     except (ValueError, KeyError) as error:
         reason = f"{error} is missing" if isinstance(error, KeyError) else _first_line(error)
         raise ModelError(f"{source!r}: {reason}", _CURE) from error
@@ -187,13 +193,14 @@ def _pretrained_model(values: Mapping[str, Any], claimed: Tier | None) -> tuple[
     published = without_own_keys(values)
     published.pop("intermediate_size", None)  # differs between slices
     text = import_pretrained(published)
-    is_derived = published["model_type"] in ("gpt2", "qwen3_5_moe_text")  # from another key
+    # These families derive the FFN's width from another key, so `describe_pretrained` finds it.
+    is_derived = published["model_type"] in ("gpt2", "qwen3_5_moe_text")
     width = 0 if is_derived else _integer(values, "intermediate_size")
     keys, tensors = describe_pretrained(parse_pretrained(text), _base_width(values, width, claimed))
     max_tier = max(claimed or 0, _optional_tier(values, "matformer_max_tier") or 0)
     pretrained = PretrainedConfig(config=text, tensors=tensors)
     model = ModelConfig(**keys, max_tier=max_tier, pretrained=pretrained)
-    return model, width or model.intermediate_size
+    return model, model.intermediate_size if is_derived else width
 
 
 def is_superfluous(name: str, *, is_tied: bool) -> bool:
@@ -248,7 +255,8 @@ def _find_unsupported(values: Mapping[str, Any]) -> str | None:
         return "rope_parameters of another type than 'default' are not supported"
     if values.get("attention_bias", False) != values.get("mlp_bias", False):
         return "attention_bias and mlp_bias must be equal"
-    heads, hidden = _integer(values, "num_attention_heads"), _integer(values, "hidden_size")
+    heads = _integer(values, "num_attention_heads")
+    hidden = _integer(values, "hidden_size")
     head_dim = values.get("head_dim")
     if head_dim is not None and head_dim * heads != hidden:
         return f"head_dim {head_dim} times {heads} heads is not hidden_size {hidden}"

@@ -43,11 +43,14 @@ class HFDecoder(nn.Module):
         for layer, ffn in zip(layers, self._feed_forwards, strict=True):
             layer.mlp = ffn
         self._starts: list[Tensor | None] = [None]
-        """The last call's `starts_bt`, which activation checkpointing needs again."""
+        """The last call's `starts_bt`, which activation checkpointing needs again.
+
+        It is in a list, so that layers can share it without a reference to this module.
+        """
         for name, module in hf_model.named_modules():
             if name.endswith(".linear_attn"):
-                forward, proxy = type(module).forward, weakref.proxy(module)
-                module.forward = partial(_by_document, forward, proxy, self._starts)
+                proxy = weakref.proxy(module)  # a cycle would keep the model in memory
+                module.forward = partial(_by_document, type(module).forward, proxy, self._starts)
             if name.endswith(ROUTERS):
                 module.forward = partial(_in_float32, type(module).forward, weakref.proxy(module))
             if hasattr(module, "layer_scalar"):  # Gemma 4 keeps this weight in a buffer
@@ -65,7 +68,8 @@ class HFDecoder(nn.Module):
     def forward(self, tokens_bt: Tensor, view: FfnView, starts_bt: Tensor | None = None) -> Tensor:
         """Return the final hidden states; `starts_bt` is where each position's document begins."""
         self.select(view)
-        self._starts[0], positions_bt = starts_bt, None
+        self._starts[0] = starts_bt
+        positions_bt = None
         if starts_bt is not None:  # transformers masks attention where positions begin again
             positions_bt = torch.arange(tokens_bt.shape[1], device=tokens_bt.device) - starts_bt
         out = self._run(input_ids=tokens_bt, position_ids=positions_bt, use_cache=False)
@@ -85,7 +89,8 @@ def _by_document(
         return forward(layer, hidden_states, **named)
     rows = []
     for x_td, starts_t in zip(hidden_states, starts[0], strict=True):
-        parts = torch.split(x_td[None], starts_t.unique(return_counts=True)[1].tolist(), dim=1)
+        _, lengths = starts_t.unique(return_counts=True)
+        parts = torch.split(x_td[None], lengths.tolist(), dim=1)
         rows.append(torch.cat([forward(layer, part) for part in parts], dim=1))
     return torch.cat(rows)
 

@@ -18,7 +18,8 @@ def hub_offline() -> Iterator[None]:
     from huggingface_hub import constants
 
     with _SWITCHING:
-        was_offline, constants.HF_HUB_OFFLINE = constants.HF_HUB_OFFLINE, True
+        was_offline = constants.HF_HUB_OFFLINE
+        constants.HF_HUB_OFFLINE = True
         try:
             yield
         finally:

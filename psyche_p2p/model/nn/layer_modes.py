@@ -30,6 +30,7 @@ def run_layers(model: Transformer, *, compiles: bool, recomputes: bool = False) 
     """Compile or checkpoint the layers wherever gradients are enabled; the rest stays eager."""
     compiles = compiles and model.suffix_gate is None  # a graph would hold for one round only
     layers = model.model.layers if compiles or recomputes else ()
+    # A layer has a `forward` of its own only if `recompute_activations` has checkpointed it.
     usual = {layer: vars(layer).get("forward") for layer in layers}
     for layer, checkpointed in usual.items():
         layer.forward = partial(_dispatch, layer, compiles, recomputes or checkpointed is not None)

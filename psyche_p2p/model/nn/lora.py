@@ -32,9 +32,11 @@ class LoRALinear(nn.Module):
         super().__init__()
         self.frozen = frozen
         self.register_buffer("bias", bias, persistent=False)
-        self.lora_A, self.lora_B = _linear(a), _linear(b)
+        self.lora_A = _linear(a)
+        self.lora_B = _linear(b)
         self.scale = 1.0
         self.is_active = True
+        """False while the model serves as its own reference, without adapters."""
 
     def forward(self, x: Tensor) -> Tensor:
         out: Tensor = self.frozen(x)
@@ -51,11 +53,15 @@ class FrozenExperts(nn.Module):
 
     def __init__(self, activate: nn.Module) -> None:
         super().__init__()
-        self.act_fn, self.gate_up_proj, self.down_proj = activate, nn.ModuleList(), nn.ModuleList()
+        self.act_fn = activate
+        self.gate_up_proj = nn.ModuleList()
+        self.down_proj = nn.ModuleList()
 
     def forward(self, x_nd: Tensor, chosen_nk: Tensor, shares_nk: Tensor) -> Tensor:
-        chosen, out_nd = chosen_nk.flatten(), torch.zeros_like(x_nd)
+        chosen = chosen_nk.flatten()
+        out_nd = torch.zeros_like(x_nd)
         counts = torch.bincount(chosen, minlength=len(self.down_proj)).tolist()
+        # For each expert, the places in `chosen` that name it.
         groups = torch.split(chosen.argsort(stable=True), counts)
         for gate_up, down, places in zip(self.gate_up_proj, self.down_proj, groups, strict=True):
             if len(places):  # a token occurs once, so that a GPU adds in a fixed order
@@ -88,12 +94,12 @@ def adapted_model(
             model.set_submodule(path, adapted)
         elif is_experts(name):
             if not isinstance(layer, FrozenExperts):
-                model.set_submodule(path, layer := FrozenExperts(layer.get_submodule("act_fn")))
+                layer = FrozenExperts(layer.get_submodule("act_fn"))
+                model.set_submodule(path, layer)
             getattr(layer, kind).extend(QuantizedLinear(part.float(), precision) for part in value)
         else:
-            _freeze(
-                layer, kind, value, precision if is_token_table(name) else BasePrecision.FLOAT32
-            )
+            stored = precision if is_token_table(name) else BasePrecision.FLOAT32
+            _freeze(layer, kind, value, stored)
     return model if read is None else model.to(device)
 
 

@@ -12,7 +12,7 @@ Shape suffixes: b sample, t token, n position, d hidden, v vocabulary.
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 import torch.nn.functional as F
@@ -60,7 +60,9 @@ def linear_cross_entropy(
     """
     shares_n = mean_shares(targets_n) if shares_n is None else shares_n
     if targets_n.is_cpu and not (kept_n := targets_n != IGNORED).all():
-        hidden_nd, targets_n, shares_n = hidden_nd[kept_n], targets_n[kept_n], shares_n[kept_n]
+        hidden_nd = hidden_nd[kept_n]
+        targets_n = targets_n[kept_n]
+        shares_n = shares_n[kept_n]
     return linear_loss(hidden_nd, weight_vd, _CrossEntropy(targets_n, shares_n), softcap)
 
 
@@ -89,7 +91,7 @@ def linear_loss(
     """Return a loss of the logits `hidden @ weight.T`, computed chunk by chunk."""
     loss = _SoftCapped(loss, softcap) if softcap else loss
     if not torch.is_grad_enabled():
-        return _run(hidden_nd, weight_vd, loss, (False, False))[0]
+        return _run(hidden_nd, weight_vd, loss, _Wanted(hidden=False, weight=False))[0]
     value: Tensor = _LinearLoss.apply(hidden_nd, weight_vd, loss)  # type: ignore[no-untyped-call]
     return value
 
@@ -108,6 +110,7 @@ def sum_type(tensor: Tensor) -> torch.dtype:
 class _CrossEntropy:
     def __init__(self, targets_n: Tensor, shares_n: Tensor) -> None:
         self.shares_n = shares_n
+        # An IGNORED target has no share in the loss, so any valid id can stand for it.
         self._targets_n1 = targets_n.clamp(min=0).unsqueeze(1)
 
     def run(
@@ -123,14 +126,19 @@ class _SoftCapped:
     """A loss of `cap * tanh(logits / cap)`, as in Gemma (arXiv 2408.00118)."""
 
     def __init__(self, loss: LogitsLoss, cap: float) -> None:
-        self.shares_n, self._loss, self._cap = loss.shares_n, loss, cap
+        self.shares_n = loss.shares_n
+        self._loss = loss
+        self._cap = cap
 
     def run(
         self, logits_nv: Tensor, part: slice, wants_gradient: bool
     ) -> tuple[Tensor, Tensor | None]:
         tanh_nv = logits_nv.to(sum_type(logits_nv)).div_(self._cap).tanh_()
         losses_n, grad_nv = self._loss.run(tanh_nv * self._cap, part, wants_gradient)
-        return losses_n, None if grad_nv is None else grad_nv.mul_(tanh_nv.square_().neg_().add_(1))
+        if grad_nv is None:
+            return losses_n, None
+        slope_nv = tanh_nv.square_().neg_().add_(1)  # 1 - tanh^2, in place
+        return losses_n, grad_nv.mul_(slope_nv)
 
 
 def product_type(tensor: Tensor) -> torch.dtype:
@@ -141,10 +149,19 @@ def product_type(tensor: Tensor) -> torch.dtype:
     return tensor.dtype
 
 
+class _Wanted(NamedTuple):
+    """The inputs of `linear_loss` that need a gradient. A LoRA run's LM head does not."""
+
+    hidden: bool
+    weight: bool
+
+
 class _LinearLoss(torch.autograd.Function):
+    """The forward pass computes the gradients too, and the backward pass only scales them."""
+
     @staticmethod
     def forward(ctx: Any, hidden_nd: Tensor, weight_vd: Tensor, loss: LogitsLoss) -> Tensor:
-        wanted = (ctx.needs_input_grad[0], ctx.needs_input_grad[1])
+        wanted = _Wanted(*ctx.needs_input_grad[:2])
         value, grads = _run(hidden_nd, weight_vd, loss, wanted)
         types = hidden_nd.dtype, weight_vd.dtype
         kept = (
@@ -163,7 +180,7 @@ class _LinearLoss(torch.autograd.Function):
 
 
 def _run(
-    hidden_nd: Tensor, weight_vd: Tensor, loss: LogitsLoss, wanted: tuple[bool, bool]
+    hidden_nd: Tensor, weight_vd: Tensor, loss: LogitsLoss, wanted: _Wanted
 ) -> tuple[Tensor, tuple[Tensor | None, Tensor | None]]:
     """Compute loss and gradients, casting the inputs to the autocast dtype by hand."""
     dtype = product_type(hidden_nd)
@@ -172,12 +189,12 @@ def _run(
 
 
 def _loss_and_gradients(
-    hidden_nd: Tensor, weight_vd: Tensor, loss: LogitsLoss, wanted: tuple[bool, bool]
+    hidden_nd: Tensor, weight_vd: Tensor, loss: LogitsLoss, wanted: _Wanted
 ) -> tuple[Tensor, tuple[Tensor | None, Tensor | None]]:
     summed = sum_type(hidden_nd)
     total = hidden_nd.new_zeros((), dtype=summed)
-    hidden_grad = torch.empty_like(hidden_nd, dtype=summed) if wanted[0] else None
-    weight_grad = torch.zeros_like(weight_vd, dtype=summed) if wanted[1] else None
+    hidden_grad = torch.empty_like(hidden_nd, dtype=summed) if wanted.hidden else None
+    weight_grad = torch.zeros_like(weight_vd, dtype=summed) if wanted.weight else None
     at_once = POSITIONS_AT_ONCE if hidden_nd.is_cpu else GPU_POSITIONS_AT_ONCE
     for start in range(0, len(hidden_nd), at_once):
         part = slice(start, start + at_once)
@@ -187,7 +204,8 @@ def _loss_and_gradients(
         if grad_nv is None:
             continue
         # Apply the row weights to the hidden states, which are narrower than the logits
-        share_n1, grad_nv = share_n.unsqueeze(1), grad_nv.to(weight_vd.dtype)
+        share_n1 = share_n.unsqueeze(1)
+        grad_nv = grad_nv.to(weight_vd.dtype)
         if hidden_grad is not None:
             torch.mul(grad_nv @ weight_vd, share_n1, out=hidden_grad[part])
         if weight_grad is not None:

@@ -81,7 +81,8 @@ class MoE(nn.Module):
         chosen_nk, shares_nk, counts_e = self.gate(x_nd)
         out_nd = view.run(self.shared_experts, x_nd)
         order = chosen_nk.flatten().argsort(stable=True)  # grouped by expert
-        tokens, shares = order // chosen_nk.shape[1], shares_nk.flatten()[order]
+        tokens = order // chosen_nk.shape[1]
+        shares = shares_nk.flatten()[order]
         counts = counts_e.int().tolist()
         parts = zip(self._experts, tokens.split(counts), shares.split(counts), strict=True)
         for expert, rows, share in parts:
@@ -100,7 +101,8 @@ def balance_loads(model: nn.Module) -> Tensor | None:
 def measure_loads(model: nn.Module) -> tuple[float, ...]:
     """Return the 11 deciles of expert load (mean 1) in the last forward pass; none if dense."""
     loads = [module.loads_e for module in model.modules() if isinstance(module, Router)]
-    if not (known := [load.cpu() for load in loads if load is not None]):
+    known = [load.cpu() for load in loads if load is not None]
+    if not known:
         return ()
     all_loads = torch.cat(known).float()
     deciles = torch.quantile(all_loads, torch.linspace(0, 1, 11))

@@ -16,7 +16,10 @@ from psyche_p2p.model.nn.bf16_emulation import Bf16Emulation
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.memory import FLOAT32_PARAMETERS
 
-_CPU_SIZE, _METAL_SIZE, _TRIES = 256, 1024, 3
+# The sides of the matrices whose product is timed.
+_CPU_SIZE = 256
+_METAL_SIZE = 1024
+_TRIES = 3
 _METAL_GAIN = 1.1
 """A Mac that is not so much faster in bf16 keeps the better precision."""
 

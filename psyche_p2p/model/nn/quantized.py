@@ -54,8 +54,8 @@ class QuantizedLinear(nn.Module):
             scales = _absmax(weight_oi) / 127
             codes = (weight_oi / scales).round().to(torch.int8)
         elif precision is BasePrecision.NF4:
-            blocks_bn = F.pad(weight_oi.flatten(), (0, -weight_oi.numel() % NF4_BLOCK))
-            blocks_bn = blocks_bn.view(-1, NF4_BLOCK)
+            missing = -weight_oi.numel() % NF4_BLOCK  # to fill the last group
+            blocks_bn = F.pad(weight_oi.flatten(), (0, missing)).view(-1, NF4_BLOCK)
             parts = map(_to_nf4, torch.split(blocks_bn, _BLOCKS_AT_ONCE))
             codes, scales = map(torch.cat, zip(*parts, strict=True))
         else:
@@ -77,15 +77,18 @@ class QuantizedLinear(nn.Module):
 
 
 class _Product(torch.autograd.Function):
+    """A matmul that saves the codes for its backward pass, and dequantizes them again there."""
+
     @staticmethod
     def forward(ctx: Any, x: Tensor, codes: Tensor, scales: Tensor, shape: list[int]) -> Tensor:
         ctx.save_for_backward(codes, scales)
         ctx.shape = shape
-        return _choose_product()(x, codes, scales, shape, True)
+        return _choose_product()(x, codes, scales, shape, forward=True)
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None, None, None]:
-        return _choose_product()(grad, *ctx.saved_tensors, ctx.shape, False), None, None, None
+        grad_x = _choose_product()(grad, *ctx.saved_tensors, ctx.shape, forward=False)
+        return grad_x, None, None, None
 
 
 def _multiply(x: Tensor, codes: Tensor, scales: Tensor, shape: list[int], forward: bool) -> Tensor:
@@ -94,9 +97,17 @@ def _multiply(x: Tensor, codes: Tensor, scales: Tensor, shape: list[int], forwar
 
 
 _opaque_product = torch.library.custom_op("psyche_p2p::product", _multiply, mutates_args=())
-_opaque_product.register_fake(
-    lambda x, _codes, _scales, shape, forward: x.new_empty(*x.shape[:-1], shape[not forward])
-)
+
+
+def _make_fake_product(
+    x: Tensor, _codes: Tensor, _scales: Tensor, shape: list[int], forward: bool
+) -> Tensor:
+    """Tell torch.compile the shape of `_multiply`'s result."""
+    outputs, inputs = shape
+    return x.new_empty(*x.shape[:-1], outputs if forward else inputs)
+
+
+_opaque_product.register_fake(_make_fake_product)
 
 
 def _choose_product() -> Callable[..., Tensor]:
@@ -157,7 +168,7 @@ def _to_nf4(blocks_bn: Tensor) -> tuple[Tensor, Tensor]:
     """Quantize groups to NF4; return the codes, two per byte, and each group's scale."""
     scales = _absmax(blocks_bn)
     codes = _find_nearest(blocks_bn / scales)
-    return codes[:, ::2] * 16 + codes[:, 1::2], scales
+    return codes[:, ::2] * 16 + codes[:, 1::2], scales  # the first in the high half of a byte
 
 
 def _find_nearest(values_bn: Tensor) -> Tensor:
@@ -165,6 +176,7 @@ def _find_nearest(values_bn: Tensor) -> Tensor:
     firsts, limits = _nf4_bins(values_bn.device)
     values = values_bn.flatten()
     bins = ((values + 1) * (_BINS / 2)).int().clamp_(max=_BINS - 1)
+    # A bin has at most one boundary, so the code is the bin's first or the next.
     codes = firsts.index_select(0, bins) + (values > limits.index_select(0, bins))
     return codes.view_as(values_bn)
 

@@ -75,7 +75,8 @@ def rotate(x_bhtk: Tensor, table: RotaryTable) -> Tensor:
     """Apply RoPE, pairing dimensions (i, i + k/2) as Llama does."""
     first, second = x_bhtk.chunk(2, dim=-1)
     turned_bhtk = torch.cat((-second, first), dim=-1)
-    cos_tk, sin_tk = table.cos_tk.to(x_bhtk.dtype), table.sin_tk.to(x_bhtk.dtype)
+    cos_tk = table.cos_tk.to(x_bhtk.dtype)
+    sin_tk = table.sin_tk.to(x_bhtk.dtype)
     return x_bhtk * cos_tk + turned_bhtk * sin_tk
 
 
@@ -87,7 +88,8 @@ class Attention(nn.Module):
         self.heads = config.num_attention_heads
         self.kv_heads = config.num_key_value_heads
         self.head_width = config.hidden_size // self.heads
-        hidden, bias = config.hidden_size, config.bias
+        hidden = config.hidden_size
+        bias = config.bias
         self.q_proj = nn.Linear(hidden, self.heads * self.head_width, bias=bias)
         self.k_proj = nn.Linear(hidden, self.kv_heads * self.head_width, bias=bias)
         self.v_proj = nn.Linear(hidden, self.kv_heads * self.head_width, bias=bias)
@@ -174,9 +176,13 @@ class Transformer(nn.Module):
     A helper's `width` exceeds its tier's: it also runs the further neurons unless given a view.
     """
 
-    def __init__(self, config: ModelConfig, held_tier: Tier = UNIVERSAL, width: int = 0) -> None:
+    def __init__(
+        self, config: ModelConfig, held_tier: Tier = UNIVERSAL, width: int | None = None
+    ) -> None:
         super().__init__()
-        self.width = width = width or tier_width(config, held_tier)
+        if width is None:
+            width = tier_width(config, held_tier)
+        self.width = width
         self.config = config
         self.held_tier = held_tier
         self.suffix_gate: SuffixGate | None = None
@@ -200,7 +206,8 @@ class Transformer(nn.Module):
     def load_weights(self, weights: Mapping[str, Tensor]) -> None:
         """Overwrite the parameters; a helper's model takes the first of the FFN neurons."""
         for name, parameter in self.named_parameters():
-            parameter.copy_(weights[name][tuple(map(slice, parameter.shape))])
+            corner = tuple(slice(size) for size in parameter.shape)
+            parameter.copy_(weights[name][corner])
 
     def view_at(self, tier: Tier) -> FfnView:
         """Return the FFN view that runs this model at `tier`, under its suffix gate if any."""
@@ -238,7 +245,8 @@ class Transformer(nn.Module):
             )
         used = view if view is not None else gated_view(self.width, self.suffix_gate)
         starts_bt = _find_starts(tokens_bt) if may_be_packed else None
-        hidden_btd: Tensor = self.model(tokens_bt & (BEGINS - 1), used, starts_bt)
+        ids_bt = tokens_bt & (BEGINS - 1)  # `split_tokens` has removed the other marks
+        hidden_btd: Tensor = self.model(ids_bt, used, starts_bt)
         return hidden_btd
 
 
@@ -247,7 +255,8 @@ def _find_starts(inputs_bt: Tensor) -> Tensor | None:
     begins_bt = inputs_bt >= BEGINS
     if not begins_bt[:, 1:].any():
         return None
-    return (begins_bt * torch.arange(inputs_bt.shape[1], device=inputs_bt.device)).cummax(1).values
+    positions_t = torch.arange(inputs_bt.shape[1], device=inputs_bt.device)
+    return torch.where(begins_bt, positions_t, 0).cummax(1).values
 
 
 def compute_loss(model: Transformer, tokens_bt: Tensor, view: FfnView | None = None) -> Tensor:
@@ -273,13 +282,16 @@ def initial_state(config: ModelConfig, seed: int, held_tier: Tier = UNIVERSAL) -
 
 
 def model_from_state(
-    config: ModelConfig, state: Mapping[str, Tensor], held_tier: Tier = UNIVERSAL, width: int = 0
+    config: ModelConfig,
+    state: Mapping[str, Tensor],
+    held_tier: Tier = UNIVERSAL,
+    width: int | None = None,
 ) -> Transformer:
     """Build a model that takes ownership of these tensors; names and shapes must match."""
     model = empty_model(config, held_tier, width)
     require_state({name: parameter.shape for name, parameter in model.named_parameters()}, state)
     model.load_state_dict(dict(state), strict=True, assign=True)
-    return model.requires_grad_(True)
+    return model.requires_grad_()
 
 
 def unfilled_model(config: ModelConfig, held_tier: Tier) -> Transformer:
@@ -288,7 +300,9 @@ def unfilled_model(config: ModelConfig, held_tier: Tier) -> Transformer:
     return model_from_state(config, state, held_tier)
 
 
-def empty_model(config: ModelConfig, held_tier: Tier = UNIVERSAL, width: int = 0) -> Transformer:
+def empty_model(
+    config: ModelConfig, held_tier: Tier = UNIVERSAL, width: int | None = None
+) -> Transformer:
     """Build the model on the meta device."""
     with torch.device("meta"):
         return Transformer(config, held_tier, width)

@@ -11,7 +11,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-_CANONICAL_PREFIX, _HEAD = "model.", "lm_head"
+_CANONICAL_PREFIX = "model."
+_HEAD = "lm_head"
 T = TypeVar("T")
 
 

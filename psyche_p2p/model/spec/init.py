@@ -23,7 +23,7 @@ from psyche_p2p.model.spec.tiers import GATE_SCALAR
 
 _SUMMANDS = 4
 _LORA_A = ".lora_A.weight"
-_MEAN_TIMES_TWO = 0xFFFF
+_MEAN_TIMES_TWO = 0xFFFF  # doubled to be an integer; `factor` halves it again
 _VARIANCE = ((1 << 32) - 1) / 12  # of integers uniform below 2**16
 _WEIGHTS_AT_ONCE = 1 << 16  # fits the CPU cache
 

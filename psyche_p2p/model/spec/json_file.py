@@ -37,7 +37,8 @@ def parse_json_object(data: bytes, source: str) -> dict[str, Any]:
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    values = dict[str, Any]()
+    """Refuse a repeated key, which two parsers might resolve differently."""
+    values: dict[str, Any] = {}
     for key, value in pairs:
         if key in values:
             raise ValueError(f"the key {key!r} appears twice")

@@ -102,7 +102,9 @@ def estimate_base_bytes(base: Mapping[str, Shape], precision: BasePrecision) -> 
     inside = [sizes[name] for name in base if is_adapted(name, base[name]) or is_experts(name)]
     tables = sum(sizes[name] for name in base if is_token_table(name))
     bits = sum(inside) * precision.block_bits + tables * precision.other_bits
-    bits += (sum(sizes.values()) - sum(inside) - tables) * 32
+    bits += (sum(sizes.values()) - sum(inside) - tables) * 32  # norms, biases and routers
     if precision is BasePrecision.FLOAT32:  # stacked experts are read in their stored dtype
-        inside = [sizes[name] // 2 for name in base if is_experts(name)]
-    return round(bits / 8) + 4 * max(inside, default=0)
+        copies = [sizes[name] // 2 for name in base if is_experts(name)]
+    else:
+        copies = inside
+    return round(bits / 8) + 4 * max(copies, default=0)

@@ -32,21 +32,27 @@ CPU_ACTIVATION_BYTES = 256 << 20
 CPU_TOKENS = 512
 """A CPU's micro-batch fills those bytes, and has at least these tokens: with fewer, it reads the
 weights too often, and more is no faster."""
-FLOAT_BYTES, BF16_BYTES = 4, 2
+FLOAT_BYTES = 4
+BF16_BYTES = 2
 _TABLE_COPIES = 1.5  # three in bf16: an iteration's input, its product, and the scaled result
 _GRAM_COPIES = 6  # the Gram matrix, its square, the factors and their product
 _FSDP_COPIES = 2  # FSDP's weights and gradients, beside the whole tensors at their owners
 _UPDATE_BYTES = 2  # per parameter: the integers of this trainer's updates that are not applied yet
-_TORCH_BYTES, _TRANSFORMERS_BYTES = 380 << 20, 130 << 20
+_TORCH_BYTES = 380 << 20
+_TRANSFORMERS_BYTES = 130 << 20
 _CUDA_BYTES = 128 << 20  # workspaces of libraries, and the temporaries of quantizing
 _VOCABULARY_BYTES = 1 << 10  # per token of a tokenizer
 _PLAIN_PARAMETERS = 20_000_000  # a smaller model that is not pretrained needs no transformers
-_HEAP_SLACK, _LORA_HEAP_SLACK = 1.3, 1.45
-"""Measured: freed temporaries leave holes in the C heap, and LoRA layers have more of them."""
+_HEAP_SLACK = 1.3  # measured: freed temporaries leave holes in the C heap
+_LORA_HEAP_SLACK = 1.45  # and LoRA layers have more of them
 _MERGE_BYTES = 8  # per parameter: float32 weights, and their copy in the stored dtype
 _EXPERT_COPIES = 3  # of an expert's inputs and outputs
-_NORM_COPIES, _QUERY_COPIES, _FFN_COPIES = 3, 6, 4  # of a layer's activations that autograd keeps
-_DELTA_COPIES, _DELTA_CHUNK = 12, 64  # of a Gated DeltaNet head, which pads a sample to chunks
+# The copies that autograd keeps of a layer's activations, by their width.
+_NORM_COPIES = 3
+_QUERY_COPIES = 6
+_FFN_COPIES = 4
+_DELTA_COPIES = 12  # of a Gated DeltaNet head
+_DELTA_CHUNK = 64  # such a head pads a sample to whole chunks of so many tokens
 _FIRST_LAYER = "model.layers.0."
 
 
@@ -100,9 +106,10 @@ def estimate_bytes(
     `recomputes` means activation checkpointing.
     """
     model = config.model
-    held = (
-        count_working_bytes(config, tier) if ranks == 1 else _count_rank_bytes(config, tier, ranks)
-    )
+    if ranks == 1:
+        held = count_working_bytes(config, tier)
+    else:
+        held = _count_rank_bytes(config, tier, ranks)
     fixed = held + _estimate_other_bytes(config, tier, device)
     fixed += estimate_logits_bytes(model, device)
     if device.type == "cpu" or not model.lora.rank:
@@ -111,7 +118,8 @@ def estimate_bytes(
         fixed += max(head, estimate_table_step_bytes(config))
     if device.is_bfloat16 and ranks == 1:  # the backward pass needs the rounded weights
         inside = (s for name, s in parameter_shapes(model, tier).items() if INSIDE_BLOCKS in name)
-        fixed += BF16_BYTES * sum(map(math.prod, inside)) // (model.num_layers if recomputes else 1)
+        rounded = BF16_BYTES * sum(map(math.prod, inside))
+        fixed += rounded // model.num_layers if recomputes else rounded
     return fixed + micro_batch * estimate_sample_bytes(config, tier, device, recomputes=recomputes)
 
 
@@ -132,7 +140,8 @@ def estimate_adapter_bytes(
     model = config.model
     fixed = _estimate_other_bytes(config, UNIVERSAL, device) + count_working_bytes(config)
     base = estimate_base_bytes(parameter_shapes(without_adapter(model)), form.precision)
-    if device.is_bfloat16 == (form.precision is BasePrecision.FLOAT32):  # the output layer is cast
+    is_head_bfloat16 = form.precision is not BasePrecision.FLOAT32
+    if is_head_bfloat16 != device.is_bfloat16:  # the LM head is cast to the compute dtype
         width = BF16_BYTES if device.is_bfloat16 else FLOAT_BYTES
         base += model.vocab_size * model.hidden_size * width
     sample = estimate_sample_bytes(config, UNIVERSAL, device, recomputes=form.recomputes)
@@ -151,6 +160,7 @@ def _count_rank_bytes(config: RunConfig, tier: Tier, ranks: int) -> int:
     sizes = {name: math.prod(shape) for name, shape in parameter_shapes(config.model, tier).items()}
     layer = sum(size for name, size in sizes.items() if name.startswith(_FIRST_LAYER))
     rest = sum(size for name, size in sizes.items() if not name.startswith("model.layers."))
+    # A tensor has one owner, so the largest may be more than an even share.
     owned = max(sum(sizes.values()) // ranks, *sizes.values())
     copies = config.optimizer.traits.device_copies + _FSDP_COPIES
     return (owned * copies + 2 * (rest + 2 * layer)) * FLOAT_BYTES
@@ -180,8 +190,11 @@ def estimate_sample_bytes(
     config: RunConfig, tier: Tier, device: Device = CPU, *, recomputes: bool = False
 ) -> int:
     """Estimate a sample's activations; with checkpointing, all layer inputs and two layers."""
-    model, length = config.model, config.data.sequence_length
-    shapes, hidden = parameter_shapes(without_adapter(model)), model.hidden_size
+    model = config.model
+    length = config.data.sequence_length
+    hidden = model.hidden_size
+    shapes = parameter_shapes(without_adapter(model))
+    # Up to the last line, all figures count the floats of one token.
     query = max(hidden, shapes.get(f"{_FIRST_LAYER}self_attn.q_proj.weight", (0,))[0])
     norms = sum(
         name.startswith(_FIRST_LAYER) and name.endswith("layernorm.weight") for name in shapes
@@ -196,8 +209,10 @@ def estimate_sample_bytes(
     if model.num_experts:
         layer += model.experts_per_token * (_EXPERT_COPIES * model.hidden_size + ffn)
     if device.is_bfloat16:  # norms stay in fp32, and so does a Gated DeltaNet
-        is_recurrent = any(".linear_attn." in name for name in shapes)
-        layer = (layer + normed // (2 if model.lora.rank else 1) + attention * is_recurrent) // 2
+        in_float32 = normed // 2 if model.lora.rank else normed
+        if any(".linear_attn." in name for name in shapes):
+            in_float32 += attention
+        layer = (layer + in_float32) // 2
     if device.type == "mps":  # torch materializes the attention matrix there
         layer += model.num_attention_heads * length
     kept = layer * model.num_layers
@@ -209,19 +224,22 @@ def estimate_sample_bytes(
 
 def _adjust_for_family(values: Values, length: int, attention: int, ffn: int) -> tuple[int, int]:
     """Correct a token's activations in attention and FFN for experts and other kinds of layers."""
-    hidden, heads = values["hidden_size"], values["num_attention_heads"]
-    if "global_head_dim" in values:
+    hidden = values["hidden_size"]
+    heads = values["num_attention_heads"]
+    if "global_head_dim" in values:  # Gemma 4
         attention = max(attention, _QUERY_COPIES * heads * values["global_head_dim"])
-        ffn = ffn * (1 + values["use_double_wide_mlp"])
+        if values["use_double_wide_mlp"]:
+            ffn *= 2
         ffn += _FFN_COPIES * values["hidden_size_per_layer_input"] + _NORM_COPIES * hidden
-    if "linear_num_value_heads" in values:
-        key, value = values["linear_key_head_dim"], values["linear_value_head_dim"]
+    if "linear_num_value_heads" in values:  # some layers are Gated DeltaNets
+        key = values["linear_key_head_dim"]
+        value = values["linear_value_head_dim"]
         head = _DELTA_COPIES * (key + value) + 6 * _DELTA_CHUNK + key * value // 32
-        head = head * (length + -length % _DELTA_CHUNK) // length
+        padded = math.ceil(length / _DELTA_CHUNK) * _DELTA_CHUNK
+        head = head * padded // length
         gated = (_QUERY_COPIES + 2) * heads * values["head_dim"]
-        share = max(
-            0.5, values["layer_types"].count("linear_attention") / values["num_hidden_layers"]
-        )
+        recurrent = values["layer_types"].count("linear_attention")
+        share = max(0.5, recurrent / values["num_hidden_layers"])
         attention = gated + round(share * max(0, values["linear_num_value_heads"] * head - gated))
     if values["num_experts"]:
         width = _FFN_COPIES * values.get("moe_intermediate_size", 0) or ffn
@@ -235,7 +253,8 @@ def limit_cpu_micro_batch(config: RunConfig, tier: Tier, batch: int) -> int:
     """Return the micro-batch size on a CPU with ample memory, for a batch of this size."""
     fitting = CPU_ACTIVATION_BYTES // estimate_sample_bytes(config, tier)
     most = max(1, fitting, CPU_TOKENS // config.data.sequence_length)
-    return math.ceil(batch / math.ceil(batch / most))
+    passes = math.ceil(batch / most)
+    return math.ceil(batch / passes)  # of about equal size
 
 
 def estimate_logits_bytes(model: ModelConfig, device: Device) -> int:

@@ -10,36 +10,45 @@ from __future__ import annotations
 
 from typing import Any, TypeVar
 
-BEGINS = 1 << 30
 ID_BITS = 24
-ID_MASK, WEIGHT_MASK = (1 << ID_BITS) - 1, BEGINS - (1 << ID_BITS)
-STEPS_PER_DOUBLING, MAX_WEIGHT_STEPS = 15, 30
+_WEIGHT_BITS = 6
+"""The bits above the id, which hold a target's steps in two's complement."""
+ID_MASK = (1 << ID_BITS) - 1
+WEIGHT_MASK = ((1 << _WEIGHT_BITS) - 1) << ID_BITS
+BEGINS = 1 << (ID_BITS + _WEIGHT_BITS)
+STEPS_PER_DOUBLING = 15
+MAX_WEIGHT_STEPS = 30
 """So a weight lies between 1/4 and 4."""
 TokensT = TypeVar("TokensT", bound=Any)
 
 
 def to_ids(tokens: TokensT) -> TokensT:
     """Return the token ids without their marks."""
-    ids: TokensT = (tokens ^ (tokens >> 63)) & ID_MASK
+    signs = tokens >> 63  # all ones for a negative value, else zero
+    ids: TokensT = (tokens ^ signs) & ID_MASK  # so the XOR is `~` exactly where it is masked
     return ids
 
 
 def find_begins(tokens: Any) -> Any:
     """Return True where a packed document begins."""
-    return tokens < -BEGINS
+    return tokens < -BEGINS  # ~x is -x - 1, so this holds if x has the bit
 
 
 def mark_begin(token: int) -> int:
     """Return a token, masked or not, as the first of a document."""
-    return ~(max(token, ~token) | BEGINS)
+    unmasked = ~token if token < 0 else token
+    return ~(unmasked | BEGINS)
 
 
 def mark_weights(targets: Any, steps: Any) -> Any:
     """Return unmarked targets with weights of `2 ** (steps / STEPS_PER_DOUBLING)`."""
-    return targets | (steps << ID_BITS) & WEIGHT_MASK
+    return targets | ((steps << ID_BITS) & WEIGHT_MASK)
 
 
 def read_weights(tokens: Any) -> Any:
     """Return each token's weight in the loss; 0 if it is masked."""
-    steps = (tokens >> ID_BITS ^ 32) % 64 - 32
-    return 2 ** (steps / STEPS_PER_DOUBLING) * (tokens >= 0)
+    field = (tokens & WEIGHT_MASK) >> ID_BITS
+    sign = 1 << (_WEIGHT_BITS - 1)
+    steps = (field ^ sign) - sign  # sign extension: 0 to 31 stay, and 32 to 63 become -32 to -1
+    is_target = tokens >= 0
+    return 2 ** (steps / STEPS_PER_DOUBLING) * is_target  # numpy and torch share no `where`

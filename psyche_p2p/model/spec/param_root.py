@@ -55,6 +55,7 @@ class ParamTree:
         self._groups: dict[int, dict[str, bytes]] = {
             group: {} for group in range(held_tier, config.max_tier + 1)
         }
+        """For each tier, the digests of the leaves that it adds, by tensor name."""
 
     def update(self, tensors: Mapping[str, Values]) -> None:
         """Hash these tensors: all of the model's, or only the changed ones."""
@@ -158,7 +159,9 @@ def merkle_root(leaves: Sequence[bytes]) -> bytes:
     while len(level) > 1:
         pairs = zip(level[::2], level[1::2], strict=False)
         nodes = [hash_parts("merkle node", left, right) for left, right in pairs]
-        level = nodes + level[len(level) - len(level) % 2 :]
+        if len(level) % 2:
+            nodes.append(level[-1])
+        level = nodes
     return hash_parts("merkle root", len(leaves).to_bytes(8, "little"), level[0])
 
 
@@ -184,6 +187,7 @@ def _part(name: str, span: LeafSpan, values: NDArray[np.float32]) -> NDArray[np.
 
 
 def _digest_part(name: str, span: LeafSpan, part: NDArray[np.float32], threads: int) -> bytes:
+    # Name and shape are hashed too, so that the same values cannot pass for another leaf.
     place = f"{name} {span.start}:{span.stop} {list(part.shape)} float32"
     data = np.ascontiguousarray(part).data.cast("B")
     return hash_parts("param leaf", place.encode(), hash_bytes(data, threads))

@@ -81,7 +81,7 @@ def decode_schema(data: bytes, source: str) -> Schema:
     fields = {key: value for key, _, value in lines}
     if not all(key and equals and is_printable(key + value) for key, equals, value in lines):
         raise ModelError(f"{source} is not a model's schema")
-    if list(fields) != sorted(key for key, _, _ in lines):
+    if list(fields) != sorted(key for key, _, _ in lines):  # which also refuses a repeated key
         raise ModelError(f"{source} is not a model's schema: its fields are not in order")
     return fields
 
@@ -117,18 +117,23 @@ def _shapes(config: ModelConfig, held_tier: Tier) -> Iterator[tuple[str, Shape]]
 
 
 def _listed_shapes(config: ModelConfig, tier: Tier) -> Iterator[tuple[str, Shape]]:
-    """Yield the shapes listed in `model.pretrained.tensors`, with the FFN cut to a tier."""
+    """Yield the shapes listed in `model.pretrained.tensors`, with the FFN cut to a tier.
+
+    A line is a name and its sizes. In place of a layer's number it has `*` or a list, like `0,2`.
+    """
     width = tier_width(config, tier)
     for line in config.pretrained.tensors:
         pattern, *numbers = line.split(" ")
-        sizes, dimension = [int(number) for number in numbers], matformer_prefix_dim(pattern)
+        sizes = [int(number) for number in numbers]
+        dimension = matformer_prefix_dim(pattern)
         if dimension is not None and tier != UNIVERSAL:
             sizes[dimension] = width
         if not pattern.startswith(_LAYERS):
             yield pattern, tuple(sizes)
             continue
         listed, _, rest = pattern.removeprefix(_LAYERS).partition(".")
-        for layer in range(config.num_layers) if listed == "*" else listed.split(","):
+        layers = range(config.num_layers) if listed == "*" else listed.split(",")
+        for layer in layers:
             yield f"{_LAYERS}{layer}.{rest}", tuple(sizes)
 
 
@@ -144,9 +149,11 @@ def _block_shapes(config: ModelConfig, width: int) -> Iterator[tuple[str, Shape]
         "self_attn.o_proj": (hidden, queries),
     }
     experts = [f"experts.{number}." for number in range(config.num_experts)]
-    for expert in [*experts, "shared_experts."] if experts else [""]:
-        linear[f"mlp.{expert}gate_proj"] = linear[f"mlp.{expert}up_proj"] = (width, hidden)
-        linear[f"mlp.{expert}down_proj"] = (hidden, width)
+    ffns = [*experts, "shared_experts."] if experts else [""]
+    for ffn in ffns:
+        linear[f"mlp.{ffn}gate_proj"] = (width, hidden)
+        linear[f"mlp.{ffn}up_proj"] = (width, hidden)
+        linear[f"mlp.{ffn}down_proj"] = (hidden, width)
     if experts:
         yield "mlp.gate.weight", (config.num_experts, hidden)
         yield "mlp.gate.e_score_correction_bias", (config.num_experts,)

@@ -54,11 +54,13 @@ def draw_neurons(config: ModelConfig, helper: Helper, seed: bytes, round_index: 
 
     The block starts at a random neuron and wraps around, so all are equally likely.
     """
-    prefix, full = tier_width(config, helper.tier), config.intermediate_size
+    prefix = tier_width(config, helper.tier)
+    full = config.intermediate_size
     drawn = hash_parts("helper neurons", seed, round_index.to_bytes(8, "little"))
     start = prefix + int.from_bytes(drawn, "little") % (full - prefix)
     stop = start + helper_width(config, helper) - prefix
-    return range(prefix + max(0, stop - full)), range(start, min(stop, full))
+    wrapped = max(0, stop - full)  # these continue right after the prefix, and so extend it
+    return range(prefix + wrapped), range(start, min(stop, full))
 
 
 def find_neurons(config: RunConfig, header: BlobHeader) -> Neurons:
@@ -78,6 +80,7 @@ def as_tier(config: RunConfig, tier: Tier, helper: Helper | None) -> tuple[RunCo
     """Return a run and a tier with the shapes of what a peer trains, for memory estimates."""
     if helper is None:
         return config, tier
+    # A made-up full width, of which the helper's tier takes just what the helper trains.
     width = helper_width(config.model, helper) << helper.tier
     model = config.model.model_copy(update={"intermediate_size": width})
     return config.model_copy(update={"model": model}), helper.tier
@@ -123,7 +126,8 @@ def merge_prefix(full: Mapping[str, Tensor], prefix: Mapping[str, Tensor]) -> di
     """Return a copy of the full weights, overwritten by those of a smaller tier."""
     merged = {}
     for name, tensor in full.items():
-        dimension, part = matformer_prefix_dim(name), prefix[name]
+        dimension = matformer_prefix_dim(name)
+        part = prefix[name]
         merged[name] = tensor.detach().clone()
         target = merged[name]
         if dimension is not None:

@@ -52,6 +52,7 @@ def read_tokenizer_files(folder: Path) -> TokenizerFiles:
         files = {path.name: _read_file(path) for path in paths if path.exists()}
     except OSError as error:
         raise storage_error("cannot read", folder, error) from error
+    # What any peer writes by itself is left out, so that a run need not pin or bundle it.
     derived = (b"", OWN_GENERATION, *make_byte_tokenizer_files().values())
     return {name: data for name, data in files.items() if data not in derived}
 
@@ -150,7 +151,9 @@ def split_tokenizer_files(
 ) -> tuple[dict[str, NDArray[Any]], TokenizerFiles]:
     """Split the arrays of a parameter blob into weights and tokenizer files."""
     parameters = {name: array for name, array in arrays.items() if not name.startswith(_SECTION)}
-    files = {name: array for name, array in arrays.items() if name.startswith(_SECTION)}
-    return parameters, {
-        name.removeprefix(_SECTION): array.tobytes() for name, array in files.items()
+    files = {
+        name.removeprefix(_SECTION): array.tobytes()
+        for name, array in arrays.items()
+        if name.startswith(_SECTION)
     }
+    return parameters, files

@@ -20,7 +20,8 @@ from psyche_p2p.errors import ModelError
 from psyche_p2p.model.spec.json_file import parse_json_object
 
 GENERATION_FILE = "generation_config.json"
-TOKENIZER_SETTINGS, SPECIAL_TOKENS = "tokenizer_config.json", "special_tokens_map.json"
+TOKENIZER_SETTINGS = "tokenizer_config.json"
+SPECIAL_TOKENS = "special_tokens_map.json"
 _MAX_BYTES = 4 << 20  # Gemma 3 lists its added tokens in 1.2 MB
 
 _Text = Annotated[str, Field(max_length=1024)]
