@@ -331,9 +331,9 @@ class Evaluated(Event):
     loss: float
     tokens: int = 0
     """The tokens that these weights were trained on, according to the block log."""
-    general_loss: float = 0.0
+    general_loss: float | None = None
     """The loss on --canary, or a pretrained model's on a built-in general text before the first
-    round and after the last; else 0.
+    round and after the last; else null.
     """
 
 

@@ -362,7 +362,7 @@ class RunHistory:
                 curve = self.heldout.setdefault(event.tier, Curve())
                 if curve.last is None or curve.last.round != event.param_round:
                     curve.add(Point(time_ms, event.tokens, event.param_round, event.loss))
-                if event.general_loss > 0:
+                if event.general_loss is not None:
                     point = Point(time_ms, event.tokens, event.param_round, event.general_loss)
                     self.general.add(point)
             case Sampled(reward=float()):

@@ -34,10 +34,10 @@ def mean(numbers):
 '''
 
 
-def read_canary(path: Path | None) -> str:
-    """Return the beginning of the operator's own general text; empty if there is none."""
+def read_canary(path: Path | None) -> str | None:
+    """Return the beginning of the operator's own general text; None if there is none."""
     if path is None:
-        return ""
+        return None
     try:
         with path.open(errors="replace") as file:
             text = file.read(_CANARY_CHARACTERS)
@@ -48,20 +48,27 @@ def read_canary(path: Path | None) -> str:
     return text
 
 
-def measure_general_loss(state: TrainingState, canary: str = "") -> float:
+def measure_general_loss(state: TrainingState, canary: str | None = None) -> float | None:
     """Return the working weights' loss on a canary, or a pretrained model's on the built-in text.
 
-    Returns 0 if the text cannot be tokenized.
+    Returns None if there is no such text, or the model has no tokens for it.
     """
-    model, tokenizer = state.config.model, state.read_tokenizer_files().get(TOKENIZER_FILE)
-    text = canary or _GENERAL_TEXT * bool(model.pretrained.config)
-    if tokenizer is not None and text:
+    model = state.config.model
+    is_pretrained = bool(model.pretrained.config)
+    if canary is None and not is_pretrained:  # a model from scratch has nothing to forget
+        return None
+    text = _GENERAL_TEXT if canary is None else canary
+    tokenizer = state.read_tokenizer_files().get(TOKENIZER_FILE)
+    if tokenizer is not None:
         ids = _encode(tokenizer, text)
+    elif is_byte_level(model):
+        ids = list(text.encode())
     else:
-        ids = list(text.encode()) * is_byte_level(model)
+        return None
     if len(ids) < 2 or max(ids) >= model.vocab_size:
-        return 0.0
+        return None
     length = min(state.config.data.sequence_length, model.max_seq_len)  # memory is planned for it
+    # Rows overlap by one token, so that every token but the first is predicted once.
     rows = (ids[start : start + length + 1] for start in range(0, len(ids) - 1, length))
     batches = (torch.tensor([row], device=state.device) for row in rows)
     return evaluate(state.model, batches, state.precision, (state.model.held_tier,))[0].loss
@@ -69,6 +76,7 @@ def measure_general_loss(state: TrainingState, canary: str = "") -> float:
 
 @lru_cache(maxsize=1)
 def _encode(tokenizer: bytes, text: str) -> list[int]:
+    """Return a text's tokens, at most one a byte whatever the tokenizer does; none if it fails."""
     try:
         return SafeTokenizer(tokenizer).encode(text)[: len(text.encode())]
     except DataError:

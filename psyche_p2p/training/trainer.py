@@ -197,9 +197,11 @@ class Trainer(Replicator):
             sum(result.loss * result.token_count for result in column) / tokens
             for column in zip(*rows, strict=True)
         )
-        wants_general = command.has_general_text or bool(self._canary)
-        general_loss = measure_general_loss(state, self._canary) if wants_general else 0.0
-        if not math.isfinite(total := sum(losses) + general_loss):
+        general_loss = None
+        if command.has_general_text or self._canary is not None:
+            general_loss = measure_general_loss(state, self._canary)
+        total = sum(losses) if general_loss is None else sum(losses) + general_loss
+        if not math.isfinite(total):
             raise LossDiverged(f"the held-out loss is {total}", "lower the learning rate")
         metrics = {}
         for key in at_first_tier[0].metrics:

@@ -71,7 +71,7 @@ class _Evaluation:
     """The shares that this peer computed, by the trainer that they were assigned to."""
     own_losses: dict[int, float] = field(default_factory=dict)
     """The losses at this peer's tier, by sample."""
-    general_loss: float = 0.0
+    general_loss: float | None = None
 
 
 class Evaluator:
@@ -235,7 +235,7 @@ class Evaluator:
         applied = evaluation.param_round
         is_own_tier = tier == self._tier
         tokens = self._history.tokens_after(applied)
-        general_loss = evaluation.general_loss if is_own_tier else 0.0
+        general_loss = evaluation.general_loss if is_own_tier else None
         self._dispatch(events.Evaluated(applied, tier, loss, tokens, general_loss))
         if is_own_tier:
             self._checkpoints.record_losses(applied, evaluation.own_losses, loss)

@@ -322,8 +322,8 @@ class Evaluated(WithMetrics):
     """The predicted tokens that these are the means of."""
     sample_losses: tuple[float, ...] = ()
     """The mean loss of each sample, at the first tier."""
-    general_loss: float = 0.0
-    """The loss on general text at this trainer's tier; 0 unless the model is pretrained."""
+    general_loss: float | None = None
+    """The loss on general text at this trainer's tier; None if it was not measured."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,7 +72,8 @@ def test_three_runs_leave_three_models(folder: Path, capsys: pytest.CaptureFixtu
     assert {"config.json", "model.safetensors", "tokenizer.json"} <= files
 
     evaluations = [list_events(f"{stage}/home", events.Evaluated) for stage in STAGES]
-    assert all(event.general_loss > 10 for stage in evaluations for event in stage)
+    general_losses = [event.general_loss for stage in evaluations for event in stage]
+    assert all(loss is not None and loss > 10 for loss in general_losses)
     for earlier, later in pairwise(evaluations):
         assert later[0].general_loss == pytest.approx(earlier[-1].general_loss, abs=1e-4)
         assert later[0].loss == pytest.approx(earlier[-1].loss, abs=1e-4), "the same held-out data"

@@ -115,7 +115,7 @@ def test_adapters_load_in_peft_and_merge_into_the_base(tmp_path: Path) -> None:
 def test_loss_on_general_text_follows_the_weights(tmp_path: Path) -> None:
     config = make_pretrained_run(tmp_path, "llama", lora=4)
     trainer = make_trainer(tmp_path, config, "float32")
-    assert trainer.evaluate(Evaluate(1, has_general_text=True)).general_loss == 0, (
+    assert trainer.evaluate(Evaluate(1, has_general_text=True)).general_loss is None, (
         "its tokenizer is invalid"
     )
     tokenizer = json.loads(make_byte_tokenizer_files()["tokenizer.json"])
@@ -123,6 +123,8 @@ def test_loss_on_general_text_follows_the_weights(tmp_path: Path) -> None:
     before = trainer.evaluate(Evaluate(1, has_general_text=True))
     train([trainer], rounds=1)
     after = trainer.evaluate(Evaluate(1, has_general_text=True))
+    assert before.general_loss is not None
+    assert after.general_loss is not None
     assert 0 < before.general_loss != after.general_loss != after.losses[0]
 
 

@@ -53,7 +53,8 @@ class Harness(RoundHistory):
 
     async def measure(self, command: messages.Evaluate) -> messages.Evaluated:
         self.commands.append(command)
-        losses, general = (self.loss,) * command.samples, 3.0 * command.has_general_text
+        losses = (self.loss,) * command.samples
+        general = 3.0 if command.has_general_text else None
         return messages.Evaluated(command.tiers, losses[:1], 10 * len(losses), losses, general)
 
     def evaluate(self, applied: int, *, is_last: bool = False) -> None:

@@ -14,13 +14,13 @@ from tests.support.observe.run_events import ME
     ("heldout", "general", "expected"),
     [
         ([4.0, 3.0, 3.05, 2.9], [2.0, 2.1, 2.15, 1.9], []),
-        ([0.5, 0.001, 0.004, 0.002], [0.0] * 4, []),
-        ([4.0, 3.0, 3.2, 3.5], [0.0] * 4, [(2, "from 3.000 at round 1 to 3.200")]),
+        ([0.5, 0.001, 0.004, 0.002], [None] * 4, []),
+        ([4.0, 3.0, 3.2, 3.5], [None] * 4, [(2, "from 3.000 at round 1 to 3.200")]),
         ([4.0, 3.0, 2.0, 1.0], [2.0, 2.1, 2.4, 3.0], [(2, "general text has risen from 2.00")]),
     ],
 )
 def test_each_warning_is_raised_once_and_stays(
-    heldout: list[float], general: list[float], expected: list[tuple[int, str]]
+    heldout: list[float], general: list[float | None], expected: list[tuple[int, str]]
 ) -> None:
     history, raised = RunHistory(), list[tuple[int, str]]()
     for index, (loss, general_loss) in enumerate(zip(heldout, general, strict=True)):
