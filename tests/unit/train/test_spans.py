@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import torch
@@ -12,7 +13,7 @@ from lab.trainer.commands import make_train
 from psyche_p2p.annotators.targets import make_targets
 from psyche_p2p.objectives.distillation import DistillationPlan, with_targets
 from psyche_p2p.objectives.objective import Batch
-from psyche_p2p.training import gradients
+from psyche_p2p.training import batches, gradients
 from psyche_p2p.training import trainer as trainer_module
 from tests.unit.train.test_distillation import BITS, config_with, trainer_in
 
@@ -53,3 +54,25 @@ def test_utilization_is_the_share_of_time_in_steps(
         now[0] += idle_s
         metrics = trainer.train(make_train(index, 0, 2, BITS)).metrics
         assert metrics["device_utilization_ratio"] == expected
+
+
+def test_time_for_reading_data_is_no_part_of_the_stated_speed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = [0.0]
+    clock = SimpleNamespace(perf_counter=lambda: now[0], monotonic=lambda: now[0])
+    for module in (trainer_module, gradients, batches):
+        monkeypatch.setattr(module, "time", clock)
+    read_batch = batches.read_batch
+
+    def read_slowly(*arguments: Any) -> Batch:
+        now[0] += 100
+        return read_batch(*arguments)
+
+    monkeypatch.setattr(batches, "read_batch", read_slowly)
+    monkeypatch.setattr(
+        trainer_module.Trainer, "_report_micro_batch", lambda _: now.append(now.pop() + 4)
+    )
+    trained = trainer_in(tmp_path, 0, config_with()).train(make_train(0, 0, 2, BITS))
+    assert trained.seconds == 104
+    assert (trained.speed.tokens_per_s, trained.speed.step_s) == (trained.tokens / 4, 0)
