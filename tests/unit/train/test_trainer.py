@@ -252,7 +252,7 @@ def test_speed_separates_gradients_from_optimizer_steps(
 
     monkeypatch.setattr(gradients, "accumulate_gradients", compute)
     monkeypatch.setattr("psyche_p2p.optim.working.muon_step_", step)
-    for module in ("speed", "trainer", "gradients"):
+    for module in ("speed", "trainer", "gradients", "batches"):
         clock = Mock(perf_counter=lambda: now_s[0], monotonic=lambda: now_s[0])
         monkeypatch.setattr(f"psyche_p2p.training.{module}.time", clock)
     assert trainer.measure() == Measured(256.0, 3.0)
