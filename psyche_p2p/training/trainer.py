@@ -50,13 +50,8 @@ from psyche_p2p.training.replicator import Replicator
 from psyche_p2p.training.sampling import generate_sample
 from psyche_p2p.training.speed import measure_speed
 from psyche_p2p.training.state import TrainingState
-from psyche_p2p.training.step import (
-    compute_update,
-    quantize_for_round,
-)
-from psyche_p2p.training.targets_io import (
-    teach,
-)
+from psyche_p2p.training.step import compute_update, quantize_for_round
+from psyche_p2p.training.targets_io import teach
 
 
 class Trainer(Replicator):

@@ -52,12 +52,7 @@ from psyche_p2p.training.ipc.messages import Previous, Reexecute, Reexecuted, Su
 from psyche_p2p.training.ipc.rounds import read_update
 from psyche_p2p.training.rollouts import compare_margins, make_batch, measure_margins, recall_groups
 from psyche_p2p.training.state import TrainingState, open_beside
-from psyche_p2p.training.step import (
-    apply_round,
-    compute_update,
-    find_start,
-    quantize_update,
-)
+from psyche_p2p.training.step import apply_round, compute_update, find_start, quantize_update
 from psyche_p2p.wire import BlobHeader
 
 MIN_LIMIT = 0.2
