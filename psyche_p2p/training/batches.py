@@ -95,9 +95,9 @@ class BatchMaker:
 
     def make(self, command: Train) -> RoundBatch:
         """Make a round's batch. The round's start weights are on the device already."""
-        began_s = time.monotonic()
+        began_s = time.perf_counter()
         samples = read_batch(self._state, command)
-        return RoundBatch(samples, reading_s=time.monotonic() - began_s)
+        return RoundBatch(samples, reading_s=time.perf_counter() - began_s)
 
     def report(self, command: Train, batch: RoundBatch) -> BatchReport:  # noqa: ARG002
         """Report on the batch whose gradient has just been computed."""
@@ -138,12 +138,12 @@ class RolloutBatchMaker(BatchMaker):
         self._skipped_groups = 0
 
     def make(self, command: Train) -> RoundBatch:
-        began_s = time.monotonic()
+        began_s = time.perf_counter()
         prompts_bt = self._state.samples.train_samples(command.batch)
-        read_s = time.monotonic()
+        read_s = time.perf_counter()
         groups = self._sample(prompts_bt, command.batch.start, command.round)
         # Like the passes, sampling takes longer the more prompts the trainer is assigned.
-        self._gradients.seconds += time.monotonic() - read_s
+        self._gradients.seconds += time.perf_counter() - read_s
         return RoundBatch(make_batch(self._state, groups), read_s - began_s, groups)
 
     def report(self, command: Train, batch: RoundBatch) -> BatchReport:
