@@ -70,7 +70,7 @@ def _attach_first_trainer(module: ModuleType) -> None:
             return train_alone(trainer, resume_from_checkpoint, *more, **named)
         placement = find_placement(None, None, trainer.args.output_dir, None)
         with attached(trainer, placement, resume_from_checkpoint):
-            return train_alone(trainer, resume_from_checkpoint, *more, **named)
+            return train_alone(trainer, None, *more, **named)
 
     module.Trainer.train = train
 

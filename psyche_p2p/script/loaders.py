@@ -67,7 +67,8 @@ class _Indexed:
 
     def _draw(self, epoch: int) -> tuple[Any, Any]:
         with seeded(self._seed + epoch):
-            self._loader.set_epoch(epoch)
+            if hasattr(self._loader, "set_epoch"):
+                self._loader.set_epoch(epoch)
             batches = list(self._loader.batch_sampler)
         rows = np.fromiter(chain.from_iterable(batches), np.int64)
         return rows, np.cumsum([0, *map(len, batches)])
@@ -189,6 +190,10 @@ class DealtLoader:
             case Part.STEP:
                 return "this trainer keeps rollouts from one micro-batch to the next"
 
+    def seek(self, parts: range) -> None:
+        """Find a share's place, which for a late joiner's stream means reading all before it."""
+        self._source.read_step(parts.start // self.parts_per_step)
+
     def read(self, parts: range) -> Batches:
         """Collate a share. It has no more micro-batches than a whole step."""
         selected = select(parts, self.parts_per_step, self._list_parts)
@@ -238,5 +243,9 @@ def _choose_part(trainer: Any, loader: Any) -> Part:
     author = next(kind for kind in type(trainer).__mro__ if "compute_loss" in vars(kind))
     # Trainer takes the model's own loss, which is contrastive if it needs `return_loss`, as CLIP's.
     is_models_loss = author is Trainer and not trainer.can_return_loss
-    is_row_wise = is_models_loss or author.__name__.endswith(_ROW_WISE_TRAINERS)
-    return Part.ROW if is_row_wise and trainer.compute_loss_func is None else Part.MICRO_BATCH
+    is_librarys = author.__module__.lower().startswith(("trl.", "unsloth"))
+    is_row_wise = is_models_loss or (is_librarys and author.__name__.endswith(_ROW_WISE_TRAINERS))
+    is_sorting = "aot" in str(getattr(args, "loss_type", None))  # these DPO losses rank a batch
+    if is_row_wise and not is_sorting and trainer.compute_loss_func is None:
+        return Part.ROW
+    return Part.MICRO_BATCH

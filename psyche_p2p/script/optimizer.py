@@ -13,8 +13,9 @@ import torch
 from torch import Tensor, nn
 
 from psyche_p2p.errors import ConfigError
+from psyche_p2p.script.child_node import say
 from psyche_p2p.script.parts import Data, fingerprint_dataset, select
-from psyche_p2p.script.peer import ScriptPeer, open_peer
+from psyche_p2p.script.peer import ScriptPeer, Share, open_peer
 from psyche_p2p.script.placement import find_placement
 from psyche_p2p.script.recipe import Schedule, read_recipe, refuse_scheduler
 
@@ -32,15 +33,14 @@ class RunOptimizer(torch.optim.Optimizer):  # type: ignore[misc]
         """The rows or tokens that the next gradient is a mean over. By default, its rows."""
         self.loss: Tensor | float = 0.0
         """The next step's loss, for the dashboard."""
-        self.has_overflowed = False
-        """True if the last gradient was discarded, so that its rows are due again."""
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Publish the gradient. The weights change when the next batch is drawn."""
         with torch.enable_grad():
             loss = None if closure is None else closure()
-        self.has_overflowed = bool(getattr(self, "found_inf", False))
-        if self.has_overflowed:
+        if getattr(self, "found_inf", False):  # these rows are skipped, as on one machine
+            self.zero_grad()
+            self.peer.submit(0, 0.0)
             return loss
         scale = getattr(self, "grad_scale", None)
         if scale is not None:
@@ -92,23 +92,40 @@ class Sampler:
         peer = optimizer.peer
         epoch = self._epoch
         self._epoch += 1
-        # A machine that joins late passes through the earlier epochs without a batch.
-        while (share := peer.wait_for_share()) is not None and peer.epoch <= epoch:
-            rows = select(share.parts, self._batch_size, self._read_step)
-            optimizer.weight = len(rows)
-            optimizer.param_groups[0]["lr"] = peer.learning_rate
-            optimizer.has_overflowed = False
-            peer.begin_passes()
-            if not rows:  # the epoch's last batch is too short for all machines
-                optimizer.zero_grad()
-                optimizer.step()
-                continue
-            yield rows
-            if peer.share is share and not (optimizer.has_overflowed or share.is_rehearsal):
-                cure = "call optimizer.step() after each, and give the DataLoader num_workers=0"
-                raise ConfigError("a batch was drawn before the last one's step", cure)
-        if peer.is_finished:
-            peer.close()
+        try:
+            while not peer.is_finished:
+                share = peer.wait_for_share()
+                if peer.epoch > epoch:  # a machine that joins late passes the earlier ones at once
+                    peer.load_agreed_weights()
+                    return
+                if share is not None:
+                    yield from self._deal(optimizer, share)
+        except GeneratorExit:
+            # By `break` or an exception. A look at the first batch, before training, is harmless.
+            if peer.has_trained and not peer.is_finished:
+                say(
+                    "warning: the loop has ended before the run, which this machine now leaves "
+                    "without the final weights; to stop early, call optimizer.end_run()"
+                )
+                peer.close()
+            raise
+        peer.close()
+
+    def _deal(self, optimizer: RunOptimizer, share: Share) -> Iterator[list[int]]:
+        """Yield a share's rows, if it has any, and check that the loop has taken their step."""
+        peer = optimizer.peer
+        rows = select(share.parts, self._batch_size, self._read_step)
+        optimizer.weight = len(rows)
+        optimizer.param_groups[0]["lr"] = peer.learning_rate
+        peer.begin_passes()
+        if not rows:  # the epoch's last batch is too short for all machines
+            optimizer.zero_grad()
+            optimizer.step()
+            return
+        yield rows
+        if peer.share is share and not share.is_rehearsal:
+            cure = "call optimizer.step() after each, and give the DataLoader num_workers=0"
+            raise ConfigError("a batch was drawn before the last one's step", cure)
 
     def _read_step(self, step: int) -> Sequence[int]:
         epoch, index = divmod(step, len(self))
@@ -149,7 +166,7 @@ class Optimizer(RunOptimizer):
         max_grad_norm: Each machine clips its gradient to this norm.
         join: The host's invite code. Default: $PSYCHE_JOIN; without that, this machine hosts.
         machines: The number of machines that the host's first step waits for. Default: 1.
-        folder: The host keeps `psyche-run` in it until the end, so that a restart resumes the run.
+        folder: The host keeps `_psyche-run` in it, so that a restart resumes the run.
         options: Options of `psyche-peer start`, such as `--home`. Default: $PSYCHE_OPTIONS.
 
     Raises:

@@ -8,6 +8,7 @@ so part i belongs to step `i // parts_per_step` of the recipe as one machine wou
 from __future__ import annotations
 
 import random
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -15,11 +16,16 @@ from itertools import islice
 from typing import Any, TypeVar
 
 import numpy as np
+import pyarrow as pa
 import torch
 from blake3 import blake3
 
 _HASHED_ROWS = 256
 """Enough to tell two datasets apart, and quick even if each row decodes an image."""
+_MAX_ARROW_ROWS = 200_000
+"""Reading so many takes seconds."""
+_COMPUTED_COLUMN = re.compile(r"ref_\w*logps")
+"""TRL's `precompute_ref_log_probs` adds these, which differ between devices."""
 T = TypeVar("T")
 
 
@@ -82,19 +88,39 @@ def seeded(seed: int) -> Iterator[None]:
 
 
 def fingerprint_dataset(dataset: Any) -> str:
-    """Hash a dataset's length and evenly spaced rows of it."""
+    """Hash a dataset's length, evenly spaced rows, and if it is cheap all its text and integers."""
     size = len(dataset)
     count = min(size, _HASHED_ROWS)
-    return _hash_rows(f"{size} rows", (dataset[i * size // count] for i in range(count)))
+    hasher = blake3(f"{size} rows".encode())
+    is_arrow = hasattr(dataset, "with_format") and hasattr(dataset, "iter")  # of `datasets`
+    if is_arrow and size <= _MAX_ARROW_ROWS:
+        for table in dataset.with_format("arrow").iter(batch_size=1000):
+            for name in sorted(table.column_names):
+                for piece in _encode_column(table[name].combine_chunks()):
+                    hasher.update(piece)
+    return _hash_rows(hasher, (dataset[i * size // count] for i in range(count)))
+
+
+def _encode_column(array: Any) -> Iterator[bytes]:
+    if pa.types.is_list(array.type) or pa.types.is_large_list(array.type):
+        yield from _encode_column(array.value_lengths())
+        yield from _encode_column(array.flatten())
+    elif pa.types.is_struct(array.type):
+        for field, values in zip(array.type, array.flatten(), strict=True):
+            if field.name != "path":  # of an image or a sound, in this machine's cache
+                yield from _encode_column(values)
+    elif pa.types.is_integer(array.type) or pa.types.is_boolean(array.type):
+        yield array.cast(pa.int64()).fill_null(-1).to_numpy().tobytes()
+    elif pa.types.is_string(array.type) or pa.types.is_large_string(array.type):
+        yield repr(array.to_pylist()).encode()
 
 
 def fingerprint_stream(stream: Iterable[Any]) -> str:
     """Hash the first rows of a stream."""
-    return _hash_rows("a stream", islice(stream, _HASHED_ROWS))
+    return _hash_rows(blake3(b"a stream"), islice(stream, _HASHED_ROWS))
 
 
-def _hash_rows(title: str, rows: Iterable[Any]) -> str:
-    hasher = blake3(title.encode())
+def _hash_rows(hasher: blake3, rows: Iterable[Any]) -> str:
     with seeded(0):
         for row in rows:
             for piece in _encode(row):
@@ -106,8 +132,9 @@ def _encode(value: Any) -> Iterator[bytes]:
     """Yield bytes that are equal for equal content, on whatever machine it was prepared."""
     if isinstance(value, Mapping):
         for key in sorted(value, key=str):
-            yield str(key).encode()
-            yield from _encode(value[key])
+            if not _COMPUTED_COLUMN.fullmatch(str(key)):
+                yield str(key).encode()
+                yield from _encode(value[key])
     elif isinstance(value, torch.Tensor):
         tensor = value.detach().cpu()
         yield from _encode((tensor.float() if tensor.is_floating_point() else tensor).numpy())

@@ -1,8 +1,11 @@
 """A script's part in a run, whatever drives its loop.
 
-while (share := peer.wait_for_share()) is not None:   # the model now has the step's weights
-    ...                                               # backpropagate the share's rows
-    peer.submit(weight, loss)
+The loop that `trainer.py` and `optimizer.py` both drive:
+
+    while not peer.is_finished:
+        if share := peer.wait_for_share():   # the model now has the step's weights
+            ...                              # backpropagate the share's rows
+            peer.submit(weight, loss)
 """
 
 from __future__ import annotations
@@ -31,7 +34,7 @@ from psyche_p2p.script.child_node import (
     count_own_parts,
     say,
 )
-from psyche_p2p.script.placement import Placement, prepare_run
+from psyche_p2p.script.placement import Placement, prepare_run, retire_run
 from psyche_p2p.script.recipe import PART_TOKENS, Recipe, count_steps
 from psyche_p2p.script.report import Report, StepTimes
 from psyche_p2p.training.gradients import wait_for_device
@@ -145,6 +148,8 @@ class ScriptPeer:
         self._has_stopped = False
         """True once the script has asked to stop early."""
         self._is_order_due = False
+        self._has_caught_up = False
+        """True once the run has had a round for this machine, with or without a share."""
         self._is_warm = False
         self._speed: Measured | None = None
         self._steps_trained = 0
@@ -155,6 +160,10 @@ class ScriptPeer:
         self._loading_s = 0.0
 
     @property
+    def has_trained(self) -> bool:
+        return self._steps_trained > 0
+
+    @property
     def epoch(self) -> int:
         """The epoch of the next step; steps that make up for others count to the last."""
         if self.steps_per_epoch is None:
@@ -162,8 +171,13 @@ class ScriptPeer:
         return min(self.steps_done, self.steps - 1) // self.steps_per_epoch
 
     def wait_for_share(self) -> Share | None:
-        """Return the share that is due, and give the model its weights; None at the run's end."""
+        """Return the share that is due, and give the model its weights.
+
+        Returns None at the run's end, and whenever the run takes a step without this machine, so
+        that an idle script can still evaluate, save and stop.
+        """
         while self.share is None and not self.is_finished:
+            applied = self._replica.state.replica.rounds  # first, or its next turn might be missed
             match self._node.receive(_POLL_S):
                 case Turn() as turn if not self._node.has_message:  # else it has begun again
                     self._begin(turn)
@@ -174,6 +188,9 @@ class ScriptPeer:
                     self._end()
                 case None if self._is_run_finished:
                     self._end()
+                case None if self._has_caught_up and self.steps_done < applied < self.steps:
+                    self.steps_done = applied
+                    break
             self._follow_run()
         return self.share
 
@@ -234,6 +251,8 @@ class ScriptPeer:
         """
         turn = self._turn
         if turn is None or not isinstance(turn.command, Train):
+            with self._replica.lock:
+                self._load(self._replica.state.masters)
             return
         while turn.replica.state.replica.rounds < turn.command.round:
             if self._node.has_message:  # the node has failed or begun again
@@ -279,9 +298,10 @@ class ScriptPeer:
         finally:
             self._node.leave(turn)
             self._tail.close()
-        # A script that failed before its first step is usually changed, and has nothing to resume.
-        is_unused = self._is_new_run and not self._steps_trained
-        if self._placement.is_host and (self._is_run_finished or is_unused):
+        if self._placement.is_host and self._is_run_finished:
+            retire_run(self._placement)
+        elif self._is_new_run and not (self.has_trained or self._replica.state.replica.rounds):
+            # A script that failed before the first step is usually changed, and resumes nothing.
             shutil.rmtree(self._placement.folder, ignore_errors=True)
         if self._is_run_finished:
             say(self._report.describe_end(self.steps_done))
@@ -298,6 +318,7 @@ class ScriptPeer:
         loaded_s = time.monotonic()
         self._loading_s = loaded_s - began_s
         self._waited_s = 0.0 if self._passes_ended_s is None else loaded_s - self._passes_ended_s
+        self._has_caught_up = True
         self.steps_done = command.round
         self.learning_rate = learning_rate_from_bits(command.learning_rate_bits)
         if self.own_data is None:
@@ -312,6 +333,8 @@ class ScriptPeer:
             self._report.on_event(recorded.event)
             if isinstance(recorded.event, events.Finished):
                 self._is_run_finished = True
+            elif isinstance(recorded.event, events.Idle):
+                self._has_caught_up = True
 
     def _end(self) -> None:
         if not self._is_run_finished:

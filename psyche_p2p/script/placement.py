@@ -12,6 +12,7 @@ from pathlib import Path
 
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.errors import ConfigError, LocalError
+from psyche_p2p.files import write_atomically
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.node.options import CHECKPOINT_FOLDER, RUN_FILE
@@ -22,8 +23,10 @@ from psyche_p2p.script.child_node import say
 from psyche_p2p.script.environment import JOIN_VARIABLE, MACHINES_VARIABLE, OPTIONS_VARIABLE
 from psyche_p2p.script.recipe import Recipe, count_steps
 
-RUN_FOLDER = "psyche-run"
-"""It is deleted at the run's end, so it holds nothing of the user's."""
+RUN_FOLDER = "_psyche-run"
+"""It is emptied at the run's end. The underscore keeps it out of a Trainer's uploads to the hub."""
+_FINISHED_FILE = "finished.toml"
+"""What remains of a finished run, so that its host can still serve the result."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,8 +46,20 @@ class Placement:
         return self.code is None
 
     @property
+    def is_unfinished(self) -> bool:
+        """True on a host whose earlier run is there to be resumed."""
+        return self.is_host and (self.folder / RUN_FILE).exists()
+
+    @property
+    def is_serving(self) -> bool:
+        """True on a host that is started only to serve the result of its last run."""
+        return self.is_host and "--serve" in self.options and not self.is_unfinished
+
+    @property
     def command(self) -> tuple[str, ...]:
         """The arguments of `psyche-peer` that start the node."""
+        if self.is_serving:
+            return ("start", "--run-file", str(self.folder / _FINISHED_FILE), *self.options)
         if self.code is None:
             return ("start", str(self.folder), *self.options)
         return ("join", self.code, "--yes", *self.options)
@@ -73,7 +88,11 @@ def find_placement(
 def prepare_run(recipe: Recipe, steps: int, placement: Placement) -> bool:
     """Write the host's run with the model's weights. Return False if it is there to be resumed."""
     folder = placement.folder
-    if (folder / RUN_FILE).exists():
+    if placement.is_serving:
+        if not (folder / _FINISHED_FILE).exists():
+            raise ConfigError(f"--serve: no run has finished in {str(folder)!r}", "leave it out")
+        return False
+    if placement.is_unfinished:
         _require_resumable(recipe, steps, load_run_config(folder / RUN_FILE), folder)
         say(f"resuming the unfinished run in {str(folder)!r}; delete that to begin anew")
         return False
@@ -82,12 +101,23 @@ def prepare_run(recipe: Recipe, steps: int, placement: Placement) -> bool:
         name: parameter.detach().float().cpu().view(parameter.shape or (1,))
         for name, parameter in recipe.parameters.items()
     }
-    shutil.rmtree(folder, ignore_errors=True)  # the run file comes last, so this was interrupted
+    shutil.rmtree(folder, ignore_errors=True)  # finished, or interrupted before its run file
     make_run_folder(folder)
     initial = folder / CHECKPOINT_FOLDER
     write_checkpoint(initial, config.model, weights)
     write_run_file(folder, pin_initial_weights(config, open_checkpoint(initial)))
     return True
+
+
+def retire_run(placement: Placement) -> None:
+    """Empty a finished run's directory, so that the next script begins another."""
+    if not placement.is_unfinished:
+        return
+    folder = placement.folder
+    finished = (folder / RUN_FILE).read_bytes()
+    shutil.rmtree(folder)
+    make_run_folder(folder)
+    write_atomically(folder / _FINISHED_FILE, finished)
 
 
 def _require_resumable(recipe: Recipe, steps: int, run: RunConfig, folder: Path) -> None:

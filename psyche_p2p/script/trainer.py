@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import wraps
 from typing import Any
@@ -26,7 +26,8 @@ from psyche_p2p.script.recipe import Recipe, Schedule, read_recipe, refuse_sched
 
 _COMPARED_ARGUMENTS = (
     *("seed", "data_seed", "train_sampling_strategy", "dataloader_drop_last"),
-    *("beta", "loss_type", "label_smoothing", "label_smoothing_factor"),
+    *("beta", "loss_type", "label_smoothing", "label_smoothing_factor", "loss_weights"),
+    *("desirable_weight", "undesirable_weight", "epsilon", "epsilon_high", "reward_weights"),
     *("num_generations", "temperature", "max_completion_length", "scale_rewards"),
 )
 """The arguments that decide the order of the rows, the loss and the rollouts."""
@@ -60,7 +61,7 @@ def attach(
     @wraps(train_alone)
     def train(resume_from_checkpoint: object = None, *arguments: Any, **named: Any) -> Any:
         with attached(trainer, placement, resume_from_checkpoint):
-            return train_alone(trainer, resume_from_checkpoint, *arguments, **named)
+            return train_alone(trainer, None, *arguments, **named)
 
     trainer.train = train
 
@@ -72,10 +73,12 @@ def is_attached(trainer: Any) -> bool:
 
 @contextmanager
 def attached(trainer: Any, placement: Placement, resume_from_checkpoint: object) -> Iterator[None]:
-    """Make a trainer a peer for one call of its `train`, and leave the run afterwards."""
+    """Make a trainer a peer for one call of its `train`, which must not resume by itself."""
     if resume_from_checkpoint:
-        cure = "leave it out: the same command resumes an unfinished run"
-        raise ConfigError("peers cannot replicate resume_from_checkpoint", cure)
+        if placement.is_host and not (placement.is_unfinished or placement.is_serving):
+            cure = "leave it out, or load that checkpoint as the model"
+            raise ConfigError("a new run cannot begin with resume_from_checkpoint", cure)
+        say("resume_from_checkpoint is ignored: the run has the weights and the step")
     recipe, loader, steps = read_trainer(trainer)
     if (cause := loader.explain_indivisible()) is not None:
         say(f"warning: a step cannot be divided, so further machines save no time: {cause}")
@@ -90,6 +93,7 @@ def attached(trainer: Any, placement: Placement, resume_from_checkpoint: object)
 def read_trainer(trainer: Any) -> tuple[Recipe, DealtLoader, int]:
     """Return a trainer's recipe, batches and steps, or raise ConfigError for what is refused."""
     args = trainer.args
+    _forget_earlier_training(trainer)
     _require_replicable(trainer)
     with seeded(args.seed):  # without a data_seed, accelerate takes the global generator's
         own_loader = trainer.get_train_dataloader()
@@ -109,6 +113,15 @@ def read_trainer(trainer: Any) -> tuple[Recipe, DealtLoader, int]:
     data = loader.describe_data()
     recipe = read_recipe(trainer.model, optimizer, schedule, args.max_grad_norm, settings, data)
     return recipe, loader, steps
+
+
+def _forget_earlier_training(trainer: Any) -> None:
+    """Remove the scheduler that an earlier `train()` has made, as in a notebook."""
+    if getattr(trainer, "_created_lr_scheduler", False):
+        trainer._created_lr_scheduler = False
+        trainer.lr_scheduler = None
+        for group in trainer.optimizer.param_groups:
+            group["lr"] = group.pop("initial_lr", group["lr"])
 
 
 def _require_replicable(trainer: Any) -> None:
@@ -176,6 +189,13 @@ class _RunsRate:
         return {}
 
 
+class _TrainersOptimizer(RunOptimizer):
+    """A trainer's loop also passes through the steps that the run takes without this machine."""
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        return None if self.peer.share is None else super().step(closure)
+
+
 class _DealtLoop:
     """The replacements of a trainer's methods, with which its loop follows the run."""
 
@@ -183,7 +203,7 @@ class _DealtLoop:
         self._trainer = trainer
         self._peer = peer
         self._loader = loader
-        self._optimizer = RunOptimizer(peer)
+        self._optimizer = _TrainersOptimizer(peer)
         self._own_counts = trainer.set_initial_training_values
         self._own_get_batch_samples = trainer.get_batch_samples
         self._own_training_step = trainer.training_step
@@ -191,6 +211,10 @@ class _DealtLoop:
         self._batches = Batches([], [])
         self._trained_batches = 0
         self._epoch = 0
+        self._shown_step = 0
+        """The run's progress when the callbacks last saw a step's end."""
+        self._is_idle = False
+        """True while the loop passes through a step without a share."""
 
     def install(self, stack: ExitStack) -> None:
         trainer = self._trainer
@@ -215,27 +239,41 @@ class _DealtLoop:
     # The rows of a step
 
     def _get_batch_samples(self, _iterator: Any, _count: int, device: Any) -> tuple[list[Any], Any]:
-        if (share := self._wait_for_step()) is None:
-            self._trainer.control.should_training_stop = True
+        trainer = self._trainer
+        share = self._wait_for_step()
+        if self._peer.is_finished and self._peer.steps_done == self._shown_step:
+            trainer.control.should_training_stop = True
             return [], None
-        inputs, items = self._read(share, device)
+        self._is_idle = share is None
+        if share is None:
+            self._batches = Batches([], [])
+            inputs, items = [], None
+        else:
+            trainer.state.global_step = self._peer.steps_done
+            inputs, items = self._read(share, device)
+        if not inputs:  # a GradScaler refuses a step without gradients
+            for parameter in self._peer.recipe.parameters.values():
+                parameter.grad = torch.zeros_like(parameter)
         # The loop counts micro-batches to find a step's end, so it gets as many as alone.
-        name = getattr(self._trainer.model, "main_input_name", "input_ids")
-        missing = self._trainer.args.gradient_accumulation_steps - len(inputs)
+        name = getattr(trainer.model, "main_input_name", "input_ids")
+        missing = trainer.args.gradient_accumulation_steps - len(inputs)
         return [*inputs, *({name: torch.empty(0)} for _ in range(missing))], items
 
     def _read(self, share: Share, device: Any) -> tuple[list[Any], Any]:
         """Return a share's micro-batches, and the tokens that their loss is a mean over, if so."""
+        self._loader.seek(share.parts)
         self._peer.begin_passes()
         self._batches = self._loader.read(share.parts)
         self._trained_batches = 0
         count = len(self._batches.inputs)
         inputs, items = self._own_get_batch_samples(iter(self._batches.inputs), count, device)
-        if not inputs:  # the epoch's last batch is too short for all, but a GradScaler needs these
-            for parameter in self._peer.recipe.parameters.values():
-                parameter.grad = torch.zeros_like(parameter)
-        weight = sum(self._batches.rows) if items is None else torch.as_tensor(items).sum()
-        self._optimizer.weight = float(weight)
+        if items is None:
+            self._optimizer.weight = sum(self._batches.rows)
+        else:
+            # With several GPUs there is an entry for each: the whole count, or else its part.
+            counts = torch.as_tensor(items, dtype=torch.float32)
+            is_whole = self._trainer.args.average_tokens_across_devices
+            self._optimizer.weight = float(counts.mean() if is_whole else counts.sum())
         self._optimizer.loss = 0.0
         self._optimizer.param_groups[0]["lr"] = self._peer.learning_rate
         return inputs, items
@@ -274,7 +312,7 @@ class _DealtLoop:
         return loss
 
     def _wait_for_step(self) -> Share | None:
-        """Return the next step's share, after any rehearsals, of which callbacks see nothing."""
+        """Do as `wait_for_share`, but train any rehearsals, of which callbacks see nothing."""
         trainer = self._trainer
         while (share := self._peer.wait_for_share()) is not None and share.is_rehearsal:
             inputs, items = self._read(share, trainer.args.device)
@@ -290,10 +328,7 @@ class _DealtLoop:
         if event == "on_train_begin":
             self._begin_training(state, control)
         elif event == "on_step_end":
-            if self._optimizer.has_overflowed:  # no step was taken, and its rows come again
-                state.global_step = self._peer.steps_done
-                return control
-            self._end_step(state, control)
+            self._end_step(args, state, control)
         control = self._own_call_event(event, args, state, control, **named)
         if self._peer.is_finished:
             return control
@@ -310,19 +345,34 @@ class _DealtLoop:
         self._wait_for_step()
         self._epoch = peer.epoch
         state.num_train_epochs = math.ceil(peer.steps / (peer.steps_per_epoch or peer.steps))
-        self._follow_run(state, control)
-        self._trainer._globalstep_last_logged = state.global_step
-        self._trainer._initial_global_step = state.global_step
+        self._follow_run(state, control, own_steps=0)
 
-    def _end_step(self, state: Any, control: Any) -> None:
-        self._wait_for_step()
-        self._follow_run(state, control)
-        if self._peer.epoch > self._epoch:
-            self._epoch = self._peer.epoch
+    def _end_step(self, args: Any, state: Any, control: Any) -> None:
+        peer = self._peer
+        own_steps = 1 if self._batches.rows else 0
+        if not self._is_idle:
+            self._wait_for_step()
+        # The run may have taken several steps, past one at which something was due.
+        for strategy, interval, flag in (
+            (args.eval_strategy, state.eval_steps, "should_evaluate"),
+            (args.save_strategy, state.save_steps, "should_save"),
+        ):
+            is_periodic = strategy == "steps" and bool(interval)
+            if is_periodic and (peer.steps_done - 1) // interval > self._shown_step // interval:
+                setattr(control, flag, True)
+        self._follow_run(state, control, own_steps=own_steps)
+        if peer.epoch > self._epoch:
+            self._epoch = peer.epoch
             control.should_epoch_stop = True
 
-    def _follow_run(self, state: Any, control: Any) -> None:
+    def _follow_run(self, state: Any, control: Any, *, own_steps: int) -> None:
         peer = self._peer
+        # The trainer divides its summed loss by the steps since these two. Only its own count.
+        others_steps = peer.steps_done - self._shown_step - own_steps
+        self._trainer._globalstep_last_logged += others_steps
+        if hasattr(self._trainer, "_initial_global_step"):  # not in older transformers
+            self._trainer._initial_global_step += others_steps
+        self._shown_step = peer.steps_done
         state.global_step = peer.steps_done
         state.epoch = peer.steps_done / (peer.steps_per_epoch or peer.steps)
         if peer.is_finished:

@@ -64,7 +64,7 @@ def test_loop_is_joined_late_left_and_resumed(tmp_path: Path, machines: Machines
     guest.read(r"Rows since step \d+")
     assert host.read(r"sin\(1\) (.*)") == guest.read(r"sin\(1\) (.*)")
     assert float(host.read(r"sin\(1\) is about (.*)")) == pytest.approx(0.841, abs=0.05)
-    assert not (tmp_path / "host" / "psyche-run").exists()
+    assert not (tmp_path / "host" / "_psyche-run" / "run.toml").exists()
 
 
 @torch.no_grad()
@@ -74,6 +74,24 @@ def measure_loss(model: Any, folder: Path, chats: list[Any]) -> float:
     tokenizer = AutoTokenizer.from_pretrained(folder / "model")
     rows = (tokenizer.apply_chat_template(chat, return_tensors="pt").input_ids for chat in chats)
     return sum(model(ids, labels=ids).loss.item() for ids in rows) / len(chats)
+
+
+def test_host_serves_the_result_to_a_machine_that_missed_the_end(
+    tmp_path: Path, machines: Machines
+) -> None:
+    script = edit("plain_loop.py", tmp_path, "EPOCHS = 10", "EPOCHS = 2")
+    host = machines.launch("host", "--machines", 2, script)
+    code = host.code
+    guest = machines.launch("guest", "--join", code, script)
+    guest.read("step 19:")
+    guest.process.send_signal(signal.SIGINT)
+    guest.process.wait(PATIENCE_S)
+    host.finish()
+    result = host.read(r"sin\(1\) (.*)")
+    machines.launch("host", "--serve", script).read("the run is finished")
+    guest = machines.launch("guest", "--join", code, script)
+    guest.finish()
+    assert guest.read(r"sin\(1\) (.*)") == result
 
 
 def test_trainers_learn_each_others_private_files(tmp_path: Path, machines: Machines) -> None:

@@ -88,7 +88,7 @@ def test_two_machines_take_the_steps_of_one(
     assert count_rows(guest).total() > 315 / 4 < count_rows(host).total()
     assert read_weights(host) == read_weights(guest)
     assert recipes.measure_loss(host) == pytest.approx(recipes.measure_loss(alone), abs=0.01)
-    assert not (host.folder / "out" / "psyche-run").exists()
+    assert not (host.folder / "out" / "_psyche-run" / "run.toml").exists()
 
 
 def test_each_row_counts_once_though_a_late_joiner_is_killed(
@@ -121,7 +121,7 @@ def test_hosts_early_stop_ends_all_with_equal_weights(
     assert host.read("best: (.*)") == guest.read("best: (.*)") == "15 of 17"
     assert read_weights(host) == read_weights(guest)
     assert not any(closed.missed for closed in list_closed_rounds(host))
-    assert not (host.folder / "out" / "psyche-run").exists()
+    assert not (host.folder / "out" / "_psyche-run" / "run.toml").exists()
 
 
 def test_resume_is_announced_and_other_data_is_refused(

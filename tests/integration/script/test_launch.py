@@ -12,24 +12,24 @@ from lab.scripts.machines import PATIENCE_S, Machines, Script, open_machines
 from psyche_p2p.errors import ExitCode
 
 _LOOP = """
-import os, time, torch
+import os, sys, time, torch
 from torch import nn
 import psyche_p2p
 
-model = nn.Sequential(nn.BatchNorm1d(1), *(nn.Linear(1, 1) for _ in range(560)))
+layers = 560 if sys.argv[1:] else 1
+model = nn.Sequential(nn.BatchNorm1d(1), *(nn.Linear(1, 1) for _ in range(layers)))
 sampler = psyche_p2p.Sampler(range(64), 4)
 optimizer = psyche_p2p.Optimizer(model, torch.optim.AdamW(model.parameters()), sampler, steps=16)
 scaler = torch.amp.GradScaler("cpu", init_scale=2.0)
-seen = []
 for rows in sampler:
-    seen.append(rows)
-    overflow = float("inf") if optimizer.steps_done == 1 and seen.count(rows) == 1 else 1.0
+    overflow = float("inf") if optimizer.steps_done == 1 else 1.0
     scaler.scale(overflow * model(torch.rand(len(rows) + 1, 1)).sum()).backward()
     scaler.step(optimizer)
     scaler.update()
     optimizer.zero_grad()
     if optimizer.steps_done == 3:
-        print("repeated:", seen[-3] == seen[-4], "scale:", scaler.get_scale(), flush=True)
+        is_finite = bool(model(torch.rand(2, 1)).isfinite().all())
+        print("finite:", is_finite, scaler.get_scale(), flush=True)
         while not os.path.exists("go"):
             time.sleep(0.1)
         raise KeyError("the script's own")
@@ -86,9 +86,9 @@ def test_bad_command_gives_one_line(machines: Machines, words: tuple[str, ...]) 
 def test_script_that_dies_in_training_leaves_no_process(
     machines: Machines, tmp_path: Path, is_killed: bool
 ) -> None:
-    """On the way it trains 1,122 tensors, and repeats the rows of a gradient that overflowed."""
-    script = launch(machines, tmp_path, _LOOP)
-    assert script.read("repeated: (.*)") == "True scale: 1.0"
+    """On the way it skips a gradient that overflowed. One of the two trains 1,122 tensors."""
+    script = launch(machines, tmp_path, _LOOP, *(["deep"] if is_killed else []))
+    assert script.read("finite: (.*)") == "True 1.0"
     script.read("training changes 3 buffers, such as 0.running_mean")
     children = psutil.Process(script.process.pid).children(recursive=True)
     assert len(children) >= 2

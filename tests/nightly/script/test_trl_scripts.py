@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -123,6 +124,24 @@ def test_machine_five_times_slower_counts_and_does_not_slow_the_run(
     assert len(guest.rows) >= 90
     assert accepted >= 0.9
     assert host.training_s <= 1.05 * alone.training_s
+
+
+def test_host_without_rows_still_evaluates_and_saves_in_each_epoch(
+    machines: Machines, recipes: Recipes
+) -> None:
+    """One row takes the host longer than a step takes the guest."""
+    flags = (
+        "--max_length 32 --use_peft --per_device_train_batch_size 2 --num_train_epochs 3 "
+        "--eval_strategy epoch --save_steps 7"
+    )
+    hosts, guests = (recipes.watch("sft", slice(0, 16), flags, row_s) for row_s in (2.0, 0.25))
+    host, guest = run_pair(machines, hosts, guests)
+    assert host.rows == {}
+    for script in (host, guest):
+        assert script.steps_done == 24
+        assert re.findall(r"'eval_loss'.*'epoch': '(.*)'", script.output) == ["1", "2", "3"]
+        saved = {path.name for path in (script.folder / "out").glob("checkpoint-*")}
+        assert saved == {f"checkpoint-{step}" for step in (7, 14, 21, 24)}
 
 
 def test_small_private_file_does_not_spoil_a_large_one(

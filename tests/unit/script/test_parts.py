@@ -59,6 +59,25 @@ def test_other_rows_have_another_fingerprint(other: list[Any]) -> None:
     assert fingerprint_dataset([{"ids": [1, 2], "x": 0.5}]) != fingerprint_dataset(other)
 
 
+@pytest.mark.slow
+def test_one_edited_row_of_a_table_shows_but_no_computed_log_probability() -> None:
+    from datasets import Dataset
+
+    def fingerprint(edited: int, logps: float) -> str:
+        rows = [
+            {
+                "chat": [{"content": "a"}],
+                "ids": [index, int(index == edited)],
+                "ref_chosen_logps": logps,
+            }
+            for index in range(3000)
+        ]
+        return fingerprint_dataset(Dataset.from_list(rows).shuffle(seed=0))
+
+    assert fingerprint(edited=-1, logps=1.0) == fingerprint(edited=-1, logps=2.0)
+    assert len({fingerprint(edited, logps=1.0) for edited in (-1, 1001, 1002)}) == 3
+
+
 def test_seeding_leaves_the_scripts_generators_alone() -> None:
     def draw() -> tuple[float, float, float]:
         return random.random(), np.random.rand(), float(torch.rand(1))
