@@ -169,9 +169,10 @@ def _is_alone(state: State) -> bool:
 def _choose(state: State, sizing: Sizing) -> Sizing:
     """Take at most one step, given the measurements of enough rounds of one size."""
     rules = state.rules
-    busy = median_low(sizing.busy_permilles)
     # A step up goes by the busiest round, so trainers must have waited in all of them.
     best = max(sizing.busy_permilles)
+    # A script's evaluation holds up two rounds. Their end would pass for a gain of fewer bits.
+    busy = best if rules.is_scripted else median_low(sizing.busy_permilles)
     most = _find_fitting_growth(state, busy)
 
     # If the last step lowered the bits and trainers got no busier, it is taken back.

@@ -8,10 +8,10 @@ from tests.support.coordinator.world import identity, make_config
 STEPS, BATCH = 10, 16
 
 
-def make_script_config(owner: str = "") -> RunConfig:
-    """Return a run of `STEPS` steps of `BATCH` rows, for up to four founding members."""
+def make_script_config(owner: str = "", steps: int = STEPS) -> RunConfig:
+    """Return a run with steps of `BATCH` rows, for up to four founding members."""
     return make_config(
-        run={"total_rounds": STEPS, "owner": owner},
+        run={"total_rounds": steps, "owner": owner},
         members={"allowlist": [identity(index).peer_id for index in range(1, 5)]},
         rounds={
             "global_batch_size": BATCH,

@@ -96,6 +96,20 @@ def test_identical_gradients_add_no_steps() -> None:
     assert [len(batches) for batches in rounds] == [2] * STEPS
 
 
+@pytest.mark.parametrize(("link_ms", "expected"), [(0, 4), (700, 1)])
+def test_bits_fall_for_a_slow_link_but_not_for_an_evaluation(link_ms: int, expected: int) -> None:
+    """Apart from the link and the evaluation, trainers wait for a fifth of their time."""
+    world = start(config=make_script_config(steps=40))
+    training_ms = world.state.open_rounds[0].planned_ms
+    for index in range(16):
+        evaluation_ms = 60_000 if index in (0, 1) else 0
+        exchange_ms = link_ms * world.state.open_rounds[0].bits
+        turnaround_ms = round(2.5 * training_ms) + exchange_ms + evaluation_ms
+        world.turnarounds_ms = dict.fromkeys((HOST, GUEST), turnaround_ms)
+        world.run_until(Phase.TRAIN, rounds=index + 1)
+    assert world.state.sizing.bits == expected
+
+
 def test_owner_ends_the_run_after_its_open_rounds() -> None:
     world = start()
     world.run_until(Phase.TRAIN, rounds=3)
