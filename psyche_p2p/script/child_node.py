@@ -43,6 +43,8 @@ from psyche_p2p.wire import Commitment
 from psyche_p2p.wire.records import ClosedRound
 
 _LEAVE_S = 60.0
+_GUARD = 'read -r line || { kill -INT "$1"; rm -r "$2"; }'
+"""Makes the node leave if the script is killed, and so closes its input without a line."""
 _QUIET_LOGGERS = (
     PROGRESS_LOGGER,
     CONFIGURATION_LOGGER,
@@ -143,6 +145,11 @@ class ChildNode:
             text=True,
             start_new_session=True,  # Ctrl-C is the script's to handle
         )
+        self._guard = subprocess.Popen(
+            ("sh", "-c", _GUARD, "sh", str(self._process.pid), self._folder.name),
+            stdin=subprocess.PIPE,
+            start_new_session=True,
+        )
         self._awake = ExitStack()
         self._awake.enter_context(keep_awake())
         self._messages = queue.SimpleQueue[Connected | Turn | Exited | BaseException]()
@@ -181,6 +188,7 @@ class ChildNode:
         except (subprocess.TimeoutExpired, KeyboardInterrupt):
             self._process.kill()
             self._process.wait()
+        self._guard.communicate(b"\n")
         with suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
@@ -202,7 +210,6 @@ class ChildNode:
                     _, (incoming, outgoing), _, _ = socket.recv_fds(relay, 1, 2)
                     with os.fdopen(incoming, "rb") as commands, os.fdopen(outgoing, "wb") as events:
                         self._serve(MessagePipe(commands, events))
-                    relay.send(b".")
             except Exception as error:  # noqa: BLE001 - raised on the script's thread
                 self._messages.put(error)
 

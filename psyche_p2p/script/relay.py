@@ -2,14 +2,12 @@
 
     python -m psyche_p2p.script.relay SOCKET IN OUT
 
-It hands its two pipes to the script that listens on SOCKET, and lives until that closes them and
-sends a byte.
+It hands its two pipes to the script that listens on SOCKET, and lives until that closes them.
 """
 
 from __future__ import annotations
 
 import os
-import signal
 import socket
 import sys
 
@@ -20,9 +18,7 @@ def _relay(address: str, pipes: list[int]) -> None:
         socket.send_fds(parent, [b"."], pipes)
         for pipe in pipes:
             os.close(pipe)
-        if not parent.recv(1):
-            # The script was killed. Its node is in a session of its own, and would live on.
-            os.kill(os.getppid(), signal.SIGINT)
+        parent.recv(1)
 
 
 if __name__ == "__main__":
