@@ -7,6 +7,7 @@ from collections import Counter
 from pathlib import Path
 from typing import Any
 
+import psutil
 import torch
 from lab.scripts.machines import WATCHED, Machines, Script
 from lab.text import read_speeches
@@ -112,6 +113,12 @@ def join_late(machines: Machines, folder: Path, words: list[object]) -> tuple[Sc
     guest.read("parameters fetched")
     hold.unlink()
     return host, guest
+
+
+def cut_power(script: Script) -> None:
+    """Kill a script with all its processes, so that nothing announces its end."""
+    for process in (*psutil.Process(script.process.pid).children(recursive=True), script.process):
+        process.kill()
 
 
 def read_weights(script: Script) -> bytes:

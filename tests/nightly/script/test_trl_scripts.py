@@ -14,6 +14,7 @@ from tests.support.scripts import (
     Recipes,
     count_accepted_rows,
     count_rows,
+    cut_power,
     join_late,
     list_closed_rounds,
     read_weights,
@@ -21,6 +22,7 @@ from tests.support.scripts import (
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # transformers' and peft's
 _ROW_S = 0.06
+_EPOCH = slice(0, 320)
 _GRPO = "--reward_funcs rewards.count_e --max_completion_length 8 --max_steps 8"
 _KINDS = {
     "dpo": ("dpo", "--use_peft"),
@@ -93,21 +95,36 @@ def _list_own_lines(*scripts: Script) -> list[str]:
     return [line for line in lines if line.startswith("psyche: ")]
 
 
-def test_late_joiner_leaves_rows_steps_and_loss_as_they_are(
-    machines: Machines, recipes: Recipes, tmp_path: Path
+@pytest.fixture(scope="module")
+def loss_alone(tmp_path_factory: pytest.TempPathFactory) -> float:
+    recipes = Recipes(root := tmp_path_factory.mktemp("alone"))
+    with open_machines(root) as machines:
+        return recipes.measure_loss(run_alone(machines, recipes.watch("sft", _EPOCH, SFT)))
+
+
+@pytest.mark.parametrize(("guest_is", "bound"), [("there", 0.01), ("late", 0.01), ("killed", 0.03)])
+def test_loss_is_that_of_one_machine(
+    machines: Machines, tmp_path: Path, loss_alone: float, guest_is: str, bound: float
 ) -> None:
-    rows = slice(0, 320)
-    alone = run_alone(machines, recipes.watch("sft", rows, SFT))
-    host, guest = join_late(machines, tmp_path, recipes.watch("sft", rows, SFT, _ROW_S))
-    for script in (host, guest):
-        script.finish()
-    assert min(guest.rows) > 0
-    assert host.steps_done == guest.steps_done == alone.steps_done
-    assert count_rows(host) + count_rows(guest) == count_rows(alone)
-    assert read_weights(host) == read_weights(guest)
-    losses = recipes.measure_loss(host), recipes.measure_loss(alone)
-    print(losses, min(guest.rows))  # noqa: T201
-    assert losses[0] == pytest.approx(losses[1], abs=0.01)
+    recipes = Recipes(tmp_path)
+    words = recipes.watch("sft", _EPOCH, SFT, _ROW_S)
+    if guest_is == "there":
+        host, guest = run_pair(machines, words, words)
+    else:
+        host, guest = join_late(machines, tmp_path, words)
+    if guest_is == "killed":
+        guest.wait_for_steps(4)
+        cut_power(guest)
+        host.finish()
+    else:
+        for script in (host, guest):
+            script.finish()
+        assert host.steps_done == guest.steps_done == 20
+        assert list((count_rows(host) + count_rows(guest)).values()) == [1] * 320
+        assert read_weights(host) == read_weights(guest)
+    loss = recipes.measure_loss(host)
+    print(guest_is, loss, loss_alone)  # noqa: T201
+    assert loss == pytest.approx(loss_alone, abs=bound)
 
 
 def test_machine_five_times_slower_counts_and_does_not_slow_the_run(
