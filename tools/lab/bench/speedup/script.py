@@ -2,7 +2,7 @@
 
 Each script is pinned to a core with its node, and nothing is paced, so the machine must be idle.
 Both sides get the same arguments: LoRA, paged_adamw_8bit, and one epoch of the State of the Union
-addresses, in 30 steps of 16 rows with up to 128 tokens. The host waits for the second machine,
+addresses, in 20 steps of 8 rows with up to 128 tokens. The host waits for the second machine,
 which is started when the code appears. The full size takes about ten minutes.
 """
 
@@ -29,8 +29,11 @@ from lab.text import read_speeches
 from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.model.checkpoint.pretrained import find_model
 
-_STEPS, _QUICK_STEPS = 30, 6
-_MICRO_BATCH, _ACCUMULATION, _LENGTH = 4, 4, 128
+_STEPS = 20
+_QUICK_STEPS = 6
+_MICRO_BATCH = 4
+_ACCUMULATION = 2
+_LENGTH = 128
 _ROW_WORDS = 100
 _HELDOUT_ROWS = 32
 _MAX_LOSS_GAP = 0.01
