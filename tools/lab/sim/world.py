@@ -157,11 +157,7 @@ class World:
         committee = committee_at(state)
         voters = [peer for peer in self._honest() if peer.keys.peer in committee]
         height = Height(state.height + 1)
-        barred = [
-            voter
-            for voter in voters
-            if voter.member is not None and not voter.member.wal_state.may_vote_at(height)
-        ]
+        barred = [voter for voter in voters if not voter.member.wal_state.may_vote_at(height)]
         return bool(barred) and len(voters) - len(barred) < compute_quorum(len(committee))
 
     # Services for peers
