@@ -3,8 +3,7 @@
 It is one header line with the protocol version, followed by JSON without whitespace, with keys
 sorted by code point and defaults included. Integers are decimal. A float is the object {"f64":
 "..."} with its sixteen big-endian IEEE-754 hex digits, so the encoding does not depend on how a
-language prints floats. Negative zero is encoded as zero. The section `script` is left out unless
-it has a value.
+language prints floats. Negative zero is encoded as zero.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from typing import Any
 
 from psyche_p2p.config.load import MAX_CONFIG_BYTES, check_run_config
 from psyche_p2p.config.rules import InvalidConfigError, Problem
-from psyche_p2p.config.schema import RunConfig, ScriptConfig
+from psyche_p2p.config.schema import RunConfig
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import RunId
 from psyche_p2p.version import VERSION_PATTERN, require_protocol_version
@@ -31,8 +30,7 @@ _FLOAT_DIGITS = re.compile(r"[0-9a-f]{16}")
 
 def canonical_bytes(config: RunConfig) -> bytes:
     """Encode a configuration in the canonical form that every peer hashes."""
-    unused = {"script"} if config.script == ScriptConfig() else None
-    values = _to_canonical(config.model_dump(exclude=unused))
+    values = _to_canonical(config.model_dump())
     text = json.dumps(values, sort_keys=True, separators=(",", ":"), ensure_ascii=False)
     return f"{_TITLE} {config.run.protocol_version}\n{text}".encode()
 

@@ -413,6 +413,8 @@ class DataConfig(DataPlace):
     """For the `mixture` provider: the datasets and their sampling weights."""
     sequence_length: Annotated[int, Field(ge=1, le=1 << 20)]
     """The number of tokens per training sample. For `grpo` it bounds a prompt with its rollout."""
+    title: Annotated[str, Field(max_length=500), AfterValidator(_require_printable)] = ""
+    """The dataset's name, which is only shown. `run create` sets it, unless the data is private."""
     row_bytes: Annotated[int, Field(ge=0, le=MAX_ROW_BYTES)] = 0
     """For `grpo`: the room beside each prompt for its row as JSON, which only the rewards read.
     `run create` sets it.

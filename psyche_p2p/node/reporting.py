@@ -84,13 +84,12 @@ def name_model(config: RunConfig) -> str:
 
 def _name_data(config: RunConfig) -> str:
     data = config.data
-    _, _, prepared = config.run.description.partition(", fine-tuned on ")  # by `run create`
     if data.provider == "custom":
-        return "each machine's own, which is not audited"
+        return "read by each machine's script, and not audited"
     if data.provider == "builtin":
         name = "the source of Python's standard library"
     else:
-        name = ", ".join(part.name for part in data.parts) or prepared or "the owner's files"
+        name = ", ".join(part.name for part in data.parts) or data.title or "the owner's files"
     return f"{name}, in samples of {data.sequence_length:,} tokens"
 
 

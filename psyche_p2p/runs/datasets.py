@@ -13,8 +13,6 @@ from psyche_p2p.errors import DataError
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.runs.request import Dataset
 
-_BEFORE_DATA = ", fine-tuned on "
-
 
 def plan_dataset(
     dataset: Dataset, encoder: Encoder, objective: str | None, *, has_lora: bool
@@ -48,13 +46,3 @@ def tokenize_dataset(plan: Plan, folder: Path, length: int, progress: Progress) 
     dataset = read_dataset_info(folder)
     progress.report_lost_rows(dataset.skipped)
     return dataset
-
-
-def describe_fine_tuning(model: str, data: str) -> str:
-    """Return the `run.description` of a fine-tuning run."""
-    return f"{model}{_BEFORE_DATA}{data}"
-
-
-def without_dataset(description: str) -> str:
-    """Cut the dataset that `describe_fine_tuning` has named from a description."""
-    return description.partition(_BEFORE_DATA)[0]

@@ -37,7 +37,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
 )
 from psyche_p2p.model.spec.tokenizer_settings import sanitize_settings
 from psyche_p2p.node.options import TOKENS_FOLDER
-from psyche_p2p.runs.datasets import describe_fine_tuning, plan_dataset, tokenize_dataset
+from psyche_p2p.runs.datasets import plan_dataset, tokenize_dataset
 from psyche_p2p.runs.defaults import (
     FULL_OPTIMIZER,
     choose_chat_length,
@@ -166,6 +166,7 @@ class _FromDataset:
         objective: dict[str, Any] = {"name": self.preparation.objective}
         if self.preparation.content is Content.PROMPT:
             objective["stop_tokens"] = find_stop_tokens(self.base.folder)
+        data = {"sequence_length": self._choose_length(), "title": self._name_data() or ""}
         return {
             "run": {
                 "name": _to_run_name(self.request.out.name),
@@ -173,7 +174,7 @@ class _FromDataset:
                 "total_tokens": MAX_INTEGER,  # until the planner sets the budget
             },
             "model": self.base.config.model_dump(),
-            "data": PREPARED_TOKENS | {"sequence_length": self._choose_length()},
+            "data": PREPARED_TOKENS | data,
             "objective": objective,
             "optimizer": {"name": FULL_OPTIMIZER},
             "checkpoint": {"keep": choose_kept_checkpoints(self.base.config)},
@@ -231,18 +232,25 @@ class _FromDataset:
             case Content.CHAT | Content.PAIR:
                 return choose_chat_length(self.base.config, self.preparation.size_bytes)
 
-    def _describe_run(self) -> str:
-        """Name model and dataset, unless they are private. No local path is revealed."""
+    def _name_data(self) -> str | None:
+        """Return the dataset's name for others, without any local path; None if it is private."""
         if self.dataset.is_private:
-            return ""
+            return None
         place = self.dataset.place
         is_public = "://" in place or find_hub_name(place) is not None
-        description = describe_fine_tuning(
-            model=self.base.config.pretrained.name or self.base.folder.resolve().name,
-            data=place if is_public else Path(place).resolve().name,
-        )
-        is_allowed = is_printable(description) and len(description) <= _MAX_DESCRIPTION_LENGTH
-        return description if is_allowed else ""
+        name = place if is_public else Path(place).resolve().name
+        return name if _fits_description(name) else None
+
+    def _describe_run(self) -> str:
+        if (data := self._name_data()) is None:
+            return ""
+        model = self.base.config.pretrained.name or self.base.folder.resolve().name
+        description = f"{model}, fine-tuned on {data}"
+        return description if _fits_description(description) else ""
+
+
+def _fits_description(text: str) -> bool:
+    return is_printable(text) and len(text) <= _MAX_DESCRIPTION_LENGTH
 
 
 def _to_run_name(name: str) -> str:

@@ -34,7 +34,7 @@ from psyche_p2p.node.options import (
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.succession.successor import Predecessor, Successor, make_successor
 from psyche_p2p.node.sync.stopped_run import find_original
-from psyche_p2p.runs.datasets import plan_dataset, tokenize_dataset, without_dataset
+from psyche_p2p.runs.datasets import plan_dataset, tokenize_dataset
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.request import Dataset
 from psyche_p2p.runs.rewards import measure_prompts
@@ -183,7 +183,8 @@ def _replace_data(
     old = config.data
     is_private = bool(old.files) and not old.serve_to_peers
     values = describe_tokens(dataset, length, bos_token_id, is_served=not is_private)
-    description = without_dataset(config.run.description)
+    # The description that `run create` writes names the old data.
+    description = config.model.pretrained.name if old.title else config.run.description
     config = config.model_copy(update={"data": DataConfig.model_validate(values)})
     config = with_changes(config, {"resume.sample": 0, "run.description": description})
     return pin_data(config, load_samples(config, out / TOKENS_FOLDER))
