@@ -19,7 +19,7 @@ from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
 from psyche_p2p.config.rules import InvalidConfigError, Problem, find_contradictions, show_value
-from psyche_p2p.config.schema import RunConfig, Section
+from psyche_p2p.config.schema import ConfigSection, RunConfig
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.version import MAX_PROTOCOL_VERSION, require_protocol_version
 
@@ -161,12 +161,12 @@ def read_field_docs(owner: type) -> dict[str, str]:
     return docs
 
 
-def known_keys(section: type[Section], prefix: str = "") -> Iterator[str]:
+def known_keys(section: type[ConfigSection], prefix: str = "") -> Iterator[str]:
     """Yield the dotted name of every key and subsection of a section, recursively."""
     for name, info in section.model_fields.items():
         yield prefix + name
         annotation = info.annotation
-        if isinstance(annotation, type) and issubclass(annotation, Section):
+        if isinstance(annotation, type) and issubclass(annotation, ConfigSection):
             yield from known_keys(annotation, f"{prefix}{name}.")
 
 
@@ -297,7 +297,7 @@ def _suggestion(key: str) -> str:
     return f"; did you mean {elsewhere[0]}?" if elsewhere else ""
 
 
-def _section_lines(header: str, section: Section, *, is_brief: bool) -> Iterator[str]:
+def _section_lines(header: str, section: ConfigSection, *, is_brief: bool) -> Iterator[str]:
     """Yield a section as TOML: its header, its keys, then its subsections."""
     prefix = header.strip("[]")
     docs = read_field_docs(type(section)) if is_brief else {}
@@ -306,9 +306,9 @@ def _section_lines(header: str, section: Section, *, is_brief: bool) -> Iterator
     for name, info in type(section).model_fields.items():
         value = getattr(section, name)
         is_default = not info.is_required() and value == info.default
-        if isinstance(value, Section):
+        if isinstance(value, ConfigSection):
             inner += _section_lines(f"[{prefix}.{name}]", value, is_brief=is_brief)
-        elif isinstance(value, tuple) and value and isinstance(value[0], Section):
+        elif isinstance(value, tuple) and value and isinstance(value[0], ConfigSection):
             for item in value:
                 inner += _section_lines(f"[[{prefix}.{name}]]", item, is_brief=is_brief)
         elif not is_brief:

@@ -114,13 +114,13 @@ _BASE_FILE = r"config\.json|model[A-Za-z0-9.-]{0,64}\.safetensors"
 BaseFileLine = Annotated[str, Field(pattern=rf"^({_BASE_FILE}) [1-9][0-9]{{0,15}} [0-9a-f]{{64}}$")]
 
 
-class Section(BaseModel):
+class ConfigSection(BaseModel):
     """Base class of all sections: immutable, strictly typed, and unknown keys are errors."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True)
 
 
-class RunSection(Section):
+class RunSection(ConfigSection):
     """The run's name, owner, founder, seed and length."""
 
     # A factory, so that a written run file does not mark the key as a default that can be left out.
@@ -156,7 +156,7 @@ class RunSection(Section):
     """The ids of the owner's standing invitations that were revoked before this run."""
 
 
-class CarriedCredit(Section):
+class CarriedCredit(ConfigSection):
     """One member's points from the runs that a run continues."""
 
     peer: PeerIdText
@@ -167,7 +167,7 @@ class CarriedCredit(Section):
     """The part of `points` for which a payout statement was marked as paid."""
 
 
-class ResumeConfig(Section):
+class ResumeConfig(ConfigSection):
     """The starting point of a run that continues another run or a pretrained model.
 
     `run create` and `run continue` write this section. Training from scratch uses the defaults.
@@ -193,7 +193,7 @@ class ResumeConfig(Section):
     """The points that members earned in earlier runs. They count in payouts, and admit no peer."""
 
 
-class MembersConfig(Section):
+class MembersConfig(ConfigSection):
     """Admission of peers, and the minimum and maximum number of members."""
 
     init_min_members: Annotated[int, Field(ge=1, le=256)] = 1
@@ -228,7 +228,7 @@ class MembersConfig(Section):
     """Peer ids that may not join."""
 
 
-class RoundsConfig(Section):
+class RoundsConfig(ConfigSection):
     """Timing of membership epochs and training rounds, and the global batch size."""
 
     epoch_s: Seconds = 3600.0
@@ -256,7 +256,7 @@ class RoundsConfig(Section):
     """
 
 
-class CommitteeConfig(Section):
+class CommitteeConfig(ConfigSection):
     """The committee that witnesses contributions and votes on blocks, and the audit budget."""
 
     witness_nodes: Annotated[int, Field(ge=0, le=32)] = 0
@@ -276,7 +276,7 @@ class CommitteeConfig(Section):
     """
 
 
-class PretrainedConfig(Section):
+class PretrainedConfig(ConfigSection):
     """Metadata of a pretrained model, written by `run create --from`."""
 
     name: Annotated[str, Field(pattern=r"^([A-Za-z0-9][A-Za-z0-9._-]{0,95}(/|$)){0,2}$")] = ""
@@ -291,7 +291,7 @@ class PretrainedConfig(Section):
     """The name, size and BLAKE3 hash of each tokenizer file. Every checkpoint has these files."""
 
 
-class LoRAConfig(Section):
+class LoRAConfig(ConfigSection):
     """LoRA: train low-rank adapters on a frozen base model. Written by `run create --lora-rank`."""
 
     rank: Annotated[int, Field(ge=0, le=1024)] = 0
@@ -304,7 +304,7 @@ class LoRAConfig(Section):
     """Name the adapter's tensors as in the whole multimodal model, whose text tower is the base."""
 
 
-class ModelConfig(Section):
+class ModelConfig(ConfigSection):
     """The full model (tier 0) and its smaller tiers: MatFormer sub-models with nested FFN width."""
 
     architecture: Literal["llama", "nanogpt", "transformers", "custom"] = "llama"
@@ -368,7 +368,7 @@ class ModelConfig(Section):
         return _NO_DECODER | values if is_custom else values
 
 
-class DataPlace(Section):
+class DataPlace(ConfigSection):
     """The location and hash of one dataset. All peers must have byte-identical data."""
 
     files: Annotated[tuple[FilePattern, ...], Field(strict=False, max_length=4096)] = ()
@@ -444,7 +444,7 @@ class DataConfig(DataPlace):
         return self.sequence_length + self.row_bytes
 
 
-class ScriptConfig(Section):
+class ScriptConfig(ConfigSection):
     """What the scripts of a `custom` model compare. The host's script writes this section."""
 
     settings: Annotated[tuple[SettingLine, ...], Field(strict=False, max_length=64)] = ()
@@ -455,7 +455,7 @@ class ScriptConfig(Section):
     """The steps of one pass over the host's data; 0 for a stream."""
 
 
-class ObjectiveConfig(Section):
+class ObjectiveConfig(ConfigSection):
     """The loss that the run minimizes."""
 
     name: Literal["cross_entropy", "dpo", "grpo"] = "cross_entropy"
@@ -483,7 +483,7 @@ class ObjectiveConfig(Section):
     """For `grpo`: the token ids that end a rollout. `run create` sets them."""
 
 
-class OptimizerConfig(Section):
+class OptimizerConfig(ConfigSection):
     """The optimizer, whose state all peers replicate, and the size of the updates that it takes."""
 
     name: OptimizerName = "muloco"
@@ -535,7 +535,7 @@ class OptimizerConfig(Section):
         return 1 if self.overlap and not self.traits.has_local_steps else 0
 
 
-class ScheduleConfig(Section):
+class ScheduleConfig(ConfigSection):
     """The learning rate schedule, over the tokens of `run.total_tokens`."""
 
     kind: Literal["constant", "linear", "cosine", "warmup_stable_decay"] = "cosine"
@@ -552,7 +552,7 @@ class ScheduleConfig(Section):
     """The final learning rate as a fraction of the peak."""
 
 
-class SuffixGateConfig(Section):
+class SuffixGateConfig(ConfigSection):
     """The suffix gate: a ramp from 0 to 1 on the FFN neurons beyond those of `prefix_tier`."""
 
     enabled: bool = False
@@ -565,7 +565,7 @@ class SuffixGateConfig(Section):
     """The tier whose FFN neurons are never gated. The gate applies to all further neurons."""
 
 
-class SynergyConfig(Section):
+class SynergyConfig(ConfigSection):
     """A joint schedule for the suffix gate and distillation. Set both keys or neither."""
 
     phase_a_rounds: Count = 0
@@ -574,7 +574,7 @@ class SynergyConfig(Section):
     """The number of rounds over which the suffix gate and the distillation weight then ramp up."""
 
 
-class ReasoningEffortConfig(Section):
+class ReasoningEffortConfig(ConfigSection):
     """One stage of the reasoning-effort curriculum for on-policy rollouts."""
 
     until_round: Positive
@@ -589,7 +589,7 @@ class ReasoningEffortConfig(Section):
     """The number of rollouts sampled per prompt."""
 
 
-class OnPolicyConfig(Section):
+class OnPolicyConfig(ConfigSection):
     """On-policy distillation: students train on their own rollouts, scored by a teacher."""
 
     enabled: bool = False
@@ -618,7 +618,7 @@ class OnPolicyConfig(Section):
     """The token ids of `low`, `medium` and `high` in a prompt; the defaults are GPT-OSS's."""
 
 
-class DistillationConfig(Section):
+class DistillationConfig(ConfigSection):
     """Knowledge distillation (KD) from a larger model, on the students' own batches.
 
     The teacher is tier 0, for the smaller tiers, or one of `teachers`, for all trainers.
@@ -660,7 +660,7 @@ class DistillationConfig(Section):
     """
 
 
-class CheckpointConfig(Section):
+class CheckpointConfig(ConfigSection):
     """Frequency and retention of the checkpoints that members write to their own disks."""
 
     every_rounds: Count = 0
@@ -673,7 +673,7 @@ class CheckpointConfig(Section):
     """
 
 
-class NetworkConfig(Section):
+class NetworkConfig(ConfigSection):
     """Network limits and intervals that all peers of the run share."""
 
     max_blob_bytes: Annotated[int, Field(ge=1 << 16, le=MAX_BLOB_BYTES)] = 1 << 30
@@ -682,7 +682,7 @@ class NetworkConfig(Section):
     """Seconds between anti-entropy exchanges, in which two peers reconcile their messages."""
 
 
-class RunConfig(Section):
+class RunConfig(ConfigSection):
     """The complete run configuration, which all peers agree on and which determines the run id."""
 
     run: RunSection

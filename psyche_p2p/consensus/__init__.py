@@ -11,7 +11,7 @@ from psyche_p2p.consensus.effects import (
     FellBehind,
     Halted,
     Persist,
-    Verdict,
+    Validation,
     WalRecord,
 )
 from psyche_p2p.consensus.signing import IdentitySigner, SignatureChecker, Signer
@@ -36,7 +36,7 @@ __all__ = [
     "EvidenceFound",
     "FellBehind",
     "Halted",
-    "Verdict",
+    "Validation",
     "WalRecord",
     "encode_record",
     "decode_record",

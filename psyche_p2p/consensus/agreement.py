@@ -23,7 +23,7 @@ from psyche_p2p.consensus.effects import (
     FellBehind,
     Halted,
     Persist,
-    Verdict,
+    Validation,
     WalRecord,
     ignore,
     reject,
@@ -34,7 +34,7 @@ from psyche_p2p.consensus.height import (
     EarlyMessages,
     HeightState,
     HeldProposal,
-    Step,
+    ViewStep,
 )
 from psyche_p2p.consensus.signing import SignatureChecker, Signer
 from psyche_p2p.consensus.timeouts import Timeouts, TimerKind
@@ -94,7 +94,7 @@ class ConsensusCore:
         self._effects = []
         return effects
 
-    def on_message(self, envelope: Envelope, now_ms: int) -> Verdict:
+    def on_message(self, envelope: Envelope, now_ms: int) -> Validation:
         """Handle a proposal or vote whose envelope signature is already verified."""
         message = envelope.message
         if not isinstance(message, (Vote, Proposal)):
@@ -126,7 +126,7 @@ class ConsensusCore:
                 self._on_timeout(kind, now_ms)
                 self._advance(now_ms)
 
-    def on_decided(self, decided: DecidedBlock, now_ms: int) -> Verdict:
+    def on_decided(self, decided: DecidedBlock, now_ms: int) -> Validation:
         """Apply a decided block on its certificate alone, without having seen the votes."""
         if decided.block.height < self._state.height:
             return ignore("already decided")
@@ -151,7 +151,7 @@ class ConsensusCore:
             self._advance(now_ms)
             self._resend()
 
-    def _handle_other_height(self, envelope: Envelope) -> Verdict:
+    def _handle_other_height(self, envelope: Envelope) -> Validation:
         height = envelope.message.height
         if height < self._state.height:
             return ignore("a height already decided")
@@ -215,7 +215,7 @@ class ConsensusCore:
         """Lines 22 and 28: prevote on this view's proposal."""
         state = self._state
         held = state.proposals.get(state.view)
-        if state.step is not Step.PROPOSE or held is None:
+        if state.step is not ViewStep.PROPOSE or held is None:
             return False
         if not rules.is_proof_complete(state, held) or not self._is_timely(held, now_ms):
             return False
@@ -240,7 +240,7 @@ class ConsensusCore:
         """Line 36: lock and precommit this view's proposal once a quorum has prevoted it."""
         state = self._state
         held = state.proposals.get(state.view)
-        if held is None or state.step is Step.PROPOSE or state.valid_view == state.view:
+        if held is None or state.step is ViewStep.PROPOSE or state.valid_view == state.view:
             return False
         if not state.has_quorum(state.view, VoteStep.PREVOTE, held.block_hash):
             return False
@@ -249,7 +249,7 @@ class ConsensusCore:
         # A peer that has precommitted nil already does not lock, but would re-propose the block.
         state.valid_view = state.view
         state.valid = held
-        if state.step is Step.PREVOTE:
+        if state.step is ViewStep.PREVOTE:
             rules.lock(state, held.block_hash)
             self._cast(VoteStep.PRECOMMIT, held.block_hash)
         return True
@@ -257,7 +257,7 @@ class ConsensusCore:
     def _try_precommit_nil(self) -> bool:
         """Line 44: precommit nil once a quorum has prevoted nil."""
         state = self._state
-        if state.step is not Step.PREVOTE:
+        if state.step is not ViewStep.PREVOTE:
             return False
         if not state.has_quorum(state.view, VoteStep.PREVOTE, None):
             return False
@@ -281,7 +281,7 @@ class ConsensusCore:
     def _start_vote_timers(self, now_ms: int) -> None:
         """Lines 34 and 47: start a timeout once a quorum has voted without agreeing."""
         state = self._state
-        if state.step is Step.PREVOTE and state.has_any_quorum(state.view, VoteStep.PREVOTE):
+        if state.step is ViewStep.PREVOTE and state.has_any_quorum(state.view, VoteStep.PREVOTE):
             self._start_timer(TimerKind.PREVOTE, now_ms)
         if TimerKind.PRECOMMIT in state.deadlines:
             return
@@ -292,9 +292,9 @@ class ConsensusCore:
     def _on_timeout(self, kind: TimerKind, now_ms: int) -> None:
         """Lines 57 to 67: handle a timeout."""
         state = self._state
-        if kind is TimerKind.PROPOSE and state.step is Step.PROPOSE:
+        if kind is TimerKind.PROPOSE and state.step is ViewStep.PROPOSE:
             self._cast(VoteStep.PREVOTE, None)
-        elif kind is TimerKind.PREVOTE and state.step is Step.PREVOTE:
+        elif kind is TimerKind.PREVOTE and state.step is ViewStep.PREVOTE:
             self._cast(VoteStep.PRECOMMIT, None)
         elif kind is TimerKind.PROOF and state.valid_view == state.view:
             self._relay(state.list_proof(), state.view)
@@ -314,7 +314,7 @@ class ConsensusCore:
     def _enter_view(self, view: View, now_ms: int) -> None:
         state = self._state
         state.view = view
-        state.step = Step.PROPOSE
+        state.step = ViewStep.PROPOSE
         state.is_active = True
         # Only the retransmission timer outlasts a view.
         resend_at = state.deadlines.get(TimerKind.RESEND)
@@ -327,7 +327,7 @@ class ConsensusCore:
 
     def _begin_view(self, now_ms: int) -> None:
         state = self._state
-        if state.step is Step.PROPOSE:
+        if state.step is ViewStep.PROPOSE:
             if self._app.proposer(state.view) == self._signer.peer:
                 self._propose(now_ms)
             self._start_timer(TimerKind.PROPOSE, now_ms)
@@ -356,7 +356,7 @@ class ConsensusCore:
     def _cast(self, step: VoteStep, block_hash: BlockHash | None) -> None:
         """Vote once in this view and step; a non-voter only advances its step."""
         state = self._state
-        state.step = Step.PREVOTE if step is VoteStep.PREVOTE else Step.PRECOMMIT
+        state.step = ViewStep.PREVOTE if step is VoteStep.PREVOTE else ViewStep.PRECOMMIT
         if not self.is_voting or state.votes.find(self._signer.peer, state.view, step):
             return
         # The WAL gets the block and its prevotes with the lock, so a restart can restore both.
@@ -414,7 +414,7 @@ class ConsensusCore:
 # until all have passed, so a rejected message leaves no trace.
 
 
-def take_in(state: HeightState, envelope: Envelope, app: Application) -> Verdict:
+def take_in(state: HeightState, envelope: Envelope, app: Application) -> Validation:
     """Validate a proposal or vote of this height, and store it if it is useful."""
     if envelope.sender not in state.committee.voters:
         return reject("the sender is not in this height's committee")
@@ -424,7 +424,7 @@ def take_in(state: HeightState, envelope: Envelope, app: Application) -> Verdict
     return _take_proposal(state, envelope, message, app)
 
 
-def take_vote(state: HeightState, envelope: Envelope, vote: Vote) -> Verdict:
+def take_vote(state: HeightState, envelope: Envelope, vote: Vote) -> Validation:
     """Tally a committee member's vote, once per value.
 
     A voter's second value is evidence of equivocation. It is still tallied if a quorum may back it:
@@ -457,14 +457,14 @@ def is_turning_point(state: HeightState, message: Vote | Proposal) -> bool:
     if isinstance(message, Proposal) or not state.is_active or message.view > state.view:
         return True
     # A prevote can complete a re-proposal's proof, or the f + 1 that make a block timely.
-    if state.step is Step.PROPOSE and message.step is VoteStep.PREVOTE:
+    if state.step is ViewStep.PROPOSE and message.step is VoteStep.PREVOTE:
         return True
     return state.has_any_quorum(message.view, message.step)
 
 
 def _take_proposal(
     state: HeightState, envelope: Envelope, proposal: Proposal, app: Application
-) -> Verdict:
+) -> Validation:
     if proposal.view > state.view + MAX_PROPOSAL_VIEWS_AHEAD:
         return ignore("a view too far ahead")
     fault = rules.find_proposal_fault(proposal, envelope.sender, app)
@@ -480,7 +480,7 @@ def _take_proposal(
     return ACCEPTED
 
 
-def _accuse(state: HeightState, known: Envelope, envelope: Envelope) -> Verdict:
+def _accuse(state: HeightState, known: Envelope, envelope: Envelope) -> Validation:
     """Reject an equivocation, with evidence the first time per peer and height."""
     reason = "contradicts an earlier statement of the same peer"
     if envelope.sender in state.accused:
@@ -499,7 +499,7 @@ def restore_statements(state: HeightState, records: Sequence[WalRecord], app: Ap
         view = record.own.message.view
         if view > state.view:  # first, or our own proposal may be dropped as too far ahead
             state.view = view
-            state.step = Step.PROPOSE
+            state.step = ViewStep.PROPOSE
         for envelope in (*record.reasons, record.own):
             take_in(state, envelope, app)
         _restore_step_and_lock(state, record.own)
@@ -510,7 +510,7 @@ def _restore_step_and_lock(state: HeightState, own: Envelope) -> None:
     message = own.message
     if not isinstance(message, Vote):
         return
-    state.step = Step.PREVOTE if message.step is VoteStep.PREVOTE else Step.PRECOMMIT
+    state.step = ViewStep.PREVOTE if message.step is VoteStep.PREVOTE else ViewStep.PRECOMMIT
     if message.step is VoteStep.PRECOMMIT and message.block_hash is not None:
         rules.lock(state, message.block_hash)
         state.valid = state.find_block(message.block_hash)

@@ -16,7 +16,7 @@ from psyche_p2p.wire.envelope import Outcome
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class Validation:
     """The validation result of a message, with its reason and any evidence of equivocation."""
 
     outcome: Outcome
@@ -24,16 +24,16 @@ class Verdict:
     evidence: EvidenceFound | None = None
 
 
-ACCEPTED = Verdict(Outcome.ACCEPT, "")
+ACCEPTED = Validation(Outcome.ACCEPT, "")
 
 
 @lru_cache(maxsize=64)  # most messages are ignored, for a few reasons
-def ignore(reason: str) -> Verdict:
-    return Verdict(Outcome.IGNORE, reason)
+def ignore(reason: str) -> Validation:
+    return Validation(Outcome.IGNORE, reason)
 
 
-def reject(reason: str, evidence: EvidenceFound | None = None) -> Verdict:
-    return Verdict(Outcome.REJECT, reason, evidence)
+def reject(reason: str, evidence: EvidenceFound | None = None) -> Validation:
+    return Validation(Outcome.REJECT, reason, evidence)
 
 
 @dataclass(frozen=True, slots=True)

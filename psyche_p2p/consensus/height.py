@@ -168,7 +168,7 @@ class EarlyMessages:
         return kept
 
 
-class Step(IntEnum):
+class ViewStep(IntEnum):
     """A peer's step within a view."""
 
     PROPOSE = 1
@@ -200,7 +200,7 @@ class HeightState:
     height: Height
     committee: Committee
     view: View = _FIRST_VIEW
-    step: Step = Step.PROPOSE
+    step: ViewStep = ViewStep.PROPOSE
     is_active: bool = False
     """True once timers run: a block is due, or other peers act as if it were."""
     locked_view: View | None = None

@@ -14,7 +14,7 @@ from dataclasses import replace
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.planner import find_max_growth
 from psyche_p2p.coordinator.scripts import deal_rows, list_private_shares, split_trainers
-from psyche_p2p.coordinator.shares import Plan, Share
+from psyche_p2p.coordinator.shares import Share, SharePlan
 from psyche_p2p.coordinator.state.budget import (
     count_budgeted,
     count_committed,
@@ -96,20 +96,20 @@ def _rank_trainers(state: State, seed: bytes) -> list[Member]:
     return [by_peer[peer] for peer in rank(by_peer, seed, "batch")]
 
 
-def _plan_round(state: State, trainers: Sequence[Member]) -> Plan:
+def _plan_round(state: State, trainers: Sequence[Member]) -> SharePlan:
     """Divide a round among these trainers, at the size that the planner has chosen."""
     rules = state.rules
     growth = state.sizing.growth
     steps = rules.local_steps * growth if rules.has_local_steps else 1
-    plan = Plan(state, trainers, rules.batch_size * growth, steps)
+    plan = SharePlan(state, trainers, rules.batch_size * growth, steps)
     if plan.proven_samples < plan.samples and steps > 1:
         # Limits or the deadline have cut the round. Take fewer steps, so each keeps its batch size.
         fewer_steps = ceil_div(steps * plan.proven_samples, plan.samples)
-        return Plan(state, trainers, plan.samples, fewer_steps)
+        return SharePlan(state, trainers, plan.samples, fewer_steps)
     return plan.round_up(rules.batch_size * find_max_growth(rules))
 
 
-def _take_turns(state: State, plan: Plan, seed: bytes) -> list[Member]:
+def _take_turns(state: State, plan: SharePlan, seed: bytes) -> list[Member]:
     """Select the untrusted trainers of the next round, each with the end of its turn.
 
     They get fewer than a third of all slots, but at least one, so that probation is possible. After

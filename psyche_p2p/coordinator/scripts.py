@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from psyche_p2p.coordinator.shares import Plan, Share
+from psyche_p2p.coordinator.shares import Share, SharePlan
 from psyche_p2p.coordinator.state.budget import deal_samples
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.ids import BatchInterval
@@ -32,7 +32,7 @@ def split_trainers(state: State, trainers: Sequence[Member]) -> tuple[list[Membe
     return sharing, private
 
 
-def list_private_shares(plan: Plan, private: Sequence[Member]) -> list[Share]:
+def list_private_shares(plan: SharePlan, private: Sequence[Member]) -> list[Share]:
     """Give each trainer the samples that it wants and can finish, but at least one."""
     shares = []
     for member in private:

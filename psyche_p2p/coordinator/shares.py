@@ -106,7 +106,7 @@ def to_permille(samples: int, total: int) -> int:
     return min(WHOLE_PERMILLE, ceil_div(samples * WHOLE_PERMILLE, total))
 
 
-class Plan:
+class SharePlan:
     """The division of a round among trusted trainers, and the room it leaves for unproven work."""
 
     def __init__(
@@ -141,14 +141,14 @@ class Plan:
         """The round's own samples: fewer than `samples` if limits or the deadline cut them."""
         return sum(self._sizes)
 
-    def round_up(self, most: int) -> Plan:
+    def round_up(self, most: int) -> SharePlan:
         """Return a plan of up to `most` samples in which trainers do not idle for a last sample."""
         time_us = self._time_us * (_ROUNDING + 1) // _ROUNDING
         pairs = zip(self._costs, self._sizes, strict=True)
         samples = self.samples + sum(cost.count_samples(time_us) > size for cost, size in pairs)
         if self._usual_speed is None or not self.samples < samples <= most:
             return self
-        larger = Plan(self._state, self._trainers, samples, self.local_steps)
+        larger = SharePlan(self._state, self._trainers, samples, self.local_steps)
         # The throughputs, samples / time, are compared without dividing.
         gained = larger.proven_samples * self._time_us * _ROUNDING
         required = self.proven_samples * larger._time_us * (_ROUNDING + 1)

@@ -1,5 +1,5 @@
 """One peer's protocol logic as a sans-IO state machine: no clock, threads or torch.
 
-`member.Member` is driven by the network (`node/driver.py`) and by the simulator
+`member.MemberCore` is driven by the network (`node/driver.py`) and by the simulator
 (`tools/lab/sim/peer.py`).
 """

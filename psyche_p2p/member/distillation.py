@@ -32,7 +32,7 @@ def is_student(config: DistillationConfig, opened: OpenRound, slot: Slot) -> boo
     return is_taught and needs_targets(config, opened.round)
 
 
-class Distillation:
+class DistillationDuties:
     """This peer as a teacher and as a student."""
 
     def __init__(

@@ -34,7 +34,7 @@ from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.audits import AuditDuties
 from psyche_p2p.member.catch_up import CatchUp
 from psyche_p2p.member.differences import Differences
-from psyche_p2p.member.distillation import Distillation
+from psyche_p2p.member.distillation import DistillationDuties
 from psyche_p2p.member.effects import (
     AppendBlock,
     ApplyRounds,
@@ -132,7 +132,7 @@ class MemberConfig:
     """A replacement for `coordinator.apply`, so that simulated peers can share its results."""
 
 
-class Member:
+class MemberCore:
     """Connects consensus, round duties, audits, param roots and membership for one peer."""
 
     def __init__(
@@ -167,7 +167,9 @@ class Member:
         self._progress: tuple[object, ...] = ()
         """Phase, epoch and closed rounds; a change makes earlier statements obsolete."""
         self._own = OwnParameters(history, is_trainer=Role.TRAINER in join.roles)
-        self._distillation = Distillation(self.peer, config.distillation, self.mempool, actions)
+        self._distillation = DistillationDuties(
+            self.peer, config.distillation, self.mempool, actions
+        )
         self._rounds = Rounds(
             self.peer,
             state,

@@ -18,7 +18,7 @@ from psyche_p2p.coordinator.state.rules import find_size_fault
 from psyche_p2p.coordinator.state.signed import as_signed
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
 from psyche_p2p.member.actions import Actions
-from psyche_p2p.member.distillation import Distillation
+from psyche_p2p.member.distillation import DistillationDuties
 from psyche_p2p.member.effects import (
     FetchUpdate,
     ForgetRounds,
@@ -186,7 +186,7 @@ class Rounds:
         me: PeerId,
         state: State,
         own: OwnParameters,
-        distillation: Distillation,
+        distillation: DistillationDuties,
         committed: Iterable[Commitment] | None,
         mempool: Mempool,
         actions: Actions,

@@ -8,7 +8,7 @@ from psyche_p2p.clock import Clock
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.ids import PeerId, short_id
 from psyche_p2p.log import get_logger
-from psyche_p2p.member.member import Member
+from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.dht.records import CLOCK_TOLERANCE_S
@@ -21,7 +21,7 @@ _log = get_logger(__name__)
 
 
 async def watch_clocks(
-    member: Member, client: BulkClient, directory: PeerDirectory, clock: Clock
+    member: MemberCore, client: BulkClient, directory: PeerDirectory, clock: Clock
 ) -> None:
     """Log when a peer's clock departs from this one, and when it agrees again, until cancelled.
 

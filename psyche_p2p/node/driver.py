@@ -1,4 +1,4 @@
-"""Last stage of a peer: the loop that feeds inputs to `member.Member` and performs its effects.
+"""Last stage of a peer: the loop that feeds inputs to `member.MemberCore` and performs its effects.
 
 The order of effects is the safety argument. The member returns a vote, a commitment or a block for
 storage before the effect that sends it. So the effects of one input are performed in order, with
@@ -44,7 +44,7 @@ from psyche_p2p.member.inputs import (
     LeaveRequested,
     TimerFired,
 )
-from psyche_p2p.member.member import Member, MemberConfig, PersistedState
+from psyche_p2p.member.member import MemberConfig, MemberCore, PersistedState
 from psyche_p2p.net.gossip.anti_entropy import AntiEntropy, Reconciler
 from psyche_p2p.node.clocks import watch_clocks
 from psyche_p2p.node.idleness import IdleWatch
@@ -78,7 +78,7 @@ _CLOCK_STEP_MS = 50  # less may be the time between reading the two clocks
 _log = get_logger(__name__)
 
 
-def restore_member(services: RunServices, synced: SyncedLog) -> Member:
+def restore_member(services: RunServices, synced: SyncedLog) -> MemberCore:
     """Build the member's state machine from the synced log, the WAL and stored commitments."""
     state = synced.state
     wal = synced.wal
@@ -101,14 +101,14 @@ def restore_member(services: RunServices, synced: SyncedLog) -> Member:
         _read_offset_ms(services.local.clock),
     )
     persisted = PersistedState(wal.load(), commitments, wal.is_whole)
-    return Member(member_config, state, synced.history, persisted)
+    return MemberCore(member_config, state, synced.history, persisted)
 
 
 class Driver:
     """IO driver of the sans-IO member: sockets, disk, timers and the trainer process."""
 
     def __init__(
-        self, services: RunServices, synced: SyncedLog, member: Member, tree: TaskTree
+        self, services: RunServices, synced: SyncedLog, member: MemberCore, tree: TaskTree
     ) -> None:
         self._services = services
         self._synced = synced

@@ -12,7 +12,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.ids import PeerId
 from psyche_p2p.member.inputs import Input, MessageReceived
-from psyche_p2p.member.member import Member
+from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.gossip.pubsub import Gossip, Validation, ignore, validate_sender
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.node.reporting import log_event
@@ -57,11 +57,11 @@ class Inbox:
         self._config = config
         self._rules = rules_of(config)
         self._dispatcher = dispatcher
-        self._member: Member | None = None
+        self._member: MemberCore | None = None
         self.early: deque[Envelope] = deque(maxlen=_MAX_EARLY_ENVELOPES)
         """Envelopes that arrived before the member existed; they may never be sent again."""
 
-    def attach(self, member: Member) -> None:
+    def attach(self, member: MemberCore) -> None:
         """Deliver the buffered envelopes, and all later ones, to the member."""
         self._member = member
         while self.early:

@@ -45,7 +45,7 @@ class SyncedLog:
     """False if the fork check has found no peer, or has left out a silent one."""
 
 
-class Replay:
+class ReplayObserver:
     """Observer of each state of the block log during sync."""
 
     def __init__(self) -> None:
@@ -76,7 +76,7 @@ async def sync_log(services: RunServices) -> SyncedLog:
     client = services.endpoint.joiner_client
     directory = services.directory
     others = OtherPeers(served, client, directory)
-    replay = Replay()
+    replay = ReplayObserver()
     ready = await services.run.model.wait_until_loaded(served)
     commitments = CommitmentFile(folder.commitments)
     wal = open_wal(folder.wal, run_id(config))
@@ -124,7 +124,7 @@ async def _open_log(services: RunServices, others: OtherPeers) -> BlockLog:
 
 
 async def _fetch_lost_blocks(
-    services: RunServices, state: State, log: BlockLog, wal: FileWal, replay: Replay
+    services: RunServices, state: State, log: BlockLog, wal: FileWal, replay: ReplayObserver
 ) -> State:
     """Poll the run's peers until the log reaches its backup, or the votes that the WAL has.
 

@@ -2,7 +2,7 @@
 
     connect -> Connection, open_run -> RunServices, sync_log -> SyncedLog, Driver.run
 
-All decisions within a run are made by the sans-IO `member.Member`. The stages begin again for a
+All decisions within a run are made by the sans-IO `member.MemberCore`. The stages begin again for a
 successor, for a followed owner's next run, and when a full disk has room again.
 """
 

@@ -13,7 +13,7 @@ from psyche_p2p.coordinator.state.committee import committee_at
 from psyche_p2p.coordinator.state.quorum import compute_quorum
 from psyche_p2p.events import Stalled
 from psyche_p2p.ids import Height, PeerId, short_id
-from psyche_p2p.member.member import Member
+from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient
 from psyche_p2p.node.network.peer_directory import PeerDirectory
@@ -29,7 +29,7 @@ _MAX_NAMES = 5
 
 
 async def watch_stalls(
-    member: Member,
+    member: MemberCore,
     client: BulkClient,
     directory: PeerDirectory,
     home: Path,
@@ -58,7 +58,7 @@ async def watch_stalls(
         suspected = found
 
 
-def _explain_lost_votes(member: Member, others: set[PeerId], home: Path) -> Stalled | None:
+def _explain_lost_votes(member: MemberCore, others: set[PeerId], home: Path) -> Stalled | None:
     """Return the stall of a run that needs the vote of this peer, which may not cast it."""
     committee = committee_at(member.state)
     may_vote = member.wal_state.may_vote_at(Height(member.state.height + 1))

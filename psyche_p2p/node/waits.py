@@ -18,7 +18,7 @@ from psyche_p2p.coordinator import Signed, State, Statements, closing_voters, wa
 from psyche_p2p.events import Waiting, WaitReason
 from psyche_p2p.ids import PeerId
 from psyche_p2p.log import Activity, choose_activity, collect_activities
-from psyche_p2p.member.member import Member
+from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.tasks import cancel_all, report_bug
 from psyche_p2p.node.stalls import name_peers
 from psyche_p2p.text import show_duration
@@ -35,7 +35,7 @@ class WaitWatch:
     """Reports the cause of each long wait, and again if the cause changes."""
 
     def __init__(self) -> None:
-        self._member: Member | None = None
+        self._member: MemberCore | None = None
         self._trainer: PeerId | None = None
         """This peer, unless it is a witness."""
         self._is_stalled = False
@@ -64,7 +64,7 @@ class WaitWatch:
                 await cancel_all([task])
 
     @contextmanager
-    def following(self, member: Member) -> Iterator[None]:
+    def following(self, member: MemberCore) -> Iterator[None]:
         """Look for causes in a member's run, for as long as this block lasts."""
         self._member = member
         try:

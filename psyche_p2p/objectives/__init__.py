@@ -2,5 +2,5 @@
 
 To add one, write a module here with a function `make(config)`, and add its name to
 `ObjectiveConfig.name`. That list is the allowlist: a run never names code. An objective with a new
-kind of data also needs `Plan.objective` (docs/internals/extending.md).
+kind of data also needs `Preparation.objective` (docs/internals/extending.md).
 """

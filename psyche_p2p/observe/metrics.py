@@ -47,7 +47,7 @@ HELP: Mapping[str, str] = {
 
 
 @dataclass(slots=True)
-class Family:
+class MetricFamily:
     """The labelled values of one metric."""
 
     name: str
@@ -92,13 +92,13 @@ def measure_network(history: PeerHistory) -> dict[str, float]:
     }
 
 
-def collect_metrics(histories: Sequence[PeerHistory]) -> list[Family]:
+def collect_metrics(histories: Sequence[PeerHistory]) -> list[MetricFamily]:
     """Return the current values of all metrics of these peers and their run."""
-    families: dict[str, Family] = {}
+    families: dict[str, MetricFamily] = {}
     for common, values in _measure_all(histories):
         for key, value in values.items():
             name, labels = _parse_key(key)
-            families.setdefault(name, Family(name)).samples.append((common | labels, value))
+            families.setdefault(name, MetricFamily(name)).samples.append((common | labels, value))
     return list(families.values())
 
 

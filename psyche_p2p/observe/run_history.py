@@ -133,7 +133,7 @@ def _merge(points: Sequence[Point]) -> Point:
     return points[-1]._replace(loss=fmean(point.loss for point in points))
 
 
-class Outcome(str, Enum):
+class UpdateFate(str, Enum):
     """The fate of a trainer's update in a round."""
 
     ACCEPTED = "accepted"
@@ -142,24 +142,24 @@ class Outcome(str, Enum):
 
 
 @dataclass(slots=True)
-class Work:
+class TrainerPart:
     """One trainer's part in a closed round."""
 
     peer: PeerId
-    outcome: Outcome
+    outcome: UpdateFate
     late_s: float | None
     """Delay of its update after the round's first; None if it never arrived."""
 
 
 @dataclass(slots=True)
-class ClosedRound:
+class TimelineRound:
     """A round of the timeline."""
 
     round: int
     time_ms: int
     seconds: float | None
     """Time since the previous round closed, or since the phase began."""
-    work: list[Work]
+    work: list[TrainerPart]
     tokens: int
     """Tokens that the run has trained on, including this round."""
 
@@ -178,7 +178,7 @@ class Notice:
     is_failed_audit: bool = False
 
 
-class Member(NamedTuple):
+class MemberRow(NamedTuple):
     """An active member's entries in `MembersListed`."""
 
     tier: int
@@ -233,7 +233,7 @@ class RunHistory:
         """The cause of the run's stall, if it has one."""
         self.catching_up: CatchingUp | None = None
         """How far this peer is behind, until it trains again."""
-        self.members: dict[PeerId, Member] = {}
+        self.members: dict[PeerId, MemberRow] = {}
         self.points: dict[PeerId, int] = {}
         """All peers with points, including former members but not ejected ones."""
         self.names: dict[PeerId, str] = {}
@@ -257,7 +257,7 @@ class RunHistory:
         """The loss on general text, of a pretrained model."""
         self.metrics: dict[str, float] = {}
         """The newest value of each key in `Metrics` events."""
-        self.rounds: deque[ClosedRound] = deque(maxlen=_ROUNDS_SHOWN)
+        self.rounds: deque[TimelineRound] = deque(maxlen=_ROUNDS_SHOWN)
         self.notices: deque[Notice] = deque(maxlen=_MAX_NOTICES)
         self.audits: dict[PeerId, Counter[AuditOutcome]] = {}
         """The outcomes of this peer's own audits, by trainer."""
@@ -433,7 +433,7 @@ class RunHistory:
 
     def _on_members(self, members: MembersListed) -> None:
         rows = map(
-            Member,
+            MemberRow,
             members.tiers,
             members.devices,
             members.tokens_per_s,
@@ -476,7 +476,9 @@ class RunHistory:
         self._opened = _Opening(closed.round + 1, time_ms, closed.tokens)
         self.last_closed = closed
         self.rounds.append(
-            ClosedRound(closed.round, time_ms, seconds, self._work(closed, arrivals), closed.tokens)
+            TimelineRound(
+                closed.round, time_ms, seconds, self._work(closed, arrivals), closed.tokens
+            )
         )
         self.rounds_closed = closed.round + 1
         self.tokens = closed.tokens
@@ -488,13 +490,15 @@ class RunHistory:
 
     def _work(
         self, closed: RoundClosed, arrivals: Mapping[PeerId, tuple[int, Trained | Received]]
-    ) -> list[Work]:
+    ) -> list[TrainerPart]:
         first_ms = min((time_ms for time_ms, _ in arrivals.values()), default=0)
         late_s = {peer: (time_ms - first_ms) / 1000 for peer, (time_ms, _) in arrivals.items()}
-        done = [Work(peer, Outcome.ACCEPTED, late_s.get(peer)) for peer in closed.trainers]
+        done = [
+            TrainerPart(peer, UpdateFate.ACCEPTED, late_s.get(peer)) for peer in closed.trainers
+        ]
         for peer in closed.missed:
-            outcome = Outcome.REFUSED if peer in self._accused else Outcome.MISSED
-            done.append(Work(peer, outcome, late_s.get(peer)))
+            outcome = UpdateFate.REFUSED if peer in self._accused else UpdateFate.MISSED
+            done.append(TrainerPart(peer, outcome, late_s.get(peer)))
         return done
 
 

@@ -14,12 +14,12 @@ from psyche_p2p.events import DifferenceReported
 from psyche_p2p.ids import PeerId
 from psyche_p2p.observe.run_history import (
     CATCH_UP_REMEDY,
-    ClosedRound,
     Curve,
     Notice,
     PeerHistory,
     Point,
     RunHistory,
+    TimelineRound,
     advise_ban,
     find_best_informed,
 )
@@ -104,7 +104,7 @@ class Summary:
     peers: list[Row]
     """The local peers, whose event logs are watched."""
     metrics: list[Row]
-    rounds: list[ClosedRound]
+    rounds: list[TimelineRound]
     notices: list[Notice]
     names: dict[PeerId, str]
     """The display name of every peer in `rounds` and `notices`."""

@@ -21,7 +21,7 @@ from psyche_p2p.clock import SystemClock
 from psyche_p2p.errors import ConfigError, ResourceError, require_library
 from psyche_p2p.log import ROOT_LOGGER, get_logger
 from psyche_p2p.observe.dashboard import Watcher
-from psyche_p2p.observe.metrics import HELP, Family, collect_metrics
+from psyche_p2p.observe.metrics import HELP, MetricFamily, collect_metrics
 
 _PROTOCOL = "http/protobuf"
 _FLUSH_S = 1.0
@@ -105,7 +105,7 @@ class _MetricProducer:
         metrics = [self._convert(family) for family in self._watcher.read(collect_metrics)]
         return [self._sdk.ScopeMetrics(self._scope, metrics, schema_url="")]
 
-    def _convert(self, family: Family) -> Any:
+    def _convert(self, family: MetricFamily) -> Any:
         sdk = self._sdk
         span_ns = (self._began_ns, time.time_ns())
         points = [sdk.NumberDataPoint(labels, *span_ns, value) for labels, value in family.samples]

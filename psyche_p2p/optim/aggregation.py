@@ -46,7 +46,7 @@ _LEAST_SUM_BITS = 2
 
 
 @dataclass(frozen=True, slots=True)
-class Contribution:
+class PeerUpdate:
     """One peer's update for one round."""
 
     tier: Tier
@@ -81,7 +81,7 @@ def choose_sum_bits(bits: int) -> int:
 class WeightedMean:
     """The mean of some updates, computed stripe by stripe."""
 
-    def __init__(self, model: ModelConfig, updates: Sequence[Contribution]) -> None:
+    def __init__(self, model: ModelConfig, updates: Sequence[PeerUpdate]) -> None:
         width = model.intermediate_size
         # Each tier halves the width.
         neurons = [update.neurons or (range(width >> update.tier),) for update in updates]
@@ -131,7 +131,7 @@ def _pack(stripe: Stripe, values_n: Vector) -> NDArray[np.float32]:
     return values_bk
 
 
-def _cap_untrusted(updates: Sequence[Contribution], is_held_pb: NDArray[np.bool_]) -> list[bool]:
+def _cap_untrusted(updates: Sequence[PeerUpdate], is_held_pb: NDArray[np.bool_]) -> list[bool]:
     """Keep the first untrusted updates that stay below a third of every parameter's holders.
 
     The coordinator's slots alone do not ensure that: trusted updates may be missing.
@@ -146,7 +146,7 @@ def _cap_untrusted(updates: Sequence[Contribution], is_held_pb: NDArray[np.bool_
     return included
 
 
-def _is_mostly_trusted(updates: Sequence[Contribution], is_held_pb: NDArray[np.bool_]) -> bool:
+def _is_mostly_trusted(updates: Sequence[PeerUpdate], is_held_pb: NDArray[np.bool_]) -> bool:
     """Return whether untrusted updates have under a third of each band's members and weight."""
     members: dict[tuple[bool, PeerId | int], list[int]] = {}
     for index, update in enumerate(updates):

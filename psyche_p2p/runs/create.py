@@ -64,7 +64,7 @@ from psyche_p2p.runs.plan import Planner
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.request import Dataset, Request
 from psyche_p2p.runs.rewards import REWARD_FILE
-from psyche_p2p.runs.summary import Summary, summarize
+from psyche_p2p.runs.summary import RunEstimates, summarize
 from psyche_p2p.text import round_off
 from psyche_p2p.training.devices.memory import available_bytes
 from psyche_p2p.training.ipc.formats import require_possible_size
@@ -95,7 +95,7 @@ class CreatedRun:
     """The hash of the initial weights."""
     data_manifest: bytes
     """The hash of the data manifest."""
-    summary: Summary
+    summary: RunEstimates
     """The time and memory that the run will take, and its speedup."""
 
 
@@ -238,7 +238,7 @@ def _plan(
     samples: SampleSource,
     base: Checkpoint | None,
     progress: Progress,
-) -> tuple[RunConfig, Summary]:
+) -> tuple[RunConfig, RunEstimates]:
     """Measure the model, and return the planned run with its estimates."""
     blob_bytes = max(config.network.max_blob_bytes, _UPDATE_MARGIN * estimate_update_bytes(config))
     config = request.choices.fill(config, {"network.max_blob_bytes": blob_bytes})

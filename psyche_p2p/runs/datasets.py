@@ -7,7 +7,7 @@ from pathlib import Path
 
 from psyche_p2p.data.prepare.encoders import Encoder
 from psyche_p2p.data.prepare.records import Content
-from psyche_p2p.data.prepare.shards import Plan, plan_preparation, plan_prompts, prepare
+from psyche_p2p.data.prepare.shards import Preparation, plan_preparation, plan_prompts, prepare
 from psyche_p2p.data.tokens import DatasetInfo, read_dataset_info
 from psyche_p2p.errors import DataError
 from psyche_p2p.runs.progress import Progress
@@ -16,7 +16,7 @@ from psyche_p2p.runs.request import Dataset
 
 def plan_dataset(
     dataset: Dataset, encoder: Encoder, objective: str | None, *, has_lora: bool
-) -> Plan:
+) -> Preparation:
     """Plan a dataset's tokenization for an objective; with None, its columns decide on one.
 
     Raises:
@@ -36,7 +36,9 @@ def plan_dataset(
     return plan
 
 
-def tokenize_dataset(plan: Plan, folder: Path, length: int, progress: Progress) -> DatasetInfo:
+def tokenize_dataset(
+    plan: Preparation, folder: Path, length: int, progress: Progress
+) -> DatasetInfo:
     """Tokenize into `folder`, or resume that. Only plain text is not padded to `length`."""
     if plan.content is not Content.TEXT:
         plan = replace(plan, sample_tokens=length)

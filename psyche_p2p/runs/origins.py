@@ -22,7 +22,7 @@ from psyche_p2p.data.prepare.encoders import (
     render_sample,
 )
 from psyche_p2p.data.prepare.records import Content
-from psyche_p2p.data.prepare.shards import Plan
+from psyche_p2p.data.prepare.shards import Preparation
 from psyche_p2p.data.prepare.splits import find_hub_name
 from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.data.tokens import TOKENIZER, read_dataset_info
@@ -151,7 +151,7 @@ class _FromDataset:
 
     request: Request
     dataset: Dataset
-    preparation: Plan
+    preparation: Preparation
     base: Checkpoint
 
     @property

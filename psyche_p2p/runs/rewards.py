@@ -15,7 +15,7 @@ from psyche_p2p.config.schema import MAX_ROW_BYTES, RunConfig
 from psyche_p2p.data.prepare.documents import Cursor
 from psyche_p2p.data.prepare.encoders import ChatTemplate, find_answer_end, load_tokenizer
 from psyche_p2p.data.prepare.prompts import PromptRow, read_prompt
-from psyche_p2p.data.prepare.shards import Plan
+from psyche_p2p.data.prepare.shards import Preparation
 from psyche_p2p.data.tokens import TOKENIZER
 from psyche_p2p.errors import ConfigError, DataError
 from psyche_p2p.hashing import hash_bytes
@@ -126,7 +126,7 @@ class PromptSizes(NamedTuple):
     row_bytes: int
 
 
-def measure_prompts(plan: Plan, config: RunConfig, most_tokens: int) -> PromptSizes:
+def measure_prompts(plan: Preparation, config: RunConfig, most_tokens: int) -> PromptSizes:
     """Read all prompts, of which each may have `most_tokens` together with its completion.
 
     Raises:

@@ -44,7 +44,7 @@ _WORTHWHILE = 0.9
 
 
 @dataclass(frozen=True, slots=True)
-class Summary:
+class RunEstimates:
     """The estimates for a new run, on machines like this one."""
 
     initial_loss: float | None
@@ -57,7 +57,7 @@ class Summary:
     """All of it for a reader."""
 
 
-def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -> Summary:
+def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -> RunEstimates:
     """Describe a run that `planner` has planned."""
     duration_s = planner.estimate_duration_s(config)
     predicted = planner.predict(config)
@@ -70,7 +70,7 @@ def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -
         ("disk", _describe_disk(config)),
     ]
     lines = tuple(_format_row(label, text) for label, text in rows)
-    return Summary(
+    return RunEstimates(
         None if before is None else before.loss,
         duration_s,
         _round_up(estimate_peer_bytes(config, UNIVERSAL)),

@@ -32,7 +32,7 @@ from psyche_p2p.training.rollouts import (
     sample_groups,
     show_rollouts,
 )
-from psyche_p2p.training.scoring import Group
+from psyche_p2p.training.scoring import RolloutGroup
 from psyche_p2p.training.state import TrainingState
 from psyche_p2p.training.targets_io import add_targets
 
@@ -44,7 +44,7 @@ class RoundBatch:
     samples: Batch
     reading_s: float = 0.0
     """The time spent on reading data, which says nothing about the device's speed."""
-    groups: Sequence[Group] = ()
+    groups: Sequence[RolloutGroup] = ()
     """The scored rollouts that the samples were packed from, if they were sampled."""
 
 
@@ -170,11 +170,11 @@ class RolloutBatchMaker(BatchMaker):
     ) -> list[list[TierLoss]]:
         return evaluate_groups(self._sample(samples_bt, first, HELDOUT_ROUND), self._state)
 
-    def _sample(self, prompts_bt: Samples, first: int, round_index: int) -> list[Group]:
+    def _sample(self, prompts_bt: Samples, first: int, round_index: int) -> list[RolloutGroup]:
         state = self._state
         gradients = self._gradients
 
-        def attempt() -> list[Group]:
+        def attempt() -> list[RolloutGroup]:
             return sample_groups(
                 state, prompts_bt, first, round_index, gradients.precision, gradients.micro_batch
             )

@@ -28,7 +28,7 @@ from psyche_p2p.objectives.evaluation import TierLoss
 from psyche_p2p.objectives.grpo import count_positions, pack_documents, weigh_rollouts
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.training.ipc.messages import Generated
-from psyche_p2p.training.scoring import Group
+from psyche_p2p.training.scoring import RolloutGroup
 from psyche_p2p.training.state import TrainingState
 
 HELDOUT_ROUND = 1 << 63
@@ -52,7 +52,7 @@ def sample_groups(
     round_index: int,
     precision: Precision,
     micro_batch: int,
-) -> list[Group]:
+) -> list[RolloutGroup]:
     """Sample and score the group of each prompt, at the working weights; `first` numbers them."""
     assert state.scorer is not None, "only GRPO has rollouts"
     state.scorer.load_tokenizer(state.read_tokenizer_files())
@@ -68,22 +68,24 @@ def rehearse(state: TrainingState, count: int, precision: Precision, micro_batch
     rewards_g = np.zeros(len(rollouts[0]), np.float32)
     if rows[0] is not None:
         rewards_g[1::2] = 1  # equal rewards would leave nothing to train on
-    return make_batch(state, [Group(*pair, rewards_g) for pair in zip(rows, rollouts, strict=True)])
+    return make_batch(
+        state, [RolloutGroup(*pair, rewards_g) for pair in zip(rows, rollouts, strict=True)]
+    )
 
 
-def make_batch(state: TrainingState, groups: Sequence[Group]) -> Batch:
+def make_batch(state: TrainingState, groups: Sequence[RolloutGroup]) -> Batch:
     """Return the batch whose gradient is that of these groups."""
     prompts = [_NO_TOKENS if group.row is None else group.row.tokens for group in groups]
     return weigh_rollouts(state.config, prompts, *collect_rollouts(groups)).to(state.device)
 
 
-def collect_rollouts(groups: Sequence[Group]) -> Rollouts:
+def collect_rollouts(groups: Sequence[RolloutGroup]) -> Rollouts:
     """Return what an update carries of its groups."""
     tokens = [rollout for group in groups for rollout in group.rollouts]
     return Rollouts(tokens, np.stack([group.rewards_g for group in groups]))
 
 
-def measure_groups(groups: Sequence[Group]) -> tuple[float, dict[str, float]]:
+def measure_groups(groups: Sequence[RolloutGroup]) -> tuple[float, dict[str, float]]:
     """Return the loss to show, which is the error rate, and the metrics of some groups."""
     rollouts, rewards_bg = collect_rollouts(groups)
     accuracy = fmean(group.accuracy for group in groups)
@@ -96,13 +98,13 @@ def measure_groups(groups: Sequence[Group]) -> tuple[float, dict[str, float]]:
     }
 
 
-def evaluate_groups(groups: Sequence[Group], state: TrainingState) -> list[list[TierLoss]]:
+def evaluate_groups(groups: Sequence[RolloutGroup], state: TrainingState) -> list[list[TierLoss]]:
     """Return each held-out prompt's error rate, as `evaluate` returns a sample's losses."""
     measured = (measure_groups([group]) for group in groups)
     return [[TierLoss(state.tier, loss, 1, metrics)] for loss, metrics in measured]
 
 
-def show_rollouts(state: TrainingState, groups: Sequence[Group]) -> tuple[Generated, ...]:
+def show_rollouts(state: TrainingState, groups: Sequence[RolloutGroup]) -> tuple[Generated, ...]:
     """Return the best and the worst rollout of the group in which they differ the most."""
     scored = [group for group in groups if not group.failure]
     group = max(scored, key=lambda group: np.ptp(group.rewards_g), default=None)
@@ -120,7 +122,7 @@ def show_rollouts(state: TrainingState, groups: Sequence[Group]) -> tuple[Genera
 
 def recall_groups(
     state: TrainingState, batch: BatchInterval, published: Rollouts
-) -> list[Group] | None:
+) -> list[RolloutGroup] | None:
     """Return another trainer's groups; None if a rollout is missing or a reward is false.
 
     An operator's own function may fail on one machine only, so a group in which it failed here or
@@ -149,14 +151,14 @@ def recall_groups(
             if not np.array_equal(own.rewards_g, again_g, equal_nan=True):
                 raise LocalError("the reward differs between two calls", "make it a pure function")
             return None
-        groups.append(Group(row, rollouts, claimed_g))
+        groups.append(RolloutGroup(row, rollouts, claimed_g))
     return groups
 
 
 @torch.no_grad()
 def measure_margins(
     state: TrainingState,
-    groups: Sequence[Group],
+    groups: Sequence[RolloutGroup],
     first: int,
     round_index: int,
     precision: Precision,

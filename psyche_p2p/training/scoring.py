@@ -26,7 +26,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class RolloutGroup:
     """A prompt's rollouts with their rewards."""
 
     row: PromptRow | None
@@ -68,13 +68,15 @@ class Scorer:
                 raise ModelError(cause, "copy it from the run's founder")
             self._tokenizer = SafeTokenizer(source)
 
-    def score(self, row: PromptRow | None, rollouts: Sequence[Ids]) -> Group:
+    def score(self, row: PromptRow | None, rollouts: Sequence[Ids]) -> RolloutGroup:
         """Return a group's rewards. Only an operator's own function can fail."""
         objective = self._config.objective
         ids = [rollout.tolist() for rollout in rollouts]
         skipped_g = np.full(len(rollouts), np.nan, np.float32)
         if row is None:
-            return Group(row, rollouts, skipped_g, failure="a sample is no prompt, or is too long")
+            return RolloutGroup(
+                row, rollouts, skipped_g, failure="a sample is no prompt, or is too long"
+            )
         texts = self.decode(ids)
         completions = [
             Completion(text, len(tokens) / objective.max_completion_length, row.answer)
@@ -89,11 +91,11 @@ class Scorer:
         try:
             rewards_kg = np.array([compute(name) for name in objective.rewards], np.float64)
         except RewardFailed as error:
-            return Group(row, rollouts, skipped_g, failure=f"the reward fails: {error}")
+            return RolloutGroup(row, rollouts, skipped_g, failure=f"the reward fails: {error}")
         weights_k = np.array(objective.reward_weights or [1.0] * len(rewards_kg))
         rewards_g = (weights_k[:, None] * rewards_kg).sum(axis=0).astype(np.float32)
         accuracy = float(rewards_kg[0].clip(0, 1).mean())
-        return Group(row, rollouts, rewards_g, accuracy, texts)
+        return RolloutGroup(row, rollouts, rewards_g, accuracy, texts)
 
     def decode(self, ids: Sequence[Sequence[int]]) -> list[str]:
         """Return the texts of some sequences; without a tokenizer, tokens are bytes."""

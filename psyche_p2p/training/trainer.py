@@ -38,7 +38,7 @@ from psyche_p2p.training.ipc.messages import (
     Generate,
     Generated,
     Measured,
-    Progress,
+    Progressed,
     Ready,
     TargetsMade,
     Train,
@@ -76,7 +76,7 @@ class Trainer(Replicator):
         )
         self._batches = open_batch_maker(state, self.gradients, emit)
         self._precision_test = PrecisionTest(state, self.gradients, self._batches, emit)
-        self._milestones: Iterator[Progress] = iter(())
+        self._milestones: Iterator[Progressed] = iter(())
         """The progress after each micro-batch of the current round."""
         self._measured_at = time.perf_counter()
         self._measured_busy_s = 0.0
@@ -245,7 +245,7 @@ class Trainer(Replicator):
         self._state.model.suffix_gate = compute_gate(self._state.config, self._state.replica.rounds)
 
 
-def _list_milestones(command: Train, count: int, micro_batch: int) -> Iterator[Progress]:
+def _list_milestones(command: Train, count: int, micro_batch: int) -> Iterator[Progressed]:
     """Yield the progress after each micro-batch, in assigned samples.
 
     The batch that was made of them may have another `count`.
@@ -254,4 +254,4 @@ def _list_milestones(command: Train, count: int, micro_batch: int) -> Iterator[P
     for part in split_samples(count, command.local_steps):
         for begin in range(part.start, part.stop, micro_batch):
             done = min(begin + micro_batch, part.stop)
-            yield Progress(command.round, done * assigned // count, assigned)
+            yield Progressed(command.round, done * assigned // count, assigned)

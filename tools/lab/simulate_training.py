@@ -48,7 +48,7 @@ from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.objectives.distillation import plan_distillation, with_targets
 from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.objective import Batch
-from psyche_p2p.optim.aggregation import Contribution, WeightedMean, list_stripes
+from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors
 from psyche_p2p.optim.replica import Means, Replica
 from psyche_p2p.optim.working import HelperCopy, WorkingCopy, compute_clip_scale
@@ -142,7 +142,7 @@ class Simulation:
     def train_rounds(self) -> Iterator[float]:
         """Train round by round, and yield each one's mean training loss."""
         setting, optimizer = self._setting, self._setting.config.optimizer
-        pending: list[tuple[list[Contribution], Step]] = []
+        pending: list[tuple[list[PeerUpdate], Step]] = []
         for index in range(setting.rounds):
             step = Step(setting.compute_rate(index), optimizer.steps_per_round, setting.batches)
             updates = []
@@ -162,7 +162,7 @@ class Simulation:
 
     def _train(
         self, peer: int, index: int, weights: Tensors, tokens_bt: Tensor, step: Step
-    ) -> Contribution:
+    ) -> PeerUpdate:
         config, tier = self._setting.config, self._tiers[peer]
         model, clip = self._models[tier], config.optimizer.max_grad_norm
         parameters, neurons = dict(model.named_parameters()), Neurons()
@@ -197,15 +197,15 @@ class Simulation:
 
     def _publish(
         self, update: Tensors, tier: Tier, step: Step, tokens_bt: Tensor, neurons: Neurons
-    ) -> Contribution:
+    ) -> PeerUpdate:
         bound = self._replica.optimizer.compute_norm_bound(step.local_steps)
         scale = compute_clip_scale(update, bound)
         clipped = {name: tensor * scale for name, tensor in update.items()}
         parts = quantize_update(clipped, self._stripes, tier, self._bits, bound)
         stripes = {index: part.encode() for index, part in enumerate(parts)}
-        return Contribution(tier, stripes, as_text(tokens_bt).count(), neurons=neurons)
+        return PeerUpdate(tier, stripes, as_text(tokens_bt).count(), neurons=neurons)
 
-    def _average(self, updates: Sequence[Contribution], groups: int = 1) -> Means:
+    def _average(self, updates: Sequence[PeerUpdate], groups: int = 1) -> Means:
         mean = WeightedMean(self._setting.config.model, updates)
         for stripe in self._stripes:
             if groups == 1:

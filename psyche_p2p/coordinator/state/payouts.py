@@ -25,7 +25,7 @@ _AMOUNT = re.compile(r"([0-9]{1,18})(?:\.([0-9]{1,18}))?")
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class PayoutLine:
     """One member's line of a statement."""
 
     peer: PeerId
@@ -45,7 +45,7 @@ class Statement:
     block_hash: str
     amount: str
     """A decimal number; its last digit is the smallest unit that is paid."""
-    shares: tuple[Share, ...]
+    shares: tuple[PayoutLine, ...]
 
     def to_json(self) -> str:
         """Return the canonical text, which is what is hashed."""
@@ -131,7 +131,7 @@ class VestingHistory:
         height, block_hash, _ = self._starts[until]
         decimals = len(parts[2] or "")
         shares = tuple(
-            Share(peer, points[peer], _format_units(part, decimals))
+            PayoutLine(peer, points[peer], _format_units(part, decimals))
             for peer, part in sorted(_apportion(units, points).items())
         )
         return Statement(

@@ -119,7 +119,7 @@ class Piece(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Source:
+class InputFile:
     """An input file, with its size and modification stamp when preparation began."""
 
     path: str
@@ -149,14 +149,14 @@ class Source:
 class SourceListing(NamedTuple):
     """The input files to read, and the reason why each other file is skipped."""
 
-    sources: list[Source]
+    sources: list[InputFile]
     left_out: dict[str, str]
 
 
 class _Place(NamedTuple):
     """The files at a path, a URL or a hub name."""
 
-    files: list[Source]
+    files: list[InputFile]
     folder: str | None
     """A directory's path with a final slash, with which all its files' paths begin. None for a
     single file, and for the files of a split on the hub.
@@ -203,7 +203,7 @@ def find_sources(
     return listing
 
 
-def read_pieces(sources: Sequence[Source], start: Cursor, field: str | None) -> Iterator[Piece]:
+def read_pieces(sources: Sequence[InputFile], start: Cursor, field: str | None) -> Iterator[Piece]:
     """Yield all pieces from a cursor on; `field` is the key or column of the text.
 
     A record without the default field may be a chat or a pair. With a `field` of None, each record
@@ -223,7 +223,7 @@ def read_pieces(sources: Sequence[Source], start: Cursor, field: str | None) -> 
                 yield from _text_pieces(_as_utf8(source, file), cursor)
 
 
-def read_first(sources: Sequence[Source], field: str | None) -> Piece:
+def read_first(sources: Sequence[InputFile], field: str | None) -> Piece:
     """Return the first piece, whose kind all others must have; empty text if there is none."""
     return next(
         read_pieces(sources, Cursor(0, 0), field), Piece(b"", ends_document=True, after=None)
@@ -259,7 +259,9 @@ def _find_local(place: str) -> _Place:
     except (OSError, ValueError) as error:
         raise storage_error("cannot read", path, error) from error
     here = LocalFileSystem()
-    sources = [Source(str(file), stat.st_size, str(stat.st_mtime_ns), here) for file, stat in stats]
+    sources = [
+        InputFile(str(file), stat.st_size, str(stat.st_mtime_ns), here) for file, stat in stats
+    ]
     return _Place(sources, f"{path}/" if is_folder else None)
 
 
@@ -286,7 +288,7 @@ def _find_remote(place: str) -> _Place:
         if not listing and protocol in _STORES:
             files.ls(path)  # `find` may hide a refusal
         sources = [
-            Source(name, int(listing[name]["size"] or 0), str(files.ukey(name)), files)
+            InputFile(name, int(listing[name]["size"] or 0), str(files.ukey(name)), files)
             for name in sorted(listing, key=str.encode)
             if not _is_hidden(PurePosixPath(name.removeprefix(path)).parts)
             and not name.endswith("/")  # an object that stands for a directory
@@ -296,8 +298,8 @@ def _find_remote(place: str) -> _Place:
 
 
 def _find_other_splits(
-    place: str, files: Sequence[Source], folder: str, selection: Selection
-) -> dict[Source, str]:
+    place: str, files: Sequence[InputFile], folder: str, selection: Selection
+) -> dict[InputFile, str]:
     """Return the files of a directory that belong to another split, and why they are skipped."""
     by_name = {source.path.removeprefix(folder): source for source in files}
     root = place if "://" in place else str(Path(place).absolute())
@@ -307,7 +309,7 @@ def _find_other_splits(
     }
 
 
-def _find_unwanted(files: Sequence[Source], endings: Sequence[str]) -> dict[Source, str]:
+def _find_unwanted(files: Sequence[InputFile], endings: Sequence[str]) -> dict[InputFile, str]:
     """Return the files of a directory whose names say that they are not training data, and why."""
     other_format = f"not one of {' '.join(endings)}"
     reasons = {source: other_format for source in files if source.suffix not in endings}
@@ -318,15 +320,15 @@ def _find_unwanted(files: Sequence[Source], endings: Sequence[str]) -> dict[Sour
     return reasons
 
 
-def _find_unusable(files: Sequence[Source], field: str | None) -> dict[Source, str]:
+def _find_unusable(files: Sequence[InputFile], field: str | None) -> dict[InputFile, str]:
     """Return the files that begin unreadably, and the smaller part of a mix of text and chats.
 
     Raises:
         InputError: No file is usable.
     """
-    errors: dict[Source, DataError] = {}
-    texts: list[Source] = []
-    chats: list[Source] = []
+    errors: dict[InputFile, DataError] = {}
+    texts: list[InputFile] = []
+    chats: list[InputFile] = []
     parquet_has_chats = None  # one parquet file stands for all: a row group is a large download
     for source in files:
         try:
@@ -356,7 +358,7 @@ def _find_unusable(files: Sequence[Source], field: str | None) -> dict[Source, s
     return reasons
 
 
-def _begins_with_chat(source: Source, field: str | None) -> bool:
+def _begins_with_chat(source: InputFile, field: str | None) -> bool:
     """Return whether a file's first piece is a chat. Raises InputError if it is unusable."""
     first = next(read_pieces([source], Cursor(0, 0), field), None)
     if first is None:
@@ -368,12 +370,12 @@ def _begins_with_chat(source: Source, field: str | None) -> bool:
     return first.content is not Content.TEXT
 
 
-def _not_utf8(source: Source, error: UnicodeDecodeError) -> InputError:
+def _not_utf8(source: InputFile, error: UnicodeDecodeError) -> InputError:
     near = error.object[max(0, error.start - 20) : error.end]
     return InputError(f"{source.name} has invalid bytes at {near!r}", "convert it to UTF-8")
 
 
-def _as_utf8(source: Source, file: BinaryIO) -> BinaryIO:
+def _as_utf8(source: InputFile, file: BinaryIO) -> BinaryIO:
     """Return a file's text as seekable UTF-8: the file itself, or a conversion in memory."""
     if source.suffix in _EXTRACTORS:
         return io.BytesIO(_extract(source))
@@ -386,19 +388,19 @@ def _as_utf8(source: Source, file: BinaryIO) -> BinaryIO:
 
 
 @cache  # once a file, though it is read several times
-def _report_guess(source: Source, encoding: str) -> None:
+def _report_guess(source: InputFile, encoding: str) -> None:
     _log.warning("not UTF-8, so its encoding is guessed", file=source.name, encoding=encoding)
 
 
 @cache  # extraction is slow, and the text a small part of the file
-def _extract(source: Source) -> bytes:
+def _extract(source: InputFile) -> bytes:
     _log.info("extracting text", file=source.name)
     with source.open() as file:
         text = _EXTRACTORS[source.suffix](_read_whole(source, file), source.name)
     return text.encode(errors="replace")
 
 
-def _read_whole(source: Source, file: BinaryIO) -> bytes:
+def _read_whole(source: InputFile, file: BinaryIO) -> bytes:
     data = file.read(MAX_RECORD_BYTES)
     if file.read(1):
         raise InputError(f"{source.name} is too large to convert", "save it as UTF-8 text")
@@ -413,7 +415,7 @@ def _suffix_of(name: str) -> str:
 
 
 @contextmanager
-def _reading(source: Source) -> Iterator[None]:
+def _reading(source: InputFile) -> Iterator[None]:
     """Translate the errors of a file's content, and those of its file system."""
     url = source.files.unstrip_protocol(source.path)
     with nullcontext() if source.is_local else _reading_from(url):
@@ -483,7 +485,7 @@ def _json_pieces(file: BinaryIO, name: str, start: Cursor, field: str | None) ->
 
 
 def _record_pieces(
-    file: BinaryIO, source: Source, start: Cursor, field: str | None
+    file: BinaryIO, source: InputFile, start: Cursor, field: str | None
 ) -> Iterator[Piece]:
     """Yield the pieces of a JSON array or a table, parsing but skipping those before `start`."""
     is_table = source.suffix != ".json"

@@ -33,8 +33,8 @@ from psyche_p2p.data.manifest import (
 )
 from psyche_p2p.data.prepare.documents import (
     Cursor,
+    InputFile,
     Piece,
-    Source,
     find_sources,
     read_first,
     read_pieces,
@@ -84,12 +84,12 @@ _OBJECTIVES = {
     Content.PROMPT: "grpo",
 }
 OnDone = Callable[[int], None]
-"""A progress callback; it receives the input bytes done so far, out of `Plan.size_bytes`."""
-Reader = Callable[[Sequence[Source], Cursor, str | None], Iterator[Piece]]
+"""A progress callback; it receives the input bytes done so far, out of `Preparation.size_bytes`."""
+Reader = Callable[[Sequence[InputFile], Cursor, str | None], Iterator[Piece]]
 
 
 @dataclass(frozen=True, slots=True)
-class Batch:
+class EncodingBatch:
     """Pieces that are encoded together, and where the next batch begins."""
 
     pieces: list[Piece]
@@ -101,10 +101,10 @@ class Batch:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class Preparation:
     """The inputs and settings of a dataset preparation."""
 
-    sources: list[Source]
+    sources: list[InputFile]
     field: str | None
     """The column of the text or chats; None if whole rows are read."""
     encoder: Encoder
@@ -113,7 +113,7 @@ class Plan:
     read: Reader = read_pieces
     left_out: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """The skipped files of the input directories, each with the reason."""
-    make_batches: Callable[[Plan, Cursor], Iterator[Batch]] | None = None
+    make_batches: Callable[[Preparation, Cursor], Iterator[EncodingBatch]] | None = None
     """A custom batcher, for formats whose pieces are rows that may be skipped."""
     sample_tokens: int = 0
     """If set, chats are padded so that none spans two samples of this length. Longer ones are cut;
@@ -152,20 +152,20 @@ def plan_preparation(
     encoder: Encoder,
     field: str = TEXT_FIELD,
     selection: Selection | None = None,
-) -> Plan:
+) -> Preparation:
     """Plan the tokenization of the text, chats or pairs at these paths, URLs or hub names."""
     sources, left_out = find_sources(places, field, selection=selection)
     content = read_first(sources, field).content
-    return Plan(sources, field, encoder, content=content, left_out=left_out)
+    return Preparation(sources, field, encoder, content=content, left_out=left_out)
 
 
 def plan_prompts(
     places: Sequence[str | Path], encoder: Encoder, selection: Selection | None = None
-) -> Plan:
+) -> Preparation:
     """Plan the tokenization of GRPO's prompts, which keep their rows for the rewards."""
     sources, left_out = find_sources(places, field=None, selection=selection)
     read_first(sources, field=None)  # refuses an unreadable file now
-    return Plan(sources, None, encoder, content=Content.PROMPT, left_out=left_out)
+    return Preparation(sources, None, encoder, content=Content.PROMPT, left_out=left_out)
 
 
 @dataclass(slots=True)
@@ -186,7 +186,7 @@ class PrepareCheckpoint:
 
 
 def prepare(
-    plan: Plan,
+    plan: Preparation,
     folder: Path,
     *,
     again: bool = False,
@@ -328,7 +328,7 @@ def _remove(folder: Path, patterns: Sequence[str]) -> None:
 
 
 def _write_all(
-    plan: Plan,
+    plan: Preparation,
     folder: Path,
     progress: PrepareCheckpoint,
     writer: ShardWriter,
@@ -400,7 +400,7 @@ def _save(folder: Path, progress: PrepareCheckpoint, writer: ShardWriter) -> Non
     write_atomically(folder / PREPARE_CHECKPOINT, json.dumps(asdict(progress)).encode())
 
 
-def _encoded(plan: Plan, start: Cursor) -> Iterator[Batch]:
+def _encoded(plan: Preparation, start: Cursor) -> Iterator[EncodingBatch]:
     """Yield the batches in order, encoding the next while the caller writes the current one."""
     batches = (plan.make_batches or _make_batches)(plan, start)
     with ThreadPoolExecutor(1) as worker:
@@ -410,21 +410,21 @@ def _encoded(plan: Plan, start: Cursor) -> Iterator[Batch]:
             yield batch
 
 
-def _make_batches(plan: Plan, start: Cursor) -> Iterator[Batch]:
+def _make_batches(plan: Preparation, start: Cursor) -> Iterator[EncodingBatch]:
     has_pairs = plan.content is Content.PAIR
     for pieces, after in group_pieces(plan, start):
         if any((piece.content is Content.PAIR) != has_pairs for piece in pieces):
             raise InputError("only some of the rows are preference pairs", "prepare them apart")
         if plan.content is Content.PROMPT:
-            yield Batch(pieces, [_fit_prompt(plan, piece) for piece in pieces], after)
+            yield EncodingBatch(pieces, [_fit_prompt(plan, piece) for piece in pieces], after)
         elif plan.sample_tokens and isinstance(plan.encoder, TokenizerEncoder):
             yield _fit_chats(plan.encoder, pieces, after, plan.sample_tokens)
         else:
-            yield Batch(pieces, [_encode(plan, pieces, start)], after)
+            yield EncodingBatch(pieces, [_encode(plan, pieces, start)], after)
         start = after
 
 
-def group_pieces(plan: Plan, start: Cursor) -> Iterator[tuple[list[Piece], Cursor]]:
+def group_pieces(plan: Preparation, start: Cursor) -> Iterator[tuple[list[Piece], Cursor]]:
     """Group pieces into batches, each with the cursor after it."""
     pieces: list[Piece] = []
     size_bytes = 0
@@ -439,7 +439,9 @@ def group_pieces(plan: Plan, start: Cursor) -> Iterator[tuple[list[Piece], Curso
         yield pieces, Cursor(len(plan.sources), 0)
 
 
-def _fit_chats(encoder: TokenizerEncoder, pieces: list[Piece], after: Cursor, length: int) -> Batch:
+def _fit_chats(
+    encoder: TokenizerEncoder, pieces: list[Piece], after: Cursor, length: int
+) -> EncodingBatch:
     """Encode chats so that each fits a sample, and note what that loses."""
     if any(piece.content is Content.TEXT for piece in pieces):
         raise InputError("there is text among the chats", "prepare chats and text apart")
@@ -458,7 +460,7 @@ def _fit_chats(encoder: TokenizerEncoder, pieces: list[Piece], after: Cursor, le
         tokens += cut
         if is_long:
             losses.append((CUT, piece.place))
-    return Batch(kept, tokens, after, losses)
+    return EncodingBatch(kept, tokens, after, losses)
 
 
 def _has_target(ids: Ids) -> bool:
@@ -466,7 +468,7 @@ def _has_target(ids: Ids) -> bool:
     return bool((ids >= 0).any())
 
 
-def _fit_prompt(plan: Plan, piece: Piece) -> Ids:
+def _fit_prompt(plan: Preparation, piece: Piece) -> Ids:
     """Encode a prompt and its row as one whole sample."""
     ids = read_prompt(piece, plan.encoder).encode()
     room = plan.sample_tokens - len(ids)
@@ -478,14 +480,14 @@ def _fit_prompt(plan: Plan, piece: Piece) -> Ids:
     return np.pad(ids, (0, room), constant_values=PADDING)
 
 
-def _encode(plan: Plan, pieces: list[Piece], start: Cursor) -> Ids:
+def _encode(plan: Preparation, pieces: list[Piece], start: Cursor) -> Ids:
     try:
         return plan.encoder.encode(pieces)
     except UnicodeDecodeError as error:
         raise InputError(_name_bad_text(plan, pieces, start), "convert it to UTF-8") from error
 
 
-def _name_bad_text(plan: Plan, pieces: list[Piece], cursor: Cursor) -> str:
+def _name_bad_text(plan: Preparation, pieces: list[Piece], cursor: Cursor) -> str:
     for piece in pieces:
         try:
             piece.data.decode()
@@ -497,7 +499,7 @@ def _name_bad_text(plan: Plan, pieces: list[Piece], cursor: Cursor) -> str:
 
 
 def _finish(
-    plan: Plan, folder: Path, progress: PrepareCheckpoint, entries: list[ManifestEntry]
+    plan: Preparation, folder: Path, progress: PrepareCheckpoint, entries: list[ManifestEntry]
 ) -> Manifest:
     if not entries:
         cause = "; ".join(["the input holds no text", *describe_skipped(progress.skipped)])
@@ -523,7 +525,7 @@ def _finish(
     return manifest
 
 
-def _finished(plan: Plan, folder: Path) -> Manifest:
+def _finished(plan: Preparation, folder: Path) -> Manifest:
     if read_dataset_info(folder).fingerprint != plan.fingerprint:
         raise DataError(f"{str(folder)!r} was prepared from other inputs or settings", _START_OVER)
     return read_manifest(folder)

@@ -18,9 +18,20 @@ from typing import Any
 import numpy as np
 
 from psyche_p2p.data.parquet import parquet_errors
-from psyche_p2p.data.prepare.documents import Cursor, Piece, Source, find_sources, read_parquet_rows
+from psyche_p2p.data.prepare.documents import (
+    Cursor,
+    InputFile,
+    Piece,
+    find_sources,
+    read_parquet_rows,
+)
 from psyche_p2p.data.prepare.harmony import MEASURED, RETURN, HarmonyEncoder, gpt_oss_dialect
-from psyche_p2p.data.prepare.shards import DEFAULT_SHARD_BYTES, Batch, Plan, group_pieces
+from psyche_p2p.data.prepare.shards import (
+    DEFAULT_SHARD_BYTES,
+    EncodingBatch,
+    Preparation,
+    group_pieces,
+)
 from psyche_p2p.data.tokens import TOO_LONG
 from psyche_p2p.errors import DataError
 from psyche_p2p.model.spec.packing import mark_begin
@@ -31,10 +42,10 @@ _SOURCES = "constraints"
 _BLANK = "without a question, a reasoning or an answer"
 
 
-def plan_synth(places: Sequence[str | Path], shard_bytes: int = DEFAULT_SHARD_BYTES) -> Plan:
+def plan_synth(places: Sequence[str | Path], shard_bytes: int = DEFAULT_SHARD_BYTES) -> Preparation:
     """Plan the conversion of the SYNTH rows at these paths or URLs to Harmony conversations."""
     listing = find_sources(places, endings=(".parquet",), tries_files=False)
-    return Plan(
+    return Preparation(
         listing.sources,
         "",  # its reader knows the columns
         HarmonyEncoder(),
@@ -45,7 +56,7 @@ def plan_synth(places: Sequence[str | Path], shard_bytes: int = DEFAULT_SHARD_BY
     )
 
 
-def read_synth(sources: Sequence[Source], start: Cursor, _field: str | None) -> Iterator[Piece]:
+def read_synth(sources: Sequence[InputFile], start: Cursor, _field: str | None) -> Iterator[Piece]:
     """Yield one `HarmonyEncoder` piece per row from a cursor on; empty for an incomplete row."""
     for number in range(start.input, len(sources)):
         first = start.position if number == start.input else 0
@@ -59,7 +70,7 @@ def read_synth(sources: Sequence[Source], start: Cursor, _field: str | None) -> 
             yield Piece(data if is_whole else b"", ends_document=is_whole, after=after)
 
 
-def _make_batches(plan: Plan, start: Cursor) -> Iterator[Batch]:
+def _make_batches(plan: Preparation, start: Cursor) -> Iterator[EncodingBatch]:
     """Yield batches whose prompts have the reasoning effort that matches their reasoning's length.
 
     The thresholds come from the dataset's first rows, so they do not depend on where work resumes.
@@ -74,7 +85,7 @@ def _make_batches(plan: Plan, start: Cursor) -> Iterator[Batch]:
         yield replace(batch, tokens=[np.r_[mark_begin(ids[0]), ids[1:]] for ids in labelled])
 
 
-def _make_batch(plan: Plan, rows: Sequence[Piece], after: Cursor) -> Batch:
+def _make_batch(plan: Preparation, rows: Sequence[Piece], after: Cursor) -> EncodingBatch:
     """Encode rows, one array each, and leave out those that are incomplete or too long."""
     whole = [row for row in rows if row.data]
     joined = plan.encoder.encode(whole)
@@ -85,7 +96,7 @@ def _make_batch(plan: Plan, rows: Sequence[Piece], after: Cursor) -> Batch:
     fitting = [(row, ids) for row, ids in made if len(ids) <= longest]
     skipped = [(_BLANK, row) for row in rows if not row.data]
     skipped += [(TOO_LONG, row) for row, ids in made if len(ids) > longest]
-    return Batch(
+    return EncodingBatch(
         pieces=[row for row, _ in fitting],
         tokens=[ids for _, ids in fitting],
         after=after,
@@ -93,12 +104,12 @@ def _make_batch(plan: Plan, rows: Sequence[Piece], after: Cursor) -> Batch:
     )
 
 
-def _place_of(row: Piece, plan: Plan) -> str:
+def _place_of(row: Piece, plan: Preparation) -> str:
     assert row.after is not None, "every row can be read alone"
     return f"{plan.sources[row.after.input].name} row {row.after.position - 1}"
 
 
-def _rows(source: Source, first: int) -> Iterator[tuple[int, Mapping[str, Any]]]:
+def _rows(source: InputFile, first: int) -> Iterator[tuple[int, Mapping[str, Any]]]:
     """Yield (row number, values) from row `first` on."""
 
     def choose(schema: Any) -> list[str]:

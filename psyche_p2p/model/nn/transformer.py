@@ -118,7 +118,7 @@ class Attention(nn.Module):
         return x_bhtk if group == 1 else x_bhtk.repeat_interleave(group, dim=1)
 
 
-class Block(nn.Module):
+class DecoderLayer(nn.Module):
     """A pre-norm decoder layer: attention and FFN, each with a residual connection."""
 
     def __init__(self, config: ModelConfig, width: int) -> None:
@@ -153,7 +153,7 @@ class Decoder(nn.Module):
         shape = (config.vocab_size, config.hidden_size)
         # explicit weight: normal_ on the meta device imports torch's compiler, which takes seconds
         self.embed_tokens = nn.Embedding(*shape, _weight=torch.empty(shape))
-        self.layers = nn.ModuleList(Block(config, width) for _ in range(config.num_layers))
+        self.layers = nn.ModuleList(DecoderLayer(config, width) for _ in range(config.num_layers))
         self.norm = RmsNorm(config.hidden_size, config.rms_norm_eps)
 
     def forward(self, tokens_bt: Tensor, view: FfnView, starts_bt: Tensor | None = None) -> Tensor:

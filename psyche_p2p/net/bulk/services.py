@@ -49,7 +49,7 @@ from psyche_p2p.wire.requests import (
 )
 
 
-class Statements(Protocol):
+class OpenStatements(Protocol):
     """The node's pool of open statements, as anti-entropy sees it."""
 
     def digest(self) -> AntiEntropyDigest:
@@ -255,7 +255,7 @@ class DataMethods:
 class StatementMethods:
     """Compare, Pull and Push: anti-entropy between members."""
 
-    def __init__(self, statements: Statements) -> None:
+    def __init__(self, statements: OpenStatements) -> None:
         self._statements = statements
 
     async def compare(self, _: Call, request: bytes) -> bytes:
@@ -287,7 +287,7 @@ def member_service(
     wrapper: CallWrapper,
     reader: ChunkReader,
     log: Log,
-    statements: Statements,
+    statements: OpenStatements,
     described: DescriptionSource | None = None,
     cache: ChunkCache | None = None,
     pace: BlobRateLimiter | None = None,

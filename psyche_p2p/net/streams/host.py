@@ -35,7 +35,9 @@ _log = get_logger(__name__)
 class PeerStream(Stream):
     """A stream on the libp2p connection with `peer`, whose address is `remote`."""
 
-    def __init__(self, connection: socket.socket, info: control.StreamInfo, host: Host) -> None:
+    def __init__(
+        self, connection: socket.socket, info: control.StreamInfo, host: StreamHost
+    ) -> None:
         try:
             self.remote = decode_multiaddr(info.address)
         except ValueError as error:
@@ -56,7 +58,7 @@ class PeerStream(Stream):
         self._host.sent_bytes += len(data)
 
 
-class Host:
+class StreamHost:
     """This peer's end of all libp2p streams; `run` receives the incoming ones."""
 
     def __init__(self, daemon: Daemon) -> None:

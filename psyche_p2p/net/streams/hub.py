@@ -15,7 +15,7 @@ from psyche_p2p.ids import PeerId, short_id
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, decode_multiaddr
 from psyche_p2p.net.libp2p.ports import is_libp2p_at
 from psyche_p2p.net.limits import CallLimiter, CallLimits
-from psyche_p2p.net.streams.host import Host, PeerStream
+from psyche_p2p.net.streams.host import PeerStream, StreamHost
 from psyche_p2p.net.streams.stream import splice
 from psyche_p2p.wire.requests import HubReply, HubRequest, Introduction
 
@@ -44,7 +44,7 @@ _DIAL_BACK_S = 4.0
 class Hub:
     """The service that a peer offers to pairs of peers that are both connected to it."""
 
-    def __init__(self, host: Host, is_listed: Callable[[PeerId], bool]) -> None:
+    def __init__(self, host: StreamHost, is_listed: Callable[[PeerId], bool]) -> None:
         """A pair is served only if one of the two `is_listed`: is in one of this peer's runs."""
         self._host = host
         self._is_listed = is_listed
@@ -100,7 +100,7 @@ class Hub:
 
 
 async def ask_hub(
-    host: Host, hub: PeerId, protocol: str, request: HubRequest
+    host: StreamHost, hub: PeerId, protocol: str, request: HubRequest
 ) -> tuple[PeerStream, HubReply]:
     """Send a request to a hub; return the stream, which the caller must close, and the reply."""
     stream = await host.open(hub, protocol)

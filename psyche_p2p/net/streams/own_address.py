@@ -9,7 +9,7 @@ from collections.abc import Callable
 from psyche_p2p.ids import PeerId, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
-from psyche_p2p.net.streams.host import Host
+from psyche_p2p.net.streams.host import StreamHost
 from psyche_p2p.net.streams.hub import DIAL_BACK, ask_hub, require_observable
 from psyche_p2p.net.streams.stream import STREAM_ERRORS
 from psyche_p2p.wire.requests import HubRequest
@@ -24,7 +24,9 @@ _log = get_logger(__name__)
 class OwnAddress:
     """The addresses to advertise, which `run` verifies by dial-back."""
 
-    def __init__(self, host: Host, is_known: Callable[[PeerId], bool], *, is_seed: bool) -> None:
+    def __init__(
+        self, host: StreamHost, is_known: Callable[[PeerId], bool], *, is_seed: bool
+    ) -> None:
         self._host = host
         self._is_known = is_known
         self._is_seed = is_seed

@@ -28,7 +28,7 @@ from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.limits import CallLimiter, CallLimits, source_key
 from psyche_p2p.net.streams import hub as hubs
-from psyche_p2p.net.streams.host import Host, PeerStream
+from psyche_p2p.net.streams.host import PeerStream, StreamHost
 from psyche_p2p.net.streams.own_address import OwnAddress
 from psyche_p2p.net.streams.stream import STREAM_ERRORS, Handler, Stream
 from psyche_p2p.net.tasks import cancel_all, report_bug, spawn
@@ -121,7 +121,7 @@ class Paths:
         self._routes: dict[PeerId, _Route] = {}
         self._services: dict[Service | None, tuple[Handler, CallLimiter]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self.host = Host(daemon)
+        self.host = StreamHost(daemon)
         self.hub = hubs.Hub(self.host, self._is_relayed)
         self.admitted: frozenset[PeerId] | None = None
         """The participants of an invited run; any stranger can list itself in the DHT."""

@@ -13,7 +13,7 @@ from psyche_p2p.errors import PsycheError, Unavailable
 from psyche_p2p.ids import Height, PeerId, short_id
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.inputs import BlocksReceived, Input
-from psyche_p2p.member.member import Member
+from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.sync.anchor_fetch import fetch_old_epochs
 from psyche_p2p.net.sync.log_fetch import fetch_log
@@ -138,7 +138,7 @@ class BlockPuller:
 
     def __init__(
         self,
-        member: Member,
+        member: MemberCore,
         endpoint: BulkEndpoint,
         directory: PeerDirectory,
         tree: TaskTree,

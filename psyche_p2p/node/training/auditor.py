@@ -26,7 +26,7 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import AuditEnded, DifferenceFound, Input
-from psyche_p2p.member.member import Member
+from psyche_p2p.member.member import MemberCore
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.training.suspicion import Suspicion, measure_cosines
 from psyche_p2p.node.training.trainer_client import TrainerFailed
@@ -114,7 +114,7 @@ class Auditor:
     def __init__(
         self,
         trainer: AuditTrainer,
-        member: Member,
+        member: MemberCore,
         tier: Tier,
         find_snapshot: Callable[[RoundIndex], Awaitable[ParameterOffer | None]],
         inputs: AuditInputs,

@@ -24,7 +24,7 @@ from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.effects import ApplyRounds, RecountParameters, StoreParameters
 from psyche_p2p.member.history import RoundHistory
-from psyche_p2p.member.member import Member
+from psyche_p2p.member.member import MemberCore
 from psyche_p2p.model.spec.json_file import read_json_object
 from psyche_p2p.model.spec.tiers import tier_width
 from psyche_p2p.net.tasks import cancel_all
@@ -214,7 +214,7 @@ class ModelWorker:
         self,
         model: LocalModel,
         make_trainer: Callable[[], TrainerLink],
-        member: Member,
+        member: MemberCore,
         served: ServedRun,
         endpoint: BulkEndpoint,
         directory: PeerDirectory,

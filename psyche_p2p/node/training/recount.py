@@ -17,7 +17,7 @@ from psyche_p2p.member.effects import RecountParameters
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Input, ParametersRecounted, Roots
 from psyche_p2p.node.training.contributions import Contributions
-from psyche_p2p.node.training.snapshots import Source
+from psyche_p2p.node.training.snapshots import SnapshotSource
 from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLink
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire.requests import ParameterOffer
@@ -33,7 +33,7 @@ class Recounter:
         make_trainer: Callable[[], TrainerLink],
         setup: messages.Setup,
         list_own: Callable[[], Sequence[ParameterOffer]],
-        open_source: Callable[[Tier], Source],
+        open_source: Callable[[Tier], SnapshotSource],
         history: RoundHistory,
         contributions: Contributions,
         dispatch: Callable[[Input], None],

@@ -24,13 +24,13 @@ from psyche_p2p.member.effects import (
     StoreParameters,
     Train,
 )
-from psyche_p2p.member.member import Member
+from psyche_p2p.member.member import MemberCore
 from psyche_p2p.node.tasks import TaskTree
 from psyche_p2p.node.training.auditor import Auditor, is_start
 from psyche_p2p.node.training.checkpoints import MAX_LAG_ROUNDS, Checkpoints
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.evaluation import Evaluator
-from psyche_p2p.node.training.snapshots import SnapshotPolicy, Snapshots, Source
+from psyche_p2p.node.training.snapshots import SnapshotPolicy, Snapshots, SnapshotSource
 from psyche_p2p.node.training.speed import SpeedRecord
 from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerFailed
 from psyche_p2p.node.training.weights import RECOVERABLE, Dispatch, Weights, WeightSync
@@ -157,10 +157,10 @@ class TrainerScheduler:
     def __init__(
         self,
         trainer: TrainerClient,
-        member: Member,
+        member: MemberCore,
         contributions: Contributions,
         snapshots: Snapshots,
-        source: Source,
+        source: SnapshotSource,
         checkpoints: Checkpoints,
         evaluator: Evaluator,
         speed: SpeedRecord,

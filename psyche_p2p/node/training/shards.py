@@ -38,7 +38,7 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.tasks import Watchdog, cancel_all
 from psyche_p2p.node.training.contributions import Contributions, Members, require_size
-from psyche_p2p.optim.aggregation import SUM_ROUNDING, Contribution, WeightedMean, choose_sum_bits
+from psyche_p2p.optim.aggregation import SUM_ROUNDING, PeerUpdate, WeightedMean, choose_sum_bits
 from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards, open_contributions
 from psyche_p2p.wire.messages import AttestedBlob, ShardSum
 from psyche_p2p.wire.records import ClosedRound, OpenRound
@@ -235,7 +235,7 @@ class ShardWorker:
                     return read_excerpt(excerpt, entry, shard, place)
         raise Unavailable(f"no peer serves piece {short_id(entry.blob_hash)}")
 
-    def _open(self, closed: ClosedRound, shards: Sequence[int]) -> list[Contribution]:
+    def _open(self, closed: ClosedRound, shards: Sequence[int]) -> list[PeerUpdate]:
         return open_contributions(self._config, self._store, closed, shards)
 
     def _find_shard(self, of: OpenRound | ClosedRound, index: int) -> Shard:

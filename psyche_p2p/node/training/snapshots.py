@@ -47,7 +47,7 @@ _POINTS_SHARE = 2
 _log = get_logger(__name__)
 
 
-class Source(Protocol):
+class SnapshotSource(Protocol):
     """Other peers as a source of snapshots."""
 
     async def fetch(self) -> ParameterOffer:
@@ -162,7 +162,7 @@ class SnapshotPolicy:
     def __init__(
         self,
         snapshots: Snapshots,
-        source: Source,
+        source: SnapshotSource,
         history: RoundHistory,
         contributions: Contributions,
         ask: Callable[[messages.Snapshot], Awaitable[messages.Snapshotted]],

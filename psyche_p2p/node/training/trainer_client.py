@@ -27,7 +27,7 @@ from psyche_p2p.training.ipc.messages import (
     Command,
     Event,
     Failed,
-    Progress,
+    Progressed,
     Ready,
     Setup,
     Train,
@@ -214,7 +214,7 @@ class TrainerClient:
         self._loss: BaseException | None = None
         """A crash that no caller has seen yet, or an error that prevents a restart."""
         self._training: Activity | None = None
-        """The terminal's line for the last `Train`, to which `Progress` events belong."""
+        """The terminal's line for the last `Train`, to which `Progressed` events belong."""
         self._deaths = 0
         self._started_at = 0.0
         self.ready: Ready | None = None
@@ -320,7 +320,7 @@ class TrainerClient:
             self._fail_pending(error)
 
     def _on_event(self, event: Event) -> None:
-        if isinstance(event, Progress):
+        if isinstance(event, Progressed):
             if self._training is not None:
                 self._training.done = event.done
                 self._training.total = event.total

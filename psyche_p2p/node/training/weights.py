@@ -18,7 +18,7 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.member.divergence import DivergenceStreak
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Input, ParametersChanged, ParametersMissing, Roots
-from psyche_p2p.member.member import Member
+from psyche_p2p.member.member import MemberCore
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.snapshots import MAX_REPLAYED_ROUNDS, SnapshotPolicy
 from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerFailed, TrainerLost
@@ -141,7 +141,7 @@ class WeightSync:
     def __init__(
         self,
         weights: Weights,
-        member: Member,
+        member: MemberCore,
         contributions: Contributions,
         snapshots: SnapshotPolicy,
         on_applied: Callable[[ClosedRound], Awaitable[None]],

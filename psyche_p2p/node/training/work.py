@@ -17,7 +17,7 @@ from psyche_p2p.ids import RoundIndex
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import MakeTargets, Train
 from psyche_p2p.member.inputs import TargetsMade, UpdateTrained
-from psyche_p2p.member.member import Member
+from psyche_p2p.member.member import MemberCore
 from psyche_p2p.node.training.checkpoints import Checkpoints
 from psyche_p2p.node.training.contributions import Contributions
 from psyche_p2p.node.training.evaluation import Evaluator
@@ -39,7 +39,7 @@ class RoundWork:
     def __init__(
         self,
         weights: Weights,
-        member: Member,
+        member: MemberCore,
         contributions: Contributions,
         evaluator: Evaluator,
         speed: SpeedRecord,
@@ -139,7 +139,7 @@ class Results:
     def __init__(
         self,
         weights: Weights,
-        member: Member,
+        member: MemberCore,
         snapshots: SnapshotPolicy,
         checkpoints: Checkpoints,
         evaluator: Evaluator,

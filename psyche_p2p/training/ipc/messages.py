@@ -212,7 +212,7 @@ class Ready:
 
 
 @dataclass(frozen=True, slots=True)
-class Progress:
+class Progressed:
     """`done` of a round's `total` samples have been trained on."""
 
     round: int
@@ -414,7 +414,7 @@ Command: TypeAlias = (
 )
 Event: TypeAlias = (
     Ready
-    | Progress
+    | Progressed
     | Trained
     | TargetsMade
     | Applied

@@ -13,7 +13,7 @@ from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.coordinator import learning_rate_from_bits
 from psyche_p2p.ids import BlobHash, Tier
 from psyche_p2p.model.spec.tiers import UNIVERSAL, find_neurons
-from psyche_p2p.optim.aggregation import ROUNDING, Contribution, WeightedMean, list_stripes
+from psyche_p2p.optim.aggregation import ROUNDING, PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import Step, Vector
 from psyche_p2p.optim.replica import Means, make_optimizer
 from psyche_p2p.threads import map_in_threads
@@ -107,11 +107,11 @@ def read_update(
 
 def open_contributions(
     config: RunConfig, store: BlobStore, closed: ClosedRound, shards: Collection[int] | None = None
-) -> list[Contribution]:
+) -> list[PeerUpdate]:
     """Open a round's accepted updates, in the block's order; they stay on disk until summed."""
     updates = (open_update(config, store, blob.blob_hash, shards) for blob in closed.accepted)
     return [
-        Contribution(
+        PeerUpdate(
             header.tier,
             stripes,
             weight=header.tokens,

@@ -30,7 +30,7 @@ from psyche_p2p.data.prepare.harmony import (
     load_vocabulary,
 )
 from psyche_p2p.data.prepare.megatron import write_megatron
-from psyche_p2p.data.prepare.shards import Plan, prepare
+from psyche_p2p.data.prepare.shards import Preparation, prepare
 from psyche_p2p.data.prepare.synth import plan_synth, read_synth
 from psyche_p2p.data.samples import TokenSamples
 from psyche_p2p.data.tokens import open_token_files, read_dataset_info
@@ -41,7 +41,7 @@ from tests.support.data.prepare_worker import FastForwardClock
 from tests.support.data.synth_rows import ROWS, write_synth
 
 
-def plan_of(folder: Path) -> Plan:
+def plan_of(folder: Path) -> Preparation:
     return plan_synth([folder], shard_bytes=1000)
 
 
@@ -187,7 +187,9 @@ def test_plain_text_tokens_are_refused_as_conversations(rows: Path, tmp_path: Pa
     prepare(plan_of(rows), tmp_path / "out")
     (tmp_path / "a.txt").write_text("Plain text.")
     encoder = load_encoder(tmp_path / "out" / "tokenizer.json", "<|return|>")
-    prepare(Plan(find_sources([tmp_path / "a.txt"]).sources, "text", encoder), tmp_path / "text")
+    prepare(
+        Preparation(find_sources([tmp_path / "a.txt"]).sources, "text", encoder), tmp_path / "text"
+    )
     with pytest.raises(DataError, match="other tokens than SYNTH's conversations; make it with"):
         open_conversations(tmp_path / "text")
     with pytest.raises(DataError, match=r"has no about\.json; create it with"):

@@ -29,7 +29,7 @@ from psyche_p2p.net.libp2p.daemon import (
 )
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.libp2p.ports import reserve_ports
-from psyche_p2p.net.streams.host import Host
+from psyche_p2p.net.streams.host import StreamHost
 from tests.support.net.real import LOOPBACK, daemon_of, daemons, identity_of, kill
 from tests.support.paths import ROOT
 from tests.support.timeouts import NEVER_S
@@ -48,7 +48,7 @@ async def test_daemon_offers_strangers_no_relay() -> None:
     async with daemons("alice", "eve") as (alice, eve):
         await eve.control.connect(alice.peer_id, alice.listen)
         described = b""
-        with closing(await Host(eve).open(alice.peer_id, "/ipfs/id/1.0.0")) as stream:
+        with closing(await StreamHost(eve).open(alice.peer_id, "/ipfs/id/1.0.0")) as stream:
             while data := await stream.read(1 << 16):
                 described += data
         assert set(re.findall(rb"/[a-z][a-z2/-]+/\d\.\d\.\d(?:/[a-z]+)?", described)) == {
@@ -59,7 +59,7 @@ async def test_daemon_offers_strangers_no_relay() -> None:
             b"/libp2p/circuit/relay/0.2.0/stop",  # the far end of a circuit; a relay speaks "hop"
         }
         with pytest.raises(Unavailable, match="not supported"):
-            await Host(eve).open(alice.peer_id, "/libp2p/circuit/relay/0.2.0/hop")
+            await StreamHost(eve).open(alice.peer_id, "/libp2p/circuit/relay/0.2.0/hop")
 
 
 async def test_shutdown_needs_no_sigkill_and_leaves_no_process_or_file(

@@ -23,7 +23,7 @@ from psyche_p2p.net.gossip.pubsub import (
     reject,
 )
 from psyche_p2p.net.libp2p.daemon import Daemon
-from psyche_p2p.net.streams.host import Host
+from psyche_p2p.net.streams.host import StreamHost
 from psyche_p2p.wire.requests import GOSSIP_PROTOCOL, GossipFrame, Subscription
 from tests.support.net.gossip import SigningGossip, gossip_of
 from tests.support.net.real import daemon_of, daemons, identity_of, kill, until
@@ -189,7 +189,7 @@ async def test_only_valid_messages_are_forwarded_and_only_to_peers_that_lack_the
     async with gossips("alice", "bob", "carol") as ((_, bob, _), peers), daemon_of("dave") as dave:
         at_alice, at_bob, at_carol = peers
         await dave.control.connect(bob.peer_id, bob.listen)
-        with closing(await Host(dave).open(bob.peer_id, GOSSIP_PROTOCOL)) as stream:
+        with closing(await StreamHost(dave).open(bob.peer_id, GOSSIP_PROTOCOL)) as stream:
             await stream.send(Subscription(RUN, ()))
             assert await stream.read() == wire.encode_frame(b"")
             await until(lambda: _knows_that(at_bob, at_carol, hears=at_alice))
@@ -244,9 +244,9 @@ async def test_stranger_finds_no_gossipsub_and_its_flood_is_slowed() -> None:
     async with gossips("alice", "bob") as ((alice, _), (at_alice, at_bob)), daemon_of("eve") as eve:
         await eve.control.connect(alice.peer_id, alice.listen)
         with pytest.raises(Unavailable, match="protocols not supported"):
-            await Host(eve).open(alice.peer_id, "/meshsub/1.1.0")
+            await StreamHost(eve).open(alice.peer_id, "/meshsub/1.1.0")
         news = wire.encode_frame(wire.encode(Subscription(RUN, ())))
-        with closing(await Host(eve).open(alice.peer_id, GOSSIP_PROTOCOL)) as stream:
+        with closing(await StreamHost(eve).open(alice.peer_id, GOSSIP_PROTOCOL)) as stream:
             with pytest.raises(asyncio.TimeoutError):  # 35 MB, which would take an hour
                 await asyncio.wait_for(stream.write(news * 10**6), 1)
             await at_bob.publish(vote(7))

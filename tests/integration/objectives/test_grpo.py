@@ -148,7 +148,7 @@ def test_progress_counts_prompts_however_their_rollouts_are_packed(run: AuditedR
     events: list[object] = []
     command = run.commands[0]
     Trainer(run.states[0], events.append).train(command)
-    reports = [event for event in events if isinstance(event, ipc.Progress)]
+    reports = [event for event in events if isinstance(event, ipc.Progressed)]
     assert {report.total for report in reports} == {command.batch.size}
     assert reports[-1].done == command.batch.size
 

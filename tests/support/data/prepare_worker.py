@@ -14,7 +14,7 @@ from pathlib import Path
 from psyche_p2p.data.prepare import shards as module
 from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import load_encoder
-from psyche_p2p.data.prepare.shards import Plan, prepare
+from psyche_p2p.data.prepare.shards import Preparation, prepare
 from tests.support.manual_clock import ManualClock
 
 SHARD_BYTES = 10_000
@@ -32,7 +32,9 @@ class FastForwardClock(ManualClock):
 def main() -> None:
     tokenizer, source, out = map(Path, sys.argv[1:])
     module._BATCH_BYTES = BATCH_BYTES
-    plan = Plan(find_sources([source]).sources, "text", load_encoder(tokenizer, None), SHARD_BYTES)
+    plan = Preparation(
+        find_sources([source]).sources, "text", load_encoder(tokenizer, None), SHARD_BYTES
+    )
 
     def report(done: int) -> None:
         sys.stdout.write(f"{done}\n")

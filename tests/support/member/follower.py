@@ -19,7 +19,7 @@ from psyche_p2p.member.inputs import (
     Roots,
     TimerFired,
 )
-from psyche_p2p.member.member import Member, MemberConfig, PersistedState
+from psyche_p2p.member.member import MemberConfig, MemberCore, PersistedState
 from psyche_p2p.wire import Envelope, Phase
 from tests.support.coordinator.recorded import certify_last
 from tests.support.coordinator.world import BOTH, START_MS, World, make_join
@@ -58,7 +58,7 @@ class Follower:
             SignatureChecker(world.state.genesis),
             START_MS,
         )
-        self.member = Member(member_config, world.state, history, persisted or PersistedState())
+        self.member = MemberCore(member_config, world.state, history, persisted or PersistedState())
         self._timer_ms: int | None = None
 
     @property

@@ -33,7 +33,7 @@ from psyche_p2p.member.inputs import (
     TimerFired,
     UpdateTrained,
 )
-from psyche_p2p.member.member import Member, MemberConfig, PersistedState
+from psyche_p2p.member.member import MemberConfig, MemberCore, PersistedState
 from tests.support.coordinator.world import (
     START_MS,
     World,
@@ -52,7 +52,7 @@ _KNOWN_ROOTS = 4
 class Place:
     """A member and all the effects that it has emitted, in order."""
 
-    member: Member
+    member: MemberCore
     effects: list[Effect]
     timer_ms: int | None = None
 
@@ -74,7 +74,7 @@ class SmallRun:
                 SignatureChecker(world.state.genesis),
                 START_MS,
             )
-            member = Member(member_config, self.genesis, history, PersistedState())
+            member = MemberCore(member_config, self.genesis, history, PersistedState())
             self.places[founder.peer] = Place(member, [])
         self._now_ms = 0
         self._count = 0
@@ -140,7 +140,7 @@ class SmallRun:
         roots = {RoundIndex(index): param_roots(index, count) for index in known}
         return ParametersChanged(applied, roots)
 
-    def _blocks_of(self, peer: PeerId, member: Member) -> BlocksReceived:
+    def _blocks_of(self, peer: PeerId, member: MemberCore) -> BlocksReceived:
         appended = [
             effect for effect in self.places[peer].effects if isinstance(effect, AppendBlock)
         ]

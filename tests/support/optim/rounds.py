@@ -21,7 +21,7 @@ from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.init import initial_values
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.optim.aggregation import Contribution, WeightedMean, list_stripes
+from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import Step
 from psyche_p2p.optim.replica import Replica
 from tests.support.model.configs import tiny_config
@@ -61,17 +61,17 @@ def draw_values(seed: int, tier: int = 0, model: ModelConfig = MODEL) -> dict[st
 
 def make_update(
     values: Arrays, tier: int = 0, bits: int = 8, shards: int = 1, **fields: Any
-) -> Contribution:
+) -> PeerUpdate:
     """Quantize and encode an update of `MODEL`."""
     stripes = {}
     for stripe in list_stripes(MODEL, shards):
         blocks_bk = np.zeros((stripe.count_blocks(tier), BLOCK), np.float32)
         stripe.pack(stripe.take_strips(values), tier, blocks_bk)
         stripes[stripe.index] = quantize(blocks_bk, stripe.count_values(tier), bits).encode()
-    return Contribution(Tier(tier), stripes, **fields)
+    return PeerUpdate(Tier(tier), stripes, **fields)
 
 
-def compute_mean(*updates: Contribution, tier: int = 0) -> dict[str, NDArray[np.float32]]:
+def compute_mean(*updates: PeerUpdate, tier: int = 0) -> dict[str, NDArray[np.float32]]:
     """Return the mean of some updates with one shard, by tensor."""
     mean = WeightedMean(MODEL, updates)
     parts = [mean.compute(stripe, Tier(tier)) for stripe in list_stripes(MODEL)]

@@ -34,7 +34,7 @@ from psyche_p2p.cli.inspection.blob_report import (
 from psyche_p2p.codec import TopLogits, encode_top_logits
 from psyche_p2p.config import OptimizerConfig
 from psyche_p2p.ids import Tier
-from psyche_p2p.optim.aggregation import Contribution, WeightedMean
+from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean
 from psyche_p2p.optim.optimizer import Step
 from psyche_p2p.optim.replica import Replica
 from psyche_p2p.training.ipc.rounds import list_shards
@@ -130,7 +130,7 @@ def test_every_accepted_update_can_be_applied(data: st.DataObject) -> None:
         check_update_values(view, whole, BITS, 1.0)
     except BlobError:
         return
-    mean = WeightedMean(MODEL, [Contribution(Tier(0), map_stripes(view, whole))])
+    mean = WeightedMean(MODEL, [PeerUpdate(Tier(0), map_stripes(view, whole))])
     means = [(stripe, mean.compute(stripe, Tier(0))) for stripe in whole.stripes]
     assert np.linalg.norm(means[0][1]) <= 1.0
     replica = Replica(OptimizerConfig(name="adamw"), MODEL, Tier(0))

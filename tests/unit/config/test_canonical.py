@@ -20,14 +20,14 @@ from psyche_p2p.config import (
     toml_lines,
 )
 from psyche_p2p.config.load import known_keys
-from psyche_p2p.config.schema import CarriedCredit, ReasoningEffortConfig, Section
+from psyche_p2p.config.schema import CarriedCredit, ConfigSection, ReasoningEffortConfig
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.identity import Identity
 from psyche_p2p.version import PROTOCOL_VERSION
 from tests.support.paths import ROOT
 
 CONFIGS = ROOT / "configs"
-SectionT = TypeVar("SectionT", bound=Section)
+SectionT = TypeVar("SectionT", bound=ConfigSection)
 NANO = (CONFIGS / "nano.toml").read_text()
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.consensus.effects import Verdict
+from psyche_p2p.consensus.effects import Validation
 from psyche_p2p.consensus.height import (
     MAX_EARLY_PROPOSALS,
     MAX_EARLY_VOTES,
@@ -36,7 +36,7 @@ def _peer() -> ToyPeer:
     return peer
 
 
-def _validate(envelope: Envelope) -> Verdict:
+def _validate(envelope: Envelope) -> Validation:
     return _peer().core.on_message(envelope, 0)
 
 

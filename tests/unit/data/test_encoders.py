@@ -20,7 +20,7 @@ from psyche_p2p.data.prepare.encoders import (
     load_tokenizer,
 )
 from psyche_p2p.data.prepare.records import Content
-from psyche_p2p.data.prepare.shards import Plan, prepare
+from psyche_p2p.data.prepare.shards import Preparation, prepare
 from psyche_p2p.data.tokens import read_dataset_info
 from psyche_p2p.errors import DataError
 from psyche_p2p.ids import BatchInterval
@@ -82,7 +82,7 @@ def test_loss_mask_covers_exactly_the_assistant_turns(
     encoder = load_encoder(write_chat_model(tmp_path / "model", template), None)
     sources = find_sources([write_chats(tmp_path / "a.jsonl", [CHAT])]).sources
     assert read_first(sources, "text").content is Content.CHAT
-    prepare(Plan(sources, "text", encoder, content=Content.CHAT), tmp_path / "out")
+    prepare(Preparation(sources, "text", encoder, content=Content.CHAT), tmp_path / "out")
     row = read_whole(tmp_path / "out")
     shown, was_answer = "", False
     for token in row:
@@ -127,7 +127,7 @@ def test_chats_from_parquet_and_remote_files_give_the_same_tokens(tmp_path: Path
         "memory://chats",
     )
     for number, place in enumerate(places):
-        plan = Plan(find_sources([place]).sources, "text", encoder, content=Content.CHAT)
+        plan = Preparation(find_sources([place]).sources, "text", encoder, content=Content.CHAT)
         digests.append(prepare(plan, tmp_path / str(number)).digest)
     remote.rm("/chats", recursive=True)
     assert digests == digests[:1] * 3
@@ -163,7 +163,7 @@ def test_questions_and_answers_under_the_usual_keys_are_chats(
     (tmp_path / "record.jsonl").write_text(json.dumps(record))
     digests = {
         prepare(
-            Plan(
+            Preparation(
                 find_sources([tmp_path / f"{name}.jsonl"]).sources,
                 "text",
                 encoder,
@@ -184,7 +184,8 @@ def test_chat_that_fits_into_a_sample_is_not_cut(tmp_path: Path) -> None:
     sources = find_sources([write_chats(tmp_path / "a.jsonl", chats)]).sources
     sizes = [len(encoder.encode([piece])) for piece in read_pieces(sources, Cursor(0, 0), "text")]
     prepare(
-        Plan(sources, "text", encoder, content=Content.CHAT, sample_tokens=SAMPLE), tmp_path / "out"
+        Preparation(sources, "text", encoder, content=Content.CHAT, sample_tokens=SAMPLE),
+        tmp_path / "out",
     )
     shown = [to_ids(token) for token in read_whole(tmp_path / "out")]
     begin = encoder._tokenizer.encode("<user>").ids
@@ -223,12 +224,12 @@ def test_chats_that_cannot_be_rendered_are_refused(tmp_path: Path) -> None:
     encoder = load_encoder(write_chat_model(tmp_path / "model", stubborn), None)
     chats = find_sources([write_chats(tmp_path / "a.jsonl", [CHAT])]).sources
     with pytest.raises(DataError, match=r"template cannot write .*Who jumps.*: say system first"):
-        prepare(Plan(chats, "text", encoder, content=Content.CHAT), tmp_path / "out")
+        prepare(Preparation(chats, "text", encoder, content=Content.CHAT), tmp_path / "out")
     with pytest.raises(DataError, match="a chat needs a model's template"):
-        prepare(Plan(chats, "text", ByteEncoder()), tmp_path / "bytes")
+        prepare(Preparation(chats, "text", ByteEncoder()), tmp_path / "bytes")
     (tmp_path / "b.jsonl").write_text('{"text": "a"}')
     encoder = load_encoder(write_chat_model(tmp_path / "model", PLAIN), None)
-    mixed = Plan(
+    mixed = Preparation(
         find_sources([tmp_path / "b.jsonl", tmp_path / "a.jsonl"]).sources, "text", encoder
     )
     with pytest.raises(DataError, match="chats among the text; prepare chats and text apart"):

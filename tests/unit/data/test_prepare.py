@@ -18,7 +18,7 @@ from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.prepare import shards as module
 from psyche_p2p.data.prepare.documents import Piece, find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder, load_encoder
-from psyche_p2p.data.prepare.shards import PREPARE_CHECKPOINT, Plan, prepare
+from psyche_p2p.data.prepare.shards import PREPARE_CHECKPOINT, Preparation, prepare
 from psyche_p2p.data.tokens import find_bad_shards, read_dataset_info, read_manifest
 from psyche_p2p.errors import DataError, StorageError
 from psyche_p2p.ids import BatchInterval
@@ -38,8 +38,8 @@ def write_texts(folder: Path, count: int = 4, copies: int = 3000) -> Path:
     return folder
 
 
-def bytes_plan(*paths: Path, shard_bytes: int = 1 << 20) -> Plan:
-    return Plan(find_sources(paths).sources, "text", ByteEncoder(), shard_bytes)
+def bytes_plan(*paths: Path, shard_bytes: int = 1 << 20) -> Preparation:
+    return Preparation(find_sources(paths).sources, "text", ByteEncoder(), shard_bytes)
 
 
 def test_bytes_are_the_text_with_a_zero_after_each_file(tmp_path: Path) -> None:
@@ -58,7 +58,7 @@ def test_shards_match_the_tokenizers_own_output(tmp_path: Path) -> None:
     path = write_tokenizer(tmp_path / "tokenizer.json")
     folder = write_texts(tmp_path / "texts", copies=40)
     encoder = load_encoder(path, None)
-    prepare(Plan(find_sources([folder]).sources, "text", encoder), tmp_path / "out")
+    prepare(Preparation(find_sources([folder]).sources, "text", encoder), tmp_path / "out")
     tokens = np.fromfile(tmp_path / "out" / "shard-00000.bin", dtype="<u2")
     tokenizer = encoder._tokenizer
     expected: list[int] = []
@@ -109,7 +109,7 @@ def test_interruption_anywhere_changes_nothing(
     for batches in (0, 1, 2, 5):
         out = tmp_path / str(batches)
         for _ in range(20):
-            stopping = Plan(
+            stopping = Preparation(
                 find_sources([folder]).sources, "text", StoppingEncoder(batches), shard_bytes
             )
             try:
@@ -136,7 +136,7 @@ def test_resume_after_sigkill_gives_the_same_manifest(tmp_path: Path) -> None:
         str(folder),
     ]
     root = ROOT
-    module_plan = Plan(
+    module_plan = Preparation(
         find_sources([folder]).sources, "text", load_encoder(tokenizer, None), SHARD_BYTES
     )
     whole = prepare(module_plan, tmp_path / "whole")
@@ -181,7 +181,7 @@ def test_resume_after_sigkill_gives_the_same_manifest(tmp_path: Path) -> None:
 def interrupted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, Path]:
     monkeypatch.setattr(module, "_BATCH_BYTES", 100_000)
     folder, out = write_texts(tmp_path / "texts", copies=1500), tmp_path / "out"
-    plan = Plan(find_sources([folder]).sources, "text", StoppingEncoder(3), 150_000)
+    plan = Preparation(find_sources([folder]).sources, "text", StoppingEncoder(3), 150_000)
     with pytest.raises(KeyboardInterrupt):
         prepare(plan, out, clock=FastForwardClock())
     assert (out / PREPARE_CHECKPOINT).exists()
@@ -252,7 +252,7 @@ def test_text_that_is_not_utf8_is_named(tmp_path: Path) -> None:
     (tmp_path / "b.txt").write_bytes("äöüß".encode() + b"\xff")
     sources = find_sources([tmp_path / "a.txt", tmp_path / "b.txt"]).sources
     with pytest.raises(DataError, match=r"b\.txt is not UTF-8: byte 8 after byte 0; convert it"):
-        prepare(Plan(sources, "text", encoder), tmp_path / "out")
+        prepare(Preparation(sources, "text", encoder), tmp_path / "out")
 
 
 def test_tokenizers_and_separators_that_do_not_fit_are_refused(tmp_path: Path) -> None:

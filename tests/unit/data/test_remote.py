@@ -19,7 +19,7 @@ from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.manifest import BLOCK_BYTES, Manifest, ManifestEntry, encode_manifest
 from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder
-from psyche_p2p.data.prepare.shards import Plan, prepare
+from psyche_p2p.data.prepare.shards import Preparation, prepare
 from psyche_p2p.data.remote_tokens import RemoteTokens, open_remote_tokens
 from psyche_p2p.errors import DataError, PsycheError, Unavailable
 from psyche_p2p.ids import BatchInterval
@@ -38,7 +38,7 @@ def corpus(tmp_path: Path) -> Path:
     text = np.random.default_rng(5).integers(32, 127, 5 * BLOCK_BYTES + 999, dtype=np.uint8)
     (tmp_path / "text.txt").write_bytes(text.tobytes())
     folder = tmp_path / "corpus"
-    plan = Plan(
+    plan = Preparation(
         find_sources([tmp_path / "text.txt"]).sources, "text", ByteEncoder(), 3 * BLOCK_BYTES
     )
     prepare(plan, folder)
@@ -65,7 +65,9 @@ def everything(corpus: Path) -> np.ndarray:
 
 def pinned(corpus: Path) -> str:
     sources = find_sources([corpus.parent / "text.txt"]).sources
-    return prepare(Plan(sources, "text", ByteEncoder(), 3 * BLOCK_BYTES), corpus).digest.hex()
+    return prepare(
+        Preparation(sources, "text", ByteEncoder(), 3 * BLOCK_BYTES), corpus
+    ).digest.hex()
 
 
 def mirrors_of(
@@ -428,7 +430,7 @@ def test_directory_with_another_dataset_is_not_modified(
     """Both datasets have the same file names."""
     (tmp_path / "mine.txt").write_text("a text of my own " * 9000)
     own = tmp_path / "own"
-    plan = Plan(find_sources([tmp_path / "mine.txt"]).sources, "text", ByteEncoder())
+    plan = Preparation(find_sources([tmp_path / "mine.txt"]).sources, "text", ByteEncoder())
     prepare(plan, own)
     before = {path.name: path.read_bytes() for path in own.iterdir()}
     with pytest.raises(DataError, match="holds other data than the run's; move it away"):

@@ -21,7 +21,7 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import BrokenLog, encode_log_entry, encode_log_head
 from psyche_p2p.coordinator.state.payouts import VestingHistory
 from psyche_p2p.ids import EpochIndex, Height
-from psyche_p2p.node.log_sync import Replay
+from psyche_p2p.node.log_sync import ReplayObserver
 from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.sync import catch_up
@@ -49,9 +49,9 @@ def play_fork(from_epoch: int, until_epoch: int) -> Epochs:
     return run.play(until_epoch)
 
 
-def sync(log: BlockLog, *sources: Source, trusted: TrustedBlock | None = None) -> Replay:
+def sync(log: BlockLog, *sources: Source, trusted: TrustedBlock | None = None) -> ReplayObserver:
     """Start a peer with this log among these sources, and return what it has observed."""
-    replay, client, contacts = Replay(), Source, sources
+    replay, client, contacts = ReplayObserver(), Source, sources
     arguments: Any = (client, contacts, trusted, replay.on_state)
     asyncio.run(follow_one_log(replay_own(log, replay.on_state), log, *arguments))
     return replay

@@ -24,7 +24,7 @@ from psyche_p2p.training.ipc.messages import (
     Evaluate,
     Evaluated,
     Event,
-    Progress,
+    Progressed,
     Setup,
 )
 from tests.support.net.real import until
@@ -41,7 +41,7 @@ def setup_in(folder: Path, tier: int = 0) -> Setup:
 
 
 async def result_of(trainer: TrainerProcess) -> Event:
-    while isinstance(event := await trainer.receive(), Progress):
+    while isinstance(event := await trainer.receive(), Progressed):
         pass
     return event
 

@@ -35,7 +35,7 @@ from psyche_p2p.events import (
 )
 from psyche_p2p.ids import PeerId
 from psyche_p2p.observe.metrics import render_metrics
-from psyche_p2p.observe.run_history import Outcome, PeerHistory, Point
+from psyche_p2p.observe.run_history import PeerHistory, Point, UpdateFate
 from psyche_p2p.observe.summary import Fact, Summary, describe_figures, describe_wait, summarize
 from tests.support.observe.run_events import (
     ALONE,
@@ -171,10 +171,10 @@ def test_round_shows_late_missing_and_refused_updates() -> None:
     )
     (row,) = history.run_history.rounds
     assert [(work.peer, work.outcome, work.late_s) for work in row.work] == [
-        (ME, Outcome.ACCEPTED, 0.0),
-        (OTHER, Outcome.ACCEPTED, 0.7),
-        (THIRD, Outcome.REFUSED, None),
-        (ME, Outcome.MISSED, 0.0),
+        (ME, UpdateFate.ACCEPTED, 0.0),
+        (OTHER, UpdateFate.ACCEPTED, 0.7),
+        (THIRD, UpdateFate.REFUSED, None),
+        (ME, UpdateFate.MISSED, 0.0),
     ]
 
 

@@ -10,14 +10,14 @@ import pytest
 from psyche_p2p.codec import take_corner
 from psyche_p2p.ids import PeerId
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.optim.aggregation import Contribution, WeightedMean, list_stripes
+from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from tests.support.optim.rounds import MODEL, compute_mean, draw_values, make_update
 
 UP, DOWN = (f"model.layers.0.mlp.{name}_proj.weight" for name in ("up", "down"))
 HEAD = "lm_head.weight"
 
 
-def constant(value: float, tier: int = 0, **fields: Any) -> Contribution:
+def constant(value: float, tier: int = 0, **fields: Any) -> PeerUpdate:
     """Return an update whose values, a power of two, are sent exactly."""
     values = {name: np.full_like(v, value) for name, v in draw_values(0, tier).items()}
     return make_update(values, tier, bits=1, **fields)
@@ -93,7 +93,7 @@ def test_sum_of_a_stripe_needs_only_that_stripe_and_is_near_its_mean(
 ) -> None:
     updates = [make_update(draw_values(seed), bits=bits, shards=2) for seed in range(3)]
     for stripe in list_stripes(MODEL, 2):
-        alone = [Contribution(u.tier, {stripe.index: u.stripes[stripe.index]}) for u in updates]
+        alone = [PeerUpdate(u.tier, {stripe.index: u.stripes[stripe.index]}) for u in updates]
         summed_n = stripe.unpack(WeightedMean(MODEL, alone).reduce(stripe, bits).expand(), 0)
         mean_n = WeightedMean(MODEL, updates).compute(stripe, UNIVERSAL)
         assert np.linalg.norm(summed_n - mean_n) < error * np.linalg.norm(mean_n)

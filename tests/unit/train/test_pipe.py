@@ -95,4 +95,4 @@ def test_sending_after_shutdown_is_a_broken_pipe() -> None:
     outgoing = io.BytesIO()
     outgoing.close()
     with pytest.raises(BrokenPipeError):
-        MessagePipe(io.BytesIO(), outgoing).send(messages.Progress(0, 1, 2))
+        MessagePipe(io.BytesIO(), outgoing).send(messages.Progressed(0, 1, 2))

@@ -16,7 +16,7 @@ from psyche_p2p.config.load import check_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder
-from psyche_p2p.data.prepare.shards import Plan, prepare
+from psyche_p2p.data.prepare.shards import Preparation, prepare
 from psyche_p2p.errors import DataError
 from psyche_p2p.training.ipc.messages import Evaluate
 from psyche_p2p.training.replicator import Replicator
@@ -39,7 +39,8 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     source = Path(__file__).read_bytes()
     (folder / "text.txt").write_bytes(source)
     prepare(
-        Plan(find_sources([folder / "text.txt"]).sources, "text", ByteEncoder()), folder / "tokens"
+        Preparation(find_sources([folder / "text.txt"]).sources, "text", ByteEncoder()),
+        folder / "tokens",
     )
     return folder
 

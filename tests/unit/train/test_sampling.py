@@ -14,7 +14,7 @@ from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.errors import DataError
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.training import sampling
-from psyche_p2p.training.ipc.messages import Generate, Progress
+from psyche_p2p.training.ipc.messages import Generate, Progressed
 from psyche_p2p.training.sampling import BUILTIN_PROMPT, choose_prompt, generate_sample
 from psyche_p2p.training.state import open_training_state
 from psyche_p2p.training.trainer import Trainer
@@ -63,7 +63,7 @@ def test_progress_is_reported_after_every_micro_batch(tmp_path: Path, nano: RunC
     reports: list[object] = []
     state = open_training_state(make_setup(tmp_path, nano, 2, micro_batch=2))
     Trainer(state, reports.append).train(TRAIN)
-    assert reports == [Progress(0, done, 5) for done in (2, 4, 5)]
+    assert reports == [Progressed(0, done, 5) for done in (2, 4, 5)]
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from psyche_p2p.ids import RunId, peer_id_to_bytes
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.limits import CallLimiter, CallLimits
-from psyche_p2p.net.streams.host import Host, PeerStream
+from psyche_p2p.net.streams.host import PeerStream, StreamHost
 from psyche_p2p.net.streams.stream import STREAM_ERRORS
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.wire import Withdraw, encode, encode_frame, seal
@@ -39,7 +39,7 @@ async def flood(kind: str, victim: Multiaddr, run_id: RunId) -> None:
                     await _serve_junk(daemon, victim, run_id)
                 else:
                     protocol, make = _RECORDS[kind]
-                    with closing(await Host(daemon).open(victim.peer, protocol)) as stream:
+                    with closing(await StreamHost(daemon).open(victim.peer, protocol)) as stream:
                         while True:
                             await stream.write(make(daemon))
         await asyncio.sleep(0.1)
@@ -78,7 +78,7 @@ async def _serve_junk(daemon: Daemon, victim: Multiaddr, run_id: RunId) -> None:
             frame = GossipFrame(author.peer_id, time_ms, data, signature)
             await stream.write(encode_frame(encode(frame)))
 
-    host = Host(daemon)
+    host = StreamHost(daemon)
     host.handle(GOSSIP_PROTOCOL, serve, CallLimiter(CallLimits()))
     serving = asyncio.create_task(host.run([GOSSIP_PROTOCOL]))
     try:

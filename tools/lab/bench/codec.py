@@ -20,7 +20,7 @@ from psyche_p2p.config import LoRAConfig, ModelConfig, OptimizerConfig, load_run
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.optim.aggregation import Contribution, WeightedMean, list_stripes
+from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import Step
 from psyche_p2p.optim.replica import Replica
 from psyche_p2p.training.step import quantize_update
@@ -49,7 +49,7 @@ def _measure(model: ModelConfig, bits: int, repeats: int) -> float:
     update = {name: torch.randn(shape) for name, shape in parameter_shapes(model).items()}
     parts = quantize_update(update, stripes, UNIVERSAL, bits, _UNBOUNDED)
     encoded = [part.encode() for part in parts]
-    sent = Contribution(UNIVERSAL, dict(enumerate(encoded)))
+    sent = PeerUpdate(UNIVERSAL, dict(enumerate(encoded)))
     replica = Replica(OptimizerConfig(name="adamw"), model, UNIVERSAL)
 
     def apply() -> None:

@@ -30,7 +30,7 @@ from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.ids import BatchInterval, PeerId
 from psyche_p2p.model.nn.transformer import compute_loss, initial_model
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.optim.aggregation import Contribution, WeightedMean, list_stripes
+from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import Step, Tensors
 from psyche_p2p.optim.replica import Replica
 from psyche_p2p.optim.working import WorkingCopy, compute_clip_scale
@@ -122,12 +122,12 @@ def train(log: Log, seed: int, sabotage: Sabotage) -> Outcome:
         gradients = torch.autograd.grad(compute_loss(model, batch_bt), list(parameters.values()))
         return dict(zip(parameters, gradients, strict=True))
 
-    def publish(update: Tensors, peer: PeerId, closed: ClosedRound) -> Contribution:
+    def publish(update: Tensors, peer: PeerId, closed: ClosedRound) -> PeerUpdate:
         scale = compute_clip_scale(update, bound)
         clipped = {name: tensor * scale for name, tensor in update.items()}
         parts = quantize_update(clipped, stripes, UNIVERSAL, _BITS, bound)
         encoded = {index: part.encode() for index, part in enumerate(parts)}
-        return Contribution(UNIVERSAL, encoded, peer=peer, is_trusted=peer not in closed.unproven)
+        return PeerUpdate(UNIVERSAL, encoded, peer=peer, is_trusted=peer not in closed.unproven)
 
     aggregated = 0
     for index, closed in enumerate(log.rounds):

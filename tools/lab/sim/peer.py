@@ -63,7 +63,7 @@ from psyche_p2p.member.inputs import (
     TimerFired,
     UpdateTrained,
 )
-from psyche_p2p.member.member import Keys, Member, MemberConfig, PersistedState
+from psyche_p2p.member.member import Keys, MemberConfig, MemberCore, PersistedState
 from psyche_p2p.wire import (
     Attestation,
     Block,
@@ -165,7 +165,7 @@ class SimPeer:
         self.keys = keys
         self.disk = disk
         self.is_online = False
-        self._member: Member | None = None
+        self._member: MemberCore | None = None
         self.effects_until_crash: int | None = None
         self._asleep_until_ms = 0
         self.incarnation = 0
@@ -184,7 +184,7 @@ class SimPeer:
         return self.world.loop.now_ms
 
     @property
-    def member(self) -> Member:
+    def member(self) -> MemberCore:
         """The member of the latest incarnation."""
         assert self._member is not None, "never started"
         return self._member
@@ -214,7 +214,7 @@ class SimPeer:
             world.apply_to,
         )
         written = PersistedState(tuple(disk.statements), disk.commitments, disk.is_whole)
-        self._member = Member(setting, disk.state, history, written)
+        self._member = MemberCore(setting, disk.state, history, written)
         self._perform_all(self.member.start(self.now_ms))
         self.later(LOAD_MS, self._note_parameters)
         self._pull_again()

@@ -17,7 +17,7 @@ from psyche_p2p.codec import BLOCK, Quantized, Stripe, quantize
 from psyche_p2p.config import ModelConfig, OptimizerConfig
 from psyche_p2p.errors import ExitCode
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.optim.aggregation import Contribution, WeightedMean, list_stripes
+from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import Step
 from psyche_p2p.optim.replica import Replica
 
@@ -35,12 +35,12 @@ _BITS = 2
 _REPEATS = 3
 
 
-def _draw_updates(stripe: Stripe, count: int) -> list[Contribution]:
+def _draw_updates(stripe: Stripe, count: int) -> list[PeerUpdate]:
     rng, counts_b, updates = np.random.default_rng(0), stripe.count_values(UNIVERSAL), []
     for number in range(count):
         values_bk = rng.standard_normal((len(counts_b), BLOCK), np.float32)
         encoded = quantize(values_bk, counts_b, _BITS).encode()
-        updates.append(Contribution(UNIVERSAL, {stripe.index: encoded}, weight=1 + number % 4))
+        updates.append(PeerUpdate(UNIVERSAL, {stripe.index: encoded}, weight=1 + number % 4))
     return updates
 
 
