@@ -1,4 +1,4 @@
-"""Dense tensors as blobs: weights, the optimizer's state and checkpoint shards.
+"""Dense tensors as blobs: weights, the optimizer's state and parts of a checkpoint.
 
 Each tensor is one section of the same name: little-endian, row-major.
 """

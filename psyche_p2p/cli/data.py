@@ -20,14 +20,14 @@ from psyche_p2p.data.parquet import describe_parquet
 from psyche_p2p.data.prepare.conversations import open_conversations
 from psyche_p2p.data.prepare.encoders import ByteEncoder, Encoder, load_encoder
 from psyche_p2p.data.prepare.megatron import write_megatron
+from psyche_p2p.data.prepare.preparation import MEGATRON, plan_preparation, prepare
 from psyche_p2p.data.prepare.records import Content
-from psyche_p2p.data.prepare.shards import MEGATRON, plan_preparation, prepare
 from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.data.prepare.synth import plan_synth
 from psyche_p2p.data.tokens import (
     DatasetInfo,
     describe_skipped,
-    find_bad_shards,
+    find_bad_files,
     read_dataset_info,
     read_manifest,
 )
@@ -52,7 +52,7 @@ def data() -> None:
 
 @click.command(epilog="Example: psyche-peer inspect data run.toml --data-dir d --out mine.txt")
 @click.argument("path", metavar="PATH", type=PATH)
-@click.option("--check", is_flag=True, help="For a directory: verify every shard.")
+@click.option("--check", is_flag=True, help="For a directory: verify every token file.")
 @click.option("--data-dir", type=PATH, help="For a run file: the local directory of its data.")
 @allow_host_option
 @click.option("--out", type=PATH, help="For a run file: write the manifest to this file.")
@@ -198,7 +198,7 @@ def prepare_data(
     dataset = read_dataset_info(out)
     values = {
         "manifest": manifest.digest.hex(),
-        "shards": len(manifest.entries),
+        "files": len(manifest.entries),
         "tokens": dataset.tokens,
         "documents": dataset.documents,
         "text_bytes": dataset.text_bytes,
@@ -271,7 +271,7 @@ def _describe_folder(folder: Path, *, check: bool) -> tuple[dict[str, Any], list
     values = {
         "manifest": manifest.digest.hex(),
         "encoding": manifest.encoding,
-        "shards": len(manifest.entries),
+        "files": len(manifest.entries),
         "size_bytes": manifest.size_bytes,
         "tokens": dataset.tokens,
         "documents": dataset.documents,
@@ -290,4 +290,4 @@ def _describe_folder(folder: Path, *, check: bool) -> tuple[dict[str, Any], list
             done += size_bytes
             on_done(done)
 
-        return values, list(find_bad_shards(folder, manifest, advance))
+        return values, list(find_bad_files(folder, manifest, advance))

@@ -239,7 +239,7 @@ def _require_within_bounds(manifest: Manifest, size_bytes: int) -> None:
     path_count = sum(entry.name.count("/") + 1 for entry in manifest.entries)
     if path_count > _FREE_PATHS + size_bytes // _BYTES_PER_PATH:
         cause = f"the manifest lists {path_count} files and directories for {size_bytes} bytes"
-        raise DataError(cause, f"{cure}, with larger shards")
+        raise DataError(cause, f"{cure}, with larger token files")
     if any(len(entry.name.encode()) > _MAX_NAME_BYTES for entry in manifest.entries):
         raise DataError(f"the manifest has a file name of more than {_MAX_NAME_BYTES} bytes", cure)
 

@@ -10,7 +10,7 @@ Of any other, bits 24 to 29 are its weight (`model/spec/packing.py`).
 `psyche-peer data prepare` writes a directory with
 
     shard-00000.bin ...      token ids, one after the other
-    shard-00000.bin.blocks   the hashes of the shard's 64 KiB chunks
+    shard-00000.bin.blocks   the hashes of the file's 64 KiB chunks
     manifest.txt             the manifest that peers agree on
     about.json               token counts and the tokenizer's digest, for display and for --check
     tokenizer.json           a copy of the tokenizer, if there was one
@@ -272,8 +272,8 @@ def read_dataset_info(folder: Path) -> DatasetInfo:
         raise DataError(f"{str(path)!r} is damaged", "prepare the data again") from error
 
 
-def find_bad_shards(folder: Path, manifest: Manifest, on_progress: Progress) -> Iterator[str]:
-    """Yield a one-line description of each shard that does not match the manifest."""
+def find_bad_files(folder: Path, manifest: Manifest, on_progress: Progress) -> Iterator[str]:
+    """Yield a one-line description of each token file that does not match the manifest."""
     for entry in manifest.entries:
         problem = _problem_of(folder / entry.name, entry, on_progress)
         if problem:
@@ -407,7 +407,7 @@ def _check(
 
 
 def _problem_of(path: Path, entry: ManifestEntry, on_progress: Progress) -> str | None:
-    """Return what is wrong with a shard, worded to follow its name; None if it is intact."""
+    """Return what is wrong with a file, worded to follow its name; None if it is intact."""
     hashes_path = path.with_name(path.name + BLOCKS_SUFFIX)
     try:
         size_bytes = path.stat().st_size

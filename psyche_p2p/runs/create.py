@@ -23,7 +23,7 @@ from psyche_p2p.config import MembersConfig, RunConfig
 from psyche_p2p.config.load import apply_changes, check_run_config
 from psyche_p2p.data.load import pin_data
 from psyche_p2p.data.manifest import encode_manifest
-from psyche_p2p.data.prepare.shards import PREPARE_CHECKPOINT
+from psyche_p2p.data.prepare.preparation import PREPARE_CHECKPOINT
 from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.errors import ConfigError, DataError, ModelError, ResourceError
 from psyche_p2p.files import write_atomically

@@ -21,8 +21,8 @@ from psyche_p2p.data.prepare.encoders import (
     load_encoder,
     render_sample,
 )
+from psyche_p2p.data.prepare.preparation import Preparation
 from psyche_p2p.data.prepare.records import Content
-from psyche_p2p.data.prepare.shards import Preparation
 from psyche_p2p.data.prepare.splits import find_hub_name
 from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.data.tokens import TOKENIZER, read_dataset_info

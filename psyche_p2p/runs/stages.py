@@ -35,7 +35,7 @@ from psyche_p2p.runs.request import BATCH_KEY, Request, RunFile
 RESCORED = "rescored"
 ON_POLICY = "on-policy"
 STAGES = ("warm-start", RESCORED, ON_POLICY)
-_SHARDS = "shard-*.bin"
+_TOKEN_FILES = "shard-*.bin"
 _WEIGHTED = "weighted.bin"
 _DISTILLATION = "distillation."
 _WARMUP_ROUNDS = 100
@@ -131,8 +131,8 @@ def create_stage(
         progress.on_step("weighting the tokens")
         with new_folder(data_dir) as partial:
             write_weighted(plan.scores, config.data, partial / _WEIGHTED)
-            for shard in plan.data.glob(_SHARDS):
-                link_or_copy(shard, partial / shard.name)
+            for file in plan.data.glob(_TOKEN_FILES):
+                link_or_copy(file, partial / file.name)
     with TemporaryDirectory() as folder:
         source = RunFile(write_run_file(Path(folder), config), data_dir)
         request = Request(out=plan.out / stage, source=source, pretrained=str(student))
@@ -147,7 +147,7 @@ def _mix(scored_share: float) -> dict[str, Any]:
         "data.provider": "mixture",
         "data.files": (),
         "data.parts": (
-            part | {"name": "plain", "weight": 100 - scored, "files": (_SHARDS,)},
+            part | {"name": "plain", "weight": 100 - scored, "files": (_TOKEN_FILES,)},
             part | {"name": "scored", "weight": scored, "files": (_WEIGHTED,), "heldout": False},
         ),
     }

@@ -54,7 +54,7 @@ def download_base(folder: Path, model: ModelConfig, url: str, allowed_hosts: Seq
                 f"cannot download the base model: {error.cause}",
                 f"get it with `hf download {model.pretrained.name}`, and name it with --base",
             ) from error
-        _write_shard_index(folder, model)
+        _write_file_index(folder, model)
         for line in model.pretrained.files:
             with suppress(DataError, Unavailable):  # training works without the tokenizer
                 _download_file(folder, line, hub, _HUB_PIECE_BYTES)
@@ -75,7 +75,7 @@ def fetch_base(
                 _log.warning("no peer serves the base model yet; give a local copy with --base")
             pause(pause_s)
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
-    _write_shard_index(folder, model)
+    _write_file_index(folder, model)
     for line in model.pretrained.files:  # training works without the tokenizer
         files.fetch(line)
 
@@ -154,9 +154,9 @@ def _download_file(folder: Path, line: str, source: Mirrors, piece_bytes: int) -
         raise storage_error("cannot keep what was fetched in", partial, error) from error
 
 
-def _write_shard_index(folder: Path, model: ModelConfig) -> None:
-    """Write the index of a sharded model, which the run does not pin."""
+def _write_file_index(folder: Path, model: ModelConfig) -> None:
+    """Write the index of a model in several files, which the run does not pin."""
     names = (line.split()[0] for line in model.lora.files)
-    shards = [name for name in names if name != CONFIG_FILE]
-    if shards != [SINGLE_FILE]:
-        write_index(folder, shards)
+    files = [name for name in names if name != CONFIG_FILE]
+    if files != [SINGLE_FILE]:
+        write_index(folder, files)

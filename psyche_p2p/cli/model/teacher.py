@@ -13,7 +13,7 @@ from psyche_p2p.cli.terminal import show_progress, show_reading
 from psyche_p2p.data.prepare.conversations import open_conversations
 from psyche_p2p.data.prepare.harmony import VOCAB_SIZE
 from psyche_p2p.data.prepare.megatron import write_megatron_scores
-from psyche_p2p.data.prepare.shards import MEGATRON
+from psyche_p2p.data.prepare.preparation import MEGATRON
 from psyche_p2p.training.devices.select import DEVICE_HELP
 from psyche_p2p.training.teacher import open_teacher
 

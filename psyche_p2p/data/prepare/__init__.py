@@ -1,1 +1,1 @@
-"""Dataset preparation: documents and chats are tokenized and written as shards."""
+"""Dataset preparation: documents and chats are tokenized and written as token files."""

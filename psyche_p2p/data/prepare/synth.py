@@ -26,8 +26,8 @@ from psyche_p2p.data.prepare.documents import (
     read_parquet_rows,
 )
 from psyche_p2p.data.prepare.harmony import MEASURED, RETURN, HarmonyEncoder, gpt_oss_dialect
-from psyche_p2p.data.prepare.shards import (
-    DEFAULT_SHARD_BYTES,
+from psyche_p2p.data.prepare.preparation import (
+    DEFAULT_FILE_BYTES,
     EncodingBatch,
     Preparation,
     group_pieces,
@@ -42,14 +42,14 @@ _SOURCES = "constraints"
 _BLANK = "without a question, a reasoning or an answer"
 
 
-def plan_synth(places: Sequence[str | Path], shard_bytes: int = DEFAULT_SHARD_BYTES) -> Preparation:
+def plan_synth(places: Sequence[str | Path], file_bytes: int = DEFAULT_FILE_BYTES) -> Preparation:
     """Plan the conversion of the SYNTH rows at these paths or URLs to Harmony conversations."""
     listing = find_sources(places, endings=(".parquet",), tries_files=False)
     return Preparation(
         listing.sources,
         "",  # its reader knows the columns
         HarmonyEncoder(),
-        shard_bytes,
+        file_bytes,
         read=read_synth,
         left_out=listing.left_out,
         make_batches=_make_batches,

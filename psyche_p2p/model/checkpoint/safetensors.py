@@ -1,8 +1,8 @@
-"""Reading untrusted safetensors files: a single file, or shards and their index.
+"""Reading untrusted safetensors files: a single one, or several and their index.
 
 The safetensors library validates a file's layout (the tensors must fill it without gap or overlap)
 and reads the tensors. This module adds the checks that the library lacks, and verifies an index
-against its shards. Files are read with `pread`, not mapped: a private mapping of a file larger than
+against its files. They are read with `pread`, not mapped: a private mapping of a file larger than
 host memory can fail, and a file truncated under a mapping ends the process with SIGBUS. Nothing is
 ever unpickled. (https://github.com/huggingface/safetensors)
 """
@@ -75,8 +75,8 @@ class StoredTensor:
         return math.prod(self.shape) * self.type.torch_type.itemsize
 
 
-def shard_name(number: int, count: int) -> str:
-    """Return the Hugging Face file name of shard `number` (1-based) of `count`."""
+def name_weights_file(number: int, count: int) -> str:
+    """Return the Hugging Face name of weights file `number` (1-based) of `count`."""
     return SINGLE_FILE if count == 1 else f"model-{number:05}-of-{count:05}.safetensors"
 
 
@@ -95,10 +95,10 @@ def find_tensors(folder: Path) -> dict[str, StoredTensor]:
 
 
 def write_index(folder: Path, names: Iterable[str]) -> None:
-    """Write the index that maps each tensor in the shards `names` to its shard."""
-    shards = [read_header(folder / name).values() for name in names]
+    """Write the index that maps each tensor in the files `names` to its file."""
+    headers = [read_header(folder / name).values() for name in names]
     tensors = sorted(
-        (tensor for shard in shards for tensor in shard), key=lambda tensor: tensor.name
+        (tensor for header in headers for tensor in header), key=lambda tensor: tensor.name
     )
     index = {
         "metadata": {"total_size": sum(tensor.size_bytes for tensor in tensors)},
@@ -156,7 +156,7 @@ def _indexed_tensors(folder: Path, index: Path) -> dict[str, StoredTensor]:
     if not isinstance(places, dict) or not places:
         raise ModelError(f"{str(index)!r} has no weight_map", _CURE)
     tensors: dict[str, StoredTensor] = {}
-    for name in sorted({_shard(index, place) for place in places.values()}):
+    for name in sorted({_require_file_name(index, place) for place in places.values()}):
         if not (folder / name).is_file():
             raise ModelError(f"{str(index)!r} names {name!r}, which does not exist", _CURE)
         for tensor in read_header(folder / name).values():
@@ -178,9 +178,11 @@ def _indexed_tensors(folder: Path, index: Path) -> dict[str, StoredTensor]:
     return tensors
 
 
-def _shard(index: Path, name: Any) -> str:
+def _require_file_name(index: Path, name: Any) -> str:
     if not isinstance(name, str) or Path(name).name != name or not name.endswith(".safetensors"):
-        raise ModelError(f"{str(index)!r} names {str(name)[:200]!r}, which is not a shard", _CURE)
+        raise ModelError(
+            f"{str(index)!r} names {str(name)[:200]!r}, which is no weights file", _CURE
+        )
     return name
 
 

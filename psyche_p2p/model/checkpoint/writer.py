@@ -22,7 +22,7 @@ from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointManife
 from psyche_p2p.model.checkpoint.safetensors import (
     STORED_TYPES,
     StoredDtype,
-    shard_name,
+    name_weights_file,
     write_index,
 )
 from psyche_p2p.model.nn.feed_forward import SuffixGate
@@ -54,7 +54,7 @@ class WriteOptions:
     """
 
     dtype: StoredDtype = "float32"
-    max_shard_bytes: int = 4 << 30
+    max_file_bytes: int = 4 << 30
     replace: bool = False
     tokenizer_files: TokenizerFiles = field(default_factory=dict)
     suffix_roots: tuple[bytes, ...] = ()
@@ -85,7 +85,7 @@ def write_checkpoint(
         values = to_hugging_face(config, held_tier, options.dtype, options.suffix_gate)
         _write_json(partial / CONFIG_FILE, without_own_keys(values) if options.plain else values)
         published = unstack_experts(with_stored_names(stored, values), values)
-        _write_shards(partial, published, options.max_shard_bytes)
+        _write_weights(partial, published, options.max_file_bytes)
         files = sanitize_settings(options.tokenizer_files)
         if TOKENIZER_FILE not in files and is_byte_level(config):
             files |= make_byte_tokenizer_files()
@@ -113,34 +113,34 @@ def _stored_root(config: ModelConfig, stored: Mapping[str, Tensor], held_tier: T
     return tree.root()
 
 
-def _write_shards(folder: Path, stored: Mapping[str, Tensor], max_shard_bytes: int) -> None:
-    shards = _split(stored, max_shard_bytes)
-    names = [shard_name(number, len(shards)) for number in range(1, len(shards) + 1)]
-    for name, shard in zip(names, shards, strict=True):
-        _write_shard(folder / name, shard)
-    if len(shards) > 1:
+def _write_weights(folder: Path, stored: Mapping[str, Tensor], max_file_bytes: int) -> None:
+    files = _split(stored, max_file_bytes)
+    names = [name_weights_file(number, len(files)) for number in range(1, len(files) + 1)]
+    for name, tensors in zip(names, files, strict=True):
+        _write_file(folder / name, tensors)
+    if len(files) > 1:
         write_index(folder, names)
 
 
-def _write_shard(path: Path, shard: dict[str, Tensor]) -> None:
+def _write_file(path: Path, tensors: dict[str, Tensor]) -> None:
     try:
-        save_file(shard, path, metadata={"format": "pt"})
+        save_file(tensors, path, metadata={"format": "pt"})
         path.chmod(0o644)  # safetensors makes it readable only by its owner
     except SafetensorError as error:
         cure = "free some space on that disk"
         raise StorageError(f"cannot write {str(path)!r}: {error}", cure) from error
 
 
-def _split(stored: Mapping[str, Tensor], max_shard_bytes: int) -> list[dict[str, Tensor]]:
-    shards: list[dict[str, Tensor]] = [{}]
+def _split(stored: Mapping[str, Tensor], max_file_bytes: int) -> list[dict[str, Tensor]]:
+    files: list[dict[str, Tensor]] = [{}]
     used = 0
     for name, tensor in stored.items():
-        if shards[-1] and used + tensor.nbytes > max_shard_bytes:
-            shards.append({})
+        if files[-1] and used + tensor.nbytes > max_file_bytes:
+            files.append({})
             used = 0
-        shards[-1][name] = tensor
+        files[-1][name] = tensor
         used += tensor.nbytes
-    return shards
+    return files
 
 
 def _write_json(path: Path, values: Mapping[str, Any]) -> None:

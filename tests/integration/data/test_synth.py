@@ -14,7 +14,7 @@ from psyche_p2p.annotators.on_policy import prepare_prompts
 from psyche_p2p.config import DataConfig
 from psyche_p2p.config.schema import OnPolicyConfig
 from psyche_p2p.data.prepare import documents
-from psyche_p2p.data.prepare import shards as module
+from psyche_p2p.data.prepare import preparation as module
 from psyche_p2p.data.prepare.conversations import open_conversations
 from psyche_p2p.data.prepare.documents import Cursor, find_sources
 from psyche_p2p.data.prepare.encoders import load_encoder
@@ -30,7 +30,7 @@ from psyche_p2p.data.prepare.harmony import (
     load_vocabulary,
 )
 from psyche_p2p.data.prepare.megatron import write_megatron
-from psyche_p2p.data.prepare.shards import Preparation, prepare
+from psyche_p2p.data.prepare.preparation import Preparation, prepare
 from psyche_p2p.data.prepare.synth import plan_synth, read_synth
 from psyche_p2p.data.samples import TokenSamples
 from psyche_p2p.data.tokens import open_token_files, read_dataset_info
@@ -42,7 +42,7 @@ from tests.support.data.synth_rows import ROWS, write_synth
 
 
 def plan_of(folder: Path) -> Preparation:
-    return plan_synth([folder], shard_bytes=1000)
+    return plan_synth([folder], file_bytes=1000)
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from psyche_p2p.annotators.teachers import Logprobs, Reply
 from psyche_p2p.config import DataConfig
 from psyche_p2p.data.prepare.conversations import Conversations, open_conversations
 from psyche_p2p.data.prepare.harmony import ANSWER, READ, VOCAB_SIZE
-from psyche_p2p.data.prepare.shards import prepare
+from psyche_p2p.data.prepare.preparation import prepare
 from psyche_p2p.data.prepare.synth import plan_synth
 from psyche_p2p.data.samples import TokenSamples
 from psyche_p2p.data.tokens import open_token_files

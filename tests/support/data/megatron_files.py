@@ -17,7 +17,7 @@ import numpy.typing as npt
 import torch
 
 from psyche_p2p.data.prepare.conversations import Conversations, open_conversations
-from psyche_p2p.data.prepare.shards import prepare
+from psyche_p2p.data.prepare.preparation import prepare
 from psyche_p2p.data.prepare.synth import plan_synth
 from tests.support.data.synth_rows import write_synth
 

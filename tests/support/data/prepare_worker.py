@@ -11,13 +11,13 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from psyche_p2p.data.prepare import shards as module
+from psyche_p2p.data.prepare import preparation as module
 from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import load_encoder
-from psyche_p2p.data.prepare.shards import Preparation, prepare
+from psyche_p2p.data.prepare.preparation import Preparation, prepare
 from tests.support.manual_clock import ManualClock
 
-SHARD_BYTES = 10_000
+FILE_BYTES = 10_000
 BATCH_BYTES = 15_000
 
 
@@ -33,7 +33,7 @@ def main() -> None:
     tokenizer, source, out = map(Path, sys.argv[1:])
     module._BATCH_BYTES = BATCH_BYTES
     plan = Preparation(
-        find_sources([source]).sources, "text", load_encoder(tokenizer, None), SHARD_BYTES
+        find_sources([source]).sources, "text", load_encoder(tokenizer, None), FILE_BYTES
     )
 
     def report(done: int) -> None:

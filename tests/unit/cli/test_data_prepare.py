@@ -98,10 +98,10 @@ def test_rows_of_synth_that_are_skipped_are_counted_and_the_first_is_named(tmp_p
     assert "skipped 3 rows that are longer than a sample, the first is synth_001.parquet" in said
 
 
-def test_every_corrupted_shard_is_listed(
+def test_every_corrupted_file_is_listed(
     texts: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.data.prepare.shards.DEFAULT_SHARD_BYTES", 1 << 20)
+    monkeypatch.setattr("psyche_p2p.data.prepare.preparation.DEFAULT_FILE_BYTES", 1 << 20)
     out = texts / "out"
     run("prepare", str(texts / "a.txt"), "--bytes", "--out", str(out))
     first, last = sorted(out.glob("shard-*.bin"))

@@ -19,8 +19,8 @@ from psyche_p2p.data.prepare.encoders import (
     load_encoder,
     load_tokenizer,
 )
+from psyche_p2p.data.prepare.preparation import Preparation, prepare
 from psyche_p2p.data.prepare.records import Content
-from psyche_p2p.data.prepare.shards import Preparation, prepare
 from psyche_p2p.data.tokens import read_dataset_info
 from psyche_p2p.errors import DataError
 from psyche_p2p.ids import BatchInterval

@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from psyche_p2p.cli.data import prepare_data
-from psyche_p2p.data.prepare import formats, shards
+from psyche_p2p.data.prepare import formats, preparation
 from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.records import Content, Example
 from psyche_p2p.errors import DataError, ResourceError
@@ -180,8 +180,8 @@ def test_zip_bomb_that_lies_about_its_size_is_not_unpacked(
 def test_bad_record_after_a_checkpoint_leaves_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shards, "_BATCH_BYTES", 10)
-    monkeypatch.setattr(shards, "_SAVE_EVERY_S", 0)
+    monkeypatch.setattr(preparation, "_BATCH_BYTES", 10)
+    monkeypatch.setattr(preparation, "_SAVE_EVERY_S", 0)
     (tmp_path / "a.csv").write_text("text\n" + "some words\n" * 9 + "a,b\n")
     assert "a.csv line 11: 2 fields" in str(prepare(tmp_path / "a.csv", tmp_path / "out").exception)
     assert not (tmp_path / "out").exists()

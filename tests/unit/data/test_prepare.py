@@ -15,14 +15,14 @@ import pytest
 
 from psyche_p2p.config import DataConfig, load_run_config
 from psyche_p2p.data.load import load_samples
-from psyche_p2p.data.prepare import shards as module
+from psyche_p2p.data.prepare import preparation as module
 from psyche_p2p.data.prepare.documents import Piece, find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder, load_encoder
-from psyche_p2p.data.prepare.shards import PREPARE_CHECKPOINT, Preparation, prepare
-from psyche_p2p.data.tokens import find_bad_shards, read_dataset_info, read_manifest
+from psyche_p2p.data.prepare.preparation import PREPARE_CHECKPOINT, Preparation, prepare
+from psyche_p2p.data.tokens import find_bad_files, read_dataset_info, read_manifest
 from psyche_p2p.errors import DataError, StorageError
 from psyche_p2p.ids import BatchInterval
-from tests.support.data.prepare_worker import BATCH_BYTES, SHARD_BYTES, FastForwardClock
+from tests.support.data.prepare_worker import BATCH_BYTES, FILE_BYTES, FastForwardClock
 from tests.support.data.tokenizers_here import TEXT, write_tokenizer
 from tests.support.paths import ROOT
 
@@ -38,8 +38,8 @@ def write_texts(folder: Path, count: int = 4, copies: int = 3000) -> Path:
     return folder
 
 
-def bytes_plan(*paths: Path, shard_bytes: int = 1 << 20) -> Preparation:
-    return Preparation(find_sources(paths).sources, "text", ByteEncoder(), shard_bytes)
+def bytes_plan(*paths: Path, file_bytes: int = 1 << 20) -> Preparation:
+    return Preparation(find_sources(paths).sources, "text", ByteEncoder(), file_bytes)
 
 
 def test_bytes_are_the_text_with_a_zero_after_each_file(tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_bytes_are_the_text_with_a_zero_after_each_file(tmp_path: Path) -> None:
     assert read_manifest(tmp_path / "out") == manifest
 
 
-def test_shards_match_the_tokenizers_own_output(tmp_path: Path) -> None:
+def test_files_match_the_tokenizers_own_output(tmp_path: Path) -> None:
     path = write_tokenizer(tmp_path / "tokenizer.json")
     folder = write_texts(tmp_path / "texts", copies=40)
     encoder = load_encoder(path, None)
@@ -69,9 +69,9 @@ def test_shards_match_the_tokenizers_own_output(tmp_path: Path) -> None:
     assert (tmp_path / "out" / "tokenizer.json").read_bytes() == path.read_bytes()
 
 
-def test_prepared_shards_load_with_the_same_manifest(tmp_path: Path) -> None:
+def test_prepared_files_load_with_the_same_manifest(tmp_path: Path) -> None:
     folder = write_texts(tmp_path / "texts", copies=300)
-    manifest = prepare(bytes_plan(folder, shard_bytes=30_000), tmp_path / "out")
+    manifest = prepare(bytes_plan(folder, file_bytes=30_000), tmp_path / "out")
     assert len(manifest.entries) > 3
     data = DataConfig(
         provider="tokens",
@@ -99,18 +99,18 @@ class StoppingEncoder(ByteEncoder):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("shard_bytes", [70_000, 64 << 10, 1 << 20])
+@pytest.mark.parametrize("file_bytes", [70_000, 64 << 10, 1 << 20])
 def test_interruption_anywhere_changes_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shard_bytes: int
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file_bytes: int
 ) -> None:
     monkeypatch.setattr(module, "_BATCH_BYTES", 100_000)
     folder = write_texts(tmp_path / "texts", copies=1500)
-    whole = prepare(bytes_plan(folder, shard_bytes=shard_bytes), tmp_path / "whole")
+    whole = prepare(bytes_plan(folder, file_bytes=file_bytes), tmp_path / "whole")
     for batches in (0, 1, 2, 5):
         out = tmp_path / str(batches)
         for _ in range(20):
             stopping = Preparation(
-                find_sources([folder]).sources, "text", StoppingEncoder(batches), shard_bytes
+                find_sources([folder]).sources, "text", StoppingEncoder(batches), file_bytes
             )
             try:
                 manifest = prepare(stopping, out, clock=FastForwardClock())
@@ -121,7 +121,7 @@ def test_interruption_anywhere_changes_nothing(
         assert sorted(path.name for path in out.iterdir()) == sorted(
             path.name for path in (tmp_path / "whole").iterdir()
         )
-        assert list(find_bad_shards(out, manifest, lambda _: None)) == []
+        assert list(find_bad_files(out, manifest, lambda _: None)) == []
 
 
 @pytest.mark.slow
@@ -137,7 +137,7 @@ def test_resume_after_sigkill_gives_the_same_manifest(tmp_path: Path) -> None:
     ]
     root = ROOT
     module_plan = Preparation(
-        find_sources([folder]).sources, "text", load_encoder(tokenizer, None), SHARD_BYTES
+        find_sources([folder]).sources, "text", load_encoder(tokenizer, None), FILE_BYTES
     )
     whole = prepare(module_plan, tmp_path / "whole")
     seed = random.randrange(1 << 30)
@@ -175,7 +175,7 @@ def test_resume_after_sigkill_gives_the_same_manifest(tmp_path: Path) -> None:
     assert began_at == sorted(began_at), f"seed {seed}"
     assert began_at[-1] >= BATCH_BYTES  # it resumed rather than restarted
     assert lines[-1].strip() == whole.digest.hex(), f"seed {seed}"
-    assert list(find_bad_shards(tmp_path / "out", whole, lambda _: None)) == []
+    assert list(find_bad_files(tmp_path / "out", whole, lambda _: None)) == []
 
 
 def interrupted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, Path]:
@@ -189,20 +189,20 @@ def interrupted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Path, 
 
 
 @pytest.mark.slow
-def test_damaged_shard_is_named_before_resuming(
+def test_damaged_file_is_named_before_resuming(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder, out = interrupted(tmp_path, monkeypatch)
-    plan = bytes_plan(folder, shard_bytes=150_000)
-    shard = out / "shard-00001.bin"
-    data = shard.read_bytes()
-    shard.write_bytes(data[:70_000] + b"\xff" + data[70_001:])
+    plan = bytes_plan(folder, file_bytes=150_000)
+    file = out / "shard-00001.bin"
+    data = file.read_bytes()
+    file.write_bytes(data[:70_000] + b"\xff" + data[70_001:])
     with pytest.raises(DataError, match=r"shard-00001.bin is damaged: 1 of 3 blocks, the first"):
         prepare(plan, out)
-    shard.write_bytes(data[:-1])
+    file.write_bytes(data[:-1])
     with pytest.raises(DataError, match=r"shard-00001.bin has 149999 bytes, the manifest says"):
         prepare(plan, out)
-    shard.unlink()
+    file.unlink()
     with pytest.raises(DataError, match=r"shard-00001.bin is missing; start over with --again"):
         prepare(plan, out)
     again = prepare(plan, out, again=True)
@@ -214,7 +214,7 @@ def test_half_written_part_is_refused(tmp_path: Path, monkeypatch: pytest.Monkey
     (part,) = out.glob("*.part")
     part.write_bytes(part.read_bytes()[:10])
     with pytest.raises(DataError, match=r"shard-\d+.bin.part has lost its last \d+ bytes"):
-        prepare(bytes_plan(folder, shard_bytes=150_000), out)
+        prepare(bytes_plan(folder, file_bytes=150_000), out)
 
 
 @pytest.mark.slow
@@ -223,10 +223,10 @@ def test_other_input_or_settings_are_not_mixed_in(
 ) -> None:
     folder, out = interrupted(tmp_path, monkeypatch)
     with pytest.raises(DataError, match="was started with other files"):
-        prepare(bytes_plan(folder, shard_bytes=160_000), out)
+        prepare(bytes_plan(folder, file_bytes=160_000), out)
     (folder / "1.txt").write_text("changed")
     with pytest.raises(DataError, match="was started with other files"):
-        prepare(bytes_plan(folder, shard_bytes=150_000), out)
+        prepare(bytes_plan(folder, file_bytes=150_000), out)
     finished = tmp_path / "finished"
     first = prepare(bytes_plan(folder), finished)
     assert prepare(bytes_plan(folder), finished) == first

@@ -19,7 +19,7 @@ from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.manifest import BLOCK_BYTES, Manifest, ManifestEntry, encode_manifest
 from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder
-from psyche_p2p.data.prepare.shards import Preparation, prepare
+from psyche_p2p.data.prepare.preparation import Preparation, prepare
 from psyche_p2p.data.remote_tokens import RemoteTokens, open_remote_tokens
 from psyche_p2p.errors import DataError, PsycheError, Unavailable
 from psyche_p2p.ids import BatchInterval
@@ -34,7 +34,7 @@ Serve = Callable[..., WebServer]
 
 @pytest.fixture
 def corpus(tmp_path: Path) -> Path:
-    """Four shards of three chunks each, the last one short."""
+    """Four files of three chunks each, the last one short."""
     text = np.random.default_rng(5).integers(32, 127, 5 * BLOCK_BYTES + 999, dtype=np.uint8)
     (tmp_path / "text.txt").write_bytes(text.tobytes())
     folder = tmp_path / "corpus"
@@ -59,8 +59,8 @@ def serve(corpus: Path) -> Iterator[Serve]:
 
 
 def everything(corpus: Path) -> np.ndarray:
-    shards = sorted(corpus.glob("shard-*.bin"))
-    return np.concatenate([np.fromfile(shard, dtype="<u2") for shard in shards])
+    files = sorted(corpus.glob("shard-*.bin"))
+    return np.concatenate([np.fromfile(file, dtype="<u2") for file in files])
 
 
 def pinned(corpus: Path) -> str:

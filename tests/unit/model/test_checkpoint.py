@@ -33,11 +33,11 @@ def assert_same(left: dict[str, Tensor], right: dict[str, Tensor]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("max_shard_bytes", [1 << 30, 10_000, 1])
+@pytest.mark.parametrize("max_file_bytes", [1 << 30, 10_000, 1])
 @pytest.mark.parametrize("tier", [0, 1, 2])
-def test_checkpoint_round_trip(tmp_path: Path, max_shard_bytes: int, tier: int) -> None:
+def test_checkpoint_round_trip(tmp_path: Path, max_file_bytes: int, tier: int) -> None:
     state = initial_state(CONFIG, 1, Tier(tier))
-    options = WriteOptions(max_shard_bytes=max_shard_bytes)
+    options = WriteOptions(max_file_bytes=max_file_bytes)
     manifest = write_checkpoint(tmp_path / "c", CONFIG, state, Tier(tier), options)
     checkpoint = open_checkpoint(tmp_path / "c")
     assert (checkpoint.config, checkpoint.held_tier) == (CONFIG, tier)
@@ -45,8 +45,8 @@ def test_checkpoint_round_trip(tmp_path: Path, max_shard_bytes: int, tier: int) 
     assert schema_hash(checkpoint.schema) == manifest.schema_hash
     assert manifest.param_root == param_root(CONFIG, state, Tier(tier))
     assert_same(checkpoint.read_state(), state)
-    sharded = len(list((tmp_path / "c").glob("*.safetensors"))) > 1
-    assert sharded == (max_shard_bytes < 1 << 30)
+    is_split = len(list((tmp_path / "c").glob("*.safetensors"))) > 1
+    assert is_split == (max_file_bytes < 1 << 30)
 
 
 @pytest.mark.parametrize("tier", [1, 2])
@@ -149,7 +149,7 @@ def test_transformers_loads_a_checkpoint_without_warnings(
     tmp_path: Path, shape: str, plain: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     model = shaken_model(tiny_config(**EXPORTS[shape]), 1)
-    options = WriteOptions(plain=plain, max_shard_bytes=20_000)
+    options = WriteOptions(plain=plain, max_file_bytes=20_000)
     write_checkpoint(tmp_path / "c", model.config, model.state_dict(), options=options)
     reference = load_reference(tmp_path / "c", caplog)
     tokens_bt = random_tokens(model.config, 2, 16)

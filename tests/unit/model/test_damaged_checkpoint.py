@@ -31,10 +31,10 @@ GATE = "model.layers.0.mlp.gate_proj.weight"
 NORM = "model.norm.weight"
 
 
-def make(tmp_path: Path, max_shard_bytes: int = 1 << 30) -> Path:
+def make(tmp_path: Path, max_file_bytes: int = 1 << 30) -> Path:
     """Write a valid checkpoint without a manifest, so that only structural checks apply."""
     folder = tmp_path / "c"
-    options = WriteOptions(max_shard_bytes=max_shard_bytes)
+    options = WriteOptions(max_file_bytes=max_file_bytes)
     write_checkpoint(folder, CONFIG, initial_state(CONFIG, 1), options=options)
     (folder / "psyche.json").unlink()
     return folder
@@ -149,16 +149,16 @@ def test_inconsistent_config_is_refused(tmp_path: Path, change: Any, message: st
         ),
         (
             lambda i: i["weight_map"].update(ghost="../../etc/x.safetensors"),
-            "names '../../etc/x.safetensors', which is not a shard",
+            "names '../../etc/x.safetensors', which is no weights file",
         ),
-        (lambda i: i["weight_map"].update(ghost=7), "names '7', which is not a shard"),
+        (lambda i: i["weight_map"].update(ghost=7), "names '7', which is no weights file"),
         (lambda i: i["weight_map"].update(ghost="no.safetensors"), "which does not exist"),
         (lambda i: i["metadata"].update(total_size=1), "claims 1 bytes of tensors"),
         (lambda i: i.pop("weight_map"), "has no weight_map"),
     ],
 )
 def test_inconsistent_index_is_refused(tmp_path: Path, change: Any, message: str) -> None:
-    folder = make(tmp_path, max_shard_bytes=20_000)
+    folder = make(tmp_path, max_file_bytes=20_000)
     assert (folder / "model-00006-of-00006.safetensors").exists()
     change_json(folder / "model.safetensors.index.json", change)
     with pytest.raises(ModelError, match=message):
@@ -236,7 +236,7 @@ def test_file_truncated_after_opening_is_a_model_error(tmp_path: Path) -> None:
 
 
 def test_files_are_closed_with_their_checkpoint(tmp_path: Path) -> None:
-    folder = make(tmp_path, max_shard_bytes=20_000)
+    folder = make(tmp_path, max_file_bytes=20_000)
     before = set(Path("/dev/fd").iterdir())
     state = open_checkpoint(folder).read_state(Tier(1))
     assert set(Path("/dev/fd").iterdir()) <= before

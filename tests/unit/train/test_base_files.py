@@ -102,9 +102,9 @@ def test_partial_download_is_resumed(tmp_path: Path, model: ModelConfig, peers: 
 
 
 @pytest.mark.slow
-def test_sharded_model_opens_after_download(tmp_path: Path) -> None:
+def test_model_in_several_files_opens_after_download(tmp_path: Path) -> None:
     config = tiny_config()
-    options = WriteOptions(max_shard_bytes=16 << 10, plain=True)
+    options = WriteOptions(max_file_bytes=16 << 10, plain=True)
     write_checkpoint(tmp_path / "1", config, initial_state(config, seed=0), options=options)
     given = open_checkpoint(tmp_path / "1")
     lora = LoRAConfig(rank=1, files=describe_base(given))

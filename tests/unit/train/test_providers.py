@@ -16,7 +16,7 @@ from psyche_p2p.config.load import check_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder
-from psyche_p2p.data.prepare.shards import Preparation, prepare
+from psyche_p2p.data.prepare.preparation import Preparation, prepare
 from psyche_p2p.errors import DataError
 from psyche_p2p.training.ipc.messages import Evaluate
 from psyche_p2p.training.replicator import Replicator

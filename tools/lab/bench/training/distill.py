@@ -28,7 +28,7 @@ from psyche_p2p.api.stages import train_stages
 from psyche_p2p.data.prepare.conversations import Conversations, open_conversations
 from psyche_p2p.data.prepare.encoders import Ids
 from psyche_p2p.data.prepare.harmony import ANSWER, MODES, START, Dialect
-from psyche_p2p.data.prepare.shards import prepare
+from psyche_p2p.data.prepare.preparation import prepare
 from psyche_p2p.data.prepare.synth import plan_synth
 from psyche_p2p.data.samples import PADDING
 from psyche_p2p.data.tokens import READ_ONLY, open_token_files, read_dataset_info, write_corpus

@@ -1,8 +1,8 @@
-"""Resumable tokenization into shards, with the same output on any machine and after any crash.
+"""Resumable tokenization into token files, with the same output on any machine and after any crash.
 
 The input and output positions are checkpointed every two seconds, and a restart resumes from them.
 The checkpoint is written after the tokens are on disk, so a crash loses only the work since. A
-shard is named `shard-00007.bin.part` until it is complete and its chunk hashes are written; on
+file is named `shard-00007.bin.part` until it is complete and its chunk hashes are written; on
 resuming, it is truncated to the checkpointed length.
 """
 
@@ -57,7 +57,7 @@ from psyche_p2p.data.tokens import (
     Skipped,
     describe_skipped,
     encoding_of,
-    find_bad_shards,
+    find_bad_files,
     read_dataset_info,
     read_manifest,
     write_corpus,
@@ -67,7 +67,7 @@ from psyche_p2p.files import storage_error, sync_folder, write_atomically
 from psyche_p2p.hashing import hash_parts
 from psyche_p2p.model.spec.packing import to_ids
 
-DEFAULT_SHARD_BYTES = 128 << 20
+DEFAULT_FILE_BYTES = 128 << 20
 PREPARE_CHECKPOINT = "prepare.json"
 MEGATRON = "megatron"
 """The subdirectory of the optional Megatron export."""
@@ -75,7 +75,7 @@ _NO_ANSWER = "without an answer"
 _SAVE_EVERY_S = 2.0
 _BATCH_BYTES = (512 << 10) * (os.cpu_count() or 1)  # eight pieces a core; under a second on most
 _READ_BYTES = 4 << 20
-_SHARDS = ("shard-*.bin", "shard-*.bin.part", "shard-*.bin.blocks")
+_TOKEN_FILES = ("shard-*.bin", "shard-*.bin.part", "shard-*.bin.blocks")
 _START_OVER = "choose another --out, or start over with --again"
 _OBJECTIVES = {
     Content.TEXT: "cross_entropy",
@@ -108,7 +108,7 @@ class Preparation:
     field: str | None
     """The column of the text or chats; None if whole rows are read."""
     encoder: Encoder
-    shard_bytes: int = DEFAULT_SHARD_BYTES
+    file_bytes: int = DEFAULT_FILE_BYTES
     content: Content = Content.TEXT
     read: Reader = read_pieces
     left_out: Mapping[str, str] = dataclasses.field(default_factory=dict)
@@ -136,10 +136,10 @@ class Preparation:
 
     @property
     def fingerprint(self) -> str:
-        """A hash of every input and setting that could change the shards."""
+        """A hash of every input and setting that could change the files."""
         files = (f"{s.name}/{s.size_bytes}/{s.changed}".encode() for s in self.sources)
         column = "*" if self.field is None else self.field
-        settings = [self.encoder.digest, column.encode(), str(self.shard_bytes).encode()]
+        settings = [self.encoder.digest, column.encode(), str(self.file_bytes).encode()]
         if self.sample_tokens:
             settings.append(str(self.sample_tokens).encode())
         if self.make_batches:  # SYNTH's, which labels each row by its third of reasoning lengths
@@ -170,19 +170,19 @@ def plan_prompts(
 
 @dataclass(slots=True)
 class PrepareCheckpoint:
-    """The saved progress of a preparation; everything before the cursor is in the shards."""
+    """The saved progress of a preparation; everything before the cursor is in the files."""
 
     fingerprint: str
     cursor: Cursor = Cursor(0, 0)  # noqa: RUF009 -- a tuple, which cannot change
     part_bytes: int = 0
-    """The length of the incomplete shard."""
+    """The length of the incomplete file."""
     tokens: int = 0
     documents: int = 0
     text_bytes: int = 0
     highest_token: int = 0
     skipped: Skipped = field(default_factory=dict)
-    shards: list[tuple[str, int, str]] = field(default_factory=list)
-    """The name, size and hex digest of each complete shard."""
+    files: list[tuple[str, int, str]] = field(default_factory=list)
+    """The name, size and hex digest of each complete file."""
 
 
 def prepare(
@@ -200,20 +200,20 @@ def prepare(
     """
     with _locked(folder):
         if again:
-            _remove(folder, (MANIFEST, PREPARE_CHECKPOINT, DATASET_INFO, TOKENIZER, *_SHARDS))
+            _remove(folder, (MANIFEST, PREPARE_CHECKPOINT, DATASET_INFO, TOKENIZER, *_TOKEN_FILES))
         if (folder / MANIFEST).exists():
             return _finished(plan, folder)
         progress = _read_checkpoint(folder, plan.fingerprint)
-        entries = [ManifestEntry(name, size, bytes.fromhex(d)) for name, size, d in progress.shards]
+        entries = [ManifestEntry(name, size, bytes.fromhex(d)) for name, size, d in progress.files]
         _require_intact(folder, Manifest("", tuple(entries)))
-        writer = ShardWriter(folder, plan.shard_bytes, entries)
+        writer = TokenFileWriter(folder, plan.file_bytes, entries)
         try:
             writer.resume(progress.part_bytes)
             _write_all(plan, folder, progress, writer, on_done, clock or SystemClock())
-            writer.finish_shard()
+            writer.finish_file()
             return _finish(plan, folder, progress, entries)
         except InputError:
-            _remove(folder, (PREPARE_CHECKPOINT, *_SHARDS))
+            _remove(folder, (PREPARE_CHECKPOINT, *_TOKEN_FILES))
             with suppress(OSError):  # it holds other files
                 folder.rmdir()
             raise
@@ -221,20 +221,20 @@ def prepare(
             writer.close()
 
 
-class ShardWriter:
-    """Appends bytes to a directory's shards. Every disk failure is a StorageError."""
+class TokenFileWriter:
+    """Appends bytes to a directory's token files. Every disk failure is a StorageError."""
 
-    def __init__(self, folder: Path, shard_bytes: int, entries: list[ManifestEntry]) -> None:
+    def __init__(self, folder: Path, file_bytes: int, entries: list[ManifestEntry]) -> None:
         self.entries = entries
         self._folder = folder
-        self._shard_bytes = shard_bytes
+        self._file_bytes = file_bytes
         self._file: BinaryIO | None = None
         self._hasher = BlockHasher()
         self.part_bytes = 0
-        """The length of the incomplete shard."""
+        """The length of the incomplete file."""
 
     def resume(self, part_bytes: int) -> None:
-        """Reopen the incomplete shard and truncate it to `part_bytes`."""
+        """Reopen the incomplete file and truncate it to `part_bytes`."""
         if part_bytes == 0:
             return
         part = self._part_path()
@@ -246,20 +246,20 @@ class ShardWriter:
             self._rehash(self._file, part_bytes)
             self._file.truncate(part_bytes)
         except OSError as error:
-            raise storage_error("cannot resume the shard", part, error) from error
+            raise storage_error("cannot resume the file", part, error) from error
         self.part_bytes = part_bytes
 
     def write(self, data: bytes) -> None:
         view = memoryview(data)
         while view:
-            room = self._shard_bytes - self.part_bytes
+            room = self._file_bytes - self.part_bytes
             self._append(view[:room])
             view = view[room:]
-            if self.part_bytes == self._shard_bytes:
-                self.finish_shard()
+            if self.part_bytes == self._file_bytes:
+                self.finish_file()
 
     def save(self) -> None:
-        """Flush and fsync the open shard, so that `part_bytes` can be checkpointed."""
+        """Flush and fsync the open file, so that `part_bytes` can be checkpointed."""
         if self._file is not None:
             try:
                 self._file.flush()
@@ -267,8 +267,8 @@ class ShardWriter:
             except OSError as error:
                 raise storage_error("cannot write", self._part_path(), error) from error
 
-    def finish_shard(self) -> None:
-        """Write the open shard's chunk hashes and give it its final name; no-op without one."""
+    def finish_file(self) -> None:
+        """Write the open file's chunk hashes and give it its final name; no-op without one."""
         if self._file is None:
             return
         self.save()
@@ -331,7 +331,7 @@ def _write_all(
     plan: Preparation,
     folder: Path,
     progress: PrepareCheckpoint,
-    writer: ShardWriter,
+    writer: TokenFileWriter,
     on_done: OnDone,
     clock: Clock,
 ) -> None:
@@ -391,10 +391,10 @@ def _pack(ids: Ids, token_bytes: int) -> bytes:
     return ids.astype(BIN_TYPES[token_bytes]).tobytes()
 
 
-def _save(folder: Path, progress: PrepareCheckpoint, writer: ShardWriter) -> None:
+def _save(folder: Path, progress: PrepareCheckpoint, writer: TokenFileWriter) -> None:
     writer.save()  # first, so that the checkpoint never counts tokens that a crash could lose
     progress.part_bytes = writer.part_bytes
-    progress.shards = [
+    progress.files = [
         (entry.name, entry.size_bytes, entry.digest.hex()) for entry in writer.entries
     ]
     write_atomically(folder / PREPARE_CHECKPOINT, json.dumps(asdict(progress)).encode())
@@ -537,8 +537,8 @@ def _read_checkpoint(folder: Path, fingerprint: str) -> PrepareCheckpoint:
         values = json.loads(path.read_bytes())
         progress = PrepareCheckpoint(**values)
         progress.cursor = Cursor(*progress.cursor)
-        progress.shards = [
-            (str(name), int(size), str(digest)) for name, size, digest in progress.shards
+        progress.files = [
+            (str(name), int(size), str(digest)) for name, size, digest in progress.files
         ]
     except FileNotFoundError:
         return PrepareCheckpoint(fingerprint)
@@ -555,7 +555,7 @@ def _read_checkpoint(folder: Path, fingerprint: str) -> PrepareCheckpoint:
 
 
 def _require_intact(folder: Path, manifest: Manifest) -> None:
-    for line in find_bad_shards(folder, manifest, lambda _: None):
+    for line in find_bad_files(folder, manifest, lambda _: None):
         raise DataError(line, "start over with --again")
 
 
