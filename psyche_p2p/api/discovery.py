@@ -13,7 +13,7 @@ from psyche_p2p.events import Invited, decode_event
 from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, require_peer_address
 from psyche_p2p.net.mdns import discover_on_lan
-from psyche_p2p.node.network.invite_code import SCHEME, addresses_of, choose_run, parse_invite_code
+from psyche_p2p.node.joining.invite_code import SCHEME, addresses_of, choose_run, parse_invite_code
 from psyche_p2p.node.storage.home import EVENTS, Home
 from psyche_p2p.wire.messages import InviteCode
 

@@ -19,7 +19,7 @@ from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.port_mapping import find_gateway
 from psyche_p2p.net.streams.paths import Paths
 from psyche_p2p.net.streams.stream import STREAM_ERRORS
-from psyche_p2p.node.network.invite_code import addresses_of, parse_invite_code
+from psyche_p2p.node.joining.invite_code import addresses_of, parse_invite_code
 from psyche_p2p.training.devices.memory import available_bytes
 from psyche_p2p.training.devices.select import choose_device, describe_driver, find_device_problem
 from psyche_p2p.version import PROTOCOL_VERSION

@@ -28,9 +28,9 @@ from psyche_p2p.clock import SystemClock
 from psyche_p2p.events import Event, Recorded
 from psyche_p2p.files import write_atomically
 from psyche_p2p.log import PROGRESS_LOGGER, ROOT_LOGGER, HumanFormatter
+from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER, PeerOptions
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.dashboard import write_report
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.runs.result import export_result, find_newer_result

@@ -22,16 +22,16 @@ from psyche_p2p.errors import ConfigError, IdentityError, Rejected, Unavailable
 from psyche_p2p.identity import Identity, load_key
 from psyche_p2p.ids import PeerId, RoundIndex
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
+from psyche_p2p.node.blocks import light_client, orders
+from psyche_p2p.node.blocks.light_client import LightClient
+from psyche_p2p.node.blocks.orders import DecidedOrder
+from psyche_p2p.node.blocks.stopped_run import advise_lengthening, find_original, read_local_state
 from psyche_p2p.node.host import SystemHost
-from psyche_p2p.node.network import invite_code, knock
+from psyche_p2p.node.joining import invite_code, knock
 from psyche_p2p.node.options import RUN_FILE, TrustedBlock
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS, OWNER_KEY, Home, RunFolder
 from psyche_p2p.node.storage.issued import Issued, IssuedInvitation
-from psyche_p2p.node.sync import light_client, orders
-from psyche_p2p.node.sync.light_client import LightClient
-from psyche_p2p.node.sync.orders import DecidedOrder
-from psyche_p2p.node.sync.stopped_run import advise_lengthening, find_original, read_local_state
 from psyche_p2p.runs.resume import count_pass_tokens
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import Amendment, InviteCode, OwnerAction, OwnerOrder

@@ -17,11 +17,11 @@ from psyche_p2p.events import Event, Restarted, Stopped
 from psyche_p2p.log import activity, get_logger
 from psyche_p2p.node.consent import Prompt
 from psyche_p2p.node.host import SystemHost
-from psyche_p2p.node.network.invite_code import addresses_of, parse_invite_code, trusted_block_of
+from psyche_p2p.node.jobs.checkpoints import TrainedModel
+from psyche_p2p.node.joining.invite_code import addresses_of, parse_invite_code, trusted_block_of
 from psyche_p2p.node.options import RUN_FILE, PeerOptions, find_host_name
 from psyche_p2p.node.run_directory import add_files_beside
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.dashboard import Dashboard, write_report
 from psyche_p2p.observe.event_log import EventLog, follow_events
 from psyche_p2p.observe.telemetry import export_telemetry

@@ -13,12 +13,12 @@ from psyche_p2p.coordinator.audits import list_unaudited
 from psyche_p2p.coordinator.state.payouts import count_points, get_paid_epoch
 from psyche_p2p.events import Stalled
 from psyche_p2p.ids import Height, PeerId
+from psyche_p2p.node.blocks.catch_up import replay_own
+from psyche_p2p.node.blocks.light_client import LightClient
 from psyche_p2p.node.reporting import report_losses, run_event
 from psyche_p2p.node.stalls import MOVING, explain_stall
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.home import Home, RunFolder
-from psyche_p2p.node.sync.catch_up import replay_own
-from psyche_p2p.node.sync.light_client import LightClient
 from psyche_p2p.observe.event_log import follow_events
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.wire import Phase

@@ -15,11 +15,11 @@ from psyche_p2p.errors import LossDiverged, PsycheError
 from psyche_p2p.events import AuditOutcome
 from psyche_p2p.ids import PeerId
 from psyche_p2p.log import get_logger, is_json
+from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER
 from psyche_p2p.node.reporting import format_generate_command
 from psyche_p2p.node.stalls import advise_continuing
 from psyche_p2p.node.storage.home import DEFAULT_HOME
-from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.dashboard import write_report
 from psyche_p2p.observe.overfitting import find_warnings
 from psyche_p2p.observe.run_history import Curve, RunHistory

@@ -22,7 +22,7 @@ from psyche_p2p.cli.terminal import has_terminal
 from psyche_p2p.errors import ConfigError, ExitCode
 from psyche_p2p.ids import Helper
 from psyche_p2p.node.following import read_following, unfollow, write_following
-from psyche_p2p.node.network.invite_code import (
+from psyche_p2p.node.joining.invite_code import (
     SCHEME,
     parse_invite_code,
 )

@@ -12,7 +12,7 @@ from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.dht.records import CLOCK_TOLERANCE_S
-from psyche_p2p.node.network.peer_directory import PeerDirectory
+from psyche_p2p.node.peer_directory import PeerDirectory
 
 _WATCH_S = 10.0
 _ASKED_PEERS = 4

@@ -25,6 +25,7 @@ from psyche_p2p.ids import PeerId, RunId
 from psyche_p2p.net.network import Network
 from psyche_p2p.net.tasks import end_tasks
 from psyche_p2p.net.transport.auth import MemberTrust
+from psyche_p2p.node.blocks.stopped_run import resolve_run_file
 from psyche_p2p.node.consent import Prompt, count_pending_bytes, list_terms, obtain_consent
 from psyche_p2p.node.following import Following, read_following, write_following
 from psyche_p2p.node.founding import (
@@ -39,18 +40,20 @@ from psyche_p2p.node.founding import (
 )
 from psyche_p2p.node.host import Host
 from psyche_p2p.node.inbox import Dispatcher
-from psyche_p2p.node.network.admission import Joiner, find_ticket, require_may_found
-from psyche_p2p.node.network.inviter import Inviter
-from psyche_p2p.node.network.join import (
+from psyche_p2p.node.jobs.local_model import LocalModel, load_model, settle_helper
+from psyche_p2p.node.jobs.trainer_client import TrainerClient
+from psyche_p2p.node.joining.admission import Joiner, find_ticket, require_may_found
+from psyche_p2p.node.joining.inviter import Inviter
+from psyche_p2p.node.joining.join import (
     find_config,
     find_own_config,
     require_asked_for,
     require_own_run,
     seek_admission,
 )
-from psyche_p2p.node.network.knock import Knocker
-from psyche_p2p.node.network.peer_directory import PeerDirectory
+from psyche_p2p.node.joining.knock import Knocker
 from psyche_p2p.node.options import Limits, PeerOptions, write_options
+from psyche_p2p.node.peer_directory import PeerDirectory
 from psyche_p2p.node.reporting import run_event
 from psyche_p2p.node.storage.capacity import limit_to_disk
 from psyche_p2p.node.storage.home import Home, RunFolder
@@ -62,9 +65,6 @@ from psyche_p2p.node.succession.search import (
     recall_successor,
     release_unasked_runs,
 )
-from psyche_p2p.node.sync.stopped_run import resolve_run_file
-from psyche_p2p.node.training.local_model import LocalModel, load_model, settle_helper
-from psyche_p2p.node.training.trainer_client import TrainerClient
 from psyche_p2p.wire.messages import Ticket
 
 _KEPT_ADDRESSES = 16

@@ -46,8 +46,13 @@ from psyche_p2p.member.inputs import (
 )
 from psyche_p2p.member.member import MemberConfig, MemberCore, PersistedState
 from psyche_p2p.net.gossip.anti_entropy import AntiEntropy, Reconciler
+from psyche_p2p.node.blocks.catch_up import BlockPuller, watch_anchors
+from psyche_p2p.node.blocks.forks import compare_later
 from psyche_p2p.node.clocks import watch_clocks
 from psyche_p2p.node.idleness import IdleWatch
+from psyche_p2p.node.jobs.checkpoints import TrainedModel
+from psyche_p2p.node.jobs.local_model import ModelWorker
+from psyche_p2p.node.jobs.shards import ShardWorker
 from psyche_p2p.node.log_sync import SyncedLog
 from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.node.reporting import (
@@ -59,12 +64,7 @@ from psyche_p2p.node.reporting import (
 )
 from psyche_p2p.node.services import RunServices
 from psyche_p2p.node.stalls import list_whole_holders, name_peers, watch_stalls
-from psyche_p2p.node.sync.catch_up import BlockPuller, watch_anchors
-from psyche_p2p.node.sync.forks import compare_later
 from psyche_p2p.node.tasks import TaskTree, forward
-from psyche_p2p.node.training.checkpoints import TrainedModel
-from psyche_p2p.node.training.local_model import ModelWorker
-from psyche_p2p.node.training.shards import ShardWorker
 from psyche_p2p.wire import Phase, Withdraw
 
 LINGER_S = 3.0

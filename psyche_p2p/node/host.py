@@ -24,10 +24,10 @@ from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.libp2p.ports import can_listen
 from psyche_p2p.net.mdns import discover_on_lan
 from psyche_p2p.net.network import Libp2pNetwork, Network
-from psyche_p2p.node.network.find_run import parse_run_id
+from psyche_p2p.node.jobs.trainer_client import TRAINER, TrainerLink, TrainerProcess
+from psyche_p2p.node.joining.find_run import parse_run_id
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.training.trainer_client import TRAINER, TrainerLink, TrainerProcess
 
 _OUTBOUND_ONLY = (parse_multiaddr("/ip4/127.0.0.1/tcp/0"),)
 

@@ -30,6 +30,7 @@ from psyche_p2p.log import activity, get_logger
 from psyche_p2p.net.gossip.pubsub import Gossip
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.node.blocks.catch_up import LeftBehind
 from psyche_p2p.node.connect import LocalPeer, LocalRun, connect
 from psyche_p2p.node.consent import Prompt, confirm, is_agreed
 from psyche_p2p.node.driver import Driver, restore_member
@@ -43,6 +44,8 @@ from psyche_p2p.node.following import (
 from psyche_p2p.node.founding import get_number, is_successor
 from psyche_p2p.node.host import Host
 from psyche_p2p.node.inbox import Dispatcher
+from psyche_p2p.node.jobs.checkpoints import TrainedModel
+from psyche_p2p.node.jobs.snapshots import read_offers
 from psyche_p2p.node.log_sync import sync_log
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.run_notices import OwnSuccessorNotice, VersionNotice
@@ -59,10 +62,7 @@ from psyche_p2p.node.succession.search import (
     move_options,
 )
 from psyche_p2p.node.succession.successor import Predecessor, make_successor
-from psyche_p2p.node.sync.catch_up import LeftBehind
 from psyche_p2p.node.tasks import TaskTree, finish_unless, forward
-from psyche_p2p.node.training.checkpoints import TrainedModel
-from psyche_p2p.node.training.snapshots import read_offers
 from psyche_p2p.observe.event_log import skim_events
 from psyche_p2p.wire import Phase
 

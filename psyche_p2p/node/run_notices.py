@@ -9,9 +9,9 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.errors import VersionError
 from psyche_p2p.ids import PeerId, short_id
 from psyche_p2p.log import get_logger
-from psyche_p2p.net.sync.run_description import Description
+from psyche_p2p.net.download.run_description import Description
 from psyche_p2p.node.founding import Lineage, is_announced
-from psyche_p2p.node.network.invite_code import format_invite_code, make_invite_code
+from psyche_p2p.node.joining.invite_code import format_invite_code, make_invite_code
 from psyche_p2p.node.services import RunServices
 from psyche_p2p.node.storage.home import DEFAULT_HOME
 

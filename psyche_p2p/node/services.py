@@ -18,19 +18,24 @@ from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.mdns import advertising_on_lan
 from psyche_p2p.net.network import Network
 from psyche_p2p.node.connect import Admission, Connection, LocalPeer, LocalRun
+from psyche_p2p.node.endpoints.bulk_endpoint import (
+    NO_FRONTIER,
+    BulkEndpoint,
+    Credentials,
+    ServedRun,
+)
+from psyche_p2p.node.endpoints.outbox import Outbox
 from psyche_p2p.node.inbox import Inbox
-from psyche_p2p.node.network.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
-from psyche_p2p.node.network.invite_code import (
+from psyche_p2p.node.jobs.contributions import Contributions
+from psyche_p2p.node.joining.invite_code import (
     choose_addresses,
     describe_voucher,
     format_invite_code,
     make_invite_code,
 )
-from psyche_p2p.node.network.join import announce, locate, make_join
-from psyche_p2p.node.network.outbox import Outbox
-from psyche_p2p.node.network.peer_directory import PeerDirectory
+from psyche_p2p.node.joining.join import announce, locate, make_join
 from psyche_p2p.node.options import TrustedBlock
-from psyche_p2p.node.training.contributions import Contributions
+from psyche_p2p.node.peer_directory import PeerDirectory
 from psyche_p2p.training.ipc.messages import Ready
 from psyche_p2p.wire import Join, PeerRecord
 

@@ -16,7 +16,7 @@ from psyche_p2p.ids import Height, PeerId, short_id
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient
-from psyche_p2p.node.network.peer_directory import PeerDirectory
+from psyche_p2p.node.peer_directory import PeerDirectory
 from psyche_p2p.node.storage.home import DEFAULT_HOME
 from psyche_p2p.text import show_some
 from psyche_p2p.wire import Phase, Role

@@ -16,11 +16,11 @@ from psyche_p2p.events import AuditOutcome
 from psyche_p2p.ids import PeerId, RoundIndex, short_id
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.node.blocks.catch_up import replay_own
+from psyche_p2p.node.jobs.auditor import is_start, make_work
+from psyche_p2p.node.jobs.snapshots import find_parameters_fault, read_offers
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.home import Home, RunFolder
-from psyche_p2p.node.sync.catch_up import replay_own
-from psyche_p2p.node.training.auditor import is_start, make_work
-from psyche_p2p.node.training.snapshots import find_parameters_fault, read_offers
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.training.audits.replay import Replay
 from psyche_p2p.training.ipc.messages import Reexecuted, Setup, Work

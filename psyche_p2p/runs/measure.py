@@ -36,7 +36,7 @@ from psyche_p2p.model.spec.memory import limit_cpu_micro_batch
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
-from psyche_p2p.node.training.checkpoints import count_eval_samples
+from psyche_p2p.node.jobs.checkpoints import count_eval_samples
 from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.objective import make_objective
 from psyche_p2p.optim.working import WorkingCopy

@@ -10,7 +10,7 @@ from typing import Any
 from psyche_p2p.config import RunConfig
 from psyche_p2p.data.samples import SampleSource, SlotSamples
 from psyche_p2p.errors import ConfigError
-from psyche_p2p.node.training.checkpoints import count_eval_samples, count_shortest_interval
+from psyche_p2p.node.jobs.checkpoints import count_eval_samples, count_shortest_interval
 from psyche_p2p.runs.measure import Measurement
 from psyche_p2p.runs.request import BATCH_KEY, TOKENS_KEY, Choices
 from psyche_p2p.runs.speedup import CONSENSUS_S, Prediction, estimate_work_s, predict_speedup

@@ -24,9 +24,9 @@ from psyche_p2p.log import get_logger
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
 from psyche_p2p.model.spec.memory import estimate_merge_bytes
 from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
+from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER
 from psyche_p2p.node.storage.records import read_record
-from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, as_merged
 from psyche_p2p.text import is_printable, round_off
 

@@ -22,6 +22,7 @@ from psyche_p2p.data.tokens import TOKENIZER
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.files import map_file
 from psyche_p2p.model.spec.tokenizer_files import split_tokenizer_files
+from psyche_p2p.node.blocks.stopped_run import find_original
 from psyche_p2p.node.founding import read_successor
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.options import (
@@ -33,7 +34,6 @@ from psyche_p2p.node.options import (
 )
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.succession.successor import Predecessor, Successor, make_successor
-from psyche_p2p.node.sync.stopped_run import find_original
 from psyche_p2p.runs.datasets import plan_dataset, tokenize_dataset
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.request import Dataset

@@ -49,7 +49,7 @@ _QUIET_LOGGERS = (
     PROGRESS_LOGGER,
     CONFIGURATION_LOGGER,
     "psyche_p2p.cli.result",
-    "psyche_p2p.node.training.trainer_client",
+    "psyche_p2p.node.jobs.trainer_client",
 )
 """Of these, only warnings are shown: the script has its own progress, model and result."""
 _NOT_FIELDS = ("time", "level", "logger", "event")

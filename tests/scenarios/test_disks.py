@@ -11,8 +11,8 @@ from lab.virtual.world import World
 
 from psyche_p2p import events
 from psyche_p2p.blobs.folders import StoreFolders
+from psyche_p2p.node.jobs.snapshots import read_offers
 from psyche_p2p.node.storage.home import RunFolder
-from psyche_p2p.node.training.snapshots import read_offers
 
 
 def start_one_by_one(world: World, count: int) -> list[Machine]:

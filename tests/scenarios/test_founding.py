@@ -12,7 +12,7 @@ from lab.virtual.world import World
 
 from psyche_p2p.errors import ConfigError
 from psyche_p2p.events import RoundClosed, RunFound
-from psyche_p2p.node.network.invite_code import parse_invite_code
+from psyche_p2p.node.joining.invite_code import parse_invite_code
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.log_backup import locate_backup
 from psyche_p2p.wire.commands import Genesis

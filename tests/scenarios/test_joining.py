@@ -18,8 +18,8 @@ from psyche_p2p.errors import (
     ExitCode,
 )
 from psyche_p2p.ids import Height
+from psyche_p2p.node.jobs.snapshots import MAX_REPLAYED_ROUNDS
 from psyche_p2p.node.storage.block_log import copied_log
-from psyche_p2p.node.training.snapshots import MAX_REPLAYED_ROUNDS
 from tests.support.cli.shell import run
 
 _PRUNING = (*SHORT_EPOCHS, "members.open=true", "committee.audit_fraction=0")

@@ -11,10 +11,10 @@ from lab.virtual.world import World
 
 from psyche_p2p import events
 from psyche_p2p.errors import Rejected
+from psyche_p2p.node.blocks.light_client import require_begun
 from psyche_p2p.node.following import read_following
-from psyche_p2p.node.network.knock import admit, parse_knock_code
+from psyche_p2p.node.joining.knock import admit, parse_knock_code
 from psyche_p2p.node.storage.issued import Issued
-from psyche_p2p.node.sync.light_client import require_begun
 
 
 def read_code(machine: Machine) -> str | None:

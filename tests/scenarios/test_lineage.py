@@ -20,7 +20,7 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.errors import ConfigError, ModelError
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.founding import found_run, is_successor
-from psyche_p2p.node.network.invite_code import parse_invite_code
+from psyche_p2p.node.joining.invite_code import parse_invite_code
 from psyche_p2p.node.storage.home import OWNER_KEY
 
 _OWN_SUCCESSOR = "goes on in a successor of its own"

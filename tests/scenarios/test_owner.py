@@ -19,10 +19,10 @@ from psyche_p2p import events
 from psyche_p2p.errors import (
     Rejected,
 )
-from psyche_p2p.node.network.invite_code import (
+from psyche_p2p.node.blocks.light_client import require_begun
+from psyche_p2p.node.joining.invite_code import (
     make_voucher,
 )
-from psyche_p2p.node.sync.light_client import require_begun
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE
 from psyche_p2p.wire.messages import Amendment, OwnerAction
 

@@ -28,15 +28,15 @@ from psyche_p2p.errors import (
 )
 from psyche_p2p.ids import RunId
 from psyche_p2p.net.transport.protocol import Busy, NotTrusted
-from psyche_p2p.node.network import bulk_endpoint
-from psyche_p2p.node.network.admission import Gatekeeper, make_pass
-from psyche_p2p.node.network.invite_code import (
+from psyche_p2p.node.blocks.orders import revoke_invitation
+from psyche_p2p.node.endpoints import bulk_endpoint
+from psyche_p2p.node.joining.admission import Gatekeeper, make_pass
+from psyche_p2p.node.joining.invite_code import (
     make_voucher,
     open_voucher,
     parse_invite_code,
     trusted_block_of,
 )
-from psyche_p2p.node.sync.orders import revoke_invitation
 
 
 def test_bad_invitations_are_refused_and_nothing_is_written(world: World) -> None:

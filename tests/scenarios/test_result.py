@@ -9,7 +9,7 @@ from lab.virtual.scenes import SHORT_EPOCHS, lasting, read_saved_root, start_run
 from lab.virtual.world import World
 
 from psyche_p2p import events
-from psyche_p2p.node.training.checkpoints import TrainedModel
+from psyche_p2p.node.jobs.checkpoints import TrainedModel
 
 _HOLDS = "this machine holds the result"
 _SERVING = "serving the result"

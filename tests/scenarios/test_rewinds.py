@@ -9,7 +9,7 @@ from lab.virtual.world import World
 
 from psyche_p2p import events
 from psyche_p2p.blobs import BlobStore
-from psyche_p2p.node.training.snapshots import read_offers
+from psyche_p2p.node.jobs.snapshots import read_offers
 from psyche_p2p.wire.messages import OwnerAction
 
 

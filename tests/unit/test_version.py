@@ -21,8 +21,8 @@ from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.net.bulk import services
 from psyche_p2p.net.transport.protocol import Misbehaviour
-from psyche_p2p.node.network.find_run import describe
-from psyche_p2p.node.network.invite_code import choose_run, parse_invite_code
+from psyche_p2p.node.joining.find_run import describe
+from psyche_p2p.node.joining.invite_code import choose_run, parse_invite_code
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.version import PROTOCOL_VERSION, require_protocol_version
 from psyche_p2p.wire import encode, encode_frame

@@ -22,18 +22,18 @@ from psyche_p2p.cli.terminal import Sheet, print_sheets
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.coordinator.state.invitations import ANY_RUN, MAX_USES
 from psyche_p2p.errors import ConfigError
-from psyche_p2p.node.network.invite_code import (
+from psyche_p2p.node.blocks.orders import revoke_invitation
+from psyche_p2p.node.blocks.stopped_run import read_local_state
+from psyche_p2p.node.joining.invite_code import (
     SCHEME,
     addresses_of,
     describe_voucher,
     open_voucher,
     parse_invite_code,
 )
-from psyche_p2p.node.network.knock import FOLLOW, parse_knock_code
+from psyche_p2p.node.joining.knock import FOLLOW, parse_knock_code
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.storage.issued import SHORT_ID_DIGITS, Issued, IssuedInvitation
-from psyche_p2p.node.sync.orders import revoke_invitation
-from psyche_p2p.node.sync.stopped_run import read_local_state
 from psyche_p2p.wire.messages import InviteCode, OwnerAction
 
 

@@ -23,11 +23,11 @@ from psyche_p2p.coordinator.state.payouts import Statement, VestingHistory, get_
 from psyche_p2p.errors import ConfigError, ExitCode, Rejected, RemoteError, WireError
 from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.ids import EpochIndex
+from psyche_p2p.node.blocks.catch_up import OnState
+from psyche_p2p.node.blocks.light_client import LightClient, require_begun
+from psyche_p2p.node.blocks.orders import require_owner, sign_order
+from psyche_p2p.node.blocks.stopped_run import apply_receipts, keep_receipt, open_receipt
 from psyche_p2p.node.storage.block_log import copied_log
-from psyche_p2p.node.sync.catch_up import OnState
-from psyche_p2p.node.sync.light_client import LightClient, require_begun
-from psyche_p2p.node.sync.orders import require_owner, sign_order
-from psyche_p2p.node.sync.stopped_run import apply_receipts, keep_receipt, open_receipt
 from psyche_p2p.wire import Envelope
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 

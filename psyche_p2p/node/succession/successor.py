@@ -30,8 +30,13 @@ from psyche_p2p.identity import load_key
 from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex, Tier
 from psyche_p2p.log import get_logger
 from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.node.blocks.catch_up import replay_own
+from psyche_p2p.node.blocks.orders import require_owner
+from psyche_p2p.node.blocks.stopped_run import apply_receipts
 from psyche_p2p.node.founding import Lineage, get_number, is_announced, locate_owner_key
 from psyche_p2p.node.host import Host
+from psyche_p2p.node.jobs.snapshots import find_parameters_fault, read_offers
+from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerLink
 from psyche_p2p.node.options import (
     BASE_FOLDER,
     RUN_FILE,
@@ -50,11 +55,6 @@ from psyche_p2p.node.stalls import list_whole_holders, name_peers
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.capacity import choose_store_bytes
 from psyche_p2p.node.storage.home import OWNER_KEY, Home, RunFolder
-from psyche_p2p.node.sync.catch_up import replay_own
-from psyche_p2p.node.sync.orders import require_owner
-from psyche_p2p.node.sync.stopped_run import apply_receipts
-from psyche_p2p.node.training.snapshots import find_parameters_fault, read_offers
-from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLink
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire.requests import ParameterOffer
 

@@ -23,7 +23,7 @@ from psyche_p2p.errors import ExitCode
 from psyche_p2p.events import RoundClosed
 from psyche_p2p.identity import Identity
 from psyche_p2p.net.libp2p.ports import can_listen
-from psyche_p2p.node.network.invite_code import parse_invite_code
+from psyche_p2p.node.joining.invite_code import parse_invite_code
 from psyche_p2p.node.options import parse_listen
 from psyche_p2p.observe.event_log import read_events
 from psyche_p2p.version import PROTOCOL_VERSION

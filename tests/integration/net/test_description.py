@@ -15,7 +15,7 @@ from psyche_p2p.errors import RemoteError
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import BlobHash, Height, RoundIndex, RunId, Tier, short_id
 from psyche_p2p.net.bulk.services import DescriptionSource
-from psyche_p2p.net.sync.run_description import (
+from psyche_p2p.net.download.run_description import (
     Description,
     fetch_description,
     median_losses,

@@ -21,8 +21,13 @@ from psyche_p2p.net.streams import hub as hubs
 from psyche_p2p.net.streams.stream import STREAM_ERRORS, Stream, splice
 from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.net.transport.protocol import Busy, Unreachable
-from psyche_p2p.node.network import bulk_endpoint
-from psyche_p2p.node.network.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
+from psyche_p2p.node.endpoints import bulk_endpoint
+from psyche_p2p.node.endpoints.bulk_endpoint import (
+    NO_FRONTIER,
+    BulkEndpoint,
+    Credentials,
+    ServedRun,
+)
 from psyche_p2p.wire.requests import HubRequest, Introduction, Service
 from tests.support.coordinator.world import make_config
 from tests.support.net.builders import LONG_TIMEOUTS, RUN, make_blob, open_store

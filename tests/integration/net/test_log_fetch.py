@@ -14,7 +14,7 @@ from psyche_p2p.coordinator.log_format import begin_log
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.ids import short_id
 from psyche_p2p.net.bulk.client import Contact
-from psyche_p2p.net.sync.log_fetch import fetch_log
+from psyche_p2p.net.download.log_fetch import fetch_log
 from psyche_p2p.wire import DecidedBlock
 from tests.support.coordinator.recorded import Recorded
 from tests.support.coordinator.world import make_config

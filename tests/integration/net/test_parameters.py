@@ -37,17 +37,17 @@ from psyche_p2p.ids import (
 )
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.limits import CallLimits
-from psyche_p2p.net.sync import parameters, swarm
-from psyche_p2p.net.sync.parameters import (
+from psyche_p2p.net.download import parameters, swarm
+from psyche_p2p.net.download.parameters import (
     FetchedParameters,
     Outnumbered,
     ParameterFetcher,
     ParameterOffers,
     Wanted,
 )
-from psyche_p2p.net.sync.run_description import Description, fetch_description
-from psyche_p2p.net.sync.swarm import FetchProgress, Swarm, SwarmLimits
+from psyche_p2p.net.download.run_description import Description, fetch_description
+from psyche_p2p.net.download.swarm import FetchProgress, Swarm, SwarmLimits
+from psyche_p2p.net.limits import CallLimits
 from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.wire import BlobKind, ChunkManifest, encode
 from psyche_p2p.wire.requests import ParameterOffer, RunDescription

@@ -18,8 +18,8 @@ from psyche_p2p.ids import PeerId
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import CallTimeouts, Contact
 from psyche_p2p.net.bulk.server import Call, CallWrapper
+from psyche_p2p.net.download.swarm_plan import PlanRules, SourceBook
 from psyche_p2p.net.limits import CallLimits
-from psyche_p2p.net.sync.swarm_plan import PlanRules, SourceBook
 from psyche_p2p.net.transport.protocol import MEMBER_SERVICE
 from tests.support.net import tricks
 from tests.support.net.builders import Host, make_blob, make_person, member_client, serve_members

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.net.sync.swarm_plan import MAX_REMEMBERED, PlanRules, SourceBook, SwarmPlan
+from psyche_p2p.net.download.swarm_plan import MAX_REMEMBERED, PlanRules, SourceBook, SwarmPlan
 from tests.support.net.builders import make_person
 from tests.support.net.swarm_world import CHUNK_BYTES, Source, World
 

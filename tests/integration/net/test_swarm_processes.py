@@ -18,7 +18,7 @@ import pytest
 from psyche_p2p.errors import StorageError, Unavailable
 from psyche_p2p.ids import PeerId
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.sync.swarm import FetchProgress
+from psyche_p2p.net.download.swarm import FetchProgress
 from tests.support.net.builders import (
     CHUNK,
     DAY_S,

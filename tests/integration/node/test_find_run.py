@@ -15,7 +15,7 @@ from psyche_p2p.net.bulk.client import CallTimeouts
 from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.limits import CallLimits
 from psyche_p2p.net.transport.protocol import MEMBER_SERVICE
-from psyche_p2p.node.network.find_run import describe
+from psyche_p2p.node.joining.find_run import describe
 from psyche_p2p.wire.requests import RunDescription
 from tests.support.coordinator.world import make_config
 from tests.support.net.builders import FixedDescription, make_person, member_client, serve_members

@@ -14,8 +14,8 @@ import pytest
 from lab.trainer.commands import make_train
 
 from psyche_p2p.node.host import SystemHost
-from psyche_p2p.node.training import trainer_client as trainer_module
-from psyche_p2p.node.training.trainer_client import TrainerClient, TrainerLost
+from psyche_p2p.node.jobs import trainer_client as trainer_module
+from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerLost
 from psyche_p2p.training.ipc.messages import Trained
 from tests.support.processes import expect_all_ended, open_pidfd
 from tests.unit.node.test_local_devices import setup_with

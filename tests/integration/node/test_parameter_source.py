@@ -22,9 +22,9 @@ from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact
+from psyche_p2p.net.download.swarm import Swarm, SwarmLimits
 from psyche_p2p.net.limits import CallLimits
-from psyche_p2p.net.sync.swarm import Swarm, SwarmLimits
-from psyche_p2p.node.training.parameter_source import ParameterSource
+from psyche_p2p.node.jobs.parameter_source import ParameterSource
 from psyche_p2p.optim.replica import Replica
 from psyche_p2p.training.ipc.formats import ANY_EPOCH
 from psyche_p2p.wire import BlobKind

@@ -17,7 +17,7 @@ from lab.trainer.options import TrainerOptions
 from psyche_p2p.errors import ExitCode, Unavailable
 from psyche_p2p.ids import BlobHash
 from psyche_p2p.model.spec.param_root import bind_roots
-from psyche_p2p.node.training.trainer_client import (
+from psyche_p2p.node.jobs.trainer_client import (
     TrainerFailed,
     TrainerProcess,
 )

@@ -24,7 +24,7 @@ from psyche_p2p.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.model.nn.transformer import empty_model
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
-from psyche_p2p.node.training.snapshots import find_parameters_fault
+from psyche_p2p.node.jobs.snapshots import find_parameters_fault
 from psyche_p2p.training.ipc.formats import ANY_EPOCH, expect_parameters, require_possible_size
 from psyche_p2p.training.ipc.messages import Setup
 from psyche_p2p.training.state import load_parameters, open_training_state, seal_parameters

@@ -18,7 +18,7 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import RoundIndex
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
-from psyche_p2p.node.training.snapshots import find_parameters_fault
+from psyche_p2p.node.jobs.snapshots import find_parameters_fault
 from psyche_p2p.runs.lora_defaults import describe_lora
 from psyche_p2p.training.ipc.messages import Load, Save, Snapshot
 from psyche_p2p.training.state import open_training_state

@@ -18,7 +18,7 @@ from lab.wan.network import Wan, why_unavailable
 
 from psyche_p2p.config import load_run_config
 from psyche_p2p.node.host import SystemHost
-from psyche_p2p.node.training.trainer_client import TRAINER, TrainerClient, TrainerLost
+from psyche_p2p.node.jobs.trainer_client import TRAINER, TrainerClient, TrainerLost
 from psyche_p2p.training.ipc.messages import Trained
 from tests.support.paths import ROOT
 from tests.support.train.teams import (

@@ -10,8 +10,8 @@ from psyche_p2p.clock import SystemClock
 from psyche_p2p.ids import BlobHash
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.sync.swarm import FetchProgress, OnProgress, Swarm, SwarmLimits
-from psyche_p2p.net.sync.swarm_plan import PlanRules
+from psyche_p2p.net.download.swarm import FetchProgress, OnProgress, Swarm, SwarmLimits
+from psyche_p2p.net.download.swarm_plan import PlanRules
 from tests.support.net.builders import make_blob, make_person, open_store
 from tests.support.timeouts import NEVER_S
 

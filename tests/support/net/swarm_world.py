@@ -9,7 +9,7 @@ from itertools import count
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PeerId
-from psyche_p2p.net.sync.swarm_plan import Order, PlanRules, SourceBook, SwarmPlan
+from psyche_p2p.net.download.swarm_plan import Order, PlanRules, SourceBook, SwarmPlan
 
 CHUNK_BYTES = 1 << 20
 

@@ -9,8 +9,8 @@ from psyche_p2p.clock import SystemClock
 from psyche_p2p.config import RunConfig
 from psyche_p2p.ids import PeerId
 from psyche_p2p.net.bulk.client import Contact
-from psyche_p2p.node.network.bulk_endpoint import ServedRun
-from psyche_p2p.node.network.peer_directory import PeerDirectory
+from psyche_p2p.node.endpoints.bulk_endpoint import ServedRun
+from psyche_p2p.node.peer_directory import PeerDirectory
 
 
 class FixedDirectory(PeerDirectory):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
-from psyche_p2p.node.training.trainer_client import TRAINER, TrainerProcess
+from psyche_p2p.node.jobs.trainer_client import TRAINER, TrainerProcess
 from psyche_p2p.training.ipc.messages import Setup
 
 

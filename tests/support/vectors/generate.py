@@ -33,7 +33,7 @@ from psyche_p2p.ids import (
     Tier,
     View,
 )
-from psyche_p2p.node.network.invite_code import open_voucher
+from psyche_p2p.node.joining.invite_code import open_voucher
 from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.wire import requests as bulk
 from psyche_p2p.wire.messages import Voucher

@@ -16,7 +16,7 @@ from psyche_p2p.coordinator.state.invitations import ANY_RUN
 from psyche_p2p.errors import ConfigError, ExitCode
 from psyche_p2p.identity import save_key
 from psyche_p2p.node.following import Following, read_following, write_following
-from psyche_p2p.node.network.invite_code import invite_by_name
+from psyche_p2p.node.joining.invite_code import invite_by_name
 from psyche_p2p.node.options import Limits, parse_limits
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.storage.issued import Issued, IssuedInvitation

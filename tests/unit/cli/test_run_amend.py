@@ -15,9 +15,9 @@ from psyche_p2p.api.run import Run
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import State
 from psyche_p2p.errors import ConfigError, ExitCode
+from psyche_p2p.node.blocks.orders import sign_order
+from psyche_p2p.node.blocks.stopped_run import read_local_state
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.sync.orders import sign_order
-from psyche_p2p.node.sync.stopped_run import read_local_state
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import Amendment, OwnerOrder
 from tests.support.cli import shell

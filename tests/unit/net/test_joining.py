@@ -16,8 +16,8 @@ from psyche_p2p.coordinator.log_format import LogHead
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.ids import BlobHash, Height, RoundIndex, Tier
 from psyche_p2p.net.bulk.client import BulkClient, Contact
-from psyche_p2p.net.sync.parameters import ParameterFetcher, Wanted
-from psyche_p2p.net.sync.run_description import Description, most_common_head
+from psyche_p2p.net.download.parameters import ParameterFetcher, Wanted
+from psyche_p2p.net.download.run_description import Description, most_common_head
 from psyche_p2p.wire import encode
 from psyche_p2p.wire.requests import Holding, ParameterOffer
 from tests.support.coordinator.recorded import Recorded

@@ -18,16 +18,21 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.bulk.rpc import StreamRpc
+from psyche_p2p.net.download.parameters import ParameterOffers
 from psyche_p2p.net.gossip.statement_pool import StatementPool
-from psyche_p2p.net.sync.parameters import ParameterOffers
 from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.net.transport.protocol import Busy, NotAdmitted, NotHeld
-from psyche_p2p.node.network import admission
-from psyche_p2p.node.network.admission import Joiner, make_pass
-from psyche_p2p.node.network.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
-from psyche_p2p.node.network.invite_code import open_voucher
-from psyche_p2p.node.network.inviter import Inviter
-from psyche_p2p.node.network.knock import Knocker, admit, parse_knock_code
+from psyche_p2p.node.endpoints.bulk_endpoint import (
+    NO_FRONTIER,
+    BulkEndpoint,
+    Credentials,
+    ServedRun,
+)
+from psyche_p2p.node.joining import admission
+from psyche_p2p.node.joining.admission import Joiner, make_pass
+from psyche_p2p.node.joining.invite_code import open_voucher
+from psyche_p2p.node.joining.inviter import Inviter
+from psyche_p2p.node.joining.knock import Knocker, admit, parse_knock_code
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.wire.messages import Ticket
 from psyche_p2p.wire.requests import ParameterOffer, Service

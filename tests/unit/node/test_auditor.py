@@ -21,8 +21,8 @@ from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Tier
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import AuditEnded, Input
-from psyche_p2p.node.training.auditor import Auditor
-from psyche_p2p.node.training.trainer_client import TrainerFailed, TrainerLost
+from psyche_p2p.node.jobs.auditor import Auditor
+from psyche_p2p.node.jobs.trainer_client import TrainerFailed, TrainerLost
 from psyche_p2p.training.ipc.messages import Failed, Reexecute, Reexecuted, Suspended
 from psyche_p2p.wire import AttestedBlob, Phase, Verdict
 from psyche_p2p.wire.records import ClosedRound

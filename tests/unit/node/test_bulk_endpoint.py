@@ -16,7 +16,12 @@ from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.transport.auth import MemberTrust
-from psyche_p2p.node.network.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
+from psyche_p2p.node.endpoints.bulk_endpoint import (
+    NO_FRONTIER,
+    BulkEndpoint,
+    Credentials,
+    ServedRun,
+)
 from psyche_p2p.wire.requests import ParameterOffer, Service
 from tests.support.coordinator.world import make_config
 from tests.support.net.builders import (

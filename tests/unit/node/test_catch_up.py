@@ -16,16 +16,16 @@ from psyche_p2p.coordinator import compute_block_hash
 from psyche_p2p.coordinator.log_format import begin_log
 from psyche_p2p.errors import ConfigError, Unavailable
 from psyche_p2p.ids import Height, PeerId
-from psyche_p2p.node.options import TrustedBlock, parse_trusted_block
-from psyche_p2p.node.storage.block_log import BlockLog
-from psyche_p2p.node.sync import forks
-from psyche_p2p.node.sync.catch_up import BlockPuller, follow_one_log, replay_own
-from psyche_p2p.node.sync.forks import (
+from psyche_p2p.node.blocks import forks
+from psyche_p2p.node.blocks.catch_up import BlockPuller, follow_one_log, replay_own
+from psyche_p2p.node.blocks.forks import (
     ForkedLog,
     compare_later,
     require_one_log,
     require_trusted_block,
 )
+from psyche_p2p.node.options import TrustedBlock, parse_trusted_block
+from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.tasks import TaskTree
 from psyche_p2p.wire import DecidedBlock
 from tests.support.coordinator.recorded import JOINS, Recorded, certify_last

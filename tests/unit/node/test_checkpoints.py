@@ -18,7 +18,7 @@ from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.init import initial_roots
-from psyche_p2p.node.training.checkpoints import Checkpoints, count_eval_samples
+from psyche_p2p.node.jobs.checkpoints import Checkpoints, count_eval_samples
 from psyche_p2p.wire import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound, RewindRound
 from tests.support.coordinator.world import World, make_config

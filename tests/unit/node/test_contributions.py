@@ -32,7 +32,7 @@ from psyche_p2p.events import Event, Received
 from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
 from psyche_p2p.member.effects import FetchTargets, FetchUpdate, ForgetRounds
 from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input
-from psyche_p2p.node.training.contributions import Contributions
+from psyche_p2p.node.jobs.contributions import Contributions
 from psyche_p2p.training.ipc.rounds import compute_norm_bound
 from psyche_p2p.wire import Commitment, SignedCommitment
 from psyche_p2p.wire.records import OpenRound, Slot

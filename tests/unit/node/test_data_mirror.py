@@ -15,7 +15,7 @@ from psyche_p2p.data.serving import PIECE_BYTES
 from psyche_p2p.errors import Unavailable
 from psyche_p2p.ids import RunId
 from psyche_p2p.net.bulk.client import Contact
-from psyche_p2p.node.network.data_mirror import DataMirror
+from psyche_p2p.node.endpoints.data_mirror import DataMirror
 
 PIECES = 12
 DATA = b"".join(bytes([number]) * PIECE_BYTES for number in range(PIECES))

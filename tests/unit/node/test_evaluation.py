@@ -13,8 +13,8 @@ from psyche_p2p.errors import LossDiverged, WireError
 from psyche_p2p.ids import BatchInterval, BlobHash, Helper, PeerId, RoundIndex, Tier
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import HeldoutMeasured
-from psyche_p2p.node.training.checkpoints import Checkpoints
-from psyche_p2p.node.training.evaluation import Evaluator, divide_heldout
+from psyche_p2p.node.jobs.checkpoints import Checkpoints
+from psyche_p2p.node.jobs.evaluation import Evaluator, divide_heldout
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire.codec import decode
 from psyche_p2p.wire.generated import round_pb2

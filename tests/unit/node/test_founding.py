@@ -13,6 +13,7 @@ from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.errors import ConfigError, Rejected
 from psyche_p2p.identity import save_key
+from psyche_p2p.node.blocks.stopped_run import resolve_run_file
 from psyche_p2p.node.founding import (
     found_run,
     get_number,
@@ -21,10 +22,9 @@ from psyche_p2p.node.founding import (
     record_founding,
     require_can_found,
 )
-from psyche_p2p.node.network.admission import require_may_found
+from psyche_p2p.node.joining.admission import require_may_found
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.sync.stopped_run import resolve_run_file
 from tests.support.coordinator.world import identity, make_config, make_head, make_join
 from tests.support.node.builders import options_of, write_run_file
 

@@ -17,13 +17,13 @@ from psyche_p2p.errors import ConfigError, DataError, ModelError
 from psyche_p2p.ids import BlobHash, SchemaHash
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.schema import Schema, encode_schema, model_schema, schema_hash
-from psyche_p2p.node.network.bulk_endpoint import ServedRun
-from psyche_p2p.node.sync.genesis import (
+from psyche_p2p.node.blocks.genesis import (
     OtherPeers,
     make_genesis,
     require_matching_genesis,
 )
-from psyche_p2p.node.training.local_model import require_checkpoint
+from psyche_p2p.node.endpoints.bulk_endpoint import ServedRun
+from psyche_p2p.node.jobs.local_model import require_checkpoint
 from psyche_p2p.training.ipc.messages import Ready
 from tests.support.coordinator.recorded import Recorded
 from tests.support.coordinator.world import identity, make_config, make_join, param_roots

@@ -13,7 +13,7 @@ from psyche_p2p.errors import ConfigError
 from psyche_p2p.ids import Helper, Tier
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
-from psyche_p2p.node.training import local_model
+from psyche_p2p.node.jobs import local_model
 from tests.support.node.builders import NANO, make_config, options_of
 
 HELPER = Helper(Tier(1), 50)

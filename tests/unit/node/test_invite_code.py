@@ -7,7 +7,7 @@ import pytest
 from psyche_p2p.errors import ConfigError, Unavailable
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import BlockHash, Height, RunId, base58_encode
-from psyche_p2p.node.network.invite_code import (
+from psyche_p2p.node.joining.invite_code import (
     addresses_of,
     choose_run,
     make_invite_code,
@@ -106,7 +106,7 @@ def test_invalid_code_is_refused_in_one_line(text: str, reason: str) -> None:
 
 
 def test_malformed_body_with_valid_checksum_is_refused() -> None:
-    from psyche_p2p.node.network import invite_code as invitation
+    from psyche_p2p.node.joining import invite_code as invitation
 
     for body in (b"\x0a\x00", encode(InviteCode(RUN, (), None, None))):
         text = PREFIX + base58_encode(invitation._check(body) + body)

@@ -16,9 +16,9 @@ from psyche_p2p.coordinator.state.invitations import make_ticket
 from psyche_p2p.errors import Rejected
 from psyche_p2p.identity import Identity
 from psyche_p2p.ids import PublicKey, peer_id_from_public_key
-from psyche_p2p.node.network import knock as module
-from psyche_p2p.node.network.inviter import Inviter
-from psyche_p2p.node.network.knock import Knocker, parse_knock_code
+from psyche_p2p.node.joining import knock as module
+from psyche_p2p.node.joining.inviter import Inviter
+from psyche_p2p.node.joining.knock import Knocker, parse_knock_code
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.storage.issued import Issued
 from psyche_p2p.node.storage.records import write_record

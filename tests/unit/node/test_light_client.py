@@ -19,7 +19,7 @@ from psyche_p2p.net.bulk.services import Log
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
 from psyche_p2p.net.network import Libp2pNetwork
-from psyche_p2p.node.sync.light_client import LightClient, require_begun
+from psyche_p2p.node.blocks.light_client import LightClient, require_begun
 from psyche_p2p.wire import DecidedBlock
 from tests.support.coordinator.epochs import Epochs, make_short_epochs
 from tests.support.coordinator.recorded import JOINS, Recorded

@@ -30,7 +30,7 @@ from psyche_p2p.cli.start import read_peer_options, start
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.training.local_model import make_setup
+from psyche_p2p.node.jobs.local_model import make_setup
 from psyche_p2p.training.ipc.pipe import decode_message, encode_message
 
 context = start.make_context("start", ["--home", *sys.argv[1:]])

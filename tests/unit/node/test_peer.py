@@ -13,9 +13,9 @@ from psyche_p2p.clock import SystemClock
 from psyche_p2p.errors import StorageError
 from psyche_p2p.node import driver
 from psyche_p2p.node.inbox import Dispatcher, Inbox
+from psyche_p2p.node.jobs.local_model import ModelWorker
 from psyche_p2p.node.log_sync import has_taken_part
 from psyche_p2p.node.tasks import TaskTree
-from psyche_p2p.node.training.local_model import ModelWorker
 from tests.support.coordinator.world import World, identity, make_config
 
 

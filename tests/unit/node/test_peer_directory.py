@@ -15,8 +15,8 @@ from psyche_p2p.ids import PeerId, RunId, Signature, Tier
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.dht.records import FoundPeer
 from psyche_p2p.net.transport.auth import MemberTrust
-from psyche_p2p.node.network import peer_directory
-from psyche_p2p.node.network.peer_directory import PeerDirectory
+from psyche_p2p.node import peer_directory
+from psyche_p2p.node.peer_directory import PeerDirectory
 from psyche_p2p.wire import PeerRecord, Phase, Role
 from tests.support.coordinator.world import World, admit, identity, make_config, make_join
 from tests.support.net.builders import make_person

@@ -21,12 +21,12 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import BrokenLog, encode_log_entry, encode_log_head
 from psyche_p2p.coordinator.state.payouts import VestingHistory
 from psyche_p2p.ids import EpochIndex, Height
+from psyche_p2p.node.blocks import catch_up
+from psyche_p2p.node.blocks.catch_up import LeftBehind, follow_one_log, replay_own, watch_anchors
+from psyche_p2p.node.blocks.forks import ForkedLog
 from psyche_p2p.node.log_sync import ReplayObserver
 from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.node.storage.block_log import BlockLog
-from psyche_p2p.node.sync import catch_up
-from psyche_p2p.node.sync.catch_up import LeftBehind, follow_one_log, replay_own, watch_anchors
-from psyche_p2p.node.sync.forks import ForkedLog
 from psyche_p2p.wire.commands import Release
 from psyche_p2p.wire.messages import Anchor, Withdraw
 from tests.support.coordinator.epochs import Epochs, Source, make_short_epochs, read_anchors

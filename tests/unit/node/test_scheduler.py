@@ -35,11 +35,11 @@ from psyche_p2p.member.inputs import (
     TargetsMade,
     UpdateTrained,
 )
-from psyche_p2p.node.training.checkpoints import Checkpoints
-from psyche_p2p.node.training.evaluation import Evaluator
-from psyche_p2p.node.training.scheduler import ParameterWork, TrainerScheduler
-from psyche_p2p.node.training.speed import SpeedRecord
-from psyche_p2p.node.training.trainer_client import TrainerFailed, TrainerLost
+from psyche_p2p.node.jobs.checkpoints import Checkpoints
+from psyche_p2p.node.jobs.evaluation import Evaluator
+from psyche_p2p.node.jobs.scheduler import ParameterWork, TrainerScheduler
+from psyche_p2p.node.jobs.speed import SpeedRecord
+from psyche_p2p.node.jobs.trainer_client import TrainerFailed, TrainerLost
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire import Commitment, SignedCommitment, Verdict
 from psyche_p2p.wire.records import ClosedRound
@@ -377,7 +377,7 @@ def test_wait_for_weights_is_logged_once_per_cause(
 ) -> None:
     """A peer may try again each second for hours."""
     caplog.set_level("INFO", "psyche_p2p")
-    monkeypatch.setattr("psyche_p2p.node.training.weights._RETRY_S", 0.0)
+    monkeypatch.setattr("psyche_p2p.node.jobs.weights._RETRY_S", 0.0)
     harness = Harness(tmp_path, closed=2, fetched=2)
     harness.errors = [None, None, *[Unavailable("no peer has any")] * 3, StorageError("no room")]
     harness.work(ReplaceParameters(), ApplyRounds())

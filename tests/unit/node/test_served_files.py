@@ -13,10 +13,10 @@ from psyche_p2p.data.tokens import open_token_files
 from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.ids import Tier
 from psyche_p2p.net.transport.protocol import NotHeld
+from psyche_p2p.node.endpoints.bulk_endpoint import ServedRun
 from psyche_p2p.node.footprint import compute_footprint
-from psyche_p2p.node.network.bulk_endpoint import ServedRun
+from psyche_p2p.node.jobs.local_model import LocalModel
 from psyche_p2p.node.storage.home import RunFolder
-from psyche_p2p.node.training.local_model import LocalModel
 from tests.support.node.builders import make_config, options_of
 from tests.support.train.messages import make_ready
 

@@ -33,8 +33,8 @@ from psyche_p2p.member.effects import CheckSums, FetchPiece, FetchSum, ReduceSha
 from psyche_p2p.member.inputs import Input, PieceFetched, ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.net.bulk.chunks import ChunkReader
-from psyche_p2p.node.training.contributions import Contributions
-from psyche_p2p.node.training.shards import ShardWork, ShardWorker
+from psyche_p2p.node.jobs.contributions import Contributions
+from psyche_p2p.node.jobs.shards import ShardWork, ShardWorker
 from psyche_p2p.optim.aggregation import WeightedMean
 from psyche_p2p.training.ipc.rounds import list_shards, open_contributions, open_means, read_update
 from psyche_p2p.wire.messages import AttestedBlob, ShardSum

@@ -27,16 +27,16 @@ from psyche_p2p.model.spec.schema import (
     parameter_shapes,
     schema_hash,
 )
-from psyche_p2p.net.sync.parameters import ParameterOffers
+from psyche_p2p.net.download.parameters import ParameterOffers
+from psyche_p2p.node.jobs.snapshots import (
+    Snapshots,
+    find_parameters_fault,
+)
 from psyche_p2p.node.storage.capacity import (
     SNAPSHOT_ROUNDS,
     choose_store_bytes,
     limit_to_disk,
     require_room,
-)
-from psyche_p2p.node.training.snapshots import (
-    Snapshots,
-    find_parameters_fault,
 )
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Step

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from psyche_p2p.member.inputs import Speed
-from psyche_p2p.node.training.speed import SpeedRecord
-from psyche_p2p.node.training.trainer_client import TrainerLost
+from psyche_p2p.node.jobs.speed import SpeedRecord
+from psyche_p2p.node.jobs.trainer_client import TrainerLost
 from psyche_p2p.training.ipc.messages import Measure, Measured, Ready, Setup
 from tests.support.train.messages import make_ready
 

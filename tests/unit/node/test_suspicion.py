@@ -9,7 +9,7 @@ import pytest
 
 from psyche_p2p.blobs import BlobStore
 from psyche_p2p.ids import PeerId, RoundIndex, Tier
-from psyche_p2p.node.training.suspicion import Suspicion, measure_cosines
+from psyche_p2p.node.jobs.suspicion import Suspicion, measure_cosines
 from psyche_p2p.wire import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound, Group
 from tests.support.blobs.builders import BITS, MODEL, ORIGIN, make_stripes, seal_stripes

@@ -13,7 +13,7 @@ import pytest
 
 from psyche_p2p.events import CheckpointUploaded, Event
 from psyche_p2p.ids import RoundIndex
-from psyche_p2p.node.training.uploads import Uploader
+from psyche_p2p.node.jobs.uploads import Uploader
 from tests.support.node.stand_in_hub import TOKEN, StandInHub, stand_in_hub
 
 LIMIT_S = 120.0
@@ -93,7 +93,7 @@ def test_refusal_is_logged_with_its_reason_and_stop_does_not_wait(
     monkeypatch.setenv("HF_TOKEN", "hf_a_strangers")
     folder = write_folder(tmp_path / "round-00000008", "eight")
     handler = RecordingHandler()
-    logger = logging.getLogger("psyche_p2p.node.training.uploads")
+    logger = logging.getLogger("psyche_p2p.node.jobs.uploads")
 
     async def main() -> None:
         stop = asyncio.Event()
@@ -123,6 +123,6 @@ def test_hung_upload_is_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         return await asyncio.create_subprocess_exec(*next(commands), stdout=PIPE, stderr=PIPE)
 
     monkeypatch.setattr(Uploader, "_start", start)
-    monkeypatch.setattr("psyche_p2p.node.training.uploads.UPLOAD_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("psyche_p2p.node.jobs.uploads.UPLOAD_TIMEOUT_S", 1.0)
     folder = write_folder(tmp_path / "round-00000008", "eight")
     assert upload({8: folder}) == [CheckpointUploaded(8, "done")]

@@ -14,7 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from psyche_p2p.clock import SystemClock
 from psyche_p2p.log import configure_logging, get_logger
-from psyche_p2p.node.network.invite_code import SCHEME
+from psyche_p2p.node.joining.invite_code import SCHEME
 from psyche_p2p.observe import telemetry
 from psyche_p2p.observe.dashboard import Watcher
 from psyche_p2p.observe.metrics import render_metrics

@@ -20,7 +20,7 @@ from psyche_p2p.model.checkpoint.peft import write_adapter
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
-from psyche_p2p.node.training.checkpoints import TrainedModel
+from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.runs.infer import find_checkpoint, load_checkpoint
 from psyche_p2p.runs.result import export_result, make_modelfile

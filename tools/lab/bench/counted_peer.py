@@ -27,7 +27,7 @@ from psyche_p2p.coordinator import mempool, proposal
 from psyche_p2p.member import history
 from psyche_p2p.net.gossip.pubsub import Gossip, GossipLimits
 from psyche_p2p.node import peer
-from psyche_p2p.node.network import bulk_endpoint
+from psyche_p2p.node.endpoints import bulk_endpoint
 from psyche_p2p.wire.codec import cached_by_identity
 
 _EVERY_S = 2.0

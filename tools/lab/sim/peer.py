@@ -443,7 +443,7 @@ class SimPeer:
         """Return the commitment to the targets for one of our students."""
         return duties.make_targets(command, self.keys.peer)
 
-    # Audits as in `node.training.auditor`, except that they do not delay training, and that a
+    # Audits as in `node.jobs.auditor`, except that they do not delay training, and that a
     # peer stays even if too few can confirm its finding
 
     def _audit_routinely(self, first: int) -> None:

@@ -21,10 +21,10 @@ from psyche_p2p.identity import Identity, save_key
 from psyche_p2p.ids import PeerId
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.node.driver import Driver
+from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.peer import Peer
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.training.checkpoints import TrainedModel
 from psyche_p2p.observe.event_log import EventLog
 from psyche_p2p.optim.replica import Replica
 

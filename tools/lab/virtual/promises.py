@@ -18,9 +18,9 @@ from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.node.blocks.catch_up import replay_own
+from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.node.storage.block_log import copied_log
-from psyche_p2p.node.sync.catch_up import replay_own
-from psyche_p2p.node.training.checkpoints import TrainedModel
 
 _SILENT_S = 30.0
 _SILENT_ROUNDS = 3

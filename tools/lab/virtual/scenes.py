@@ -17,10 +17,10 @@ from psyche_p2p.identity import Identity
 from psyche_p2p.ids import Height, ParamRoot
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
+from psyche_p2p.node.blocks.orders import give_order
 from psyche_p2p.node.options import PeerOptions, read_options
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.succession.successor import Predecessor, make_successor
-from psyche_p2p.node.sync.orders import give_order
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder
 
 ROUND_TOKENS = 12 * 32

@@ -15,7 +15,7 @@ from typing_extensions import Self
 from lab.trainer.byzantine import TamperedSamples
 from psyche_p2p.errors import PsycheError, Unavailable
 from psyche_p2p.member.effects import MakeTargets
-from psyche_p2p.node.training.trainer_client import TrainerFailed
+from psyche_p2p.node.jobs.trainer_client import TrainerFailed
 from psyche_p2p.optim.replica import Replica
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.dispatcher import MASTER_WEIGHT_COMMANDS, execute_command

@@ -26,11 +26,11 @@ from psyche_p2p.files import allow_open_files
 from psyche_p2p.identity import Identity, save_key
 from psyche_p2p.ids import Tier
 from psyche_p2p.log import ROOT_LOGGER, HumanFormatter
+from psyche_p2p.node.blocks.light_client import LightClient, visit
 from psyche_p2p.node.founding import found_run
-from psyche_p2p.node.network.invite_code import addresses_of, make_invite_code, make_voucher
+from psyche_p2p.node.joining.invite_code import addresses_of, make_invite_code, make_voucher
 from psyche_p2p.node.options import RUN_FILE, PeerOptions, parse_listen
 from psyche_p2p.node.storage.home import OWNER_KEY
-from psyche_p2p.node.sync.light_client import LightClient, visit
 from psyche_p2p.wire.messages import InviteCode
 
 ResultT = TypeVar("ResultT")

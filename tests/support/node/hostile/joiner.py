@@ -44,10 +44,10 @@ from psyche_p2p.errors import PsycheError, Unavailable
 from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.node.consent import obtain_consent
+from psyche_p2p.node.jobs.local_model import load_model
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.reporting import write_model_card
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.training.local_model import load_model
 from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.training.base_files import fetch_base
 from psyche_p2p.training.ipc.messages import Load, Save, Setup
@@ -102,7 +102,7 @@ class Machine:
             "psyche_p2p.data.http._PAUSES_S": (0.0,),
             "psyche_p2p.data.load._ALL_BYTES": 0,  # no download that outlasts its case
             "psyche_p2p.training.lora_base.fetch_base": partial(fetch_base, pause=_give_up),
-            "psyche_p2p.node.training.local_model.DataMirror": lambda *_: nullcontext(mirror),
+            "psyche_p2p.node.jobs.local_model.DataMirror": lambda *_: nullcontext(mirror),
             "os.fsync": lambda _: None,
         }.items():
             stack.enter_context(patch(target, value))

@@ -32,7 +32,7 @@ from lab.wan.links import PathProfile
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.config import load_run_config
 from psyche_p2p.errors import ExitCode
-from psyche_p2p.net.sync.swarm_plan import PlanRules
+from psyche_p2p.net.download.swarm_plan import PlanRules
 
 DONORS = 4
 THRESHOLDS = {

@@ -25,7 +25,7 @@ from psyche_p2p.net.allocator import keep_freed_memory
 from psyche_p2p.net.bulk.chunks import OpenBlob
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.bulk.services import BlobMethods
-from psyche_p2p.node.training.parameter_source import ParameterSource
+from psyche_p2p.node.jobs.parameter_source import ParameterSource
 from psyche_p2p.training.ipc.messages import Snapshotted
 from psyche_p2p.training.ipc.pipe import decode_message
 from psyche_p2p.wire.requests import ParameterOffer

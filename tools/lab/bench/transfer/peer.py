@@ -23,7 +23,12 @@ from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.streams.paths import Paths
 from psyche_p2p.net.transport.auth import MemberTrust, PinnedCertificate, pin_certificate
-from psyche_p2p.node.network.bulk_endpoint import NO_FRONTIER, BulkEndpoint, Credentials, ServedRun
+from psyche_p2p.node.endpoints.bulk_endpoint import (
+    NO_FRONTIER,
+    BulkEndpoint,
+    Credentials,
+    ServedRun,
+)
 from psyche_p2p.node.options import Listen
 from psyche_p2p.wire import BlobKind
 

@@ -1,0 +1,1 @@
+"""Downloads from other peers: run descriptions, the block log, blobs and parameters."""

@@ -1,0 +1,408 @@
+"""The auditor: it draws other trainers' work in secret, and replays it beside the peer's own.
+
+Routine audits get a fixed share of the time, in the same rounds on all peers, so that a round waits
+for all of them at once. An urgent one, which is an accusation, a suspicion, a confirmation or a
+trainer's last audit, alternates with the peer's own rounds and gets all idle time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from dataclasses import replace
+from random import Random
+from typing import Protocol
+
+from psyche_p2p import events
+from psyche_p2p.blobs import BlobError, BlobStore
+from psyche_p2p.config import RunConfig
+from psyche_p2p.coordinator.audits import DRAWN_ROUNDS, can_convict, find_tolerance, is_convicted
+from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS
+from psyche_p2p.coordinator.state.schedule import needs_targets
+from psyche_p2p.errors import StorageError, Unavailable
+from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
+from psyche_p2p.log import get_logger
+from psyche_p2p.member.effects import AuditAtOnce
+from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.member.inputs import AuditEnded, DifferenceFound, Input
+from psyche_p2p.member.member import MemberCore
+from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.node.jobs.suspicion import Suspicion, measure_cosines
+from psyche_p2p.node.jobs.trainer_client import TrainerFailed
+from psyche_p2p.training.ipc.messages import Reexecute, Reexecuted, Suspended, Work
+from psyche_p2p.wire import AttestedBlob, Verdict
+from psyche_p2p.wire.messages import Difference
+from psyche_p2p.wire.records import WHOLE_PERMILLE, ClosedRound
+from psyche_p2p.wire.requests import ParameterOffer
+
+_CONFIRMING_ROUNDS = 16
+"""A failure is of no use to the judges if its round has fewer than these left to be audited."""
+_TURN_PERMILLE = 200
+"""The part of a round that a routine audit takes when it is due: at 5%, in every fourth."""
+_LEAST_TURN_S = 0.1
+_MOST_OWED = 4
+"""The most that one turn is charged, in longest turns."""
+_UNABLE = (TrainerFailed, Unavailable, StorageError, BlobError)
+"""The failures on which the auditor abstains: they say nothing about the audited work."""
+_log = get_logger(__name__)
+
+
+def find_base_round(history: RoundHistory, index: RoundIndex, pipeline_depth: int) -> RoundIndex:
+    """Return the fewest applied rounds from which a trainer may have begun round `index`."""
+    return RoundIndex(max(history.find_branch_start(index), index - pipeline_depth))
+
+
+def is_start(history: RoundHistory, offer: ParameterOffer, index: RoundIndex, depth: int) -> bool:
+    """Return True if a round's state follows from a snapshot and the known rounds since."""
+    first = max(history.first_round, history.find_branch_start(index))
+    return first <= offer.param_round <= find_base_round(history, index, depth)
+
+
+def make_work(
+    history: RoundHistory, peer: PeerId, index: RoundIndex, snapshot: ParameterOffer
+) -> Work:
+    """Describe a trainer's round for a replay, from a snapshot for which `is_start` holds."""
+    *earlier, closed = (_get_round(history, i) for i in range(snapshot.param_round, index + 1))
+    epoch = history.epoch_of(index)
+    update = _find_update(closed, peer)
+    if epoch is None or update is None:
+        raise StorageError(f"the local history has no work of {short_id(peer)} in round {index}")
+    return Work(epoch, closed, update, snapshot.blob_hash, tuple(earlier))
+
+
+def _get_round(history: RoundHistory, index: int) -> ClosedRound:
+    closed = history.round(RoundIndex(index))
+    if closed is None:
+        raise StorageError(f"round {index} is not in the local history")
+    return closed
+
+
+def _find_update(closed: ClosedRound, peer: PeerId) -> AttestedBlob | None:
+    return next((update for update in closed.work if update.trainer == peer), None)
+
+
+class AuditTrainer(Protocol):
+    """The subset of `TrainerClient` that audits use."""
+
+    restarts: int
+
+    async def ask(self, command: Reexecute) -> object:
+        """Run a replay for some time."""
+
+
+class AuditInputs(Protocol):
+    """The subset of `Contributions` that audits use."""
+
+    config: RunConfig
+    store: BlobStore
+    entropy: Random
+
+    def distrust_disk(self) -> None:
+        """Have stored blobs hashed again by the next fetches."""
+
+    async def fetch_accepted(self, closed: ClosedRound) -> None:
+        """Fetch the updates or sums that applying a closed round takes."""
+
+    async def fetch_work(self, closed: ClosedRound, blob: AttestedBlob) -> None:
+        """Fetch all of an update, and the teacher targets that it was trained on."""
+
+
+class Auditor:
+    """Runs one audit at a time; an urgent one displaces a routine one, which then begins anew."""
+
+    def __init__(
+        self,
+        trainer: AuditTrainer,
+        member: MemberCore,
+        tier: Tier,
+        find_snapshot: Callable[[RoundIndex], Awaitable[ParameterOffer | None]],
+        inputs: AuditInputs,
+        dispatch: Callable[[Input | events.Event], None],
+    ) -> None:
+        self._trainer = trainer
+        self._member = member
+        self._history = member.history
+        self._tier = tier
+        self._find_snapshot = find_snapshot
+        self._inputs = inputs
+        self._dispatch = dispatch
+        self.device = asyncio.Lock()
+        """Held by whichever computes: one of the peer's rounds, or a turn of an audit."""
+        self.suspicion = Suspicion()
+        self._unconvicted: Verdict | None = None
+        """A failure that too few judges could confirm. It ends this peer's part in the run."""
+        self._urgent: deque[AuditAtOnce] = deque()
+        self._is_confirming = False
+        """True while a replay that was too far off is repeated in both precisions."""
+        self._turn = asyncio.Event()
+        self._credit_s = 0.0
+        """The time that routine audits have earned and not used; negative after a long turn."""
+        self._credited_s = 0.0
+        """The loop's time up to which credit has been added."""
+        self._drawn: Verdict | None = None
+        """The routine audit's work, as the verdict that would pass it; kept if it is displaced."""
+        self._drawn_until = RoundIndex(0)
+        """The first round that no draw has covered."""
+
+    @property
+    def is_hurried(self) -> bool:
+        """True while an urgent audit is running or waiting."""
+        return bool(self._urgent) or self._is_confirming
+
+    def add(self, request: AuditAtOnce) -> None:
+        """Queue an urgent audit."""
+        self._urgent.append(request)
+        self._turn.set()
+
+    def on_round(self, index: RoundIndex) -> None:
+        """Give routine audits a turn after this round's own work, if one is due."""
+        permille = self._member.state.rules.audit_permille
+        if not permille:
+            return
+        rounds_per_turn = max(1, _TURN_PERMILLE // permille)
+        if index % rounds_per_turn == 0:
+            self._turn.set()
+
+    async def watch(self, closed: ClosedRound) -> None:
+        """Look for a suspect in a round that was just applied."""
+        inputs = self._inputs
+        state = self._member.state
+        is_catching_up = closed.round + 1 < state.closed_count - 1
+        if not state.rules.audit_permille or is_catching_up:
+            return
+        try:
+            cosines = await asyncio.to_thread(
+                measure_cosines, inputs.config, inputs.store, closed, self._member.peer
+            )
+        except (StorageError, BlobError):  # a reducer may lack a piece
+            return
+        able = {work.peer for work, _ in self._list_work(closed.round, closed.round + 1)}
+        auditable = {peer: cosine for peer, cosine in cosines.items() if peer in able}
+        suspect = self.suspicion.on_round(closed.round, auditable)
+        if suspect is not None and not self.is_hurried:
+            _log.info("auditing a suspect", peer=short_id(suspect), round=closed.round)
+            self._add_newest(suspect)
+
+    async def run(self) -> Verdict:
+        """Audit until cancelled, or return a failure that too few peers can confirm."""
+        self._credited_s = asyncio.get_running_loop().time()
+        while self._unconvicted is None:
+            if self._urgent:
+                self._turn.clear()  # `add` has set it only to wake this loop
+                request = self._urgent[0]
+                work = request.work or await self._draw_last(request)
+                verdict = None if work is None else await self._audit(work, request)
+                self._dispatch(AuditEnded(verdict, self._urgent.popleft()))
+            else:
+                await self._audit_routinely()
+        return self._unconvicted
+
+    async def _audit_routinely(self) -> None:
+        await self._turn.wait()
+        if self._urgent or not self._member.state.rules.audit_permille:
+            self._turn.clear()
+            return
+        closed_count = self._history.closed_count
+        if self._drawn is None:
+            first = max(
+                min(self._drawn_until, closed_count - 1),  # since the last draw, or the newest
+                closed_count - DRAWN_ROUNDS,
+                self._history.find_branch_start(closed_count),  # a rewind has undone the rest
+            )
+            self._drawn = self._draw(self._list_work(first, closed_count))
+            self._drawn_until = closed_count
+        if self._drawn is None:
+            self._turn.clear()
+            return
+        try:
+            self._dispatch(AuditEnded(await self._audit(self._drawn, request=None)))
+        except _Displaced:
+            return
+        self._drawn = None
+
+    # Choosing
+
+    def _draw(self, works: Iterable[tuple[Verdict, int]]) -> Verdict | None:
+        """Draw one piece of work, weighted by its samples."""
+        samples = dict(works)
+        if not samples:
+            return None
+        return self._inputs.entropy.choices(list(samples), weights=list(samples.values()))[0]
+
+    async def _draw_last(self, request: AuditAtOnce) -> Verdict | None:
+        """Draw from a trainer's last rounds. A peer that joined late can replay only the newer."""
+        closed_count = self._history.closed_count
+        works = [
+            (work, samples)
+            for work, samples in self._list_work(closed_count - DRAWN_ROUNDS, closed_count)
+            if work.peer == request.peer and work.round in request.last_rounds
+        ]
+        while work := self._draw(works):
+            # No snapshot reaches the rounds before one that has none, so a retry draws later ones.
+            works = [(later, samples) for later, samples in works if later.round > work.round]
+            if not works or await self._find_snapshot(work.round) is not None:
+                _log.info("auditing one of a trainer's last rounds", peer=short_id(work.peer))
+                return work
+        return None
+
+    def _add_newest(self, peer: PeerId) -> None:
+        """Queue an urgent audit of a trainer's newest update, if it has a recent one."""
+        closed_count = self._history.closed_count
+        recent = self._list_work(closed_count - _CONFIRMING_ROUNDS, closed_count)
+        if works := [work for work, _ in recent if work.peer == peer and work.student is None]:
+            self.add(AuditAtOnce(peer, works[-1]))
+
+    def _list_work(self, first: int, end: int) -> Iterator[tuple[Verdict, int]]:
+        """Yield the work of these rounds that this peer may audit, with its samples."""
+        state = self._member.state
+        distillation = self._inputs.config.distillation
+        # A member and its delegates do not judge each other.
+        our_principal = state.principal_of(self._member.peer)
+        for index in map(RoundIndex, range(max(0, first), end)):
+            closed = self._history.round(index)
+            delivered = {blob.trainer for blob in closed.work} if closed else set()
+            # Only targets of the run's own model can be replayed; named teachers are trusted.
+            has_own_targets = not distillation.teachers and needs_targets(distillation, index)
+            for slot in self._history.slots_of(index):
+                if slot.trainer not in delivered:
+                    continue
+                works = [Verdict(slot.trainer, index, slot.tier)]
+                if slot.teacher and has_own_targets:
+                    works.append(Verdict(slot.teacher, index, UNIVERSAL, slot.trainer))
+                for work in works:
+                    is_ours = state.principal_of(work.peer) == our_principal
+                    holds_tier = work.tier >= self._tier  # a higher tier is a part of ours
+                    if holds_tier and not is_ours and not is_convicted(state, work.peer):
+                        yield work, slot.batch.size
+
+    def _is_needless(self, work: Verdict, request: AuditAtOnce | None) -> bool:
+        """Return True after a conviction, and for a last audit that others have done meanwhile."""
+        is_last = request is not None and request.work is None
+        is_given_up = is_last and request != self._member.last_audit and not self._is_confirming
+        return is_given_up or is_convicted(self._member.state, work.peer)
+
+    def _is_harmless(self, peer: PeerId) -> bool:
+        """Return True if none of a peer's work is in the weights, as on probation."""
+        account = self._member.state.find_account(peer)
+        return account is None or account.first_round is None
+
+    # Replaying
+
+    async def _audit(self, work: Verdict, request: AuditAtOnce | None) -> Verdict | None:
+        """Audit some work, and return the verdict for the log. A replay is never retried."""
+        if all(work != known for known, _ in self._list_work(work.round, work.round + 1)):
+            return None
+        try:
+            result = await self._replay(work, await self._prepare(work), request)
+        except _UNABLE as error:
+            _log.warning("could not audit", peer=short_id(work.peer), cause=str(error))
+            self._report(work, result=None)
+            self._turn.clear()
+            return None
+        finally:
+            self._is_confirming = False
+        if result is None:
+            return None
+        self._report(work, result)
+        if result.outcome == "fail":
+            return self._on_failure(replace(work, is_failed=True))
+        if result.outcome == "differ":
+            self._dispatch(DifferenceFound(Difference(work.peer, work.round, result.distance)))
+        return work if result.outcome == "pass" else None
+
+    def _on_failure(self, verdict: Verdict) -> Verdict | None:
+        """Return an accusation, if the judges can and should act on it."""
+        state = self._member.state
+        if self._is_harmless(verdict.peer):  # keys are free, so ejecting it would gain nothing
+            return None
+        self.suspicion.on_confirmed()
+        if state.rules.has_ejections and not can_convict(state, verdict):
+            self._unconvicted = verdict
+        elif verdict.round < state.closed_count - AUDIT_ROUNDS + _CONFIRMING_ROUNDS:
+            # The judges would lose that round before they are done, so find them a newer one.
+            self._add_newest(verdict.peer)
+        return verdict
+
+    async def _prepare(self, verdict: Verdict) -> Work:
+        """Get a replay's inputs into the store."""
+        # A teacher's targets are found through the student's update.
+        trainer = verdict.student or verdict.peer
+        index = verdict.round
+        if (snapshot := await self._find_snapshot(index)) is None:
+            raise StorageError(f"no snapshot for round {index} is left")
+        work = make_work(self._history, trainer, index, snapshot)
+        self._inputs.distrust_disk()  # our own damage must not count against the trainer
+        for closed in work.earlier:
+            await self._inputs.fetch_accepted(closed)
+        base_round = find_base_round(self._history, index, self._member.state.rules.pipeline_depth)
+        for closed in (*work.earlier, work.closed):  # the trainer may have looked ahead
+            if closed.round >= base_round and (update := _find_update(closed, trainer)):
+                await self._inputs.fetch_work(closed, update)
+        tolerance = find_tolerance(self._member.state, verdict.peer)
+        return replace(work, is_targets=verdict.student is not None, tolerance=tolerance)
+
+    async def _replay(
+        self, verdict: Verdict, work: Work, request: AuditAtOnce | None
+    ) -> Reexecuted | None:
+        """Replay turn by turn, anew if the trainer restarts; None if it has become needless."""
+        slots = self._history.slots_of(work.round)
+        own_samples = sum(slot.batch.size for slot in slots if slot.trainer == self._member.peer)
+        # About what this machine computes in a turn: a replay is suspended between micro-batches.
+        micro_batch = max(1, own_samples * _TURN_PERMILLE // WHOLE_PERMILLE)
+        suspended_in = None  # the life of the trainer process that holds the unfinished replay
+        seconds = 0.0
+        while not self._is_needless(verdict, request):
+            is_hurried = request is not None or self._is_confirming
+            turn_s = self._find_longest_turn_s() if is_hurried else await self._wait_for_turn()
+            async with self.device:
+                is_resumed = suspended_in == self._trainer.restarts
+                suspended_in = self._trainer.restarts
+                response = await self._trainer.ask(Reexecute(work, turn_s, micro_batch, is_resumed))
+            assert isinstance(response, Reexecuted | Suspended), f"{response} to Reexecute"
+            seconds += response.seconds
+            if not is_hurried:  # a process that was stopped in its turn must not owe that time
+                self._credit_s -= min(response.seconds, _MOST_OWED * self._find_longest_turn_s())
+            if isinstance(response, Reexecuted):
+                return replace(response, seconds=seconds)
+            self._is_confirming = response.is_confirming and not self._is_harmless(verdict.peer)
+        return None
+
+    async def _wait_for_turn(self) -> float:
+        """Wait until routine audits have a turn and time to their credit, and return that time."""
+        while True:
+            if self._urgent:
+                raise _Displaced
+            await self._turn.wait()
+            self._turn.clear()
+            now_s = asyncio.get_running_loop().time()
+            permille = self._member.state.rules.audit_permille
+            earned_s = (now_s - self._credited_s) * permille / WHOLE_PERMILLE
+            self._credit_s = min(self._credit_s + earned_s, self._find_longest_turn_s())
+            self._credited_s = now_s
+            if self._credit_s > 0 and not self._urgent:
+                return self._credit_s
+
+    def _find_longest_turn_s(self) -> float:
+        """Return half a round, which leaves this peer's next update within the grace period."""
+        return max(_LEAST_TURN_S, self._member.state.usual_round_ms / 2000)
+
+    def _report(self, work: Verdict, result: Reexecuted | None) -> None:
+        """Emit an audit's event. Without a result, the work could not be replayed."""
+        outcome = "abstain" if result is None else result.outcome
+        result = result or Reexecuted(work.round, distance=0.0, limit=0.0)
+        self._dispatch(
+            events.Audited(
+                peer=work.peer,
+                round=work.round,
+                work="update" if work.student is None else "targets",
+                distance=round(result.distance, 6),
+                limit=round(result.limit, 6),
+                verdict=outcome,
+                seconds=round(result.seconds, 3),
+            )
+        )
+
+
+class _Displaced(Exception):
+    """An urgent audit needs the trainer, which holds one replay at a time."""

@@ -1,0 +1,291 @@
+"""Held-out evaluation, shared among the trainers, and the detection of a diverging loss.
+
+Every evaluation covers the same first held-out samples. At each tier they are divided among the
+trusted trainers of the last applied round, in proportion to their batches, so that all finish
+together. Each gossips the loss of its share, and a point of the curve needs every share.
+
+A gossiped loss is a claim. It alone neither stops a peer nor costs it a checkpoint: both also take
+the samples that this peer measured itself, of which it has at least one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import TypeAlias
+
+from psyche_p2p import events
+from psyche_p2p.config import RunConfig
+from psyche_p2p.errors import LossDiverged
+from psyche_p2p.ids import BatchInterval, PeerId, RoundIndex, Tier
+from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.member.inputs import HeldoutMeasured
+from psyche_p2p.node.jobs.checkpoints import Checkpoints, count_eval_samples
+from psyche_p2p.training.ipc import messages
+from psyche_p2p.wire.messages import HeldoutLoss
+from psyche_p2p.wire.records import Slot, Trust
+
+_MAX_LOSS = 1e30  # so that sums stay finite
+_LAST_WAIT_S = 2.0
+"""The wait for the others' shares of the last evaluation, beyond twice the time of our own."""
+_JUMP = 0.05
+"""A rise of the held-out loss, in nats, that is worth an audit."""
+_DIVERGED_STREAK = 2
+"""Evaluations in a row with a loss far above its minimum, or commands with a non-finite one."""
+Measure: TypeAlias = Callable[[messages.Evaluate], Awaitable[messages.Evaluated]]
+
+
+def divide_heldout(slots: Iterable[Slot], tier: Tier, samples: int) -> dict[PeerId, BatchInterval]:
+    """Divide the first held-out samples among the trainers that can run a tier, by batch size."""
+    sizes = sorted((slot.trainer, slot.batch.size) for slot in slots if slot.paid_tier <= tier)
+    total = sum(size for _, size in sizes)
+    shares = {}
+    done = 0
+    for trainer, size in sizes:
+        # Rounding the running total makes the shares meet without a gap or an overlap.
+        start = samples * done // total
+        done += size
+        end = samples * done // total
+        if start < end:
+            shares[trainer] = BatchInterval(start, end)
+    return shares
+
+
+def is_far_above(loss: float, lowest: float) -> bool:
+    """Return True if a loss is more than twice the lowest, and more than 1 above it."""
+    return loss - lowest > max(1.0, abs(lowest))
+
+
+@dataclass(slots=True)
+class _Evaluation:
+    """The part of an evaluation that this peer has done."""
+
+    param_round: RoundIndex
+    open_tiers: dict[Tier, dict[PeerId, BatchInterval]]
+    """The division of each tier whose loss is not complete yet."""
+    measured: dict[tuple[Tier, PeerId], HeldoutLoss] = field(default_factory=dict)
+    """The shares that this peer computed, by the trainer that they were assigned to."""
+    own_losses: dict[int, float] = field(default_factory=dict)
+    """The losses at this peer's tier, by sample."""
+    general_loss: float | None = None
+
+
+class Evaluator:
+    """One peer's part in the evaluations of a run."""
+
+    def __init__(
+        self,
+        config: RunConfig,
+        me: PeerId,
+        tier: Tier,
+        heldout_count: int,
+        history: RoundHistory,
+        checkpoints: Checkpoints,
+        dispatch: Callable[[HeldoutMeasured | events.Event], None],
+    ) -> None:
+        """`tier` is the largest model that the trainer can run."""
+        self._config = config
+        self._me = me
+        self._tier = tier
+        self._samples = min(count_eval_samples(config), heldout_count)
+        self._history = history
+        self._checkpoints = checkpoints
+        self._dispatch = dispatch
+        self._latest: _Evaluation | None = None
+        self._claims: dict[RoundIndex, dict[tuple[Tier, PeerId], HeldoutLoss]] = {}
+        """The other trainers' shares, by round. They may come before this peer has the weights."""
+        self._is_complete = asyncio.Event()
+        self.has_jumped = False
+        """Set if the loss has risen since the evaluation before; the caller resets it."""
+        self._lowest = math.inf
+        self._last = math.inf
+        self._own_lowest: dict[int, float] = {}
+        """The lowest loss that this peer has measured itself, by sample."""
+        self._high_streak = 0
+        self._non_finite_streak = 0
+        self._divergence: str | None = None
+        """The evidence that training has diverged, if there is any."""
+
+    async def evaluate(self, measure: Measure, applied: RoundIndex, *, is_last: bool) -> None:
+        """Compute and publish this peer's shares; only the last evaluation waits for the others'.
+
+        The first and the last cover every tier and the general text, the others only the tiers that
+        are trained.
+        """
+        is_repeated = self._latest is not None and self._latest.param_round == applied
+        if not self._samples or (is_repeated and not is_last):
+            return
+        is_full = is_last or applied == self._history.start_round
+        slots = self._list_slots(applied)
+        trained = {self._tier, *(slot.paid_tier for slot in slots)}
+        tiers = map(Tier, range(self._tier, self._config.model.max_tier + 1))
+        alone = {self._me: BatchInterval(0, self._samples)}
+        divided = {
+            tier: divide_heldout(slots, tier, self._samples) or alone
+            for tier in tiers
+            if is_full or tier in trained
+        }
+        clock = asyncio.get_running_loop().time
+        evaluation = _Evaluation(applied, divided)
+        began_s = clock()
+        for tier in divided:
+            await self._measure_own(measure, evaluation, tier, is_full=is_full)
+        self._checkpoints.record_losses(applied, evaluation.own_losses)
+        self._latest = evaluation
+        self._tally()
+        if is_last:
+            await self._complete(measure, evaluation, 2 * (clock() - began_s) + _LAST_WAIT_S)
+
+    async def _measure_own(
+        self, measure: Measure, evaluation: _Evaluation, tier: Tier, *, is_full: bool
+    ) -> None:
+        share = evaluation.open_tiers[tier].get(self._me)
+        is_own_tier = tier == self._tier
+        if share is None and not is_own_tier:
+            return
+        # Without a share it measures one sample, so that it never depends on claims alone.
+        samples = share or BatchInterval(0, 1)
+        command = messages.Evaluate(
+            samples.size, samples.start, (tier,), has_general_text=is_full and is_own_tier
+        )
+        evaluated = await measure(command)
+        if is_own_tier:
+            evaluation.own_losses = dict(enumerate(evaluated.sample_losses, samples.start))
+            evaluation.general_loss = evaluated.general_loss
+            if evaluated.metrics:
+                self._dispatch(events.Metrics(evaluation.param_round, evaluated.metrics))
+        if share is not None:
+            statement = HeldoutLoss(
+                evaluation.param_round, tier, share, evaluated.losses[0], evaluated.tokens
+            )
+            evaluation.measured[tier, self._me] = statement
+            self._dispatch(HeldoutMeasured(statement))
+
+    async def _complete(self, measure: Measure, evaluation: _Evaluation, wait_s: float) -> None:
+        """Wait for the missing shares, and then compute them here: the weights no longer change."""
+        with suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._is_complete.wait(), wait_s)
+        for tier, shares in list(evaluation.open_tiers.items()):
+            for peer, share in shares.items():
+                if self._find_share(evaluation, tier, peer, share) is None:
+                    done = await measure(messages.Evaluate(share.size, share.start, (tier,)))
+                    evaluation.measured[tier, peer] = HeldoutLoss(
+                        evaluation.param_round, tier, share, done.losses[0], done.tokens
+                    )
+        self._tally()
+
+    def on_claim(self, peer: PeerId, claim: HeldoutLoss) -> None:
+        """Count another trainer's share, if it was entitled to one and the numbers are possible."""
+        is_entitled = any(slot.trainer == peer for slot in self._list_slots(claim.param_round))
+        most_tokens = claim.samples.size * self._config.data.sequence_length
+        is_possible = 0 <= claim.loss <= _MAX_LOSS and claim.tokens <= most_tokens
+        if is_entitled and is_possible and claim.tier <= self._config.model.max_tier:
+            # The history forgets the slots of old rounds, which bounds the claims kept here.
+            self._claims = {
+                applied: claims
+                for applied, claims in self._claims.items()
+                if self._list_slots(applied)
+            }
+            claims = self._claims.setdefault(claim.param_round, {})
+            claims.setdefault((claim.tier, peer), claim)  # a trainer's first claim stands
+            self._tally()
+
+    def _list_slots(self, applied: RoundIndex) -> list[Slot]:
+        """List the trusted slots of the last applied round that delivered, or the first round's."""
+        index = RoundIndex(max(self._history.start_round, applied - 1))
+        closed = self._history.round(index) if index < applied else None
+        delivered = None if closed is None else {blob.trainer for blob in closed.accepted}
+        return [
+            slot
+            for slot in self._history.slots_of(index)
+            if slot.trust in (Trust.TRUSTED, Trust.DELEGATED)
+            and (delivered is None or slot.trainer in delivered)
+        ]
+
+    def _find_share(
+        self, evaluation: _Evaluation, tier: Tier, peer: PeerId, samples: BatchInterval
+    ) -> HeldoutLoss | None:
+        """Return the loss of exactly these samples: our own measurement, else the peer's claim."""
+        claims = self._claims.get(evaluation.param_round, {})
+        share = evaluation.measured.get((tier, peer)) or claims.get((tier, peer))
+        return share if share is not None and share.samples == samples else None
+
+    def _tally(self) -> None:
+        """Report the loss of each tier whose shares are all here, weighted by their tokens."""
+        if (evaluation := self._latest) is None:
+            return
+        for tier, shares in list(evaluation.open_tiers.items()):
+            found = [self._find_share(evaluation, tier, *share) for share in shares.items()]
+            parts = [share for share in found if share is not None]
+            if len(parts) == len(shares):
+                del evaluation.open_tiers[tier]
+                if tokens := sum(part.tokens for part in parts):
+                    loss = sum(part.loss * part.tokens for part in parts) / tokens
+                    self._report(evaluation, tier, loss)
+        if evaluation.open_tiers:
+            self._is_complete.clear()
+        else:
+            self._is_complete.set()
+
+    def _report(self, evaluation: _Evaluation, tier: Tier, loss: float) -> None:
+        applied = evaluation.param_round
+        is_own_tier = tier == self._tier
+        tokens = self._history.tokens_after(applied)
+        general_loss = evaluation.general_loss if is_own_tier else None
+        self._dispatch(events.Evaluated(applied, tier, loss, tokens, general_loss))
+        if is_own_tier:
+            self._checkpoints.record_losses(applied, evaluation.own_losses, loss)
+            self._watch_heldout(loss, evaluation.own_losses)
+
+    # Divergence
+
+    def _watch_heldout(self, loss: float, own: Mapping[int, float]) -> None:
+        """Look for a divergence in the shared loss, which our own samples must confirm."""
+        lowest = self._own_lowest
+        known = [sample for sample in own if sample in lowest]
+        is_confirmed = bool(known) and is_far_above(
+            fmean(own[sample] for sample in known), fmean(lowest[sample] for sample in known)
+        )
+        is_high = is_confirmed and is_far_above(loss, self._lowest)
+        self._high_streak = self._high_streak + 1 if is_high else 0
+        if self._high_streak >= _DIVERGED_STREAK:
+            self._divergence = f"the held-out loss has risen from {self._lowest:.3f} to {loss:.3f}"
+        if loss > self._last + _JUMP:
+            self.has_jumped = True
+        self._lowest = min(self._lowest, loss)
+        self._last = loss
+        for sample, value in own.items():
+            lowest[sample] = min(value, lowest.get(sample, value))
+
+    def on_rewound(self) -> None:
+        """Forget the losses so far: earlier weights may be far worse, or no longer diverged."""
+        self._latest = None
+        self._lowest = math.inf
+        self._last = math.inf
+        self._own_lowest = {}
+        self._high_streak = 0
+        self._non_finite_streak = 0
+        self._divergence = None
+
+    def on_trained(self) -> None:
+        """Record that a batch had a finite loss."""
+        self._non_finite_streak = 0
+
+    def on_non_finite(self, cause: str) -> None:
+        """Record that the trainer computed a NaN or an infinity."""
+        self._non_finite_streak += 1
+        if self._non_finite_streak >= _DIVERGED_STREAK:
+            self._divergence = cause
+
+    def require_converging(self, learning_rate: float) -> None:
+        """Raise LossDiverged if this peer's own measurements show that training has diverged."""
+        if self._divergence is not None:
+            raise LossDiverged(
+                f"training has diverged: {self._divergence}",
+                f"create the run again with a learning rate below {learning_rate:g}: "
+                f"psyche-peer run create --learning-rate {learning_rate / 4:g} ...",
+            )

@@ -1,0 +1,477 @@
+"""The run's model on this machine: loading it into the trainer, and working on it.
+
+Each step happens as early as possible. The trainer loads the model while the peer enters the
+network, and missing files come from the first peers found. Once the log is synced, `ModelWorker`
+performs the member's effects.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TypeAlias
+
+from psyche_p2p import events
+from psyche_p2p.config import ModelConfig, RunConfig, canonical_bytes, run_id
+from psyche_p2p.coordinator.audits import list_unaudited
+from psyche_p2p.data.manifest import decode_manifest
+from psyche_p2p.data.serving import BaseModelServer, DataServer
+from psyche_p2p.errors import ConfigError, LossDiverged, ModelError, TrainingSpoiled
+from psyche_p2p.ids import PeerId, RoundIndex, Tier
+from psyche_p2p.log import activity, get_logger
+from psyche_p2p.member.effects import ApplyRounds, RecountParameters, StoreParameters
+from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.member.member import MemberCore
+from psyche_p2p.model.spec.json_file import read_json_object
+from psyche_p2p.model.spec.tiers import tier_width
+from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.node.consent import count_missing
+from psyche_p2p.node.endpoints.bulk_endpoint import BulkEndpoint, ServedRun
+from psyche_p2p.node.endpoints.data_mirror import DataMirror
+from psyche_p2p.node.footprint import Footprint, compute_footprint, estimate_node_bytes
+from psyche_p2p.node.jobs.checkpoints import Checkpoints, TrainedModel
+from psyche_p2p.node.jobs.contributions import Contributions
+from psyche_p2p.node.jobs.evaluation import Evaluator
+from psyche_p2p.node.jobs.parameter_source import ParameterSource
+from psyche_p2p.node.jobs.recount import Recounter
+from psyche_p2p.node.jobs.scheduler import ParameterWork, TrainerScheduler
+from psyche_p2p.node.jobs.snapshots import Snapshots
+from psyche_p2p.node.jobs.speed import SpeedRecord
+from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerLink
+from psyche_p2p.node.jobs.uploads import Uploader
+from psyche_p2p.node.jobs.weights import Dispatch
+from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.peer_directory import PeerDirectory
+from psyche_p2p.node.reporting import log_configuration, write_model_card
+from psyche_p2p.node.storage.capacity import require_room
+from psyche_p2p.node.storage.home import RunFolder
+from psyche_p2p.node.tasks import TaskTree
+from psyche_p2p.training.ipc.messages import Ready, Setup
+from psyche_p2p.training.options import get_training_options
+
+ModelWork: TypeAlias = ParameterWork | RecountParameters
+_MB = 1_000_000
+_DOWNLOAD_POLL_S = 0.5
+_LAST_SAVE_S = 60.0
+"""How long a stopping peer waits for its newest weights before it settles for older ones."""
+_MAX_CONFIG_BYTES = 1 << 20
+_log = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class LocalModel:
+    """The run's model on this machine, which the trainer has been asked to load."""
+
+    config: RunConfig
+    options: PeerOptions
+    folder: RunFolder
+    footprint: Footprint
+    setup: Setup
+    trainer: TrainerClient | None
+    """None on a witness."""
+    mirror: DataMirror | None
+    """The trainer's proxy for files that the run's peers serve, if it needs any."""
+    speed: SpeedRecord
+
+    def open_mirror(self, endpoint: BulkEndpoint, directory: PeerDirectory) -> None:
+        """Let the trainer download missing files from other peers."""
+        if self.mirror is not None:
+            self.mirror.open(endpoint.joiner_client, directory.find_join_endpoints)
+
+    async def wait_until_loaded(self, served: ServedRun) -> Ready | None:
+        """Wait for the trainer's `Ready` and its speed, and serve its files; None on a witness."""
+        if self.trainer is None:
+            return None
+        downloading = asyncio.create_task(self._show_download())
+        try:
+            ready = await self.trainer.started()
+        finally:
+            await cancel_all([downloading])
+        self._serve_files(served, ready)
+        require_checkpoint(self.config, ready)
+        await self.speed.recall_or_measure(self.trainer, self.setup, ready)
+        return ready
+
+    async def _show_download(self) -> None:
+        """Follow the trainer's download of the base model on the disk, whatever its source."""
+        size_bytes = self.footprint.base_bytes
+        if not size_bytes:
+            return
+        while True:
+            await asyncio.sleep(_DOWNLOAD_POLL_S)
+            # Only a base that is partly here is being downloaded.
+            if 0 < count_missing(size_bytes, self.folder.base) < size_bytes:
+                with activity("downloading the base model", size_bytes // _MB, "MB") as download:
+                    while missing_bytes := count_missing(size_bytes, self.folder.base):
+                        download.done = (size_bytes - missing_bytes) // _MB
+                        await asyncio.sleep(_DOWNLOAD_POLL_S)
+
+    def _serve_files(self, served: ServedRun, ready: Ready) -> None:
+        """Serve the files that the footprint permits. The trainer matched them with the pins."""
+        model = self.config.model
+        footprint = self.footprint
+        served.manifest = ready.data_files.encode()
+        if footprint.serves_data:
+            manifest = decode_manifest(served.manifest, "the trainer's manifest")
+            served.data = DataServer(self.options.data_dir or self.folder.data, manifest)
+        elif self.config.data.serve_to_peers:
+            _log.info("joining peers cannot get the data from here: --share-data would allow it")
+        if footprint.serves_base:
+            served.base = BaseModelServer(
+                Path(ready.base), model.lora.files + model.pretrained.files
+            )
+        elif self.config.data.serve_to_peers and model.lora.rank:
+            _log.info("joining peers cannot get the model from here: --share-base would allow it")
+
+
+async def load_model(
+    stack: AsyncExitStack,
+    config: RunConfig,
+    options: PeerOptions,
+    folder: RunFolder,
+    peer: PeerId,
+    trainer: TrainerClient | None,
+) -> LocalModel:
+    """Ask the trainer to load the model, without waiting for it."""
+    footprint = compute_footprint(config, options)
+    require_room(config, options.tier, options.store_bytes, folder.store)
+    mirror = None
+    if footprint.data_from_peers or footprint.base_from_peers:
+        files = (line.split() for line in config.model.lora.files)
+        sizes = {name: int(size) for name, size, _ in files}
+        mirror = await stack.enter_async_context(DataMirror(run_id(config), sizes))
+    log_configuration(config, options, is_returning=folder.log.exists())
+    setup = make_setup(config, options, folder, peer, footprint, mirror)
+    if trainer is not None:
+        require_teacher(config, options, peer)
+        trainer.set_up(setup)
+    speed = SpeedRecord(folder.speed)
+    return LocalModel(config, options, folder, footprint, setup, trainer, mirror, speed)
+
+
+def make_setup(
+    config: RunConfig,
+    options: PeerOptions,
+    folder: RunFolder,
+    peer: PeerId,
+    footprint: Footprint,
+    mirror: DataMirror | None,
+) -> Setup:
+    """Return the trainer's first command, with all of the operator's training options."""
+    if options.max_memory_bytes:
+        # The limit is for all of the peer's processes. At least 1 is left, as 0 means no limit.
+        left_bytes = max(1, options.max_memory_bytes - estimate_node_bytes(config))
+        options = replace(options, max_memory_bytes=left_bytes)
+    if options.follows and not config.objective.reward_hash:  # the file is for other runs
+        options = replace(options, reward=None)
+    return Setup(
+        **get_training_options(options),
+        config=canonical_bytes(config).decode(),
+        store=str(folder.store),
+        store_bytes=options.store_bytes,
+        peer=peer,
+        tier=options.tier or Tier(0),
+        helper=options.helper,
+        download_dir=str(folder.data),
+        mirrors=mirror.addresses if mirror and footprint.data_from_peers else (),
+        base_dir=str(folder.base),
+        base_url=footprint.base_url or "",
+        base_peers=mirror.address if mirror and footprint.base_from_peers else "",
+    )
+
+
+class WitnessedRounds:
+    """A witness's counterpart of `TrainerScheduler`, which only retains updates."""
+
+    def __init__(self, history: RoundHistory, contributions: Contributions) -> None:
+        self._history = history
+        self._contributions = contributions
+
+    def perform(self, effect: ParameterWork) -> None:
+        """Release the updates of old rounds, and ignore all other effects."""
+        if isinstance(effect, ApplyRounds):
+            first = self._history.forget_before(self._history.closed_count)
+            self._contributions.forget_before(first)
+
+    async def drain(self) -> None:
+        """Return at once: a witness queues no jobs."""
+
+    async def run(self) -> None:
+        """Wait until cancelled."""
+        await asyncio.Event().wait()
+
+
+class ModelWorker:
+    """Executor of the member's effects on the model: training, recounts, checkpoints, uploads.
+
+    A witness has no trainer. It keeps updates, from which it can recompute the weights.
+    """
+
+    def __init__(
+        self,
+        model: LocalModel,
+        make_trainer: Callable[[], TrainerLink],
+        member: MemberCore,
+        served: ServedRun,
+        endpoint: BulkEndpoint,
+        directory: PeerDirectory,
+        contributions: Contributions,
+        dispatch: Dispatch,
+    ) -> None:
+        self._model = model
+        self._member = member
+        self._served = served
+        self._endpoint = endpoint
+        self._directory = directory
+        self._contributions = contributions
+        self._dispatch = dispatch
+        repository = model.options.upload
+        self._uploader = Uploader(repository, dispatch) if repository else None
+        self._checkpoints = self._make_checkpoints()
+        self._scheduler = self._make_scheduler()
+        self._scheduling: asyncio.Task[None] | None = None
+        self._recounter = Recounter(
+            make_trainer,
+            model.setup,
+            served.offers.current,
+            # without events: this download does not resync the peer's own weights
+            lambda tier: self._open_source(tier, emit=lambda _: None),
+            member.history,
+            contributions,
+            dispatch,
+        )
+
+    def _make_checkpoints(self) -> Checkpoints | None:
+        model = self._model
+        head = self._served.head
+        if (tier := model.options.tier) is None:
+            return None
+        assert head is not None, "the log is synced"
+        return Checkpoints(
+            model.folder.checkpoints,
+            model.config,
+            tier,
+            self._member.history,
+            head.genesis.data_manifest,
+            self._on_checkpoint,
+        )
+
+    def _make_scheduler(self) -> TrainerScheduler | WitnessedRounds:
+        model = self._model
+        member = self._member
+        served = self._served
+        tier = model.options.tier
+        if model.trainer is None or tier is None or self._checkpoints is None:
+            return WitnessedRounds(member.history, self._contributions)
+        assert model.trainer.ready is not None, "the model is loaded"
+        evaluator = Evaluator(
+            model.config,
+            PeerId(model.setup.peer),
+            tier if model.options.helper is None else model.options.helper.tier,
+            model.trainer.ready.heldout_count,
+            member.history,
+            self._checkpoints,
+            self._dispatch,
+        )
+        return TrainerScheduler(
+            model.trainer,
+            member,
+            self._contributions,
+            Snapshots(model.folder.snapshots, served.store, tier, served.offers),
+            self._open_source(tier, self._dispatch),
+            self._checkpoints,
+            evaluator,
+            model.speed,
+            self._dispatch,
+        )
+
+    def _open_source(self, tier: Tier, emit: Callable[[events.Event], None]) -> ParameterSource:
+        return ParameterSource(
+            self._model.config,
+            tier,
+            self._served.store,
+            self._endpoint,
+            self._directory,
+            self._member.history,
+            emit,
+        )
+
+    def start(self, tree: TaskTree) -> None:
+        """Start the tasks that bring the weights to the head of the log and keep them there."""
+        if self._checkpoints is not None:
+            self._checkpoints.open()
+        self._scheduling = tree.start("parameters", self._scheduler.run())
+        tree.start("recount", self._recounter.run())
+        if self._uploader is not None:
+            tree.start("uploads", self._uploader.run())
+
+    def perform(self, effect: ModelWork) -> None:
+        """Queue an effect of the member."""
+        if isinstance(effect, RecountParameters):
+            self._recounter.perform(effect)
+        else:
+            self._scheduler.perform(effect)
+
+    def measure(self) -> None:
+        """Benchmark the trainer again, if this peer has one."""
+        if isinstance(self._scheduler, TrainerScheduler):
+            self._scheduler.measure()
+
+    def request_sample(self) -> None:
+        """Have the trainer generate a text sample, if this peer has one."""
+        if isinstance(self._scheduler, TrainerScheduler):
+            self._scheduler.request_sample()
+
+    def _on_checkpoint(self, folder: Path, param_round: RoundIndex) -> None:
+        write_model_card(
+            folder, self._model.config, self._member.history, param_round, self._served.history
+        )
+        self._dispatch(events.CheckpointWritten(param_round, str(folder)))
+        if self._uploader is not None:
+            self._uploader.offer(folder, param_round)
+
+    async def drain(self) -> None:
+        """Wait until all queued work is done."""
+        await self._scheduler.drain()
+
+    @property
+    def is_behind(self) -> bool:
+        """True while this peer's weights lack a closed round. A witness is never behind."""
+        return isinstance(self._scheduler, TrainerScheduler) and self._scheduler.is_behind
+
+    async def release_trainer(self) -> None:
+        """Snapshot a finished run for every tier, and free the device: serving needs only files."""
+        if self._model.trainer is None or self._scheduling is None:
+            return
+        if not self.is_behind:
+            tiers = frozenset(map(Tier, range(self._model.config.model.max_tier + 1)))
+            self.perform(StoreParameters(tiers))
+            await self.drain()
+        await cancel_all([self._scheduling])
+        await self._model.trainer.close()
+
+    async def save_result(self) -> TrainedModel | None:
+        """Save the newest weights and describe them; None if this peer has trained nothing."""
+        scheduler = self._scheduler
+        checkpoints = self._checkpoints
+        if not isinstance(scheduler, TrainerScheduler) or checkpoints is None:
+            return None
+        saved = None
+        try:
+            saved = await asyncio.wait_for(scheduler.results.save_now(), _LAST_SAVE_S)
+        except asyncio.TimeoutError:
+            _log.warning("the newest weights were not saved", cause="the trainer is busy")
+        if saved is not None:
+            rounds, folder = saved
+            write_model_card(
+                folder, self._model.config, self._member.history, rounds, self._served.history
+            )
+        found = saved or checkpoints.find_newest()
+        return None if found is None else self._describe(*found, checkpoints.find_best())
+
+    def find_result_before(self, failure: TrainingSpoiled) -> TrainedModel | None:
+        """Describe the best checkpoint before a divergence or a cheat; None if there is none."""
+        assert self._checkpoints is not None, "only a trainer measures losses"
+        assert isinstance(self._scheduler, TrainerScheduler), "or audits"
+        self._checkpoints.write_losses()
+        if isinstance(failure, LossDiverged):
+            found = self._checkpoints.find_safest()
+        else:
+            found = self._scheduler.results.clean_weights
+        return None if found is None else replace(self._describe(*found), failure=failure)
+
+    def _describe(self, rounds: RoundIndex, folder: Path, best: Path | None = None) -> TrainedModel:
+        model = self._model
+        history = self._member.history
+        ready = None if model.trainer is None else model.trainer.ready
+        trainers = (a.peer for a in self._member.state.accounts if a.first_round is not None)
+        return TrainedModel(
+            model.config,
+            self._served.history,
+            model.folder.root,
+            newest=folder,
+            rounds=rounds,
+            tokens=history.tokens_after(rounds),
+            best=best,
+            base=Path(ready.base) if ready is not None and ready.base else None,
+            is_finished=self._member.is_finished and rounds == history.closed_count,
+            max_memory_bytes=model.setup.max_memory_bytes,
+            rewinds=history.rewinds,
+            result_dir=model.options.result_dir,
+            unaudited=tuple(list_unaudited(self._member.state)) if self._member.is_finished else (),
+            left_out=tuple(self._member.list_left_out()) if self._member.is_finished else (),
+            other_trainers=tuple(peer for peer in trainers if peer != self._member.peer),
+        )
+
+    async def finish_upload(self, stop: asyncio.Event) -> None:
+        """Wait for the newest checkpoint's upload or for `stop`."""
+        if self._uploader is not None:
+            await self._uploader.drain(stop)
+
+
+def settle_helper(config: RunConfig, options: PeerOptions) -> PeerOptions:
+    """Fall back from helper mode to its plain tier, with a warning, where it cannot work."""
+    if options.helper is None:
+        return options
+    tier = options.helper.tier
+    model = config.model
+    distillation = config.distillation
+    tier_width(model, tier)  # raises for a tier that the run lacks
+    if (
+        options.checkpoint is not None
+        and options.checkpoint.is_dir()
+        and _is_sliced(options.checkpoint, model)
+    ):
+        cause = "the checkpoint is sliced, and a helper needs the FFN suffix"
+    elif distillation.enabled or distillation.suffix_gate.enabled or model.learned_gate_tier:
+        cause = "this run has distillation or a suffix gate"
+    else:
+        return options
+    _log.warning("helper mode is off", cause=cause, tier=tier)
+    return replace(options, tier=tier, helper=None)
+
+
+def _is_sliced(checkpoint: Path, model: ModelConfig) -> bool:
+    values = read_json_object(checkpoint / "config.json", _MAX_CONFIG_BYTES)
+    return values.get("intermediate_size") not in (None, model.intermediate_size)
+
+
+def require_checkpoint(config: RunConfig, ready: Ready) -> None:
+    """Raise an error if this peer's --checkpoint does not match the run."""
+    wanted = config.resume.param_root
+    roots = ready.first_roots
+    if not roots:  # no checkpoint was given
+        return
+    if not wanted:
+        raise ConfigError(
+            f"run {config.run.name} initializes its weights from its seed, not from a checkpoint",
+            "create a run that starts from it: psyche-peer run create --from CHECKPOINT",
+        )
+    # The run names only the full model's root. A slice is compared with the genesis later.
+    is_full_model = len(roots) > config.model.max_tier
+    if is_full_model and roots[-1].hex() != wanted:
+        raise ModelError(
+            f"the checkpoint's param root is {roots[-1].hex()}, run {config.run.name} begins with "
+            f"{wanted}",
+            "give the checkpoint that the run was made of",
+        )
+
+
+def require_teacher(config: RunConfig, options: PeerOptions, peer: PeerId) -> None:
+    """Raise ConfigError unless --teacher is given exactly on the run's teachers, at tier 0."""
+    is_teacher = peer in config.distillation.teachers
+    if is_teacher and not options.teacher:
+        raise ConfigError(
+            "this peer is one of the run's teachers, but has no teacher model",
+            "give a model directory or the URL of an inference server: --teacher PLACE",
+        )
+    if options.teacher and not is_teacher:
+        raise ConfigError(
+            f"--teacher: the run does not have {peer} among its teachers",
+            "leave the option out, or begin a run with this peer in distillation.teachers",
+        )
+    if is_teacher and options.tier:
+        raise ConfigError(f"--tier {options.tier}: a teacher must hold the full model", "use 0")

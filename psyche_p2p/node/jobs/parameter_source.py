@@ -1,0 +1,154 @@
+"""Download of weight snapshots from several members in parallel, verified against the log."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from typing import Protocol
+
+from psyche_p2p import events
+from psyche_p2p.blobs import BlobStore
+from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.errors import Unavailable
+from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Tier
+from psyche_p2p.log import activity, get_logger
+from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.net.bulk.client import BulkClient
+from psyche_p2p.net.download.parameters import ParameterFetcher, Wanted
+from psyche_p2p.net.download.run_description import Description
+from psyche_p2p.net.download.swarm import FetchProgress, Swarm
+from psyche_p2p.node.jobs.contributions import Members
+from psyche_p2p.node.jobs.snapshots import find_parameters_fault
+from psyche_p2p.node.joining.find_run import STRAGGLER_S, describe
+from psyche_p2p.training.ipc.formats import expect_parameters
+from psyche_p2p.wire.requests import ParameterOffer
+
+REPORT_INTERVAL_S = 1.0
+_log = get_logger(__name__)
+
+
+class Downloader(Protocol):
+    """The subset of `BulkEndpoint` that downloads from members."""
+
+    client: BulkClient
+    swarm: Swarm
+
+
+class ParameterSource:
+    """Downloads weight snapshots from the run's members, which take them on request."""
+
+    def __init__(
+        self,
+        config: RunConfig,
+        tier: Tier,
+        store: BlobStore,
+        endpoint: Downloader,
+        directory: Members,
+        history: RoundHistory,
+        emit: Callable[[events.Event], None],
+    ) -> None:
+        self._config = config
+        self._tier = tier
+        self._store = store
+        self._client = endpoint.client
+        self._directory = directory
+        self._history = history
+        self._emit = emit
+        self._fetcher = ParameterFetcher(endpoint.swarm, self.find_fault)
+
+    async def fetch(self) -> ParameterOffer:
+        """Fetch the newest snapshot that has an agreed root and whose later rounds are known."""
+        if not self._directory.members():
+            raise Unavailable("no member of the run has been found yet", "wait a moment")
+        rounds: dict[BlobHash, RoundIndex] = {}  # as their peers claim; for progress events only
+
+        async def ask() -> list[Description]:
+            contacts = list(self._directory.members().values())
+            run = run_id(self._config)
+            descriptions = await describe(
+                self._client, contacts, run, self._tier, straggler_s=STRAGGLER_S
+            )
+            rounds.update(rounds_offered(descriptions))
+            return descriptions
+
+        reporter = ProgressReporter(rounds, self._emit)
+
+        def on_progress(progress: FetchProgress) -> None:
+            download.done = progress.chunks_here
+            download.total = progress.chunks_total
+            reporter.on_progress(progress)
+
+        with activity("downloading the weights", unit="MiB") as download:
+            fetched = await self._fetcher.fetch(ask, self._find_wanted, on_progress)
+        _log.info(
+            "parameters fetched",
+            rounds=fetched.offer.param_round,
+            megabytes=round(fetched.offer.size_bytes / 1e6, 1),
+            seconds=round(fetched.seconds, 2),
+            sources=len(fetched.sources),
+        )
+        self._emit(
+            events.Resynced(
+                fetched.offer.param_round,
+                fetched.seconds,
+                fetched.offer.size_bytes,
+                fetched.sources,
+            )
+        )
+        return fetched.offer
+
+    def _find_wanted(self) -> Wanted:
+        history = self._history
+        # Older weights cannot be brought up to date: their next rounds are pruned or rewound.
+        first = max(history.first_round, history.find_branch_start(history.closed_count))
+        agreed = frozenset(index for index in history.agreed_roots if index >= first)
+        expected = expect_parameters(self._config, self._tier, param_round=None, size_bytes=0)
+        return Wanted(self._tier, agreed, expected.most_bytes)
+
+    def find_fault(self, offer: ParameterOffer) -> str | None:
+        """Verify a stored snapshot against the log; return the fault or None."""
+        roots = self._history.agreed_roots
+        return find_parameters_fault(self._store, self._config, offer, roots)
+
+
+class ProgressReporter:
+    """Rate-limited reporter of one download attempt's progress."""
+
+    def __init__(
+        self,
+        rounds: Mapping[BlobHash, RoundIndex],
+        emit: Callable[[events.Event], None],
+    ) -> None:
+        self._rounds = rounds
+        self._emit = emit
+        self._chunks_by_source: dict[BlobHash, Counter[PeerId]] = {}
+        self._next_at = 0.0
+
+    def on_progress(self, progress: FetchProgress) -> None:
+        """Count a chunk, and emit an event for the first, the last, and once a second."""
+        is_first = progress.blob_hash not in self._chunks_by_source
+        chunks = self._chunks_by_source.setdefault(progress.blob_hash, Counter())
+        chunks[progress.source] += 1
+        now = asyncio.get_running_loop().time()
+        is_last = progress.chunks_here == progress.chunks_total
+        if is_first or is_last or now >= self._next_at:
+            self._next_at = now + REPORT_INTERVAL_S
+            self._emit(
+                events.WeightsDownloadProgressed(
+                    self._rounds[progress.blob_hash],
+                    progress.chunks_here,
+                    progress.chunks_total,
+                    tuple(sorted(chunks)),
+                    tuple(chunks[peer] for peer in sorted(chunks)),
+                )
+            )
+
+
+def rounds_offered(descriptions: Iterable[Description]) -> dict[BlobHash, RoundIndex]:
+    """Map each offered blob to the round that its peer claims for it."""
+    return {
+        offer.blob_hash: offer.param_round
+        for description in descriptions
+        for offer in description.offers
+    }

@@ -1,0 +1,316 @@
+"""The trainer's job queue, and the jobs that each effect of the member needs.
+
+Jobs run in the order in which the log closed and opened rounds, so a round's update is applied
+before the training that should see it. A training job reads the weights when it starts; later jobs
+overlap with it, up to the next training job. The jobs themselves are in `weights.py` and `work.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TypeAlias
+
+from psyche_p2p.ids import RoundIndex
+from psyche_p2p.member.effects import (
+    ApplyRounds,
+    AuditAtOnce,
+    CountHeldout,
+    Evaluate,
+    MakeTargets,
+    ReplaceParameters,
+    StoreParameters,
+    Train,
+)
+from psyche_p2p.member.member import MemberCore
+from psyche_p2p.node.jobs.auditor import Auditor, is_start
+from psyche_p2p.node.jobs.checkpoints import MAX_LAG_ROUNDS, Checkpoints
+from psyche_p2p.node.jobs.contributions import Contributions
+from psyche_p2p.node.jobs.evaluation import Evaluator
+from psyche_p2p.node.jobs.snapshots import SnapshotPolicy, Snapshots, SnapshotSource
+from psyche_p2p.node.jobs.speed import SpeedRecord
+from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerFailed
+from psyche_p2p.node.jobs.weights import RECOVERABLE, Dispatch, Weights, WeightSync
+from psyche_p2p.node.jobs.work import Results, RoundWork
+from psyche_p2p.node.tasks import TaskTree
+from psyche_p2p.training.ipc.messages import Snapshotted
+from psyche_p2p.wire.records import ClosedRound
+from psyche_p2p.wire.requests import ParameterOffer
+
+Job: TypeAlias = Callable[[], Awaitable[None]]
+ParameterWork: TypeAlias = (
+    ApplyRounds
+    | Train
+    | MakeTargets
+    | AuditAtOnce
+    | ReplaceParameters
+    | StoreParameters
+    | Evaluate
+    | CountHeldout
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _Training:
+    """The job that is training beside the queue."""
+
+    job: Job
+    task: asyncio.Task[bool]
+    """Its result is that of `JobQueue._try_job`."""
+
+
+class JobQueue:
+    """Runs jobs in order on weights that are in sync, and retries an interrupted job once."""
+
+    def __init__(
+        self, weights: Weights, restore: Job, on_trainer_failed: Callable[[TrainerFailed], None]
+    ) -> None:
+        self._weights = weights
+        self._restore = restore
+        self._on_trainer_failed = on_trainer_failed
+        self._jobs: asyncio.Queue[Job] = asyncio.Queue()
+        self._training: _Training | None = None
+
+    @property
+    def is_training(self) -> bool:
+        return self._training is not None
+
+    def add(self, job: Job) -> None:
+        self._jobs.put_nowait(job)
+
+    def add_training(self, job: Job) -> None:
+        """Queue a job that runs concurrently with the non-training jobs after it."""
+        self.add(partial(self._begin_training, job))
+
+    async def drain(self) -> None:
+        """Wait until all queued jobs are done."""
+        done = asyncio.Event()
+
+        async def job() -> None:
+            await self._finish_training()
+            done.set()
+
+        self.add(job)
+        await done.wait()
+
+    async def run(self, after_job: Callable[[], None]) -> None:
+        """Restore the weights, then run jobs until cancelled or `after_job` raises."""
+        try:
+            await self._restore()
+            while True:
+                job = await self._jobs.get()
+                if not self._weights.in_sync:
+                    await self._restore()
+                if not await self._try_job(job):
+                    await self._try_again(job)
+                after_job()
+        finally:
+            if self._training is not None:
+                self._training.task.cancel()
+
+    async def _begin_training(self, job: Job) -> None:
+        await self._finish_training()
+        if not self._weights.in_sync:
+            await self._restore()
+        task = asyncio.create_task(self._try_job(job), name="training")
+        # Without this, an interrupted job would be retried only when the next training begins.
+        task.add_done_callback(lambda _: self.add(self._settle_training))
+        self._training = _Training(job, task)
+        await asyncio.sleep(0)  # so that the trainer gets this before what comes next
+
+    async def _settle_training(self) -> None:
+        if self._training is not None and self._training.task.done():
+            await self._finish_training()
+
+    async def _finish_training(self) -> None:
+        """Wait for the running training job, and retry it if it was interrupted."""
+        if self._training is None:
+            return
+        job = self._training.job
+        is_over = await self._training.task
+        self._training = None
+        if not is_over:
+            await self._try_again(job)
+
+    async def _try_again(self, job: Job) -> None:
+        """Restore the weights and retry a job that a crash or a missing blob interrupted."""
+        await self._restore()
+        await self._try_job(job)
+
+    async def _try_job(self, job: Job) -> bool:
+        """Run a job; return False if the weights must be restored and the job retried."""
+        try:
+            await job()
+        except TrainerFailed as failed:
+            self._on_trainer_failed(failed)
+        except RECOVERABLE as error:
+            self._weights.on_failure(error)
+            return False
+        return True
+
+
+class TrainerScheduler:
+    """Turns the member's effects into jobs for the trainer, and gives audits their turns."""
+
+    def __init__(
+        self,
+        trainer: TrainerClient,
+        member: MemberCore,
+        contributions: Contributions,
+        snapshots: Snapshots,
+        source: SnapshotSource,
+        checkpoints: Checkpoints,
+        evaluator: Evaluator,
+        speed: SpeedRecord,
+        dispatch: Dispatch,
+    ) -> None:
+        weights = Weights(trainer, member.history, dispatch)
+        ask = partial(weights.ask, expected=Snapshotted)
+        policy = SnapshotPolicy(snapshots, source, member.history, contributions, ask)
+        self._member = member
+        self._evaluator = evaluator
+        self._weights = weights
+        self._snapshots = policy
+        self._sync = WeightSync(
+            weights, member, contributions, policy, self._on_applied, evaluator.on_rewound, dispatch
+        )
+        self._work = RoundWork(weights, member, contributions, evaluator, speed, dispatch)
+        self.results = Results(weights, member, policy, checkpoints, evaluator)
+        self._auditor = Auditor(
+            trainer, member, snapshots.tier, self._find_past, contributions, dispatch
+        )
+        self._jobs = JobQueue(weights, self._sync.restore, self.results.on_trainer_failed)
+        self._is_sample_queued = False
+
+    async def run(self) -> None:
+        """Restore the weights, then run jobs and audits until cancelled."""
+        async with TaskTree() as tasks:
+            tasks.start("jobs", self._jobs.run(self._require_converging))
+            tasks.start("audits", self._run_audits())
+            await tasks.wait(asyncio.Event())
+
+    async def drain(self) -> None:
+        """Wait until all queued jobs are done."""
+        await self._jobs.drain()
+
+    @property
+    def is_behind(self) -> bool:
+        """True while the weights lack a closed round."""
+        return self._weights.applied < self._member.history.closed_count
+
+    def perform(self, effect: ParameterWork) -> None:
+        """Queue the jobs for an effect."""
+        # No effect announces that the log has agreed on a checkpoint's root, so each one looks.
+        if self.results.checkpoints.has_work:
+            self._jobs.add(self.results.checkpoints.settle)
+        match effect:
+            case ApplyRounds():
+                self._jobs.add(self._sync.apply_settled)
+                self._offer_idle_turn()
+            case Train():
+                self._queue_round(partial(self._work.train, effect), effect.opened.round)
+            case MakeTargets():
+                self._queue_round(partial(self._work.make_targets, effect), effect.round)
+            case AuditAtOnce():
+                self._jobs.add(partial(self._queue_audit, effect))
+            case ReplaceParameters():
+                self._sync.on_diverged()
+            case StoreParameters(tiers):
+                # a lambda, because `applied` must be read when the job runs
+                self._jobs.add(lambda: self._snapshots.take_for(self._weights.applied, tiers))
+            case Evaluate(is_last):
+                self._queue_epoch_end(is_last=is_last)
+            case CountHeldout(peer, claim):
+                self._evaluator.on_claim(peer, claim)
+
+    def measure(self) -> None:
+        """Queue a benchmark of the trainer, whose result goes to the member.
+
+        A busy trainer skips it: waiting for its turn would hold up the rounds to be applied.
+        """
+        if not self._jobs.is_training:
+            self._jobs.add_training(self._work.measure)
+
+    def request_sample(self) -> None:
+        """Queue a text sample of the current weights, unless one is queued already."""
+
+        async def generate() -> None:
+            try:
+                await self._work.generate()
+            finally:
+                self._is_sample_queued = False
+
+        if not self._is_sample_queued:
+            self._is_sample_queued = True
+            self._jobs.add(generate)
+
+    def _queue_round(self, job: Job, round_index: RoundIndex) -> None:
+        """Queue work for a round, after which an audit may get a turn."""
+        if round_index == self._member.history.start_round:
+            self._jobs.add(self.results.evaluate_initial)
+
+        async def work() -> None:
+            async with self._auditor.device:
+                self._auditor.on_round(round_index)  # it queues for the device meanwhile
+                await job()
+
+        self._jobs.add_training(work)
+
+    def _queue_epoch_end(self, *, is_last: bool) -> None:
+        """Queue a checkpoint, and an evaluation unless periodic ones take its place.
+
+        A peer that is catching up skips this, or it would miss the next epoch, unless the run is
+        ending.
+        """
+        is_behind = self._member.history.closed_count - self._weights.applied > MAX_LAG_ROUNDS
+        if is_last or (self._weights.in_sync and not is_behind):
+            self._jobs.add(self.results.save_checkpoint)
+            if is_last or not self.results.checkpoints.is_periodic:
+                self._jobs.add(partial(self.results.evaluate, is_last=is_last))
+            self._jobs.add(self.results.checkpoints.settle)
+
+    async def _on_applied(self, closed: ClosedRound) -> None:
+        """Look for a suspect in a round that was just applied, then save what is due."""
+        if self._evaluator.has_jumped:
+            self._evaluator.has_jumped = False
+            self._auditor.suspicion.on_loss_jump()
+        await self._auditor.watch(closed)
+        await self.results.on_applied()
+
+    def _require_converging(self) -> None:
+        """Raise LossDiverged for a divergence, unless a rewind may be about to cure it."""
+        state = self._member.state
+        me = state.principal_of(self._member.peer)
+        is_rewinding = self._sync.find_rewind() is not None
+        is_accusing = any(me in accusation.signers for accusation in state.accusations)
+        may_rewind = self._auditor.is_hurried or is_accusing or state.rewind_target is not None
+        if not (self._member.is_finished or may_rewind or is_rewinding):
+            self._evaluator.require_converging(state.rules.schedule.learning_rate)
+
+    # Audits
+
+    async def _run_audits(self) -> None:
+        unconvicted = await self._auditor.run()
+        self._jobs.add(partial(self.results.give_up, unconvicted))
+
+    async def _queue_audit(self, request: AuditAtOnce) -> None:
+        """Queue an audit once its round is applied, because then its inputs are here."""
+        await self._sync.apply_settled()
+        self._auditor.add(request)
+
+    def _offer_idle_turn(self) -> None:
+        """Let a peer without samples audit too; the others do so after their own rounds."""
+        if self._member.is_behind:  # catching up needs the link and the device
+            return
+        me = self._member.peer
+        rounds = self._member.state.open_rounds
+        if rounds and all(slot.trainer != me for opened in rounds for slot in opened.slots):
+            self._auditor.on_round(rounds[-1].round)
+
+    async def _find_past(self, index: RoundIndex) -> ParameterOffer | None:
+        """Return the newest valid local snapshot from which a round can be replayed."""
+        history = self._member.history
+        depth = self._member.state.rules.pipeline_depth
+        return await self._snapshots.find_own(lambda offer: is_start(history, offer, index, depth))

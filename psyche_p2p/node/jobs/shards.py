@@ -1,0 +1,265 @@
+"""The node's work in a sharded round: it fetches pieces and sums, reduces, and checks sums.
+
+Each of the member's effects runs in its own task and gets one answer. The arithmetic runs in a
+thread of this process, so it neither waits for the trainer nor needs one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Protocol, TypeAlias
+
+from psyche_p2p import events
+from psyche_p2p.blobs import BlobError, BlobStore, BlobView, Origin, read_layout
+from psyche_p2p.blobs.shards import (
+    HEADER_BYTES,
+    Shard,
+    as_blob_error,
+    check_sum,
+    make_excerpt,
+    read_excerpt,
+    read_index,
+    seal_sum,
+    split_stripes,
+)
+from psyche_p2p.codec import Stripe
+from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.errors import PsycheError, StorageError, Unavailable
+from psyche_p2p.hashing import hash_bytes
+from psyche_p2p.ids import BlobHash, EpochIndex, RoundIndex, short_id
+from psyche_p2p.log import get_logger
+from psyche_p2p.member.effects import CheckSums, FetchPiece, FetchSum, ReduceShard
+from psyche_p2p.member.inputs import Input, PieceFetched, ShardReduced, SumFetched, SumsChecked
+from psyche_p2p.model.spec.schema import model_schema, schema_hash
+from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.net.bulk.client import Contact
+from psyche_p2p.net.tasks import Watchdog, cancel_all
+from psyche_p2p.node.jobs.contributions import Contributions, Members, require_size
+from psyche_p2p.optim.aggregation import SUM_ROUNDING, PeerUpdate, WeightedMean, choose_sum_bits
+from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards, open_contributions
+from psyche_p2p.wire.messages import AttestedBlob, ShardSum
+from psyche_p2p.wire.records import ClosedRound, OpenRound
+
+ShardWork: TypeAlias = FetchPiece | ReduceShard | FetchSum | CheckSums
+_CHECK_S = 30.0
+"""The time to gather one stripe of every update."""
+_EXCERPTS_AT_ONCE = 8  # a server takes 16 calls of one caller
+_MAX_FAULT_CHARACTERS = 400
+_log = get_logger(__name__)
+
+
+class ExcerptClient(Protocol):
+    """The subset of `BulkClient` that fetches one stripe of a piece."""
+
+    async def excerpt(self, contact: Contact, blob_hash: BlobHash, place: int) -> bytes:
+        """Fetch a piece's table and one stripe, unverified."""
+
+
+class ShardWorker:
+    """Executor of the member's effects on pieces and sums."""
+
+    def __init__(
+        self,
+        config: RunConfig,
+        store: BlobStore,
+        contributions: Contributions,
+        client: ExcerptClient,
+        directory: Members,
+        dispatch: Callable[[Input | events.Event], None],
+    ) -> None:
+        self._config = config
+        self._run_id = run_id(config)
+        self._schema_hash = schema_hash(model_schema(config.model))
+        self._store = store
+        self._contributions = contributions
+        self._client = client
+        self._directory = directory
+        self._dispatch = dispatch
+        self._excerpt_calls = asyncio.Semaphore(_EXCERPTS_AT_ONCE)
+        self._secret = contributions.entropy
+        """Draws the stripes to check. A reducer that foresaw them could falsify the others."""
+
+    def perform(self, effect: ShardWork) -> None:
+        """Start the work for an effect; it is cancelled when its round is forgotten."""
+        start = self._contributions.start
+        match effect:
+            case FetchPiece():
+                start(self._fetch_piece(effect), effect.opened.round, effect.blob.blob_hash)
+            case FetchSum():
+                start(self._fetch_sum(effect), effect.closed.round, effect.sum.blob_hash)
+            case ReduceShard():
+                start(self._reduce_shard(effect), effect.closed.round)
+            case CheckSums():
+                start(self._check_sums(effect), effect.closed.round)
+
+    async def _fetch_piece(self, request: FetchPiece) -> None:
+        blob = request.blob
+        shard = request.shard
+
+        async def fetch() -> None:
+            await self._contributions.fetch_index(request)
+            await self._contributions.fetch_piece(
+                blob.blob_hash, shard, request.opened, request.holders
+            )
+
+        is_held, fault = await _attempt(fetch())
+        self._dispatch(PieceFetched(request.opened.round, blob, shard, is_held, fault))
+
+    async def _fetch_sum(self, request: FetchSum) -> None:
+        closed = request.closed
+        named = request.sum
+        shard = self._find_shard(closed, named.shard)
+        bits = choose_sum_bits(closed.bits)
+        # A mean of valid updates is no longer than their bound, but for its own rounding.
+        max_norm = SUM_ROUNDING * compute_norm_bound(self._config, closed.local_steps)
+
+        def check(data: memoryview) -> None:
+            origin = self._origin(request.epoch, closed.round)
+            check_sum(read_layout(data, HEADER_BYTES), origin, shard, bits, max_norm)
+
+        async def fetch() -> None:
+            require_size(named.size_bytes, shard.bound_bytes(bits))
+            await self._contributions.fetch_valid(
+                named.blob_hash, named.size_bytes, closed.round, request.holders, check
+            )
+
+        is_held, fault = await _attempt(fetch())
+        self._dispatch(SumFetched(closed.round, named, is_held, fault))
+
+    async def _reduce_shard(self, request: ReduceShard) -> None:
+        closed = request.closed
+        clock = asyncio.get_running_loop().time
+        began_s = clock()
+        made = None
+        try:
+            made = await self._make_sum(request)
+        except (StorageError, Unavailable, BlobError) as error:
+            _log.warning("shard not reduced", round=closed.round, cause=str(error))
+        else:
+            seconds = clock() - began_s
+            updates = len(closed.accepted)
+            self._dispatch(
+                events.Reduced(closed.round, request.shard, updates, made.size_bytes, seconds)
+            )
+        self._dispatch(ShardReduced(closed.round, request.shard, made))
+
+    async def _make_sum(self, request: ReduceShard) -> ShardSum:
+        closed = request.closed
+        shard = self._find_shard(closed, request.shard)
+        updates = await asyncio.to_thread(self._open, closed, (shard.index,))
+        mean = await asyncio.to_thread(WeightedMean, self._config.model, updates)
+        # a stripe at a time, so that a cancellation does not wait for the whole shard
+        stripes = [await asyncio.to_thread(_reduce, mean, part, closed) for part in shard.stripes]
+        origin = self._origin(request.epoch, closed.round)
+        sealed = await asyncio.to_thread(seal_sum, origin, shard, stripes)
+        # Pinned before it is added, so that the store cannot evict it in between.
+        await self._contributions.keep_in_thread(sealed.blob_hash, closed.round)
+        await asyncio.to_thread(self._store.add, sealed)
+        return ShardSum(shard.index, sealed.blob_hash, sealed.manifest.size_bytes)
+
+    async def _check_sums(self, request: CheckSums) -> None:
+        """Recompute one stripe, and report the sums that state another hash for it."""
+        closed = request.closed
+        shard = self._find_shard(closed, request.shard)
+        stripe = None
+        refuted: tuple[ShardSum, ...] = ()
+        try:
+            # The hashes that each sum states for its stripes.
+            tables = [
+                [claimed for claimed, _ in split_stripes(self._read(named.blob_hash))]
+                for named in request.sums
+            ]
+            if (place := self._choose_place(request.stripe, shard, tables)) is not None:
+                true_hash = await self._recompute(closed, shard, place)
+                pairs = zip(request.sums, tables, strict=True)
+                refuted = tuple(named for named, table in pairs if table[place] != true_hash)
+                stripe = shard.index + place * shard.count
+        except (StorageError, Unavailable, BlobError, asyncio.TimeoutError) as error:
+            _log.info("sum not checked", round=closed.round, cause=str(error) or "too slow")
+        self._dispatch(SumsChecked(closed.round, shard.index, stripe, refuted))
+
+    def _choose_place(
+        self, stripe: int | None, shard: Shard, tables: Sequence[Sequence[BlobHash]]
+    ) -> int | None:
+        """Return the place in its shard of the given stripe, a disputed one or a random one."""
+        places = range(len(shard.stripes))
+        if stripe is not None:
+            # Stripes are dealt to the shards in turn.
+            place, owner = divmod(stripe, shard.count)
+            return place if owner == shard.index and place in places else None
+        disputed = (place for place in places if len({table[place] for table in tables}) > 1)
+        return next(disputed, self._secret.choice(places) if places else None)
+
+    async def _recompute(self, closed: ClosedRound, shard: Shard, place: int) -> bytes:
+        """Return the hash of one stripe's true sum, from that stripe of every update."""
+        fetches = [
+            asyncio.ensure_future(self._fetch_stripe(closed, blob, shard, place))
+            for blob in closed.accepted
+        ]
+        try:
+            with Watchdog(_CHECK_S):
+                parts = [await fetch for fetch in fetches]
+        finally:
+            await cancel_all(fetches)
+        stripe = shard.stripes[place]
+
+        def compute() -> bytes:
+            updates = [
+                replace(update, stripes={stripe.index: data})
+                for update, data in zip(self._open(closed, ()), parts, strict=True)
+            ]
+            return hash_bytes(_reduce(WeightedMean(self._config.model, updates), stripe, closed))
+
+        return await asyncio.to_thread(compute)
+
+    async def _fetch_stripe(
+        self, closed: ClosedRound, blob: AttestedBlob, shard: Shard, place: int
+    ) -> memoryview:
+        """Return one stripe of an accepted update, from the store, a reducer or its trainer."""
+        seats = closed.groups[shard.index].seats
+        holders = (*self._secret.sample(seats, len(seats)), blob.trainer)
+        await self._contributions.fetch(blob.blob_hash, closed.round, holders)
+        entry = read_index(self._read(blob.blob_hash))[shard.index]
+        # `read_excerpt` checks a stripe against the update's index, so any source will do.
+        with suppress(StorageError):
+            excerpt = make_excerpt(self._read(entry.blob_hash), place)
+            return read_excerpt(excerpt, entry, shard, place)
+        members = self._directory.members()
+        async with self._excerpt_calls:
+            for contact in (members[peer] for peer in holders if peer in members):
+                with suppress(PsycheError):
+                    excerpt = await self._client.excerpt(contact, entry.blob_hash, place)
+                    return read_excerpt(excerpt, entry, shard, place)
+        raise Unavailable(f"no peer serves piece {short_id(entry.blob_hash)}")
+
+    def _open(self, closed: ClosedRound, shards: Sequence[int]) -> list[PeerUpdate]:
+        return open_contributions(self._config, self._store, closed, shards)
+
+    def _find_shard(self, of: OpenRound | ClosedRound, index: int) -> Shard:
+        return list_shards(self._config.model, of.shard_count)[index]
+
+    def _origin(self, epoch: EpochIndex, index: RoundIndex) -> Origin:
+        return Origin(self._run_id, epoch, index, UNIVERSAL, self._schema_hash)
+
+    def _read(self, blob_hash: BlobHash) -> BlobView:
+        return read_layout(self._store.read(blob_hash))
+
+
+def _reduce(mean: WeightedMean, stripe: Stripe, closed: ClosedRound) -> bytes:
+    with as_blob_error():
+        return mean.reduce(stripe, closed.bits).encode()
+
+
+async def _attempt(fetch: Awaitable[None]) -> tuple[bool, str | None]:
+    """Return whether a blob was fetched and is valid, and the fault if it is invalid."""
+    try:
+        await fetch
+    except (Unavailable, StorageError) as error:
+        _log.warning("blob of a shard unavailable", cause=str(error))
+        return False, None
+    except BlobError as error:
+        return False, str(error)[:_MAX_FAULT_CHARACTERS]
+    return True, None

@@ -1,0 +1,330 @@
+"""Weight snapshots in the blob store, from which this peer restarts and others sync.
+
+The newest of the peer's own tier are listed on disk and pinned together with every later update, so
+after a crash it replays those rounds instead of downloading the model. Those of the log's
+rewind points are kept too, for audits and rewinds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable, Container, Mapping
+from pathlib import Path
+from typing import Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from psyche_p2p.blobs import BlobStore, check_blob, validate_blob
+from psyche_p2p.blobs.store import ALWAYS
+from psyche_p2p.config import RunConfig
+from psyche_p2p.files import write_atomically
+from psyche_p2p.ids import BlobHash, ParamRoot, RoundIndex, Tier
+from psyche_p2p.log import get_logger
+from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.model.spec.param_root import ParamTree, bind_roots
+from psyche_p2p.model.spec.tokenizer_files import (
+    bundled_files,
+    describe_tokenizer_files,
+    split_tokenizer_files,
+)
+from psyche_p2p.net.download.parameters import ParameterOffers
+from psyche_p2p.node.jobs.contributions import Contributions
+from psyche_p2p.node.storage.capacity import KEPT_SNAPSHOTS, SNAPSHOT_ROUNDS
+from psyche_p2p.optim.replica import STATE_PREFIX, compute_optimizer_roots
+from psyche_p2p.training.ipc import messages
+from psyche_p2p.training.ipc.formats import expect_parameters
+from psyche_p2p.wire.requests import ParameterOffer
+
+MAX_REPLAYED_ROUNDS = 2 * SNAPSHOT_ROUNDS  # from genesis, by a peer without a snapshot
+_DEMAND_ROUNDS = 4
+"""Requested snapshots are taken at multiples of this round number."""
+_SNAPSHOT_SHARE = 50  # at most 1/N of the time goes into periodic snapshots
+_DEMAND_SHARE = 20  # at most 1/N into requested ones, however many peers ask
+_POINTS_SHARE = 2
+"""Up to 1/N of the store holds the snapshots of rewind points."""
+_log = get_logger(__name__)
+
+
+class SnapshotSource(Protocol):
+    """Other peers as a source of snapshots."""
+
+    async def fetch(self) -> ParameterOffer:
+        """Download a snapshot that matches the log into the store."""
+
+    def find_fault(self, offer: ParameterOffer) -> str | None:
+        """Verify a stored snapshot against the log; return the fault or None."""
+
+
+class Snapshots:
+    """Index of this peer's snapshots, and of the smaller tiers' that it offers."""
+
+    def __init__(
+        self,
+        path: Path,
+        store: BlobStore,
+        tier: Tier,
+        offers: ParameterOffers,
+    ) -> None:
+        self._path = path
+        self._store = store
+        self.tier = tier
+        self._offers = offers
+        self._own = [
+            offer
+            for offer in read_offers(path)
+            if offer.tier == tier and store.has(offer.blob_hash)
+        ]
+        """The snapshots of this peer's tier, newest first."""
+        for offer in self._own:
+            offers.offer(offer)
+
+    @property
+    def own(self) -> tuple[ParameterOffer, ...]:
+        return tuple(self._own)
+
+    @property
+    def oldest_round(self) -> RoundIndex | None:
+        """The round of the oldest snapshot from which this peer may restart."""
+        return self._own[:KEPT_SNAPSHOTS][-1].param_round if self._own else None
+
+    def wanted_tiers(self) -> frozenset[Tier]:
+        """Return the tiers that peers have requested recently."""
+        return self._offers.wanted_tiers()
+
+    def find_last(self, tier: Tier) -> ParameterOffer | None:
+        """Return the newest offered snapshot of a tier."""
+        return next((offer for offer in self._offers.current() if offer.tier == tier), None)
+
+    def has(self, param_round: RoundIndex, tier: Tier) -> bool:
+        return any(
+            (offer.param_round, offer.tier) == (param_round, tier)
+            for offer in (*self._offers.current(), *self._own)
+        )
+
+    def add(self, offer: ParameterOffer, points: Container[RoundIndex]) -> None:
+        """Offer a new snapshot. Of this peer's tier, keep the newest and those of these rounds."""
+        self._store.pin(offer.blob_hash, offer.param_round)
+        replaced = list(self._offers.offer(offer))
+        if offer.tier == self.tier:
+            # Newest first, and of two for one round the new one.
+            known = sorted({offer, *self._own}, key=lambda own: (-own.param_round, own != offer))
+            lasting = self._choose_lasting(known, points)
+            self._own = [old for old in known if old in lasting or old in known[:KEPT_SNAPSHOTS]]
+            replaced += [old for old in known if old not in self._own]
+            _write(self._path, self._own)
+            for old in known:
+                if old in lasting:
+                    self._store.pin(old.blob_hash, ALWAYS)
+                else:
+                    self._store.unpin(old.blob_hash, ALWAYS)
+        for old in replaced:
+            # A snapshot that is still offered stays: a joining peer may be downloading it.
+            if old not in self._own and not self._offers.is_public(old.blob_hash):
+                self._store.unpin(old.blob_hash, old.param_round)
+
+    def _choose_lasting(
+        self, newest_first: list[ParameterOffer], points: Container[RoundIndex]
+    ) -> list[ParameterOffer]:
+        """Select the snapshots that are never evicted: the newest, and the points that fit.
+
+        The oldest point comes first, because every rewind can end there.
+        """
+        newest, *older = newest_first
+        at_points = [old for old in older if old.param_round in points]
+        by_priority = at_points[-1:] + at_points[:-1]
+        room = self._store.max_bytes // _POINTS_SHARE // newest.size_bytes
+        return [newest, *by_priority[: max(0, room - 1)]]
+
+    def check(self, offer: ParameterOffer) -> bool:
+        """Hash a snapshot, and return whether it is still stored and intact."""
+        return check_blob(self._store, offer.blob_hash)
+
+    def forget_lost(self) -> None:
+        """Forget the snapshots that were damaged or evicted, so that new ones are taken."""
+        for offer in (*self._offers.current(), *self._own):
+            if not self._store.has(offer.blob_hash):
+                self.forget(offer)
+
+    def forget(self, offer: ParameterOffer) -> None:
+        """Withdraw and delete an unusable snapshot."""
+        self._own = [own for own in self._own if own != offer]
+        self._offers.withdraw(offer.blob_hash)
+        self._store.unpin(offer.blob_hash, ALWAYS)  # its good chunks may remain, as a partial blob
+        self._store.remove(offer.blob_hash)
+        _write(self._path, self._own)
+
+
+class SnapshotPolicy:
+    """Decides when the trainer takes a snapshot, and which ones the log vouches for."""
+
+    def __init__(
+        self,
+        snapshots: Snapshots,
+        source: SnapshotSource,
+        history: RoundHistory,
+        contributions: Contributions,
+        ask: Callable[[messages.Snapshot], Awaitable[messages.Snapshotted]],
+    ) -> None:
+        self._snapshots = snapshots
+        self.source = source
+        self._history = history
+        self._contributions = contributions
+        self._ask = ask
+        self._next_periodic_at = 0.0
+        self._next_demand_at = 0.0
+
+    async def find_own(self, fits: Callable[[ParameterOffer], bool]) -> ParameterOffer | None:
+        """Return the newest local snapshot that fits and matches the log."""
+        for offer in filter(fits, self._snapshots.own):
+            if not await asyncio.to_thread(self._snapshots.check, offer):
+                continue
+            fault = await asyncio.to_thread(self.source.find_fault, offer)
+            if fault is None:
+                return offer
+            _log.debug("snapshot skipped", rounds=offer.param_round, cause=fault)
+        return None
+
+    def keep(self, offer: ParameterOffer) -> None:
+        """Add a downloaded snapshot to this peer's own."""
+        self._snapshots.add(offer, self._list_points())
+
+    async def take_for(self, applied: RoundIndex, tiers: frozenset[Tier]) -> None:
+        """Snapshot this peer's tier and the requested smaller ones, while no round is open."""
+        own = self._snapshots.tier
+        for tier in {own, *(wanted for wanted in tiers if wanted > own)}:
+            await self._take(applied, tier)
+
+    async def take_if_point(self, applied: RoundIndex) -> None:
+        """Snapshot a rewind point, however long that takes."""
+        if applied in self._list_points():
+            await self._take(applied, self._snapshots.tier)
+
+    async def take_if_due(self, applied: RoundIndex) -> None:
+        """Take the requested and the periodic snapshots, each within its share of the time."""
+        now = asyncio.get_running_loop().time()
+        own = self._snapshots.tier
+        if now >= self._next_demand_at:
+            # at the same rounds all peers offer one blob, but a tier's first offer cannot wait
+            is_turn = applied % _DEMAND_ROUNDS == 0
+            seconds = 0.0
+            for tier in self._snapshots.wanted_tiers():
+                if tier >= own and (is_turn or not self._is_offered(applied, tier)):
+                    seconds += await self._take(applied, tier)
+            self._next_demand_at = now + _DEMAND_SHARE * seconds
+        if applied % SNAPSHOT_ROUNDS == 0 and now >= self._next_periodic_at:
+            await self._take(applied, own)
+
+    async def _take(self, applied: RoundIndex, tier: Tier) -> float:
+        """Take a snapshot if one is needed, and return the seconds that it took."""
+        points = self._list_points()
+        self._snapshots.forget_lost()
+        if self._snapshots.has(applied, tier):
+            return 0.0
+        if applied not in points and not self._may_replace_last(applied, tier):
+            return 0.0
+        made = await self._ask(messages.Snapshot(applied, tier))
+        self._snapshots.add(made.offer, points)
+        self._next_periodic_at = asyncio.get_running_loop().time() + _SNAPSHOT_SHARE * made.seconds
+        if (oldest := self._snapshots.oldest_round) is not None:
+            # A restart replays from that snapshot. The history may keep more rounds, for audits.
+            first_kept = self._history.forget_before(oldest)
+            self._contributions.forget_before(first_kept)
+        return made.seconds
+
+    def _list_points(self) -> list[RoundIndex]:
+        return [point.round for point in self._history.rewind_points]
+
+    def _is_offered(self, applied: RoundIndex, tier: Tier) -> bool:
+        """Return whether a joining peer can catch up from this tier's last snapshot."""
+        last = self._snapshots.find_last(tier)
+        return last is not None and applied - last.param_round <= MAX_REPLAYED_ROUNDS
+
+    def _may_replace_last(self, applied: RoundIndex, tier: Tier) -> bool:
+        """Return whether the log has agreed on the root of the last snapshot or of a new one.
+
+        Until then the previous snapshot is needed: a recount starts from it if holders disagree.
+        """
+        last = self._snapshots.find_last(tier)
+        history = self._history
+        if last is None or history.agreement(last.param_round) or history.agreement(applied):
+            return True
+        if last.param_round > history.agreed_through:
+            return False
+        self._snapshots.forget(last)  # the log went past it, so it can never be verified
+        return True
+
+
+def find_parameters_fault(
+    store: BlobStore,
+    config: RunConfig,
+    offer: ParameterOffer,
+    agreed: Mapping[RoundIndex, tuple[ParamRoot, ...]],
+) -> str | None:
+    """Verify a snapshot against the log's parameter root; return the fault or None.
+
+    The blob is untrusted, so its shapes are validated before it is hashed. Its round is checked
+    too, because the trainer continues from there.
+    """
+    roots = agreed.get(offer.param_round)
+    if roots is None:
+        return f"the log names no parameters of round {offer.param_round}"
+    tree = ParamTree(config.model, offer.tier)
+    tokenizer_files: dict[str, bytes] = {}
+    optimizer_state: dict[str, NDArray[np.generic]] = {}
+
+    def on_tensor(name: str, tensor: NDArray[np.generic]) -> None:
+        if name.startswith(STATE_PREFIX):
+            optimizer_state[name] = tensor
+            return
+        parameters, files = split_tokenizer_files({name: tensor})
+        tree.update(parameters)
+        tokenizer_files.update(files)
+
+    wanted = expect_parameters(config, offer.tier, offer.param_round, offer.size_bytes)
+    reasons = validate_blob(store.read(offer.blob_hash), wanted, on_tensor)
+    if reasons:
+        return str(reasons[0])
+    if describe_tokenizer_files(tokenizer_files) != bundled_files(config.model):
+        return "the tokenizer's files in it are not those of the run"
+    # The log's root covers the optimizer's state too, and lists the smallest tier's first.
+    optimizer_roots = compute_optimizer_roots(config.model, offer.tier, optimizer_state)
+    root = bind_roots(tree.list_roots(), optimizer_roots)[-1]
+    expected = roots[config.model.max_tier - offer.tier]
+    if root != expected:
+        return f"param root {root.hex()[:16]}, the log says {expected.hex()[:16]}"
+    return None
+
+
+def read_offers(path: Path) -> list[ParameterOffer]:
+    """Read a peer's snapshot list, newest first; empty if it is missing or corrupt."""
+    try:
+        entries = json.loads(path.read_text())
+        return [
+            ParameterOffer(
+                Tier(entry["tier"]),
+                RoundIndex(entry["param_round"]),
+                BlobHash(bytes.fromhex(entry["blob"])),
+                int(entry["size_bytes"]),
+            )
+            for entry in entries
+        ]
+    except FileNotFoundError:
+        return []
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        _log.warning("snapshot list is damaged; fetching the weights", cause=str(error))
+        return []
+
+
+def _write(path: Path, offers: list[ParameterOffer]) -> None:
+    entries = [
+        {
+            "tier": offer.tier,
+            "param_round": offer.param_round,
+            "blob": offer.blob_hash.hex(),
+            "size_bytes": offer.size_bytes,
+        }
+        for offer in offers
+    ]
+    write_atomically(path, json.dumps(entries).encode())

@@ -1,0 +1,108 @@
+"""The trainer's speed: benchmarked once, updated by every round, and kept across restarts."""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from dataclasses import asdict
+from pathlib import Path
+from statistics import median
+
+from psyche_p2p.errors import StorageError
+from psyche_p2p.files import write_atomically
+from psyche_p2p.log import get_logger
+from psyche_p2p.member.inputs import Speed
+from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerFailed, TrainerLost
+from psyche_p2p.training.ipc.messages import Measure, Measured, Ready, Setup
+
+_WINDOW = 3
+"""The speed is a median of this many rounds, so that one disturbed round costs no samples."""
+_LARGEST = (1 << 32) - 1
+"""A join states the step time in 32 bits."""
+_log = get_logger(__name__)
+
+
+class SpeedRecord:
+    """The current speed of one trainer setup, backed by a file with an entry for each setup."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._key: str | None = None
+        """The setup's entry in the file; None until the trainer is ready."""
+        self._stored: dict[str, Speed] = {}
+        self._recent: deque[Measured] = deque(maxlen=_WINDOW)
+        self.current: Speed | None = None
+        """None while the speed is unknown."""
+
+    async def recall_or_measure(self, trainer: TrainerClient, setup: Setup, ready: Ready) -> None:
+        """Take this setup's speed from the file, or benchmark the trainer if it is not there."""
+        self._key = _describe_setup(setup, ready)
+        self._stored = _read_speeds(self._path)
+        if self._key in self._stored:
+            self.current = self._stored[self._key]
+            return
+        try:
+            measured = await trainer.ask(Measure())
+        except (TrainerFailed, TrainerLost) as error:  # the first round may still succeed
+            _log.warning("the trainer's speed is unknown", cause=str(error))
+            return
+        assert isinstance(measured, Measured), f"{measured} to Measure"
+        speed = self.on_benchmark(measured)
+        _log.debug("speed measured", **asdict(speed))
+
+    def on_round(self, measured: Measured) -> Speed:
+        """Add the timing of a real round, and return the new estimate."""
+        self._recent.append(measured)
+        tokens_per_s = median(recent.tokens_per_s for recent in self._recent)
+        step_s = median(recent.step_s for recent in self._recent)
+        return self._adopt(Measured(tokens_per_s, step_s))
+
+    def on_benchmark(self, measured: Measured) -> Speed:
+        """Replace the estimate by the result of a benchmark, and return it."""
+        self._recent.clear()
+        return self._adopt(measured)
+
+    def _adopt(self, measured: Measured) -> Speed:
+        speed = Speed(
+            # at least 1, because the log takes 0 for unknown
+            tokens_per_s=min(max(1, round(measured.tokens_per_s)), _LARGEST),
+            step_ms=min(round(1000 * measured.step_s), _LARGEST),
+        )
+        self.current = speed
+        if self._key is None:
+            return speed
+        stored = self._stored.get(self._key)
+        if stored is None or not speed.is_near(stored):  # noise is not worth a write each round
+            self._stored[self._key] = speed
+            self._write()
+        return speed
+
+    def _write(self) -> None:
+        entries = {key: (speed.tokens_per_s, speed.step_ms) for key, speed in self._stored.items()}
+        try:
+            write_atomically(self._path, json.dumps(entries).encode())
+        except StorageError as error:
+            _log.warning("the measured speed is not saved", cause=str(error))
+
+
+def _describe_setup(setup: Setup, ready: Ready) -> str:
+    """Return the key of a remembered speed: the settings that change it within one run."""
+    return (
+        f"tier {setup.tier}, {ready.device}, {ready.precision}, base {setup.base_precision}, "
+        f"threads {setup.threads}, compile {setup.compile}, helper {setup.helper}"
+    )
+
+
+def _read_speeds(path: Path) -> dict[str, Speed]:
+    """Read the file, less what is damaged: a missing speed is only measured again."""
+    try:
+        speeds = {key: Speed(*entry) for key, entry in json.loads(path.read_bytes()).items()}
+    except (OSError, ValueError, TypeError, AttributeError):
+        return {}
+    return {key: speed for key, speed in speeds.items() if _is_plausible(speed)}
+
+
+def _is_plausible(speed: Speed) -> bool:
+    numbers = speed.tokens_per_s, speed.step_ms
+    are_in_range = all(type(number) is int and 0 <= number <= _LARGEST for number in numbers)
+    return are_in_range and speed.tokens_per_s > 0

@@ -1,0 +1,275 @@
+"""The trainer's weights, and how they are kept in step with the block log.
+
+Every failure (a trainer crash, a missing blob, a root mismatch) has the same recovery: load a
+snapshot, local or from peers, and apply every round closed since.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TypeAlias, TypeVar
+
+from psyche_p2p import events
+from psyche_p2p.blobs import BlobError
+from psyche_p2p.errors import StorageError, Unavailable
+from psyche_p2p.ids import RoundIndex
+from psyche_p2p.log import get_logger
+from psyche_p2p.member.divergence import DivergenceStreak
+from psyche_p2p.member.history import RoundHistory
+from psyche_p2p.member.inputs import Input, ParametersChanged, ParametersMissing, Roots
+from psyche_p2p.member.member import MemberCore
+from psyche_p2p.node.jobs.contributions import Contributions
+from psyche_p2p.node.jobs.snapshots import MAX_REPLAYED_ROUNDS, SnapshotPolicy
+from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerFailed, TrainerLost
+from psyche_p2p.training.ipc import messages
+from psyche_p2p.wire.records import ClosedRound, RewindRound
+from psyche_p2p.wire.requests import ParameterOffer
+
+RECOVERABLE = (Unavailable, StorageError, BlobError)
+"""The failures after which the weights are restored."""
+_KEPT_ROOTS = 64
+_RETRY_S = 1.0
+_READ_AHEAD_ROUNDS = 2
+"""Enough to keep the link busy while a round is applied. More would delay the one needed next."""
+
+EventT = TypeVar("EventT")
+Dispatch: TypeAlias = Callable[[Input | events.Event], None]
+"""Queues an input for the member, or emits an event."""
+_log = get_logger(__name__)
+
+
+class Weights:
+    """The node's record of the weights in the trainer, through which every job asks the trainer."""
+
+    def __init__(self, trainer: TrainerClient, history: RoundHistory, dispatch: Dispatch) -> None:
+        self._trainer = trainer
+        self._history = history
+        self._dispatch = dispatch
+        self.applied = history.start_round
+        """The number of rounds that the weights include, which is the next round to apply."""
+        self.roots: dict[RoundIndex, Roots] = {}
+        """The roots after each of the recent rounds. The log may agree on them much later."""
+        self.in_sync = False
+        """True if the weights are loaded and, as far as this peer knows, match the log."""
+        self._is_fresh = True  # the trainer has the run's initial parameters
+        self._restarts = 0
+        """The trainer's restart count when the last restore began."""
+        self._reported_restarts = 0
+        self._last_logged_error: str | None = None
+
+    async def ask(self, command: messages.Command, expected: type[EventT]) -> EventT:
+        """Run a command, unless the trainer has been restarted since the last restore began."""
+        if self._restarts != self._trainer.restarts:  # another job got the TrainerLost
+            raise TrainerLost("the trainer was restarted and has lost its weights")
+        response = await self._trainer.ask(command)
+        assert isinstance(response, expected), f"{response} to {type(command).__name__}"
+        return response
+
+    def begin_restore(self) -> None:
+        """Let commands reach a restarted trainer again."""
+        self._restarts = self._trainer.restarts
+
+    def end_restore(self) -> None:
+        self.in_sync = True
+        self._last_logged_error = None
+
+    def keep_initial(self) -> bool:
+        """Go on from the initial weights; False if they are gone or the log contradicts them."""
+        if not self._is_fresh or self._trainer.ready is None:
+            return False
+        first = self._history.start_round
+        roots = self._trainer.ready.roots
+        self.roots = {first: roots}
+        self.applied = first
+        agreed = self._history.agreed_roots.get(first)
+        # Roots begin with the smallest tier's, so a sub-model's are a prefix of the log's.
+        return agreed is None or agreed[: len(roots)] == roots
+
+    async def load(self, offer: ParameterOffer, rounds: RoundIndex | None) -> None:
+        """Load a snapshot; after a rewind it counts as so many `rounds`."""
+        self._is_fresh = False
+        loaded = await self.ask(messages.Load(offer.blob_hash, rounds), messages.Loaded)
+        self.applied = loaded.param_round
+        self.roots = {loaded.param_round: loaded.roots}
+
+    async def apply(self, closed: ClosedRound) -> None:
+        """Apply a round, whose accepted updates are in the store."""
+        self._is_fresh = False
+        applied = await self.ask(messages.Apply(closed), messages.Applied)
+        if applied.metrics:
+            self._dispatch(events.Metrics(closed.round, applied.metrics))
+        self.applied = RoundIndex(closed.round + 1)
+        self.roots[self.applied] = applied.roots
+        while len(self.roots) > _KEPT_ROOTS:
+            oldest = next(iter(self.roots))
+            del self.roots[oldest]
+        self.report_applied(applied.seconds)
+
+    def report_applied(self, seconds: float) -> None:
+        roots = tuple(root.hex() for root in self.roots[self.applied])
+        self._dispatch(events.Applied(self.applied, roots, seconds))
+        self.report_roots()
+
+    def report_roots(self) -> None:
+        """Report the current roots to the member; none while out of sync."""
+        self._dispatch(ParametersChanged(self.applied, dict(self.roots) if self.in_sync else {}))
+
+    def lose(self) -> None:
+        """Mark the weights as out of sync, and take their roots back from the member."""
+        self.in_sync = False
+        self.report_roots()
+
+    def on_failure(self, error: Exception) -> None:
+        """Lose the weights, and report the cause once."""
+        self.lose()
+        if isinstance(error, TrainerLost):
+            self._is_fresh = True
+            if self._reported_restarts != self._trainer.restarts:  # two jobs may see the same crash
+                self._reported_restarts = self._trainer.restarts
+                self._dispatch(events.Restarted("trainer", str(error)))
+        elif self._last_logged_error != str(error):
+            # a joining peer retries until a member has taken a snapshot for it
+            self._last_logged_error = str(error)
+            log = _log.info if isinstance(error, Unavailable) else _log.warning
+            log("waiting for the parameters", cause=str(error))
+
+
+class WeightSync:
+    """Brings the weights to the head of the log: restores them, applies rounds, and rewinds."""
+
+    def __init__(
+        self,
+        weights: Weights,
+        member: MemberCore,
+        contributions: Contributions,
+        snapshots: SnapshotPolicy,
+        on_applied: Callable[[ClosedRound], Awaitable[None]],
+        on_rewound: Callable[[], None],
+        dispatch: Dispatch,
+    ) -> None:
+        self._weights = weights
+        self._member = member
+        self._history = member.history
+        self._contributions = contributions
+        self._snapshots = snapshots
+        self._on_applied = on_applied
+        self._on_rewound = on_rewound
+        self._dispatch = dispatch
+        self._divergences = DivergenceStreak(member.history)
+        self._has_diverged = False  # the local snapshots are suspect too
+
+    def on_diverged(self) -> None:
+        """Have the weights replaced before the next job, from peers if possible."""
+        self._weights.in_sync = False
+        self._has_diverged = True
+
+    async def restore(self) -> None:
+        """Load parameters that the log vouches for, and apply every round settled since.
+
+        Retries until a source is available; raises DivergenceError if reloading does not help.
+        """
+        weights = self._weights
+        has_diverged = self._has_diverged
+        attempts = [self._restore_locally, self._restore_from_peers]
+        if has_diverged:
+            self._divergences.on_diverged(weights.roots)
+            attempts.reverse()
+        while not weights.in_sync:
+            for attempt in attempts:
+                weights.begin_restore()
+                self._contributions.distrust_disk()  # a damaged update may be the cause
+                try:
+                    if await attempt():
+                        if has_diverged:
+                            self._divergences.on_reloaded(weights.applied)
+                        await self.apply_settled()
+                        weights.end_restore()
+                        self._has_diverged = False
+                        break
+                except (*RECOVERABLE, TrainerFailed) as error:
+                    weights.on_failure(error)
+            else:  # neither source has worked
+                self._dispatch(ParametersMissing(self._history.closed_count))
+                await asyncio.sleep(_RETRY_S)
+        weights.report_roots()
+
+    async def _restore_locally(self) -> bool:
+        """Load the newest valid snapshot or keep the initial weights; False if neither works."""
+        first = self._history.find_branch_start(self._history.closed_count)
+        # Of the snapshots from before the last rewind, only that of its target is of use.
+        rewound_to = [rewind.to_round for rewind in self._history.rewinds[-1:]]
+        offer = await self._snapshots.find_own(
+            lambda offer: offer.param_round >= first or offer.param_round in rewound_to
+        )
+        if offer is None:
+            return self._has_all_rounds() and self._weights.keep_initial()
+        await self._load(offer)
+        return True
+
+    def _has_all_rounds(self) -> bool:
+        """Return whether all rounds since genesis are known and few enough to replay."""
+        settled = range(self._history.start_round, self._history.closed_count)
+        return len(settled) <= MAX_REPLAYED_ROUNDS and all(
+            self._history.round(RoundIndex(index)) is not None for index in settled
+        )
+
+    async def _restore_from_peers(self) -> bool:
+        await self._wait_while_resting()
+        offer = await self._snapshots.source.fetch()
+        await self._load(offer)
+        self._snapshots.keep(offer)  # the others may not be back
+        return True
+
+    async def _load(self, offer: ParameterOffer, rounds: RoundIndex | None = None) -> None:
+        if self._history.is_undone(self._weights.applied):
+            self._on_rewound()
+        await self._weights.load(offer, rounds)
+
+    async def apply_settled(self) -> None:
+        """Apply every round and rewind that the log has settled, and take the due snapshots."""
+        weights = self._weights
+        while True:
+            await self._wait_while_resting()
+            await self._snapshots.take_if_point(weights.applied)
+            if (rewind := self.find_rewind()) is not None:
+                await self._rewind(rewind)
+            if weights.applied < self._history.known_round:
+                cause = f"the log no longer has round {weights.applied}: newer weights are due"
+                raise Unavailable(cause)
+            if (closed := self._history.round(weights.applied)) is None:
+                return
+            if self.find_rewind() is None:  # one may have come meanwhile
+                await self._contributions.fetch_accepted(closed)
+                self._read_ahead(closed.round)
+                await weights.apply(closed)
+                await self._snapshots.take_if_due(weights.applied)
+                await self._on_applied(closed)
+
+    def _read_ahead(self, after: RoundIndex) -> None:
+        for index in range(after + 1, after + 1 + _READ_AHEAD_ROUNDS):
+            if (closed := self._history.round(RoundIndex(index))) is not None:
+                self._contributions.prefetch_accepted(closed)
+
+    async def _wait_while_resting(self) -> None:
+        """Hold back all downloads of a joiner that has given up catching up, for this epoch."""
+        while self._member.is_resting:  # noqa: ASYNC110 (the sans-IO member has no event)
+            await asyncio.sleep(_RETRY_S)
+
+    def find_rewind(self) -> RewindRound | None:
+        """Return the last rewind, unless the weights have it; it skips all rounds before it."""
+        rewinds = self._history.rewinds
+        if rewinds and rewinds[-1].round >= self._weights.applied:
+            return rewinds[-1]
+        return None
+
+    async def _rewind(self, rewind: RewindRound) -> None:
+        """Load a rewind point's snapshot, and offer it to the members that lack theirs."""
+        offer = await self._snapshots.find_own(lambda offer: offer.param_round == rewind.to_round)
+        if offer is None:
+            raise Unavailable(f"the run is rewound to round {rewind.to_round}, which is not here")
+        # Round numbers go on, so the old weights count as those after the rewind's own round.
+        await self._load(offer, RoundIndex(rewind.round + 1))
+        self._weights.report_applied(seconds=0.0)
+        tiers = frozenset(member.join.tier for member in self._member.state.active_members)
+        await self._snapshots.take_for(self._weights.applied, tiers)

@@ -1,0 +1,236 @@
+"""The trainer's work with weights that are in sync: its part in a round, and the run's results."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import NoReturn
+
+from psyche_p2p import events
+from psyche_p2p.coordinator.audits import find_clean_round
+from psyche_p2p.coordinator.rewinds import find_point
+from psyche_p2p.coordinator.state.budget import is_spent
+from psyche_p2p.errors import AuditFailed, ExitCode
+from psyche_p2p.ids import RoundIndex
+from psyche_p2p.log import get_logger
+from psyche_p2p.member.effects import MakeTargets, Train
+from psyche_p2p.member.inputs import TargetsMade, UpdateTrained
+from psyche_p2p.member.member import MemberCore
+from psyche_p2p.node.jobs.checkpoints import Checkpoints
+from psyche_p2p.node.jobs.contributions import Contributions
+from psyche_p2p.node.jobs.evaluation import Evaluator
+from psyche_p2p.node.jobs.snapshots import SnapshotPolicy
+from psyche_p2p.node.jobs.speed import SpeedRecord
+from psyche_p2p.node.jobs.trainer_client import TrainerFailed
+from psyche_p2p.node.jobs.weights import RECOVERABLE, Dispatch, Weights
+from psyche_p2p.observe.run_history import advise_ban
+from psyche_p2p.training.ipc import messages
+from psyche_p2p.wire import Commitment, Verdict
+
+_GENERATE_S = 3.0
+_log = get_logger(__name__)
+
+
+class RoundWork:
+    """Computes this peer's updates, its students' targets, its speed and text samples."""
+
+    def __init__(
+        self,
+        weights: Weights,
+        member: MemberCore,
+        contributions: Contributions,
+        evaluator: Evaluator,
+        speed: SpeedRecord,
+        dispatch: Dispatch,
+    ) -> None:
+        self._weights = weights
+        self._member = member
+        self._contributions = contributions
+        self._evaluator = evaluator
+        self._speed = speed
+        self._dispatch = dispatch
+        self._last_update: tuple[Commitment, int] | None = None
+        """This peer's last commitment, and the learning rate bits of its round."""
+
+    async def train(self, train: Train) -> None:
+        """Train a batch and commit to its update, if the round is still open."""
+        if not self._member.is_open(train.opened.round):
+            return
+        batch = train.slot.batch
+        opened = train.opened
+        command = messages.Train(
+            epoch=train.epoch,
+            round=opened.round,
+            batch=batch,
+            learning_rate_bits=opened.learning_rate_bits,
+            teacher=train.slot.teacher,
+            targets_commitment=train.targets_commitment,
+            local_steps=opened.local_steps,
+            bits=opened.bits,
+            previous=self._find_previous(train),
+            shard_count=opened.shard_count,
+        )
+        made = await self._weights.ask(command, messages.Trained)
+        self._evaluator.on_trained()
+        self._report(opened.round, made)
+        self._dispatch(
+            events.Trained(
+                opened.round, batch.start, batch.end, made.loss, made.tokens, made.seconds
+            )
+        )
+        self._show(*made.examples)
+        speed = self._speed.on_round(made.speed)
+        self._dispatch(speed)
+        commitment = replace(made.commitment, tokens_per_s=speed.tokens_per_s)
+        self._contributions.keep_own(commitment)
+        # With overlap, the next update looks ahead by this one, and names it for its auditors.
+        self._last_update = commitment, opened.learning_rate_bits
+        self._dispatch(UpdateTrained(commitment))
+
+    def _find_previous(self, train: Train) -> messages.Previous | None:
+        """Return this peer's update of the round before, unless the log is sure to omit it.
+
+        An update that builds on an omitted one cannot be audited, so it would be omitted too.
+        """
+        if self._last_update is None:
+            return None
+        last, rate_bits = self._last_update
+        if last.round != train.opened.round - 1:
+            return None
+        if not self._member.history.may_hold(last, train.slot.trainer):
+            return None
+        return messages.Previous(last.blob_hash, rate_bits)
+
+    async def make_targets(self, request: MakeTargets) -> None:
+        """Compute a student's targets, if the round is still open and we have its weights."""
+        is_behind = self._weights.applied < request.round - self._member.state.rules.pipeline_depth
+        if is_behind or not self._member.is_open(request.round):
+            return
+        made = await self._weights.ask(request, messages.TargetsMade)
+        self._report(request.round, made)
+        self._contributions.keep_own(made.commitment)
+        self._dispatch(TargetsMade(made.commitment))
+
+    async def measure(self) -> None:
+        """Benchmark the trainer; the result goes to the member."""
+        measured = await self._weights.ask(messages.Measure(), messages.Measured)
+        self._dispatch(self._speed.on_benchmark(measured))
+
+    async def generate(self) -> None:
+        """Show a text sample of the current weights."""
+        self._show(await self._weights.ask(messages.Generate(_GENERATE_S), messages.Generated))
+
+    def _show(self, *examples: messages.Generated) -> None:
+        applied = self._weights.applied
+        for made in examples:
+            tokens = self._member.history.tokens_after(applied)
+            self._dispatch(events.Sampled(applied, tokens, made.prompt, made.text, made.reward))
+
+    def _report(self, index: RoundIndex, response: messages.WithMetrics) -> None:
+        if response.metrics:
+            self._dispatch(events.Metrics(index, response.metrics))
+
+
+class Results:
+    """Saves and evaluates the weights: periodically, at an epoch's end, and when the peer stops."""
+
+    def __init__(
+        self,
+        weights: Weights,
+        member: MemberCore,
+        snapshots: SnapshotPolicy,
+        checkpoints: Checkpoints,
+        evaluator: Evaluator,
+    ) -> None:
+        self._weights = weights
+        self._member = member
+        self._snapshots = snapshots
+        self.checkpoints = checkpoints
+        self._evaluator = evaluator
+        self.clean_weights: tuple[RoundIndex, Path] | None = None
+        """After `AuditFailed`, a checkpoint from before the cheat, if there are trained weights."""
+
+    async def on_applied(self) -> None:
+        """Save and evaluate the weights, if a periodic checkpoint is due."""
+        applied = self._weights.applied
+        # The last weights are saved and evaluated by the epoch's end, more fully.
+        is_last = is_spent(self._member.state) and applied == self._member.history.closed_count
+        if self.checkpoints.is_scheduled(applied) and not is_last:
+            await self.save_checkpoint()  # first: evaluating waits for the round in training
+            await self.evaluate()
+
+    async def evaluate_initial(self) -> None:
+        """Measure the loss before training, if the weights are still the run's first."""
+        if self._weights.applied == self._member.history.start_round:
+            await self.evaluate()
+
+    async def evaluate(self, *, is_last: bool = False) -> None:
+        measure = partial(self._weights.ask, expected=messages.Evaluated)
+        try:
+            await self._evaluator.evaluate(measure, self._weights.applied, is_last=is_last)
+        except TrainerFailed as failed:  # it must not hold up the parameters
+            self.on_trainer_failed(failed)
+
+    def on_trainer_failed(self, failed: TrainerFailed) -> None:
+        """Log a failed command, and count a non-finite loss towards a divergence."""
+        _log.error("trainer command failed", command=failed.command, cause=str(failed))
+        if failed.exit_code is ExitCode.DIVERGED:
+            self._evaluator.on_non_finite(failed.cause)
+
+    async def save_checkpoint(self) -> None:
+        """Write a checkpoint, to be published once the log agrees on its root."""
+        applied = self._weights.applied
+        if not self.checkpoints.is_missing(applied):
+            return
+        try:
+            saved = await self._save(self.checkpoints.unproven_place(applied))
+        except TrainerFailed as failed:  # a full disk must not hold up the parameters
+            _log.error("no checkpoint", rounds=applied, cause=str(failed))
+            return
+        self.checkpoints.take(applied, saved.optimizer_roots)
+
+    async def save_now(self) -> tuple[RoundIndex, Path] | None:
+        """Return a checkpoint of the current weights, written ahead of all queued jobs if need be.
+
+        Returns None if the weights are untrained, not in sync, or cannot be saved.
+        """
+        await self.checkpoints.settle()
+        weights = self._weights
+        if not weights.in_sync or weights.applied == self._member.history.start_round:
+            return None
+        if (place := self.checkpoints.find(weights.applied)) is not None:
+            return weights.applied, place
+        place = self.checkpoints.stopped_place
+        try:
+            saved = await self._save(place)
+        except (TrainerFailed, *RECOVERABLE) as error:
+            _log.warning("the newest weights were not saved", cause=str(error))
+            return None
+        # a round may have been applied meanwhile
+        rounds = [index for index, roots in weights.roots.items() if roots[-1] == saved.root]
+        return (max(rounds), place) if rounds else None
+
+    async def give_up(self, verdict: Verdict) -> NoReturn:
+        """Save the weights to which a conviction would have rewound, and raise AuditFailed."""
+        state = self._member.state
+        history = self._member.history
+        # Before the load below, so that the old weights are not taken for the current ones.
+        self._weights.lose()
+        clean = find_clean_round(state, state.principal_of(verdict.peer), verdict.round) or 0
+        rounds = find_point(state, clean).round
+        offer = await self._snapshots.find_own(
+            lambda offer: offer.param_round <= rounds and not history.is_undone(offer.param_round)
+        )
+        if offer is not None and offer.param_round > history.start_round:
+            with suppress(TrainerFailed, *RECOVERABLE):
+                await self._weights.ask(messages.Load(offer.blob_hash), messages.Loaded)
+                await self._save(self.checkpoints.stopped_place)
+                self.clean_weights = offer.param_round, self.checkpoints.stopped_place
+        cause = f"round {verdict.round} of {verdict.peer} failed its audit, and too few can confirm"
+        order = advise_ban(verdict.peer, verdict.round)
+        raise AuditFailed(cause, f"do not trust the run's weights until its owner orders: {order}")
+
+    async def _save(self, place: Path) -> messages.Saved:
+        return await self._weights.ask(messages.Save(str(place)), messages.Saved)

@@ -1,0 +1,1 @@
+"""How a machine gets into a run: finding it, invite codes, knocking and admission."""

@@ -1,0 +1,223 @@
+"""Admission outside the log: a joiner asks whether it is welcome, and only invited keys are served.
+
+The log alone admits a peer (`coordinator/state/invitations.py`), but a joiner downloads the run's
+data before it can ask the log. So it shows a signed pass with every such call, and first asks the
+run's peers whether its join would be accepted: a refusal then costs no download and writes no file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+from psyche_p2p.clock import Clock
+from psyche_p2p.coordinator import Roster, Rules
+from psyche_p2p.coordinator.state.invitations import explain_denial, is_authentic, make_ticket
+from psyche_p2p.errors import Rejected
+from psyche_p2p.identity import Identity, verify
+from psyche_p2p.ids import PeerId, RunId, public_key_from_peer_id, short_id
+from psyche_p2p.log import activity, get_logger
+from psyche_p2p.net.ask import Answers, ask_peers
+from psyche_p2p.net.bulk.client import BulkClient, Contact
+from psyche_p2p.net.transport.protocol import Busy, NotTrusted, UnknownRun
+from psyche_p2p.node.following import read_following
+from psyche_p2p.node.joining.invite_code import invite_by_name, open_voucher
+from psyche_p2p.node.joining.knock import Doorman, Knocker
+from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.storage.home import OWNER_KEY, Home
+from psyche_p2p.node.storage.records import read_record
+from psyche_p2p.wire.messages import Denial, SignedInvitation, Ticket
+from psyche_p2p.wire.requests import AdmissionReply, AdmissionRequest, JoinerPass
+
+_PASS_CONTEXT = "joiner-pass"
+_ASKED_PEERS = 8
+_ASK_AGAIN_S = 1.0
+_log = get_logger(__name__)
+
+
+# The joining side
+
+
+def find_ticket(
+    options: PeerOptions, rules: Rules, identity: Identity, owner: Identity | None, now_ms: int
+) -> Ticket | None:
+    """Return this peer's ticket: by the owner's key, an invite code, following or a knock."""
+    me = identity.peer_id
+    code = options.invite_code
+    home = Home(options.home)
+    if owner is not None:
+        return make_ticket(invite_by_name(rules.run_id, owner, me, now_ms), identity, me)
+    if code is not None and code.voucher is not None:
+        return make_ticket(*open_voucher(code.run_id, code.voucher), me)
+    following = read_following(home)
+    standing = following.ticket if following and following.owner == rules.owner else None
+    return read_record(Ticket, home.locate_run(rules.run_id).ticket) or standing
+
+
+def require_may_found(rules: Rules, peer: PeerId, ticket: Ticket | None, now_ms: int) -> None:
+    """Raise Rejected unless the rules admit this founder. An owner must invite or list it."""
+    if rules.owner is not None and ticket is None and not rules.names(peer):
+        cure = f"put its {OWNER_KEY} into the home, or join a running peer: psyche-peer join"
+        raise Rejected(explain_denial(Denial.NOT_INVITED, peer, rules).cause, cure)
+    Roster(rules).require_welcome(peer, ticket, now_ms)
+
+
+def make_pass(
+    identity: Identity, run_id: RunId, ticket: Ticket | None, server: PeerId
+) -> JoinerPass:
+    """Sign a pass for calls to one peer, which can therefore not present it to another."""
+    signature = identity.sign(_PASS_CONTEXT, run_id + public_key_from_peer_id(server))
+    return JoinerPass(identity.peer_id, ticket, signature)
+
+
+@dataclass(frozen=True, slots=True)
+class Joiner:
+    """A peer that is about to join a run."""
+
+    identity: Identity
+    rules: Rules
+    named: frozenset[PeerId | None]
+    """The founder and the bootstrap peers, which are asked first."""
+    ticket: Ticket | None
+    knocker: Knocker | None
+    """None if this peer does not knock."""
+    must_knock: bool = False
+    """True if only the owner's proof of the code will do, and no peer's yes."""
+
+    async def seek_admission(
+        self, client: BulkClient, contacts: Sequence[Contact], now_ms: int
+    ) -> Ticket | None:
+        """Ask the run's peers whether a join would be accepted, and knock for as long as it takes.
+
+        One peer's yes is enough to go on, since the log decides later and a no could be a lie.
+
+        Returns:
+            The ticket to join with: this joiner's, or one that the owner has granted.
+
+        Raises:
+            Rejected: every peer that answered refuses, or none answered and the rules refuse.
+        """
+        me = self.identity.peer_id
+        shown_code = None
+        ranked = sorted(contacts, key=lambda contact: contact.peer not in self.named)
+        doing = "asking for admission"
+        while True:
+            ask = partial(self._ask, client)
+            with activity(doing):
+                replies = (await ask_peers(ranked[:_ASKED_PEERS], ask, self._wait_for_yes)).results
+            if granted := self._take_answers(list(replies.values())):
+                return make_ticket(granted, self.identity, me)
+            if not self.must_knock and any(map(_is_yes, replies.values())):
+                return self.ticket
+            if self.knocker is None or not any(reply.is_pending for reply in replies.values()):
+                # No owner hears a knock. If no peer has answered at all, the rules decide.
+                is_welcome = Roster(self.rules).find_denial(me, self.ticket, now_ms) is None
+                if is_welcome and not replies and not self.must_knock:
+                    return self.ticket
+                raise self._explain([reply.denial for reply in replies.values()], now_ms)
+            code = self.knocker.code
+            if code != shown_code:
+                shown_code = code
+                how = f"at its prompt, or runs: psyche-peer run invite {code}"
+                _log.info(f"to admit this machine, the run's owner types {code} {how}")
+            doing = f"waiting for the run's owner to type {code}"
+            with activity(doing):
+                await asyncio.sleep(_ASK_AGAIN_S)
+
+    async def _ask(self, client: BulkClient, contact: Contact) -> AdmissionReply:
+        run_id = self.rules.run_id
+        knock = None
+        if self.knocker is not None:
+            knock = replace(self.knocker.knock, needs_proof=self.must_knock)
+        shown = make_pass(self.identity, run_id, self.ticket, contact.peer)
+        return await client.admission(contact, AdmissionRequest(run_id, shown, knock))
+
+    def _wait_for_yes(self, answers: Answers[Contact, AdmissionReply]) -> float:
+        """Stop at a yes, and soon after a "wait", so that a peer that hangs delays no admission."""
+        replies = answers.results.values()
+        if not self.must_knock and any(map(_is_yes, replies)):
+            return 0
+        return _ASK_AGAIN_S if any(reply.is_pending for reply in replies) else math.inf
+
+    def _take_answers(self, replies: Sequence[AdmissionReply]) -> SignedInvitation | None:
+        """Advance the knock, and return the invitation of an owner that has proven the code."""
+        if (knocker := self.knocker) is None:
+            return None
+        if knocker.knock.proof and not knocker.is_confirmed:  # the owner has been told by now
+            _log.warning("a wrong code was typed")
+            knocker.draw_code()
+        for reply in replies:
+            if reply.answer is not None:
+                knocker.on_answer(reply.answer)
+            # Any peer may answer, so the invitation must be the owner's, and for this very key.
+            if (signed := reply.granted) and knocker.is_confirmed and is_authentic(signed):
+                parties = signed.invitation.inviter, signed.invitation.key
+                if parties == (self.rules.owner, self.identity.peer_id):
+                    return signed
+        return None
+
+    def _explain(self, denials: Sequence[Denial | None], now_ms: int) -> Rejected:
+        """Return the error for the reason that most peers give, or else for that of the rules."""
+        me = self.identity.peer_id
+        if common := Counter(filter(None, denials)).most_common(1):
+            denial: Denial | None = common[0][0]
+        else:
+            denial = Roster(self.rules).find_denial(me, self.ticket, now_ms)
+        if denial is not None:
+            return explain_denial(denial, me, self.rules)
+        is_follower = self.knocker is not None and self.knocker.knock.is_follower
+        command = "psyche-peer run invite --standing" if is_follower else "psyche-peer run invite"
+        return Rejected(
+            "the run's owner must type this machine's code, and no peer with its key answers",
+            f"start the owner's peer, or ask for a code made by: {command}",
+        )
+
+
+def _is_yes(reply: AdmissionReply) -> bool:
+    return reply.denial is None and reply.granted is None
+
+
+# The serving side
+
+
+class Gatekeeper:
+    """Checks joiners' passes against the newest roster that this peer knows."""
+
+    def __init__(self, rules: Rules, me: PeerId, clock: Clock, doorman: Doorman | None) -> None:
+        self.roster = Roster(rules)
+        self.is_synced = False
+        """Until this peer has caught up with the log, its roster may lack revocations and bans."""
+        self._signed = rules.run_id + public_key_from_peer_id(me)
+        """What a pass for this peer signs; see `make_pass`."""
+        self._clock = clock
+        self._doorman = doorman
+
+    def require_invited(self, shown: JoinerPass | None) -> None:
+        """Raise NotTrusted or Busy unless the caller may download the run's data and parameters."""
+        if self.roster.rules.is_open:
+            return
+        if shown is None or self._find_denial(shown):
+            raise NotTrusted("this run serves only invited peers")
+        if not self.is_synced:
+            raise Busy("this peer has not caught up with the run yet")
+
+    def answer(self, request: AdmissionRequest) -> AdmissionReply:
+        """Say whether a join of the caller would be accepted."""
+        if request.run_id != self.roster.rules.run_id:
+            raise UnknownRun(f"not in run {short_id(request.run_id)}")
+        denial = self._find_denial(request.shown)
+        knock = request.knock
+        # A caller that is welcome anyway may still want the owner to prove itself.
+        is_needed = denial is Denial.NOT_INVITED or (denial is None and knock and knock.needs_proof)
+        if is_needed and knock is not None and self._doorman is not None:
+            return self._doorman.on_knock(request.shown.peer, knock)
+        return AdmissionReply(denial)
+
+    def _find_denial(self, shown: JoinerPass) -> Denial | None:
+        if not verify(shown.peer, _PASS_CONTEXT, self._signed, shown.signature):
+            raise NotTrusted("this pass is not signed by the peer that it names")
+        return self.roster.find_denial(shown.peer, shown.ticket, self._clock.time_ms())

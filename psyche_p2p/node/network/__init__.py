@@ -1,1 +1,0 @@
-"""A peer's endpoints: joining, invite codes, admission and its peer directory."""

@@ -1,1 +1,0 @@
-"""The node's side of training: it schedules the trainer process, audits and checkpoints."""
