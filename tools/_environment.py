@@ -30,7 +30,7 @@ _SERVED_BY = {"run": {"run", "dev"}, "dev": {"dev"}}
 _CPU_INDEX = "https://download.pytorch.org/whl/cpu"
 _INPUTS = ("constraints.txt", "requirements.txt", "setup.cfg")
 _OBSERVER_NEEDS = "#include <gmp.h>\n#include <Python.h>\n"
-_MODULE = str(ROOT / "psyche_p2p" / "child.py")
+_MODULE = str(ROOT / "psyche_p2p" / "common" / "child.py")
 """In place of `-m`, which would import from the working directory."""
 
 

@@ -13,9 +13,9 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
 from psyche_p2p.cli.main import cli
+from psyche_p2p.common.events import EVENTS
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import read_field_docs
-from psyche_p2p.events import EVENTS
 from psyche_p2p.observe.metrics import HELP, MetricFamily
 
 DIRECTORY = Path(__file__).resolve().parent.parent / "docs" / "reference"

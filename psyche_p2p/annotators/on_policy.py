@@ -16,8 +16,8 @@ import torch
 from blake3 import blake3
 from torch import Tensor
 
+from psyche_p2p.common.ids import BatchInterval, RoundIndex, RunId
 from psyche_p2p.config.schema import OnPolicyConfig
-from psyche_p2p.ids import BatchInterval, RoundIndex, RunId
 
 _PADDING = ~0
 _MODES = ("low", "medium", "high")

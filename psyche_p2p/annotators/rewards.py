@@ -19,9 +19,9 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from psyche_p2p.files import storage_error
-from psyche_p2p.sandbox import Worker, WorkerEnded, serve
-from psyche_p2p.text import make_printable
+from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.sandbox import Worker, WorkerEnded, serve
+from psyche_p2p.common.text import make_printable
 
 OWN = "own"
 MAX_REWARD = 1e6

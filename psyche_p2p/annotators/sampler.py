@@ -23,7 +23,7 @@ import torch
 from blake3 import blake3
 from torch import Tensor
 
-from psyche_p2p.ids import RunId
+from psyche_p2p.common.ids import RunId
 from psyche_p2p.model.nn.generation import select_own_width, share_modules
 from psyche_p2p.model.nn.transformer import Transformer
 

@@ -20,14 +20,14 @@ import numpy as np
 import numpy.typing as npt
 
 from psyche_p2p.annotators.teachers import Ids, Reply, Teacher
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.files import storage_error, write_atomically
 from psyche_p2p.config import DataConfig
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.prepare.conversations import Conversations
 from psyche_p2p.data.prepare.harmony import ANSWER, REASONING, Mode
 from psyche_p2p.data.samples import TokenSamples
 from psyche_p2p.data.tokens import READ_ONLY
-from psyche_p2p.errors import DataError
-from psyche_p2p.files import storage_error, write_atomically
-from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.model.spec.packing import MAX_WEIGHT_STEPS, STEPS_PER_DOUBLING, mark_weights
 
 _SCORES = "scores.bin"

@@ -23,8 +23,8 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from psyche_p2p.errors import ModelError, RemoteError, Unavailable
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.errors import ModelError, RemoteError, Unavailable
+from psyche_p2p.common.log import get_logger
 
 Ids = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float32]

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from psyche_p2p.api.run import Run
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.data.prepare.records import TEXT_FIELD
 from psyche_p2p.data.prepare.splits import Selection
-from psyche_p2p.errors import ConfigError
 from psyche_p2p.runs.create import CreatedRun, make_run
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.runs.request import (

@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from psyche_p2p.errors import ConfigError
-from psyche_p2p.events import Invited, decode_event
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.common.events import Invited, decode_event
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, require_peer_address
 from psyche_p2p.net.mdns import discover_on_lan
 from psyche_p2p.node.joining.invite_code import SCHEME, addresses_of, choose_run, parse_invite_code

@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from psyche_p2p import __version__
-from psyche_p2p.errors import PsycheError
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import PeerId, short_id
+from psyche_p2p.common.errors import PsycheError
+from psyche_p2p.common.ids import PeerId, short_id
+from psyche_p2p.common.version import PROTOCOL_VERSION
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
@@ -22,7 +23,6 @@ from psyche_p2p.net.streams.stream import STREAM_ERRORS
 from psyche_p2p.node.joining.invite_code import addresses_of, parse_invite_code
 from psyche_p2p.training.devices.memory import available_bytes
 from psyche_p2p.training.devices.select import choose_device, describe_driver, find_device_problem
-from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire.requests import Service
 
 _LOW_BYTES = 2e9

@@ -20,13 +20,13 @@ import torch
 
 from psyche_p2p import __version__
 from psyche_p2p.api.doctor import Finding
+from psyche_p2p.common.errors import PsycheError
+from psyche_p2p.common.ids import BatchInterval, EpochIndex, RoundIndex
 from psyche_p2p.config import LoRAConfig, RunConfig, canonical_bytes, load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.config.schema import MAX_BLOB_BYTES
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.errors import PsycheError
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.hub import hub_offline

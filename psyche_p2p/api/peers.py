@@ -24,10 +24,10 @@ from psyche_p2p.api.session import (
     with_environment,
     with_invitation,
 )
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.events import Event, Recorded
-from psyche_p2p.files import write_atomically
-from psyche_p2p.log import PROGRESS_LOGGER, ROOT_LOGGER, HumanFormatter
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.events import Event, Recorded
+from psyche_p2p.common.files import write_atomically
+from psyche_p2p.common.log import PROGRESS_LOGGER, ROOT_LOGGER, HumanFormatter
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER, PeerOptions
 from psyche_p2p.node.storage.home import Home

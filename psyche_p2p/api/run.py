@@ -14,13 +14,13 @@ from typing import Any, TypeVar
 
 from psyche_p2p.api.discovery import find_run, run_blocking
 from psyche_p2p.api.status import fetch_report, read_local_report
-from psyche_p2p.clock import SystemClock
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.errors import ConfigError, IdentityError, Rejected, Unavailable
+from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.invitations import ANY_RUN
-from psyche_p2p.errors import ConfigError, IdentityError, Rejected, Unavailable
-from psyche_p2p.identity import Identity, load_key
-from psyche_p2p.ids import PeerId, RoundIndex
+from psyche_p2p.crypto.identity import Identity, load_key
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.node.blocks import light_client, orders
 from psyche_p2p.node.blocks.light_client import LightClient

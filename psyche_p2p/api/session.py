@@ -11,10 +11,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from psyche_p2p.api.discovery import find_lan_run
+from psyche_p2p.common.errors import ConfigError, ExitCode, PsycheError
+from psyche_p2p.common.events import Event, Restarted, Stopped
+from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.data.hosts import host_of
-from psyche_p2p.errors import ConfigError, ExitCode, PsycheError
-from psyche_p2p.events import Event, Restarted, Stopped
-from psyche_p2p.log import activity, get_logger
 from psyche_p2p.node.consent import Prompt
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.jobs.checkpoints import TrainedModel

@@ -9,9 +9,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from psyche_p2p.api.peers import train
-from psyche_p2p.child import module_command
-from psyche_p2p.errors import LocalError, StorageError
-from psyche_p2p.events import Event, Invited
+from psyche_p2p.common.child import module_command
+from psyche_p2p.common.errors import LocalError, StorageError
+from psyche_p2p.common.events import Event, Invited
 from psyche_p2p.node.options import MODEL_FOLDER, RUN_FILE, PeerOptions
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.runs.progress import SILENT, Progress

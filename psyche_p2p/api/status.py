@@ -7,12 +7,12 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from psyche_p2p.common.events import Stalled
+from psyche_p2p.common.ids import Height, PeerId
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import list_unaudited
 from psyche_p2p.coordinator.state.payouts import count_points, get_paid_epoch
-from psyche_p2p.events import Stalled
-from psyche_p2p.ids import Height, PeerId
 from psyche_p2p.node.blocks.catch_up import replay_own
 from psyche_p2p.node.blocks.light_client import LightClient
 from psyche_p2p.node.reporting import report_losses, run_event

@@ -10,9 +10,9 @@ from psyche_p2p.blobs.folders import hold_lock
 from psyche_p2p.blobs.manifest import CHUNK_BYTES, compute_blob_hash, compute_manifest
 from psyche_p2p.blobs.partial import PartialBlob, count_bitmap_bytes, open_partial
 from psyche_p2p.blobs.store import BlobStore, read_manifest, remove_blob
-from psyche_p2p.files import storage_error
-from psyche_p2p.ids import BlobHash, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.ids import BlobHash, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.wire import ChunkManifest
 
 _log = get_logger(__name__)

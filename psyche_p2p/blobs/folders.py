@@ -18,9 +18,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from psyche_p2p.files import storage_error
-from psyche_p2p.hashing import DIGEST_BYTES
-from psyche_p2p.ids import BlobHash, RoundIndex
+from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.ids import BlobHash, RoundIndex
+from psyche_p2p.crypto.hashing import DIGEST_BYTES
 
 _ROUND_DIGITS = 20  # a fixed width, so that the order of names is that of rounds
 _MANIFEST_SUFFIX = ".manifest"

@@ -16,8 +16,8 @@ from functools import lru_cache
 from blake3 import blake3
 
 from psyche_p2p.blobs.manifest import BlobError, Buffer, compute_blob_hash, compute_manifest
-from psyche_p2p.errors import WireError
-from psyche_p2p.ids import (
+from psyche_p2p.common.errors import WireError
+from psyche_p2p.common.ids import (
     MAX_TIER,
     BatchInterval,
     BlobHash,
@@ -29,7 +29,7 @@ from psyche_p2p.ids import (
     SchemaHash,
     Tier,
 )
-from psyche_p2p.version import PROTOCOL_VERSION
+from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.wire import (
     BlobHeader,
     BlobKind,

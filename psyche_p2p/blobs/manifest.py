@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from psyche_p2p.errors import ExitCode, RemoteError, WireError
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, short_id
+from psyche_p2p.common.errors import ExitCode, RemoteError, WireError
+from psyche_p2p.common.ids import BlobHash, short_id
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.wire import ChunkManifest, decode, encode, max_encoded_bytes
 
 CHUNK_BYTES = 1 << 20

@@ -22,9 +22,9 @@ from psyche_p2p.blobs.manifest import (
     compute_blob_hash,
     is_chunk,
 )
-from psyche_p2p.errors import StorageError, Unavailable
-from psyche_p2p.files import storage_error
-from psyche_p2p.ids import BlobHash, short_id
+from psyche_p2p.common.errors import StorageError, Unavailable
+from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.ids import BlobHash, short_id
 from psyche_p2p.wire import ChunkManifest, encode
 
 _OPEN_FLAGS = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW

@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 from psyche_p2p.blobs.layout import BlobView
 from psyche_p2p.blobs.manifest import BlobError
 from psyche_p2p.blobs.shards import ROLLOUTS
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import RunConfig
-from psyche_p2p.ids import BatchInterval
 
 _WORD_BYTES = 4
 _SALT_BYTES = 8

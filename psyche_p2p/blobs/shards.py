@@ -28,9 +28,9 @@ from psyche_p2p.blobs.layout import (
 from psyche_p2p.blobs.manifest import BlobError
 from psyche_p2p.codec import Quantized, Stripe
 from psyche_p2p.codec.grid import max_encoded_bytes
-from psyche_p2p.errors import WireError
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash
+from psyche_p2p.common.errors import WireError
+from psyche_p2p.common.ids import BlobHash
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.wire import BlobHeader, BlobKind, encode
 
 _INDEX_ENTRY = struct.Struct("<32sQ32sd")  # the fields of a `PieceEntry`

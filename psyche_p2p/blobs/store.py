@@ -26,10 +26,10 @@ from psyche_p2p.blobs.manifest import (
     split_chunks,
 )
 from psyche_p2p.blobs.partial import PartialBlob, open_partial, try_remove_partial
-from psyche_p2p.errors import StorageError
-from psyche_p2p.files import storage_error, sync_folder, write_atomically
-from psyche_p2p.ids import BlobHash, RoundIndex, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.files import storage_error, sync_folder, write_atomically
+from psyche_p2p.common.ids import BlobHash, RoundIndex, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.wire import ChunkManifest, encode
 
 _READ_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW

@@ -29,10 +29,10 @@ from psyche_p2p.blobs.layout import (
 )
 from psyche_p2p.blobs.manifest import BlobError
 from psyche_p2p.codec import TopLogits, decode_top_logits, encode_top_logits
+from psyche_p2p.common.errors import WireError
+from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.schedule import is_on_policy_round
-from psyche_p2p.errors import WireError
-from psyche_p2p.ids import BlobHash
 from psyche_p2p.wire import BlobHeader, BlobKind, CodecParameters, TensorEntry
 
 _ANSWERS = "answers"

@@ -28,7 +28,7 @@ from psyche_p2p.blobs.shards import (
     seal_piece,
 )
 from psyche_p2p.codec import Quantized, VectorLayout
-from psyche_p2p.threads import map_in_threads
+from psyche_p2p.common.threads import map_in_threads
 from psyche_p2p.wire import BlobHeader, TensorEntry
 
 _PARAMETER_DTYPE = "float32"

@@ -27,7 +27,7 @@ from psyche_p2p.blobs.manifest import BlobError, Buffer
 from psyche_p2p.blobs.shards import check_table
 from psyche_p2p.blobs.teacher_targets import check_teacher_targets
 from psyche_p2p.blobs.update import check_update_layout
-from psyche_p2p.ids import BlobHash
+from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.wire import BlobHeader, BlobKind, TensorEntry
 
 OnTensor = Callable[[str, Tensor], None]

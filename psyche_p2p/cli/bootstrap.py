@@ -11,10 +11,10 @@ import click
 
 from psyche_p2p.cli.network import run_until_signal
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.errors import ConfigError
-from psyche_p2p.files import allow_open_files
-from psyche_p2p.identity import Identity, load_key
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.common.files import allow_open_files
+from psyche_p2p.common.log import get_logger
+from psyche_p2p.crypto.identity import Identity, load_key
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig, DaemonDied
 from psyche_p2p.net.libp2p.multiaddr import (
     EXAMPLE,

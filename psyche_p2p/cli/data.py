@@ -13,6 +13,8 @@ import click
 from psyche_p2p.cli import LazyCommand, LazyGroup
 from psyche_p2p.cli.options import PATH, allow_host_option, selection_options
 from psyche_p2p.cli.terminal import TERMINAL, show_progress, show_reading
+from psyche_p2p.common.errors import DataError, ExitCode
+from psyche_p2p.common.files import storage_error, write_atomically
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.load import Downloads, load_samples, unpin_data
 from psyche_p2p.data.manifest import Manifest, decode_manifest, describe_difference, encode_manifest
@@ -31,8 +33,6 @@ from psyche_p2p.data.tokens import (
     read_dataset_info,
     read_manifest,
 )
-from psyche_p2p.errors import DataError, ExitCode
-from psyche_p2p.files import storage_error, write_atomically
 
 
 @click.group(

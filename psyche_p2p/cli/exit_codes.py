@@ -9,8 +9,8 @@ from typing import Any, NoReturn
 
 import click
 
-from psyche_p2p.errors import ExitCode, PsycheError
-from psyche_p2p.log import get_logger, is_json
+from psyche_p2p.common.errors import ExitCode, PsycheError
+from psyche_p2p.common.log import get_logger, is_json
 
 
 def run_command(command: click.Command, arguments: list[str] | None = None) -> NoReturn:

@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 import click
 
 from psyche_p2p.cli.options import with_options
-from psyche_p2p.errors import ConfigError
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.node.joining.invite_code import parse_invite_code
 from psyche_p2p.script import launch as launcher
 from psyche_p2p.script.environment import JOIN_VARIABLE, MACHINES_VARIABLE, OPTIONS_VARIABLE

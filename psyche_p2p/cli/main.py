@@ -9,8 +9,8 @@ import click
 from psyche_p2p import __version__
 from psyche_p2p.cli import LazyCommand, LazyGroup
 from psyche_p2p.cli.exit_codes import run_command
-from psyche_p2p.log import configure_logging
-from psyche_p2p.version import PROTOCOL_VERSION
+from psyche_p2p.common.log import configure_logging
+from psyche_p2p.common.version import PROTOCOL_VERSION
 
 _MORE = "More commands"
 _COMMANDS = {

@@ -26,8 +26,8 @@ from rich.text import Text
 from typing_extensions import Self
 
 from psyche_p2p.cli.terminal import is_foreground, prompt
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.log import (
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.log import (
     CONFIGURATION_LOGGER,
     PROGRESS_LOGGER,
     ROOT_LOGGER,
@@ -37,6 +37,7 @@ from psyche_p2p.log import (
     get_logger,
     is_json,
 )
+from psyche_p2p.common.text import make_printable, show_duration
 from psyche_p2p.observe.dashboard import Watcher
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.observe.summary import (
@@ -47,7 +48,6 @@ from psyche_p2p.observe.summary import (
     describe_wait,
     summarize,
 )
-from psyche_p2p.text import make_printable, show_duration
 
 QUIET_S = 3.5
 """The time without a log line after which one reports the status, if there is no live panel."""

@@ -11,10 +11,10 @@ import click
 
 from psyche_p2p.api.session import REPORT
 from psyche_p2p.cli.activity import show_activity
-from psyche_p2p.errors import LossDiverged, PsycheError
-from psyche_p2p.events import AuditOutcome
-from psyche_p2p.ids import PeerId
-from psyche_p2p.log import get_logger, is_json
+from psyche_p2p.common.errors import LossDiverged, PsycheError
+from psyche_p2p.common.events import AuditOutcome
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.common.log import get_logger, is_json
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER
 from psyche_p2p.node.reporting import format_generate_command

@@ -9,8 +9,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.files import make_folder, write_atomically
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.files import make_folder, write_atomically
 
 _NAME = "psyche-peer"
 _FINAL = (ExitCode.USAGE, ExitCode.CONFIG, ExitCode.IDENTITY)

@@ -19,8 +19,8 @@ from psyche_p2p.cli.options import PATH, Option, make_options, with_options
 from psyche_p2p.cli.peer_view import PeerView
 from psyche_p2p.cli.service import write_service
 from psyche_p2p.cli.terminal import has_terminal
-from psyche_p2p.errors import ConfigError, ExitCode
-from psyche_p2p.ids import Helper
+from psyche_p2p.common.errors import ConfigError, ExitCode
+from psyche_p2p.common.ids import Helper
 from psyche_p2p.node.following import read_following, unfollow, write_following
 from psyche_p2p.node.joining.invite_code import (
     SCHEME,

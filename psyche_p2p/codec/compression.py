@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zstandard
 
-from psyche_p2p.errors import WireCode, WireError
+from psyche_p2p.common.errors import WireCode, WireError
 
 
 def decompress_exactly(frame: bytes | memoryview, size_bytes: int) -> bytes:

@@ -29,7 +29,7 @@ import zstandard
 from numpy.typing import NDArray
 
 from psyche_p2p.codec.compression import decompress_exactly
-from psyche_p2p.errors import WireCode, WireError
+from psyche_p2p.common.errors import WireCode, WireError
 
 BLOCK = 256
 MAX_BITS = 8

@@ -20,7 +20,7 @@ import zstandard
 from numpy.typing import NDArray
 
 from psyche_p2p.codec.compression import decompress_exactly
-from psyche_p2p.errors import WireCode, WireError
+from psyche_p2p.common.errors import WireCode, WireError
 
 Buffer = bytes | bytearray | memoryview
 

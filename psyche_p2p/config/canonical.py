@@ -15,12 +15,12 @@ import struct
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from psyche_p2p.common.ids import RunId
+from psyche_p2p.common.version import VERSION_PATTERN, require_protocol_version
 from psyche_p2p.config.load import MAX_CONFIG_BYTES, check_run_config
 from psyche_p2p.config.rules import InvalidConfigError, Problem
 from psyche_p2p.config.schema import RunConfig
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import RunId
-from psyche_p2p.version import VERSION_PATTERN, require_protocol_version
+from psyche_p2p.crypto.hashing import hash_bytes
 
 _TITLE = "psyche-p2p run config"
 _HEADER = re.compile(rf"{_TITLE} ({VERSION_PATTERN})\n".encode())

@@ -18,10 +18,10 @@ from typing import Any
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
+from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.common.version import MAX_PROTOCOL_VERSION, require_protocol_version
 from psyche_p2p.config.rules import InvalidConfigError, Problem, find_contradictions, show_value
 from psyche_p2p.config.schema import ConfigSection, RunConfig
-from psyche_p2p.errors import ConfigError
-from psyche_p2p.version import MAX_PROTOCOL_VERSION, require_protocol_version
 
 if sys.version_info >= (3, 11):
     import tomllib

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config.families import (
     MAX_EXPERTS,
     UnsupportedModel,
@@ -23,7 +24,6 @@ from psyche_p2p.config.schema import (
     OnPolicyConfig,
     RunConfig,
 )
-from psyche_p2p.errors import ConfigError
 
 _MAX_SHOWN = 60
 _MAX_TOKENIZER_BYTES = 128 << 20

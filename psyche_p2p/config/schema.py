@@ -15,10 +15,10 @@ from urllib.parse import urlsplit
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, model_validator
 from pydantic_core import PydanticCustomError
 
+from psyche_p2p.common.ids import MAX_TIER, PeerId, public_key_from_peer_id
+from psyche_p2p.common.text import is_printable
+from psyche_p2p.common.version import MAX_PROTOCOL_VERSION, PROTOCOL_VERSION
 from psyche_p2p.config.optimizers import TRAITS, OptimizerName, OptimizerTraits
-from psyche_p2p.ids import MAX_TIER, PeerId, public_key_from_peer_id
-from psyche_p2p.text import is_printable
-from psyche_p2p.version import MAX_PROTOCOL_VERSION, PROTOCOL_VERSION
 
 MAX_INTEGER = 2**53 - 1
 """The largest integer that every JSON parser reads exactly."""

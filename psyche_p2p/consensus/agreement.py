@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+from psyche_p2p.common.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.consensus import rules
 from psyche_p2p.consensus.application import Application
 from psyche_p2p.consensus.certificates import build_certificate, find_decided_fault
@@ -39,7 +40,6 @@ from psyche_p2p.consensus.height import (
 from psyche_p2p.consensus.signing import SignatureChecker, Signer
 from psyche_p2p.consensus.timeouts import Timeouts, TimerKind
 from psyche_p2p.consensus.wal import WalState
-from psyche_p2p.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.wire import DecidedBlock, Envelope, Proposal, Vote, VoteStep
 from psyche_p2p.wire.envelope import Outcome
 

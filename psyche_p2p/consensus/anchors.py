@@ -16,6 +16,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 
+from psyche_p2p.common.errors import Rejected, WireError
+from psyche_p2p.common.ids import PeerId, short_id
 from psyche_p2p.consensus.certificates import InvalidChain, verify_chain
 from psyche_p2p.consensus.run_application import make_follower
 from psyche_p2p.consensus.signing import SignatureChecker
@@ -32,8 +34,6 @@ from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS
 from psyche_p2p.coordinator.state.committee import select_deciding
 from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import restore_state
-from psyche_p2p.errors import Rejected, WireError
-from psyche_p2p.ids import PeerId, short_id
 from psyche_p2p.wire import DecidedBlock, Vote, VoteStep, decode, encode
 from psyche_p2p.wire.commands import CloseEpoch
 from psyche_p2p.wire.messages import Anchor

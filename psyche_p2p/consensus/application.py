@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Protocol
 
+from psyche_p2p.common.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.consensus.timeouts import compute_slowdown
-from psyche_p2p.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.wire import Block
 
 

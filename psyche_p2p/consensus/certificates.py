@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import pairwise
 
+from psyche_p2p.common.errors import RemoteError
+from psyche_p2p.common.ids import Height
 from psyche_p2p.consensus.application import Application, Committee
 from psyche_p2p.consensus.rules import find_block_fault
 from psyche_p2p.consensus.signing import SignatureChecker
 from psyche_p2p.coordinator.blocks import compute_block_hash
-from psyche_p2p.errors import RemoteError
-from psyche_p2p.ids import Height
 from psyche_p2p.wire import Certificate, DecidedBlock, Envelope, Vote, VoteSignature, VoteStep
 
 

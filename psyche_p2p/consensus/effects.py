@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import TypeAlias
 
-from psyche_p2p.ids import Height, PeerId
+from psyche_p2p.common.ids import Height, PeerId
 from psyche_p2p.wire import DecidedBlock, Envelope
 from psyche_p2p.wire.envelope import Outcome
 

@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from enum import IntEnum
 
+from psyche_p2p.common.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.consensus.application import Committee
 from psyche_p2p.consensus.timeouts import TimerKind
 from psyche_p2p.coordinator.blocks import compute_block_hash
-from psyche_p2p.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.wire import Block, Envelope, Proposal, Vote, VoteStep
 
 MAX_VIEWS_AHEAD = 4

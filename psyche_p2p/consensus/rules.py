@@ -5,9 +5,9 @@ Line numbers are those of algorithm 1 in arXiv 1807.04938 (Buchman, Kwon, Milose
 
 from __future__ import annotations
 
+from psyche_p2p.common.ids import BlockHash, PeerId
 from psyche_p2p.consensus.application import Application
 from psyche_p2p.consensus.height import HeightState, HeldProposal
-from psyche_p2p.ids import BlockHash, PeerId
 from psyche_p2p.wire import Block, Proposal, VoteStep
 
 

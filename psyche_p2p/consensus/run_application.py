@@ -6,6 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import NoReturn, TypeAlias
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.consensus.application import Committee
 from psyche_p2p.coordinator import (
     Sign,
@@ -21,9 +23,7 @@ from psyche_p2p.coordinator import (
     proposer_order,
 )
 from psyche_p2p.coordinator.proposal import is_block_due
-from psyche_p2p.errors import Rejected
-from psyche_p2p.identity import verify as verify_signature
-from psyche_p2p.ids import BlockHash, Height, PeerId, View
+from psyche_p2p.crypto.identity import verify as verify_signature
 from psyche_p2p.wire import Block
 
 MAX_CLOCK_AHEAD_MS = 500

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from psyche_p2p.common.ids import BlockHash, PeerId, RunId, Signature
 from psyche_p2p.coordinator import Verify
-from psyche_p2p.identity import Identity
-from psyche_p2p.identity import verify as verify_signature
-from psyche_p2p.ids import BlockHash, PeerId, RunId, Signature
+from psyche_p2p.crypto.identity import Identity
+from psyche_p2p.crypto.identity import verify as verify_signature
 from psyche_p2p.wire import Envelope, Vote, open_envelope, seal
 from psyche_p2p.wire.envelope import ENVELOPE_CONTEXT, bytes_to_sign
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from psyche_p2p.ids import View
+from psyche_p2p.common.ids import View
 
 DUPLICATE_MS = 500
 """Gossip's deduplication window. It is below `resend_ms`, so that a retransmission reaches a

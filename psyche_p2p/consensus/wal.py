@@ -20,10 +20,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
+from psyche_p2p.common.errors import StorageError, WireError
+from psyche_p2p.common.ids import Height, PeerId, RunId
 from psyche_p2p.consensus.application import Committee
 from psyche_p2p.consensus.effects import WalRecord
-from psyche_p2p.errors import StorageError, WireError
-from psyche_p2p.ids import Height, PeerId, RunId
 from psyche_p2p.wire import StoredStatement, decode, encode, open_envelope
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from psyche_p2p.common.ids import BatchInterval, BlobHash, PeerId, RoundIndex
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.planner import find_max_growth
 from psyche_p2p.coordinator.scripts import deal_rows, list_private_shares, split_trainers
@@ -28,8 +29,7 @@ from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, RoundIndex
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.wire.messages import Role
 from psyche_p2p.wire.records import Member, OpenRound, Slot, Trust
 

@@ -15,6 +15,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PeerId, RoundIndex, Signature, Tier, short_id
 from psyche_p2p.coordinator.membership import ban_keys, list_keys, with_accounts
 from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS, order_rewind
 from psyche_p2p.coordinator.state.budget import is_spent
@@ -23,8 +25,6 @@ from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_account, require_other_voter
 from psyche_p2p.coordinator.state.signed import Verify, require_signed, trust
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import PeerId, RoundIndex, Signature, Tier, short_id
 from psyche_p2p.wire.commands import RecordVerdict
 from psyche_p2p.wire.messages import Phase, Role, Verdict
 from psyche_p2p.wire.records import Account, Accusation, Member

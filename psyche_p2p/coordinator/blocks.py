@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from psyche_p2p import vrf
-from psyche_p2p.errors import Rejected, WireError
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import BlobHash, BlockHash, Height, RunId, SeedSignature
+from psyche_p2p.common.errors import Rejected, WireError
+from psyche_p2p.common.ids import BlobHash, BlockHash, Height, RunId, SeedSignature
+from psyche_p2p.crypto import vrf
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.wire.codec import decode, encode
 from psyche_p2p.wire.commands import COMMAND_TYPES, AnyCommand, Command
 from psyche_p2p.wire.messages import Block

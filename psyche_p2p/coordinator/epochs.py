@@ -11,6 +11,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from operator import attrgetter
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, short_id
 from psyche_p2p.coordinator.assignment import open_rounds, trainers_of
 from psyche_p2p.coordinator.audits import list_judges, list_unaudited
 from psyche_p2p.coordinator.final_roots import require_final_roots
@@ -42,9 +44,7 @@ from psyche_p2p.coordinator.state.require import (
     require_rising,
 )
 from psyche_p2p.coordinator.state.signed import Verify, require_signed
-from psyche_p2p.errors import Rejected
-from psyche_p2p.hashing import DIGEST_BYTES
-from psyche_p2p.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, short_id
+from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.wire.commands import BeginTraining, CloseEpoch, Enter, OpenEpoch
 from psyche_p2p.wire.messages import Join, Phase, Role, WarmupDone
 from psyche_p2p.wire.records import Account, Allowance, Applicant, Member, MemberStatus, Slot

@@ -13,6 +13,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import ParamRoot, PeerId, short_id
 from psyche_p2p.coordinator.membership import list_earned
 from psyche_p2p.coordinator.state.committee import find_decider, get_present, select_deciding
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
@@ -25,8 +27,6 @@ from psyche_p2p.coordinator.state.replicated import (
 )
 from psyche_p2p.coordinator.state.require import require_rising
 from psyche_p2p.coordinator.state.signed import Signed, Verify, latest_by_sender, require_signed
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import ParamRoot, PeerId, short_id
 from psyche_p2p.wire.commands import CloseEpoch, PeerSignature
 from psyche_p2p.wire.messages import Attestation, Recount
 

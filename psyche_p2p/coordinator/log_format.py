@@ -15,13 +15,20 @@ import struct
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
+from psyche_p2p.common.errors import (
+    ConfigError,
+    Rejected,
+    RemoteError,
+    VersionError,
+    WireCode,
+    WireError,
+)
+from psyche_p2p.common.ids import PeerId, Signature
 from psyche_p2p.config import RunConfig, canonical_bytes, decode_run_config
 from psyche_p2p.coordinator.state.replicated import State, genesis_hash, genesis_state
-from psyche_p2p.errors import ConfigError, Rejected, RemoteError, VersionError, WireCode, WireError
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.identity import Identity
-from psyche_p2p.identity import verify as verify_signature
-from psyche_p2p.ids import PeerId, Signature
+from psyche_p2p.crypto.hashing import hash_bytes
+from psyche_p2p.crypto.identity import Identity
+from psyche_p2p.crypto.identity import verify as verify_signature
 from psyche_p2p.wire.codec import decode, encode, max_encoded_bytes
 from psyche_p2p.wire.commands import Genesis
 from psyche_p2p.wire.framing import encode_frame

@@ -13,6 +13,8 @@ from collections import Counter
 from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PeerId, Tier, short_id
 from psyche_p2p.coordinator.state.invitations import MAX_DELEGATES, is_authentic, new_account
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import (
@@ -30,8 +32,6 @@ from psyche_p2p.coordinator.state.rules import (
     require_timely,
 )
 from psyche_p2p.coordinator.state.signed import Verify, require_signed
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import PeerId, Tier, short_id
 from psyche_p2p.wire.commands import Admit, AnyCommand, Release, Revoke
 from psyche_p2p.wire.messages import Phase
 from psyche_p2p.wire.records import Account, Applicant, Member, MemberStatus

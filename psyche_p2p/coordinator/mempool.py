@@ -14,6 +14,9 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any, TypeAlias
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.events import JoinRefused
+from psyche_p2p.common.ids import BatchInterval, BlobHash, PeerId, RoundIndex
 from psyche_p2p.coordinator.audits import is_closing, is_of_use
 from psyche_p2p.coordinator.membership import apply_revoke, require_may_join
 from psyche_p2p.coordinator.misconduct import is_pardoned, make_ejection
@@ -22,9 +25,6 @@ from psyche_p2p.coordinator.shards.statements import ShardStatement, ShardStatem
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import JOIN_AHEAD_MS, JOIN_LIFE_MS, MAX_CONTRIBUTIONS
 from psyche_p2p.coordinator.state.signed import Signed, as_signed, trust
-from psyche_p2p.errors import Rejected
-from psyche_p2p.events import JoinRefused
-from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, RoundIndex
 from psyche_p2p.wire import Attestation, Commitment, Envelope, Join
 from psyche_p2p.wire.codec import cached_by_identity
 from psyche_p2p.wire.commands import (

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.events import PeerFaulted
 from psyche_p2p.coordinator.blocks import decode_command
 from psyche_p2p.coordinator.membership import eject
 from psyche_p2p.coordinator.state.replicated import UNHELD, State
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
-from psyche_p2p.errors import Rejected
-from psyche_p2p.events import PeerFaulted
 from psyche_p2p.wire import Block, Commitment, Envelope, Verdict, Vote
 from psyche_p2p.wire.commands import CloseRound, EjectForCommitments, EjectForVotes, RecordVerdict
 

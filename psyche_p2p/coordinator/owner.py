@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.coordinator.audits import undo_work
 from psyche_p2p.coordinator.membership import ban, invite, with_applicants
 from psyche_p2p.coordinator.rewinds import order_rewind
@@ -12,8 +14,6 @@ from psyche_p2p.coordinator.state.payouts import mark_paid
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_phase
 from psyche_p2p.coordinator.state.signed import Verify, require_signed
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import RoundIndex
 from psyche_p2p.wire.commands import OwnerCommand
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder, Phase
 

@@ -18,11 +18,11 @@ from __future__ import annotations
 from dataclasses import replace
 from statistics import median_low
 
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator.membership import with_accounts
 from psyche_p2p.coordinator.state.integers import ceil_div
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import Rules
-from psyche_p2p.ids import PeerId
 from psyche_p2p.wire.messages import Role
 from psyche_p2p.wire.records import WHOLE_PERMILLE, SealedRound, Sizing
 

@@ -15,6 +15,16 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import chain
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import (
+    PUBLIC_KEY_BYTES,
+    SIGNATURE_BYTES,
+    Height,
+    PeerId,
+    SeedSignature,
+    StateRoot,
+    View,
+)
 from psyche_p2p.coordinator.blocks import (
     encode_command,
     next_seed,
@@ -43,18 +53,8 @@ from psyche_p2p.coordinator.state.rules import (
 from psyche_p2p.coordinator.state.signed import Sign, Signed, latest_by_sender, trust
 from psyche_p2p.coordinator.tally import encode_held
 from psyche_p2p.coordinator.transition import apply_command, run_block
-from psyche_p2p.errors import Rejected
-from psyche_p2p.hashing import DIGEST_BYTES
-from psyche_p2p.identity import SEED_CONTEXT
-from psyche_p2p.ids import (
-    PUBLIC_KEY_BYTES,
-    SIGNATURE_BYTES,
-    Height,
-    PeerId,
-    SeedSignature,
-    StateRoot,
-    View,
-)
+from psyche_p2p.crypto.hashing import DIGEST_BYTES
+from psyche_p2p.crypto.identity import SEED_CONTEXT
 from psyche_p2p.wire import commands as wire
 from psyche_p2p.wire.commands import AnyCommand
 from psyche_p2p.wire.messages import Attestation, Block, Commitment, Phase

@@ -13,13 +13,13 @@ from collections.abc import Iterable
 from dataclasses import replace
 from fractions import Fraction
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.coordinator.final_roots import final_attestation, list_holders
 from psyche_p2p.coordinator.state.budget import settle_samples, trim_returned
 from psyche_p2p.coordinator.state.replicated import State, count_known
 from psyche_p2p.coordinator.state.require import require_epoch, require_phase, require_rising
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import PeerId, RoundIndex
 from psyche_p2p.wire.commands import PeerSignature, Rewind
 from psyche_p2p.wire.messages import Phase
 from psyche_p2p.wire.records import ClosedRound, RewindPoint, RewindRound

@@ -13,6 +13,8 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PeerId, Tier
 from psyche_p2p.coordinator.assignment import list_teachers, open_rounds, trainers_of
 from psyche_p2p.coordinator.audits import forget_accusations
 from psyche_p2p.coordinator.epochs import end_for_votes, enter_cooldown
@@ -37,8 +39,6 @@ from psyche_p2p.coordinator.state.require import (
 )
 from psyche_p2p.coordinator.state.signed import Verify
 from psyche_p2p.coordinator.tally import RoundResult, check_close_round, to_attested_blob
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.wire.commands import CloseRound, Contribution
 from psyche_p2p.wire.messages import AttestedBlob, Phase
 from psyche_p2p.wire.records import (

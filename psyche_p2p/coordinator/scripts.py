@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.coordinator.shares import Share, SharePlan
 from psyche_p2p.coordinator.state.budget import deal_samples
 from psyche_p2p.coordinator.state.replicated import State
-from psyche_p2p.ids import BatchInterval
 from psyche_p2p.wire.records import Member, Slot
 
 

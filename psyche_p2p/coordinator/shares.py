@@ -17,10 +17,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median_low
 
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator.state.integers import ceil_div
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import Rules
-from psyche_p2p.ids import PeerId
 from psyche_p2p.wire.records import WHOLE_PERMILLE, Member
 
 _US_PER_S = 1_000_000

@@ -16,6 +16,8 @@ from dataclasses import dataclass
 from functools import lru_cache
 from itertools import chain
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, short_id
 from psyche_p2p.coordinator.state.committee import get_present, select_deciding
 from psyche_p2p.coordinator.state.integers import ceil_div
 from psyche_p2p.coordinator.state.quorum import compute_quorum
@@ -25,8 +27,6 @@ from psyche_p2p.coordinator.state.require import (
 )
 from psyche_p2p.coordinator.state.rules import find_size_fault
 from psyche_p2p.coordinator.state.signed import Verify, require_signed, trust
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, short_id
 from psyche_p2p.wire.commands import CloseRound, Contribution, Witnessing
 from psyche_p2p.wire.messages import Attestation, AttestedBlob, Commitment
 from psyche_p2p.wire.records import (

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Any
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PeerId, StateRoot, short_id
 from psyche_p2p.coordinator.audits import apply_record_verdict
 from psyche_p2p.coordinator.blocks import (
     compute_block_hash,
@@ -34,10 +36,8 @@ from psyche_p2p.coordinator.shards.settlement import apply_settle_round
 from psyche_p2p.coordinator.state.committee import proposer_at, proposer_order
 from psyche_p2p.coordinator.state.replicated import State, note_enough, state_root
 from psyche_p2p.coordinator.state.signed import Verify
-from psyche_p2p.errors import Rejected
-from psyche_p2p.identity import SEED_CONTEXT
-from psyche_p2p.identity import verify as verify_signature
-from psyche_p2p.ids import PeerId, StateRoot, short_id
+from psyche_p2p.crypto.identity import SEED_CONTEXT
+from psyche_p2p.crypto.identity import verify as verify_signature
 from psyche_p2p.wire import commands as wire
 from psyche_p2p.wire.commands import AnyCommand
 from psyche_p2p.wire.messages import Block

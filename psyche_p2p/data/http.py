@@ -24,9 +24,9 @@ from functools import cache
 from typing import Any
 from urllib.parse import quote, urljoin, urlsplit
 
+from psyche_p2p.common.errors import DataError, PsycheError, Unavailable
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.data.hosts import HostPolicy, HostRefused
-from psyche_p2p.errors import DataError, PsycheError, Unavailable
-from psyche_p2p.log import get_logger
 
 CONNECT_TIMEOUT_S = 10.0
 RESPONSE_TIMEOUT_S = 20.0

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from psyche_p2p.common.errors import DataError
 from psyche_p2p.config import DataConfig, DataPartConfig, RunConfig
 from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.http import Mirrors
@@ -26,7 +27,6 @@ from psyche_p2p.data.samples import (
     load_builtin_samples,
 )
 from psyche_p2p.data.tokens import DatasetInfo, Progress, open_token_files
-from psyche_p2p.errors import DataError
 
 BYTE_VALUES = 256
 PREPARED_TOKENS: dict[str, Any] = {"provider": "tokens", "files": ("shard-*.bin",)}

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 
 from blake3 import blake3
 
-from psyche_p2p.errors import DataError
-from psyche_p2p.hashing import DIGEST_BYTES, hash_bytes, hash_parts
-from psyche_p2p.text import is_printable
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.text import is_printable
+from psyche_p2p.crypto.hashing import DIGEST_BYTES, hash_bytes, hash_parts
 
 BLOCK_BYTES = 64 << 10
 BLOCKS_SUFFIX = ".blocks"

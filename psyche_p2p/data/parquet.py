@@ -24,12 +24,12 @@ import numpy as np
 import numpy.typing as npt
 from typing_extensions import Self
 
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.files import map_file, storage_error
 from psyche_p2p.config import DataConfig
 from psyche_p2p.data.manifest import BlockHasher, Manifest, ManifestEntry, digest_of_blocks
 from psyche_p2p.data.samples import PADDING, Samples, SlotSamples, without_prediction
 from psyche_p2p.data.tokens import Progress, find_files, require_in_vocabulary
-from psyche_p2p.errors import DataError
-from psyche_p2p.files import map_file, storage_error
 
 SUFFIXES = (".parquet",)
 ENCODING = "parquet-rows"

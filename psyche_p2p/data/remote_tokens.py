@@ -19,7 +19,10 @@ from pathlib import Path, PurePosixPath
 
 import numpy as np
 
+from psyche_p2p.common.errors import DataError, PsycheError
+from psyche_p2p.common.files import make_folder, map_file, storage_error, write_atomically
 from psyche_p2p.config.schema import MAX_INTEGER, DataPlace
+from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.data.http import Mirrors
 from psyche_p2p.data.manifest import (
     BLOCK_BYTES,
@@ -43,9 +46,6 @@ from psyche_p2p.data.tokens import (
     ids_of,
     require_in_vocabulary,
 )
-from psyche_p2p.errors import DataError, PsycheError
-from psyche_p2p.files import make_folder, map_file, storage_error, write_atomically
-from psyche_p2p.hashing import DIGEST_BYTES
 
 _PARALLEL_DOWNLOADS = 8
 _RETRY_DELAY_S = 30.0

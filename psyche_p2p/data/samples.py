@@ -30,13 +30,13 @@ from typing import Protocol
 import numpy as np
 import numpy.typing as npt
 
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.data.manifest import Manifest, make_manifest, require_manifest
 from psyche_p2p.data.tokens import READ_ONLY
-from psyche_p2p.errors import DataError
-from psyche_p2p.files import storage_error
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import BatchInterval
 
 Samples = npt.NDArray[np.int64]
 """Token ids; a token that is masked from the loss is stored as `without_prediction(id)`."""

@@ -13,6 +13,9 @@ from pathlib import Path
 
 from blake3 import blake3
 
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.files import open_regular_file, storage_error
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.manifest import (
     BLOCK_BYTES,
     BLOCKS_SUFFIX,
@@ -23,9 +26,6 @@ from psyche_p2p.data.manifest import (
     is_block,
 )
 from psyche_p2p.data.tokens import MANIFEST, are_hashes_of
-from psyche_p2p.errors import DataError
-from psyche_p2p.files import open_regular_file, storage_error
-from psyche_p2p.hashing import hash_bytes
 
 PIECE_BYTES = 1 << 20
 """Size of the pieces in which base model files are hashed and served."""

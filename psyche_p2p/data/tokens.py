@@ -31,6 +31,10 @@ from typing import BinaryIO
 import numpy as np
 import numpy.typing as npt
 
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.files import open_regular_file, storage_error, write_atomically
+from psyche_p2p.common.text import is_printable
+from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.data.manifest import (
     BLOCK_BYTES,
     BLOCKS_SUFFIX,
@@ -43,11 +47,7 @@ from psyche_p2p.data.manifest import (
     encode_manifest,
     is_block,
 )
-from psyche_p2p.errors import DataError
-from psyche_p2p.files import open_regular_file, storage_error, write_atomically
-from psyche_p2p.hashing import DIGEST_BYTES
 from psyche_p2p.model.spec.packing import BEGINS, WEIGHT_MASK
-from psyche_p2p.text import is_printable
 
 Tokens = npt.NDArray[np.integer]
 Progress = Callable[[int], None]

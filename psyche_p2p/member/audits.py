@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import (
     compute_closing_ms,
@@ -15,7 +16,6 @@ from psyche_p2p.coordinator.audits import (
     list_judges,
 )
 from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS
-from psyche_p2p.ids import PeerId
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.member.inputs import AuditEnded

@@ -11,10 +11,10 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS
-from psyche_p2p.ids import PeerId, RoundIndex
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import Report
 from psyche_p2p.member.history import RoundHistory

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections import Counter
 
+from psyche_p2p.common.events import DifferenceReported
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import find_tolerance, is_founders, is_heard
-from psyche_p2p.events import DifferenceReported
-from psyche_p2p.ids import PeerId
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import Report
 from psyche_p2p.wire.messages import Difference

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.ids import EpochIndex, PeerId, RoundIndex, short_id
 from psyche_p2p.config import DistillationConfig
 from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.coordinator.assignment import list_teachers
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state.schedule import needs_targets
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.ids import EpochIndex, PeerId, RoundIndex, short_id
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import FetchTargets, Report, Stop, Train
 from psyche_p2p.wire import Commitment, SignedCommitment

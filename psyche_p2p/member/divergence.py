@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from psyche_p2p.errors import DivergenceError
-from psyche_p2p.ids import RoundIndex
+from psyche_p2p.common.errors import DivergenceError
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Roots
 

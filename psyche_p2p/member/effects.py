@@ -11,11 +11,11 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import PsycheError
+from psyche_p2p.common.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
 from psyche_p2p.consensus import Persist
 from psyche_p2p.coordinator import Signed, State
-from psyche_p2p.errors import PsycheError
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
 from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, SignedCommitment, Verdict
 from psyche_p2p.wire.messages import AttestedBlob, HeldoutLoss, ShardSum
 from psyche_p2p.wire.records import ClosedRound, OpenRound, Slot

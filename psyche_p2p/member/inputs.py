@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
+from psyche_p2p.common.ids import EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.coordinator import Signed
-from psyche_p2p.ids import EpochIndex, Height, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.wire import Commitment, DecidedBlock, Envelope, Verdict
 from psyche_p2p.wire.messages import AttestedBlob, Difference, HeldoutLoss, ShardSum

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import (
     DRAWN_ROUNDS,
@@ -19,7 +20,6 @@ from psyche_p2p.coordinator.audits import (
     is_convicted,
     is_heard,
 )
-from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.member.history import RoundHistory

@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PeerId, RoundIndex, Signature, Tier, View
 from psyche_p2p.config import DistillationConfig
 from psyche_p2p.consensus import (
     ConsensusCore,
@@ -28,8 +30,6 @@ from psyche_p2p.consensus.wal import HeightBound
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state.signed import as_signed
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import PeerId, RoundIndex, Signature, Tier, View
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.audits import AuditDuties
 from psyche_p2p.member.catch_up import CatchUp

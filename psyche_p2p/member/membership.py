@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from psyche_p2p.common.ids import EpochIndex, PeerId, RoundIndex
 from psyche_p2p.coordinator import (
     State,
     closing_voters,
@@ -16,7 +17,6 @@ from psyche_p2p.coordinator import (
 )
 from psyche_p2p.coordinator.epochs import list_late
 from psyche_p2p.coordinator.rewinds import is_rewinding
-from psyche_p2p.ids import EpochIndex, PeerId, RoundIndex
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.audits import AuditDuties
 from psyche_p2p.member.effects import RecountParameters

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.replicated import count_known
-from psyche_p2p.ids import RoundIndex
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import ParametersChanged, Roots
 

@@ -11,7 +11,8 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import BlobHash, PeerId
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.coordinator.mempool import Mempool
@@ -19,8 +20,7 @@ from psyche_p2p.coordinator.rounds import list_expected
 from psyche_p2p.coordinator.state.groups import count_needed, list_weak
 from psyche_p2p.coordinator.state.rules import find_size_fault
 from psyche_p2p.coordinator.tally import encode_held
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import BlobHash, PeerId
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import FetchPiece, Report
 from psyche_p2p.member.inputs import BlobHeld, PieceFetched

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import TypeAlias
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import Signed, State, order_blobs
 from psyche_p2p.coordinator.mempool import Mempool
@@ -16,7 +17,6 @@ from psyche_p2p.coordinator.rewinds import list_overdue_points
 from psyche_p2p.coordinator.rounds import count_awaited, list_expected
 from psyche_p2p.coordinator.state.rules import find_size_fault
 from psyche_p2p.coordinator.state.signed import as_signed
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.distillation import DistillationDuties
 from psyche_p2p.member.effects import (

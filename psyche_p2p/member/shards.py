@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import Sign, State
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state.signed import as_signed
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import PeerId, RoundIndex
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.inputs import BlobHeld, PieceFetched, ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.member.parameters import OwnParameters

@@ -12,13 +12,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state.groups import count_needed, list_seats
 from psyche_p2p.coordinator.state.rules import find_size_fault
 from psyche_p2p.coordinator.tally import encode_held
-from psyche_p2p.ids import PeerId
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import CheckSums, FetchSum, ReduceShard, Report
 from psyche_p2p.member.inputs import ShardReduced, SumFetched, SumsChecked

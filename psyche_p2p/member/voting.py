@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.ids import Height, PeerId, RoundIndex, View
 from psyche_p2p.consensus import (
     Broadcast,
     ConsensusCore,
@@ -22,8 +24,6 @@ from psyche_p2p.coordinator.misconduct import make_ejection
 from psyche_p2p.coordinator.proposal import is_join_block_allowed
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.coordinator.state.committee import find_decider, get_present, select_deciding
-from psyche_p2p.errors import StorageError
-from psyche_p2p.ids import Height, PeerId, RoundIndex, View
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import AppendBlock, AskForBlocks, Report, Send, Stop
 from psyche_p2p.member.rounds import compute_retry_ms

@@ -9,8 +9,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from psyche_p2p.errors import PsycheError, Unavailable
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.errors import PsycheError, Unavailable
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.net.tasks import cancel_all
 
 PeerT = TypeVar("PeerT")

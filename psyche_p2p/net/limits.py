@@ -12,8 +12,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from ipaddress import IPv6Address, IPv6Network, ip_address
 
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.ids import BlobHash
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.ids import BlobHash
 
 MIB = 1 << 20
 MAX_REMEMBERED_CALLERS = 4096

@@ -10,8 +10,8 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
-from psyche_p2p.ids import PeerId
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.net.tasks import cancel_all
 
 if TYPE_CHECKING:

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import PeerId, RunId
 from psyche_p2p.consensus import compute_slowdown
-from psyche_p2p.ids import PeerId, RunId
 from psyche_p2p.net.bulk.rpc import Rpc, StreamRpc
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.dht.records import FoundPeer, FoundRun

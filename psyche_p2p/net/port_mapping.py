@@ -25,8 +25,8 @@ from async_upnp_client.search import async_search
 from async_upnp_client.utils import CaseInsensitiveDict, get_local_ip
 from typing_extensions import Self
 
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.streams.own_address import OwnAddress
 from psyche_p2p.net.tasks import cancel_all, report_bug

@@ -9,7 +9,7 @@ from typing import Any
 
 from typing_extensions import Self
 
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.log import get_logger
 
 _CANCEL_AGAIN_S = 0.2
 _log = get_logger(__name__)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
-from psyche_p2p.clock import Clock
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.ids import PeerId, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.consensus import compute_slowdown
-from psyche_p2p.ids import PeerId, short_id
-from psyche_p2p.log import get_logger
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact

@@ -13,15 +13,15 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from psyche_p2p import events
-from psyche_p2p.certificate import TlsCertificate
-from psyche_p2p.clock import Clock
+from psyche_p2p.common import events
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import ConfigError, Rejected
+from psyche_p2p.common.ids import PeerId, RunId
 from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.coordinator import Roster, Rules, rules_of
 from psyche_p2p.coordinator.state.invitations import ANY_RUN
-from psyche_p2p.errors import ConfigError, Rejected
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import PeerId, RunId
+from psyche_p2p.crypto.certificate import TlsCertificate
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.network import Network
 from psyche_p2p.net.tasks import end_tasks
 from psyche_p2p.net.transport.auth import MemberTrust

@@ -9,10 +9,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from psyche_p2p.common.errors import ConfigError, LocalError, StorageError
+from psyche_p2p.common.log import activity, get_logger
+from psyche_p2p.common.text import round_off, show_some
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.data.load import list_places
-from psyche_p2p.errors import ConfigError, LocalError, StorageError
-from psyche_p2p.log import activity, get_logger
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.following import DOWNLOAD_BASE, DOWNLOAD_DATA, Following, read_following
 from psyche_p2p.node.footprint import Footprint, compute_footprint
@@ -21,7 +22,6 @@ from psyche_p2p.node.options import Limits, PeerOptions
 from psyche_p2p.node.reporting import name_model
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.storage.records import read_record, write_record
-from psyche_p2p.text import round_off, show_some
 
 Prompt: TypeAlias = Callable[[str], Coroutine[Any, Any, str]]
 """Asks the operator a question, and returns the line that was typed."""

@@ -10,15 +10,15 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from psyche_p2p import events
-from psyche_p2p.clock import Clock
+from psyche_p2p.common import events
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import DiskFull, TrainingSpoiled
+from psyche_p2p.common.ids import Height, View
+from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.config import run_id
 from psyche_p2p.consensus import IdentitySigner, Persist, SignatureChecker
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.committee import find_decider
-from psyche_p2p.errors import DiskFull, TrainingSpoiled
-from psyche_p2p.ids import Height, View
-from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.effects import (
     AppendBlock,
     AskForBlocks,

@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-from psyche_p2p.clock import Clock
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.text import show_bytes
 from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.errors import ResourceError
-from psyche_p2p.files import storage_error
 from psyche_p2p.node.footprint import Footprint
 from psyche_p2p.node.founding import get_number, is_announced
 from psyche_p2p.node.options import Limits
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.storage.records import read_record, write_record
-from psyche_p2p.text import show_bytes
 from psyche_p2p.wire.messages import Ticket
 
 DOWNLOAD_DATA = "download data"

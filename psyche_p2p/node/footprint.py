@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+from psyche_p2p.common.errors import ConfigError, ModelError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig
 from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.load import list_places
 from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
-from psyche_p2p.errors import ConfigError, ModelError
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.memory import (
     count_state_bytes,

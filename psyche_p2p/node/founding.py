@@ -21,11 +21,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from psyche_p2p.common.errors import ConfigError, PsycheError
+from psyche_p2p.common.files import storage_error, write_atomically
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import RunConfig, canonical_bytes, decode_run_config, load_run_config, run_id
-from psyche_p2p.errors import ConfigError, PsycheError
-from psyche_p2p.files import storage_error, write_atomically
-from psyche_p2p.identity import Identity, load_key, verify
-from psyche_p2p.ids import PeerId
+from psyche_p2p.crypto.identity import Identity, load_key, verify
 from psyche_p2p.node.options import RUN_FILE, PeerOptions
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.home import OWNER_KEY, Home, RunFolder

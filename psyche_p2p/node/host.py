@@ -13,10 +13,10 @@ from functools import partial
 from random import Random
 from typing import Protocol
 
-from psyche_p2p import events
-from psyche_p2p.clock import SYSTEM_ENTROPY, Clock, SystemClock
-from psyche_p2p.files import allow_open_files
-from psyche_p2p.identity import Identity
+from psyche_p2p.common import events
+from psyche_p2p.common.clock import SYSTEM_ENTROPY, Clock, SystemClock
+from psyche_p2p.common.files import allow_open_files
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.allocator import keep_freed_memory
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig, DaemonDied

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import EpochIndex, PeerId
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
-from psyche_p2p.ids import EpochIndex, PeerId
 from psyche_p2p.wire import Phase, Role
 from psyche_p2p.wire.records import Member, OpenRound
 

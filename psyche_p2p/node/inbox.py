@@ -6,11 +6,11 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from psyche_p2p import events
-from psyche_p2p.clock import Clock
+from psyche_p2p.common import events
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.ids import PeerId
 from psyche_p2p.member.inputs import Input, MessageReceived
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.gossip.pubsub import Gossip, Validation, ignore, validate_sender

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, replace
 
+from psyche_p2p.common.events import Stalled
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.config import run_id
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import LogHead, begin_log, sign_genesis
-from psyche_p2p.events import Stalled
-from psyche_p2p.ids import PeerId
-from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.node.blocks.catch_up import follow_one_log, replay_own
 from psyche_p2p.node.blocks.genesis import OtherPeers, make_genesis, require_matching_genesis

@@ -16,14 +16,14 @@ from ipaddress import IPv6Address
 from pathlib import Path
 from typing import Annotated, Any
 
+from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.common.ids import MAX_TIER, BlockHash, Height, Helper, RunId, Tier
+from psyche_p2p.common.text import is_printable, make_printable
 from psyche_p2p.coordinator.state.rules import MAX_NAME_CHARACTERS
-from psyche_p2p.errors import ConfigError
-from psyche_p2p.hashing import DIGEST_BYTES
-from psyche_p2p.ids import MAX_TIER, BlockHash, Height, Helper, RunId, Tier
+from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS, RunFolder
 from psyche_p2p.node.storage.records import read_record, write_record
-from psyche_p2p.text import is_printable, make_printable
 from psyche_p2p.training.options import Flag, TrainingOptions
 from psyche_p2p.wire.messages import InviteCode
 

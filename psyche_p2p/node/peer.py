@@ -15,10 +15,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from psyche_p2p import events
-from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.coordinator import State
-from psyche_p2p.errors import (
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import (
     DiskFull,
     DivergenceError,
     PsycheError,
@@ -26,7 +24,9 @@ from psyche_p2p.errors import (
     Unavailable,
     VersionError,
 )
-from psyche_p2p.log import activity, get_logger
+from psyche_p2p.common.log import activity, get_logger
+from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.coordinator import State
 from psyche_p2p.net.gossip.pubsub import Gossip
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.tasks import cancel_all

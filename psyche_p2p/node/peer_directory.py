@@ -11,11 +11,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from random import Random
 
+from psyche_p2p.common.errors import PsycheError, RemoteError
+from psyche_p2p.common.ids import PeerId, RunId, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import State
-from psyche_p2p.errors import PsycheError, RemoteError
-from psyche_p2p.ids import PeerId, RunId, short_id
-from psyche_p2p.log import get_logger
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.dht.records import FoundPeer
 from psyche_p2p.net.network import Registry

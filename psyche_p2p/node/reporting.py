@@ -8,7 +8,12 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Literal
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.files import write_atomically
+from psyche_p2p.common.ids import PeerId, RoundIndex, Tier, short_id
+from psyche_p2p.common.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER, get_logger
+from psyche_p2p.common.text import round_off
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import State, learning_rate_from_bits
 from psyche_p2p.coordinator.audits import list_judges
@@ -16,10 +21,6 @@ from psyche_p2p.coordinator.epochs import list_late
 from psyche_p2p.coordinator.misconduct import find_misconduct
 from psyche_p2p.coordinator.planner import is_helping, list_catching_up
 from psyche_p2p.coordinator.state.payouts import count_points
-from psyche_p2p.errors import StorageError
-from psyche_p2p.files import write_atomically
-from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
-from psyche_p2p.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER, get_logger
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.schema import count_parameters
@@ -30,7 +31,6 @@ from psyche_p2p.observe.model_card import MODEL_CARD_FILE, describe_model
 from psyche_p2p.observe.overfitting import find_warnings
 from psyche_p2p.observe.run_history import CATCH_UP_REMEDY, RunHistory, advise_ban
 from psyche_p2p.observe.summary import describe_difference, describe_progress
-from psyche_p2p.text import round_off
 from psyche_p2p.wire import Block, Phase, Role
 from psyche_p2p.wire.records import Member, MemberStatus
 from psyche_p2p.wire.requests import LossReport

@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.files import storage_error, write_atomically
 from psyche_p2p.config import RunConfig, load_run_config, toml_lines
-from psyche_p2p.errors import StorageError
-from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.node.options import (
     BASE_FOLDER,
     CHECKPOINT_FOLDER,

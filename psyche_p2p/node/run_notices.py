@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import shlex
 
-from psyche_p2p.clock import Clock
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import VersionError
+from psyche_p2p.common.ids import PeerId, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.errors import VersionError
-from psyche_p2p.ids import PeerId, short_id
-from psyche_p2p.log import get_logger
 from psyche_p2p.net.download.run_description import Description
 from psyche_p2p.node.founding import Lineage, is_announced
 from psyche_p2p.node.joining.invite_code import format_invite_code, make_invite_code

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
 
-from psyche_p2p import events
 from psyche_p2p.blobs import BlobStore
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import SchemaHash
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import State
-from psyche_p2p.ids import SchemaHash
-from psyche_p2p.log import get_logger
 from psyche_p2p.model.spec.schema import schema_hash
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.mdns import advertising_on_lan

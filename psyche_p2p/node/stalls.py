@@ -7,18 +7,18 @@ import shlex
 from collections.abc import Callable, Collection, Iterable
 from pathlib import Path
 
+from psyche_p2p.common.events import Stalled
+from psyche_p2p.common.ids import Height, PeerId, short_id
+from psyche_p2p.common.text import show_some
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.committee import committee_at
 from psyche_p2p.coordinator.state.quorum import compute_quorum
-from psyche_p2p.events import Stalled
-from psyche_p2p.ids import Height, PeerId, short_id
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient
 from psyche_p2p.node.peer_directory import PeerDirectory
 from psyche_p2p.node.storage.home import DEFAULT_HOME
-from psyche_p2p.text import show_some
 from psyche_p2p.wire import Phase, Role
 
 MOVING = Stalled("", "")

@@ -13,15 +13,15 @@ from contextlib import asynccontextmanager, contextmanager
 from itertools import pairwise
 from statistics import median_low
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.events import Waiting, WaitReason
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.common.log import Activity, choose_activity, collect_activities
+from psyche_p2p.common.text import show_duration
 from psyche_p2p.coordinator import Signed, State, Statements, closing_voters, warm_statement
-from psyche_p2p.events import Waiting, WaitReason
-from psyche_p2p.ids import PeerId
-from psyche_p2p.log import Activity, choose_activity, collect_activities
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.tasks import cancel_all, report_bug
 from psyche_p2p.node.stalls import name_peers
-from psyche_p2p.text import show_duration
 from psyche_p2p.wire import Phase
 
 # With the poll's delay, these keep the promise of 30 s or three rounds, whichever is longer.

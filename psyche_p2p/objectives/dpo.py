@@ -16,8 +16,8 @@ from dataclasses import dataclass
 import torch.nn.functional as F
 from torch import Tensor
 
+from psyche_p2p.common.errors import DataError
 from psyche_p2p.config import RunConfig
-from psyche_p2p.errors import DataError
 from psyche_p2p.model.spec.packing import find_begins
 from psyche_p2p.objectives.objective import LOSS, Batch, Columns, Objective, Policy, Terms
 

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import Tier
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.objectives.cross_entropy import CrossEntropy

@@ -32,11 +32,11 @@ from urllib.parse import urlsplit
 
 from typing_extensions import Self
 
-from psyche_p2p.clock import Clock, SystemClock
-from psyche_p2p.errors import ResourceError
-from psyche_p2p.events import Recorded
-from psyche_p2p.files import write_atomically
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.clock import Clock, SystemClock
+from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.events import Recorded
+from psyche_p2p.common.files import write_atomically
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.observe.event_log import EventTail, follow_events, read_rotated
 from psyche_p2p.observe.metrics import render_metrics
 from psyche_p2p.observe.run_history import PeerHistory

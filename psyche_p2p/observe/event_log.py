@@ -11,8 +11,8 @@ from pathlib import Path
 
 from typing_extensions import Self
 
-from psyche_p2p.clock import Clock, SystemClock
-from psyche_p2p.events import (
+from psyche_p2p.common.clock import Clock, SystemClock
+from psyche_p2p.common.events import (
     Event,
     Invited,
     Recorded,
@@ -21,8 +21,8 @@ from psyche_p2p.events import (
     decode_event,
     encode_event,
 )
-from psyche_p2p.files import storage_error
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.log import get_logger
 
 MAX_FILE_BYTES = 64 << 20
 _READ_BYTES = 1 << 16

@@ -18,9 +18,9 @@ from libp2p.crypto.ed25519 import create_new_key_pair
 from libp2p.peer.peerinfo import info_from_p2p_addr
 from multiaddr import Multiaddr as Libp2pMultiaddr
 
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import RunId
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.ids import RunId
+from psyche_p2p.common.log import get_logger
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import FrameDecoder, decode, encode, encode_frame, max_encoded_bytes
 from psyche_p2p.wire.requests import GOSSIP_PROTOCOL, GossipFrame, Subscription
 

@@ -11,9 +11,9 @@ import re
 from collections import Counter
 from collections.abc import Iterator
 
+from psyche_p2p.common.ids import RoundIndex, short_id
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.payouts import count_carried
-from psyche_p2p.ids import RoundIndex, short_id
 from psyche_p2p.member.history import AgreedRoots, RoundHistory
 from psyche_p2p.observe.run_history import RunHistory
 

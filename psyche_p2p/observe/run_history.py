@@ -14,7 +14,7 @@ from operator import countOf
 from statistics import fmean, median
 from typing import NamedTuple
 
-from psyche_p2p.events import (
+from psyche_p2p.common.events import (
     Amended,
     Audited,
     AuditOutcome,
@@ -52,7 +52,7 @@ from psyche_p2p.events import (
     Traffic,
     Trained,
 )
-from psyche_p2p.ids import PeerId, short_id
+from psyche_p2p.common.ids import PeerId, short_id
 
 _MOST_POINTS = 1000
 _ROUNDS_SHOWN = 48

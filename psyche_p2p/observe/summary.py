@@ -10,8 +10,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple, TypeAlias
 
-from psyche_p2p.events import DifferenceReported
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.events import DifferenceReported
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.common.text import show_bytes, show_count, show_duration
 from psyche_p2p.observe.run_history import (
     CATCH_UP_REMEDY,
     Curve,
@@ -23,7 +24,6 @@ from psyche_p2p.observe.run_history import (
     advise_ban,
     find_best_informed,
 )
-from psyche_p2p.text import show_bytes, show_count, show_duration
 
 TRAINING_LOSS = "training loss"
 _REWARD = "reward/kind="

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from psyche_p2p import __version__
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.errors import ConfigError, ResourceError, require_library
-from psyche_p2p.log import ROOT_LOGGER, get_logger
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.errors import ConfigError, ResourceError, require_library
+from psyche_p2p.common.log import ROOT_LOGGER, get_logger
 from psyche_p2p.observe.dashboard import Watcher
 from psyche_p2p.observe.metrics import HELP, MetricFamily, collect_metrics
 

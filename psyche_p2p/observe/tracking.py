@@ -15,16 +15,16 @@ from typing import Any, Protocol
 
 from typing_extensions import Self
 
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.errors import require_library
-from psyche_p2p.events import (
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.errors import require_library
+from psyche_p2p.common.events import (
     Evaluated,
     Event,
     Metrics,
     Recorded,
     RoundClosed,
 )
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.observe.metrics import measure_heldout, measure_network, measure_run
 from psyche_p2p.observe.run_history import PeerHistory
 

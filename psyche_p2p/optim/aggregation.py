@@ -31,8 +31,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from psyche_p2p.codec import BLOCK, Quantized, Stripe, VectorLayout, cut_stripes, quantize
+from psyche_p2p.common.ids import PeerId, Tier
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.ids import PeerId, Tier
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, Neurons
 from psyche_p2p.optim.holders import Holders

@@ -13,16 +13,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from psyche_p2p.codec import Stripe, VectorLayout, take_corner
+from psyche_p2p.common.ids import BlobHash, ParamRoot, Tier
+from psyche_p2p.common.threads import map_in_threads
 from psyche_p2p.config import ModelConfig, OptimizerConfig
 from psyche_p2p.config.optimizers import ReplicatedStep
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import BlobHash, ParamRoot, Tier
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.model.spec.param_root import ParamTree, bind_roots
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.optim.adamw import AdamW
 from psyche_p2p.optim.muloco import MuLoCo
 from psyche_p2p.optim.optimizer import Optimizer, Step, Vector
-from psyche_p2p.threads import map_in_threads
 
 Means: TypeAlias = Iterable[tuple[Stripe, Vector]]
 """A round's mean update by stripe, at the replica's tier; those of a void shard are absent."""

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from psyche_p2p.errors import LossDiverged
+from psyche_p2p.common.errors import LossDiverged
 from psyche_p2p.model.spec.tiers import Neurons, matformer_prefix_dim
 from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.optim.optimizer import Tensors

@@ -9,11 +9,11 @@ from typing import Any
 
 from psyche_p2p.blobs import BlobStore, read_layout
 from psyche_p2p.blobs.folders import StoreFolders
+from psyche_p2p.common.errors import ModelError, StorageError
+from psyche_p2p.common.events import AuditOutcome
+from psyche_p2p.common.ids import PeerId, RoundIndex, short_id
 from psyche_p2p.config import RunConfig, canonical_bytes
 from psyche_p2p.coordinator.audits import find_tolerance
-from psyche_p2p.errors import ModelError, StorageError
-from psyche_p2p.events import AuditOutcome
-from psyche_p2p.ids import PeerId, RoundIndex, short_id
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.node.blocks.catch_up import replay_own

@@ -9,7 +9,7 @@ from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
 from typing import Any
 
-from psyche_p2p.errors import DataError, PsycheError, require_library
+from psyche_p2p.common.errors import DataError, PsycheError, require_library
 
 
 class Harness:

@@ -19,15 +19,16 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from psyche_p2p.common.errors import ConfigError, DataError, ModelError, ResourceError
+from psyche_p2p.common.files import write_atomically
+from psyche_p2p.common.ids import BatchInterval, ParamRoot
+from psyche_p2p.common.text import round_off
 from psyche_p2p.config import MembersConfig, RunConfig
 from psyche_p2p.config.load import apply_changes, check_run_config
 from psyche_p2p.data.load import pin_data
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.data.prepare.preparation import PREPARE_CHECKPOINT
 from psyche_p2p.data.samples import SampleSource
-from psyche_p2p.errors import ConfigError, DataError, ModelError, ResourceError
-from psyche_p2p.files import write_atomically
-from psyche_p2p.ids import BatchInterval, ParamRoot
 from psyche_p2p.model.checkpoint.peft import is_adapter
 from psyche_p2p.model.checkpoint.pretrained import (
     require_same_loss,
@@ -65,7 +66,6 @@ from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.request import Dataset, Request
 from psyche_p2p.runs.rewards import REWARD_FILE
 from psyche_p2p.runs.summary import RunEstimates, summarize
-from psyche_p2p.text import round_off
 from psyche_p2p.training.devices.memory import available_bytes
 from psyche_p2p.training.ipc.formats import require_possible_size
 from psyche_p2p.training.scoring import open_scorer

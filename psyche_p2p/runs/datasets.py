@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
+from psyche_p2p.common.errors import DataError
 from psyche_p2p.data.prepare.encoders import Encoder
 from psyche_p2p.data.prepare.preparation import Preparation, plan_preparation, plan_prompts, prepare
 from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.data.tokens import DatasetInfo, read_dataset_info
-from psyche_p2p.errors import DataError
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.runs.request import Dataset
 

@@ -13,6 +13,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from psyche_p2p.common.errors import ConfigError, DataError, ModelError, VersionError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import DataConfig, load_run_config, run_id
 from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.prepare.documents import Cursor, find_sources, read_pieces
@@ -24,8 +26,6 @@ from psyche_p2p.data.prepare.encoders import (
 )
 from psyche_p2p.data.prepare.records import TEXT_FIELD, Content
 from psyche_p2p.data.samples import Samples, SampleSource, load_builtin_samples
-from psyche_p2p.errors import ConfigError, DataError, ModelError, VersionError
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.checkpoint.base_model import (
     find_base_of,
     find_tokenizer,

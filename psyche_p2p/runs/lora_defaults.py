@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import (
     DataConfig,
     LoRAConfig,
@@ -13,7 +14,6 @@ from psyche_p2p.config import (
     RunSection,
 )
 from psyche_p2p.config.families import keeps_towers
-from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.hf_config import read_values

@@ -18,14 +18,15 @@ import numpy as np
 import torch
 
 from psyche_p2p.blobs import BlobStore
+from psyche_p2p.common.errors import ConfigError, ResourceError
+from psyche_p2p.common.ids import BatchInterval, EpochIndex, RoundIndex
+from psyche_p2p.common.text import make_printable
 from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.config.families import resolve_pretrained
 from psyche_p2p.config.schema import MAX_BLOB_BYTES
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.data.samples import SampleSource
-from psyche_p2p.errors import ConfigError, ResourceError
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex
 from psyche_p2p.model.checkpoint.pretrained import take_first_layers, with_first_layers
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.lora import adapted_model
@@ -41,7 +42,6 @@ from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.objective import make_objective
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.runs.progress import Progress
-from psyche_p2p.text import make_printable
 from psyche_p2p.training.devices.memory import (
     choose_base_form,
     choose_recomputation,

@@ -10,6 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
+from psyche_p2p.common.ids import BatchInterval
+from psyche_p2p.common.text import is_printable
 from psyche_p2p.config import OptimizerConfig, RunConfig
 from psyche_p2p.config.load import read_run_values
 from psyche_p2p.config.schema import MAX_INTEGER
@@ -26,7 +28,6 @@ from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.data.prepare.splits import find_hub_name
 from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.data.tokens import TOKENIZER, read_dataset_info
-from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.spec.tokenizer_files import (
     TokenizerFiles,
@@ -49,7 +50,6 @@ from psyche_p2p.runs.plan import Planner
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.runs.request import LENGTH_KEY, OBJECTIVE_KEY, Dataset, Request, RunFile
 from psyche_p2p.runs.rewards import find_stop_tokens, measure_prompts
-from psyche_p2p.text import is_printable
 
 _MAX_DESCRIPTION_LENGTH = 500
 

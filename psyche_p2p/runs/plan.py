@@ -7,14 +7,14 @@ from bisect import bisect_right
 from dataclasses import dataclass
 from typing import Any
 
+from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.common.text import show_duration
 from psyche_p2p.config import RunConfig
 from psyche_p2p.data.samples import SampleSource, SlotSamples
-from psyche_p2p.errors import ConfigError
 from psyche_p2p.node.jobs.checkpoints import count_eval_samples, count_shortest_interval
 from psyche_p2p.runs.measure import Measurement
 from psyche_p2p.runs.request import BATCH_KEY, TOKENS_KEY, Choices
 from psyche_p2p.runs.speedup import CONSENSUS_S, Prediction, estimate_work_s, predict_speedup
-from psyche_p2p.text import show_duration
 
 BASE_BATCH = 16
 CHECKPOINTS = 10

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import require_valid_changes
 from psyche_p2p.data.prepare.records import TEXT_FIELD
 from psyche_p2p.data.prepare.splits import Selection
-from psyche_p2p.errors import ConfigError
 
 TOKENS_KEY = "run.total_tokens"
 LENGTH_KEY = "data.sequence_length"

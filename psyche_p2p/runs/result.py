@@ -16,11 +16,12 @@ from collections.abc import Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from psyche_p2p.common.errors import DataError, ResourceError, StorageError
+from psyche_p2p.common.files import link_or_copy, new_folder, write_atomically
+from psyche_p2p.common.log import get_logger
+from psyche_p2p.common.text import is_printable, round_off
 from psyche_p2p.config import run_id
 from psyche_p2p.data.prepare.encoders import ChatTemplate
-from psyche_p2p.errors import DataError, ResourceError, StorageError
-from psyche_p2p.files import link_or_copy, new_folder, write_atomically
-from psyche_p2p.log import get_logger
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
 from psyche_p2p.model.spec.memory import estimate_merge_bytes
 from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
@@ -28,7 +29,6 @@ from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER
 from psyche_p2p.node.storage.records import read_record
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, as_merged
-from psyche_p2p.text import is_printable, round_off
 
 BEST_FOLDER = "best"
 MODELFILE = "Modelfile"

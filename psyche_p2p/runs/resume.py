@@ -12,6 +12,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from psyche_p2p.blobs import read_dense, read_layout
+from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.common.files import map_file
 from psyche_p2p.config import DataConfig, RunConfig, load_run_config, run_id
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.load import describe_tokens, load_samples, pin_data
@@ -19,8 +21,6 @@ from psyche_p2p.data.prepare.encoders import ByteEncoder, Encoder, find_bos_toke
 from psyche_p2p.data.prepare.records import TEXT_FIELD, Content
 from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.data.tokens import TOKENIZER
-from psyche_p2p.errors import ConfigError
-from psyche_p2p.files import map_file
 from psyche_p2p.model.spec.tokenizer_files import split_tokenizer_files
 from psyche_p2p.node.blocks.stopped_run import find_original
 from psyche_p2p.node.founding import read_successor

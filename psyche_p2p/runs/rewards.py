@@ -11,14 +11,14 @@ from types import FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
 from psyche_p2p.annotators.rewards import ANSWERS, BUILT_IN, OWN, Completion, read_reward_file
+from psyche_p2p.common.errors import ConfigError, DataError
 from psyche_p2p.config.schema import MAX_ROW_BYTES, RunConfig
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.prepare.documents import Cursor
 from psyche_p2p.data.prepare.encoders import ChatTemplate, find_answer_end, load_tokenizer
 from psyche_p2p.data.prepare.preparation import Preparation
 from psyche_p2p.data.prepare.prompts import PromptRow, read_prompt
 from psyche_p2p.data.tokens import TOKENIZER
-from psyche_p2p.errors import ConfigError, DataError
-from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.model.spec.tokenizer_files import (
     has_chat_template,
     read_eos_tokens,

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.planner import find_max_growth
-from psyche_p2p.errors import ConfigError
 from psyche_p2p.node.storage.capacity import estimate_round_bytes, estimate_update_bytes
 from psyche_p2p.runs.measure import Measurement
 

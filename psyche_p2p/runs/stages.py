@@ -17,14 +17,14 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from psyche_p2p.annotators.scores import Scores, write_weighted
+from psyche_p2p.common.errors import DataError, ModelError
+from psyche_p2p.common.files import link_or_copy, new_folder
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import apply_changes, check_run_config, with_changes
 from psyche_p2p.config.schema import MAX_INTEGER
 from psyche_p2p.data.load import describe_tokens
 from psyche_p2p.data.prepare.harmony import Dialect
 from psyche_p2p.data.tokens import read_dataset_info
-from psyche_p2p.errors import DataError, ModelError
-from psyche_p2p.files import link_or_copy, new_folder
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.node.run_directory import write_run_file
 from psyche_p2p.runs.create import CreatedRun, make_run

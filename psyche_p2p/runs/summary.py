@@ -7,11 +7,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 
+from psyche_p2p.common.ids import Tier
+from psyche_p2p.common.text import round_off, show_duration
 from psyche_p2p.config import LoRAConfig, ModelConfig, RunConfig
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.planner import MIN_ROUNDS, find_max_growth
 from psyche_p2p.data.samples import SampleSource, SlotSamples
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.hf_decoder import read_hf_config
 from psyche_p2p.model.spec.hf_names import has_other_names
 from psyche_p2p.model.spec.lora import BasePrecision
@@ -25,7 +26,6 @@ from psyche_p2p.runs.lora_defaults import DEFAULT_RANK
 from psyche_p2p.runs.measure import InitialLoss, Measurement
 from psyche_p2p.runs.plan import Planner, count_rounds
 from psyche_p2p.runs.speedup import Prediction
-from psyche_p2p.text import round_off, show_duration
 
 _HELPFUL = 1.15
 """A speedup below this is within the error of the prediction."""

@@ -26,10 +26,10 @@ from tempfile import TemporaryDirectory
 from torch import Tensor
 from tqdm import tqdm
 
-from psyche_p2p.child import module_command
+from psyche_p2p.common.child import module_command
+from psyche_p2p.common.errors import ExitCode, LocalError, PsycheError, local_error
+from psyche_p2p.common.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER
 from psyche_p2p.config import RunConfig, decode_run_config
-from psyche_p2p.errors import ExitCode, LocalError, PsycheError, local_error
-from psyche_p2p.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER
 from psyche_p2p.script.recipe import Recipe
 from psyche_p2p.training.devices.awake import keep_awake
 from psyche_p2p.training.dispatcher import respond

@@ -107,7 +107,7 @@ def _main() -> int:
     try:
         _run(sys.argv[1:])
     except Exception as error:  # noqa: BLE001 - shown as the interpreter would show it
-        from psyche_p2p.errors import PsycheError
+        from psyche_p2p.common.errors import PsycheError
 
         if isinstance(error, PsycheError):
             print(f"error: {error}", file=sys.stderr)  # noqa: T201

@@ -14,7 +14,7 @@ import numpy as np
 from torch.utils.data import IterableDataset
 from transformers import Trainer
 
-from psyche_p2p.errors import ConfigError
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.script.parts import (
     Data,
     fingerprint_dataset,

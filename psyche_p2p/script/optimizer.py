@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from psyche_p2p.errors import ConfigError
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.script.child_node import say
 from psyche_p2p.script.parts import Data, fingerprint_dataset, select
 from psyche_p2p.script.peer import ScriptPeer, Share, open_peer

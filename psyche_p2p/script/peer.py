@@ -18,11 +18,11 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import LocalError, PsycheError
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import learning_rate_from_bits
-from psyche_p2p.errors import LocalError, PsycheError
-from psyche_p2p.ids import PeerId
 from psyche_p2p.node.storage.home import EVENTS
 from psyche_p2p.observe.event_log import EventTail
 from psyche_p2p.script.child_node import (

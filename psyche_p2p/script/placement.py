@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from psyche_p2p.common.errors import ConfigError, LocalError
+from psyche_p2p.common.files import write_atomically
 from psyche_p2p.config import RunConfig, load_run_config
-from psyche_p2p.errors import ConfigError, LocalError
-from psyche_p2p.files import write_atomically
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.node.options import CHECKPOINT_FOLDER, RUN_FILE

@@ -13,11 +13,11 @@ import torch
 from blake3 import blake3
 from torch import Tensor, nn
 
+from psyche_p2p.common.errors import ConfigError, ModelError
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.config.schema import CUSTOM_PREFIX, MAX_GRAD_NORM, MAX_SETTING_CHARACTERS
 from psyche_p2p.data.samples import NoSamples
-from psyche_p2p.errors import ConfigError, ModelError
 from psyche_p2p.model.spec.schema import describe_parameters
 from psyche_p2p.script.parts import Data
 

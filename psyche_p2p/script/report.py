@@ -7,10 +7,10 @@ from collections import Counter, deque
 from dataclasses import dataclass
 from statistics import median
 
-from psyche_p2p import events
-from psyche_p2p.ids import BlobHash, PeerId, short_id
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import BlobHash, PeerId, short_id
+from psyche_p2p.common.text import show_duration
 from psyche_p2p.script.child_node import say
-from psyche_p2p.text import show_duration
 from psyche_p2p.wire.records import ClosedRound
 
 _JUDGED_STEPS = 8

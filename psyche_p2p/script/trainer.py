@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from psyche_p2p.errors import ConfigError
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.script.child_node import say
 from psyche_p2p.script.loaders import Batches, DealtLoader, Part
 from psyche_p2p.script.optimizer import RunOptimizer

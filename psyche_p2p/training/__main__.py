@@ -20,8 +20,8 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import NoReturn
 
-from psyche_p2p.errors import PsycheError
-from psyche_p2p.log import configure_logging
+from psyche_p2p.common.errors import PsycheError
+from psyche_p2p.common.log import configure_logging
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.devices.awake import keep_awake
 from psyche_p2p.training.devices.memory import share_one_heap, unmap_freed_tensors

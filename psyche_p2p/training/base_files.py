@@ -18,13 +18,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 
+from psyche_p2p.common.errors import DataError, ModelError, Unavailable
+from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.http import Mirror, MirrorFailed, Mirrors
 from psyche_p2p.data.serving import PIECE_BYTES
-from psyche_p2p.errors import DataError, ModelError, Unavailable
-from psyche_p2p.files import storage_error
-from psyche_p2p.log import get_logger
 from psyche_p2p.model.checkpoint.manifest import FileDigest, digest_file
 from psyche_p2p.model.checkpoint.safetensors import SINGLE_FILE, write_index
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 
 import torch
 
+from psyche_p2p.common.ids import BatchInterval, Tier
 from psyche_p2p.coordinator.state.schedule import needs_targets
 from psyche_p2p.data.samples import Samples
-from psyche_p2p.ids import BatchInterval, Tier
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.objectives.evaluation import TierLoss, evaluate
 from psyche_p2p.objectives.objective import Batch

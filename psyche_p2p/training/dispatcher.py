@@ -17,7 +17,7 @@ from typing import Any
 
 import torch
 
-from psyche_p2p.errors import PsycheError, ResourceError
+from psyche_p2p.common.errors import PsycheError, ResourceError
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.ipc.messages import (

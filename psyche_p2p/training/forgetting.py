@@ -7,9 +7,9 @@ from pathlib import Path
 
 import torch
 
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.files import storage_error
 from psyche_p2p.data.prepare.tokenizer_sandbox import SafeTokenizer
-from psyche_p2p.errors import DataError
-from psyche_p2p.files import storage_error
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE, is_byte_level
 from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.training.state import TrainingState

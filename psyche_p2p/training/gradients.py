@@ -11,8 +11,8 @@ from typing import TypeVar
 import torch
 from torch import Tensor
 
+from psyche_p2p.common.errors import LossDiverged, PsycheError, ResourceError
 from psyche_p2p.config import RunConfig
-from psyche_p2p.errors import LossDiverged, PsycheError, ResourceError
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.layer_modes import run_layers
 from psyche_p2p.model.nn.precision import Precision, best_precision

@@ -9,9 +9,9 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import ModelConfig, RunConfig
-from psyche_p2p.errors import ModelError
-from psyche_p2p.log import get_logger
 from psyche_p2p.model.checkpoint.base_model import locate_base, open_base
 from psyche_p2p.model.checkpoint.peft import write_adapter
 from psyche_p2p.model.checkpoint.reader import Checkpoint

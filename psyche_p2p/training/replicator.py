@@ -12,9 +12,9 @@ import torch
 from psyche_p2p.blobs import SealedBlob, list_tensors, seal_update
 from psyche_p2p.blobs.layout import draft_header
 from psyche_p2p.codec import Quantized
+from psyche_p2p.common.errors import LocalError
+from psyche_p2p.common.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.data.samples import NoSamples
-from psyche_p2p.errors import LocalError
-from psyche_p2p.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.spec.memory import count_state_bytes

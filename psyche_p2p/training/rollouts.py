@@ -17,10 +17,10 @@ from torch import Tensor
 
 from psyche_p2p.annotators.sampler import Decoding, Ids, Noise, Prompt
 from psyche_p2p.blobs.rollouts import Rollouts
+from psyche_p2p.common.errors import LocalError
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.data.prepare.prompts import PromptRow, decode_prompt
 from psyche_p2p.data.samples import Samples
-from psyche_p2p.errors import LocalError
-from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.model.nn.precision import Precision, emulate_if_slow
 from psyche_p2p.model.spec.memory import POSITIONS_AT_ONCE

@@ -9,9 +9,9 @@ from contextlib import suppress
 import numpy as np
 import torch
 
+from psyche_p2p.common.errors import ModelError
 from psyche_p2p.data.prepare.tokenizer_sandbox import SafeTokenizer
 from psyche_p2p.data.samples import Samples
-from psyche_p2p.errors import ModelError
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import Transformer

@@ -13,11 +13,11 @@ import numpy.typing as npt
 
 from psyche_p2p.annotators.rewards import BUILT_IN, OWN, Completion, OwnReward, RewardFailed
 from psyche_p2p.annotators.sampler import Ids
+from psyche_p2p.common.errors import ConfigError, ModelError
 from psyche_p2p.config import RunConfig
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.prepare.prompts import PromptRow
 from psyche_p2p.data.prepare.tokenizer_sandbox import SafeTokenizer
-from psyche_p2p.errors import ConfigError, ModelError
-from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.model.spec.tokenizer_files import (
     TOKENIZER_FILE,
     TokenizerFiles,

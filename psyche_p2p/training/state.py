@@ -24,12 +24,9 @@ from psyche_p2p.blobs import (
     seal_dense,
     validate_blob,
 )
-from psyche_p2p.config import RunConfig, decode_run_config, run_id
-from psyche_p2p.data.load import Downloads, load_samples
-from psyche_p2p.data.samples import SampleSource
-from psyche_p2p.errors import ModelError, ResourceError
-from psyche_p2p.files import map_file, storage_error
-from psyche_p2p.ids import (
+from psyche_p2p.common.errors import ModelError, ResourceError
+from psyche_p2p.common.files import map_file, storage_error
+from psyche_p2p.common.ids import (
     BatchInterval,
     BlobHash,
     Helper,
@@ -41,6 +38,9 @@ from psyche_p2p.ids import (
     Tier,
     short_id,
 )
+from psyche_p2p.config import RunConfig, decode_run_config, run_id
+from psyche_p2p.data.load import Downloads, load_samples
+from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.checkpoint.reader import (
     Checkpoint,

@@ -23,13 +23,13 @@ from torch import Tensor
 
 from psyche_p2p.codec import BLOCK, Quantized, Stripe, quantize
 from psyche_p2p.codec.grid import STEPS
+from psyche_p2p.common.errors import LossDiverged
+from psyche_p2p.common.ids import Tier
+from psyche_p2p.common.threads import map_in_threads
 from psyche_p2p.coordinator import learning_rate_from_bits
-from psyche_p2p.errors import LossDiverged
-from psyche_p2p.ids import Tier
 from psyche_p2p.optim.aggregation import ROUNDING, list_stripes
 from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors
 from psyche_p2p.optim.working import compute_clip_scale
-from psyche_p2p.threads import map_in_threads
 from psyche_p2p.training.batches import RoundBatch
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import Train

@@ -24,9 +24,9 @@ from psyche_p2p.blobs import (
     validate_blob,
 )
 from psyche_p2p.codec import TopLogits
+from psyche_p2p.common.errors import ExitCode, LossDiverged, RemoteError, StorageError, Unavailable
+from psyche_p2p.common.ids import BatchInterval, BlobHash, PeerId
 from psyche_p2p.coordinator.state.schedule import is_on_policy_round
-from psyche_p2p.errors import ExitCode, LossDiverged, RemoteError, StorageError, Unavailable
-from psyche_p2p.ids import BatchInterval, BlobHash, PeerId
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.spec.tiers import UNIVERSAL

@@ -34,11 +34,11 @@ from psyche_p2p.annotators.teachers import (
     Teacher,
     require_plain_logits,
 )
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import BatchInterval, RoundIndex
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator.state.schedule import is_on_policy_round
 from psyche_p2p.data.samples import SampleSource
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import BatchInterval, RoundIndex
 from psyche_p2p.model.nn.precision import best_precision
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.packing import find_begins, to_ids

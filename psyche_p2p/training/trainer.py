@@ -14,9 +14,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
+from psyche_p2p.common.errors import LossDiverged, ModelError, PsycheError, ResourceError
+from psyche_p2p.common.ids import BlobHash, Tier
 from psyche_p2p.data.manifest import encode_manifest
-from psyche_p2p.errors import LossDiverged, ModelError, PsycheError, ResourceError
-from psyche_p2p.ids import BlobHash, Tier
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.moe import measure_loads

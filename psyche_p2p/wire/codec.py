@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from psyche_p2p.errors import WireCode, WireError
+from psyche_p2p.common.errors import WireCode, WireError
 from psyche_p2p.wire import commands, messages, records, requests
 from psyche_p2p.wire.fields import MessageConverter
 from psyche_p2p.wire.generated import (

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import TypeAlias
 
-from psyche_p2p.ids import (
+from psyche_p2p.common.ids import (
     BlobHash,
     EpochIndex,
     ParamRoot,

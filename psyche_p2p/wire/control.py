@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from google.protobuf.message import DecodeError
 
-from psyche_p2p.errors import WireCode, WireError
-from psyche_p2p.ids import PeerId, peer_id_from_bytes, peer_id_to_bytes
+from psyche_p2p.common.errors import WireCode, WireError
+from psyche_p2p.common.ids import PeerId, peer_id_from_bytes, peer_id_to_bytes
 from psyche_p2p.wire.generated import control_pb2 as pb
 
 _Type = pb.ControlRequest.Type

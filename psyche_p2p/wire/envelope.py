@@ -11,10 +11,8 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from psyche_p2p.errors import WireCode, WireError
-from psyche_p2p.hashing import DIGEST_BYTES, hash_bytes
-from psyche_p2p.identity import Identity, is_acceptable_key, verify
-from psyche_p2p.ids import (
+from psyche_p2p.common.errors import WireCode, WireError
+from psyche_p2p.common.ids import (
     SIGNATURE_BYTES,
     BlockHash,
     PeerId,
@@ -24,7 +22,9 @@ from psyche_p2p.ids import (
     peer_id_from_public_key,
     public_key_from_peer_id,
 )
-from psyche_p2p.version import PROTOCOL_VERSION
+from psyche_p2p.common.version import PROTOCOL_VERSION
+from psyche_p2p.crypto.hashing import DIGEST_BYTES, hash_bytes
+from psyche_p2p.crypto.identity import Identity, is_acceptable_key, verify
 from psyche_p2p.wire.codec import cached_by_identity, decode, encode
 from psyche_p2p.wire.generated import envelope_pb2
 from psyche_p2p.wire.messages import BODIES, KINDS, Kind

@@ -18,10 +18,11 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from psyche_p2p import ids, vrf
-from psyche_p2p.hashing import DIGEST_BYTES
-from psyche_p2p.identity import is_acceptable_key
-from psyche_p2p.text import is_printable
+from psyche_p2p.common import ids
+from psyche_p2p.common.text import is_printable
+from psyche_p2p.crypto import vrf
+from psyche_p2p.crypto.hashing import DIGEST_BYTES
+from psyche_p2p.crypto.identity import is_acceptable_key
 
 MAX_UINT32 = 2**32 - 1
 MAX_UINT63 = 2**63 - 1

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 
-from psyche_p2p.errors import WireCode, WireError
+from psyche_p2p.common.errors import WireCode, WireError
 
 MAX_VARINT_BYTES = 9  # as multiformats allows: values below 2**63
 _MORE = 0x80  # set in every byte of a varint but the last

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Any
 
-from psyche_p2p.ids import (
+from psyche_p2p.common.ids import (
     BatchInterval,
     BlobHash,
     BlockHash,
@@ -28,7 +28,7 @@ from psyche_p2p.ids import (
     Tier,
     View,
 )
-from psyche_p2p.version import PROTOCOL_VERSION
+from psyche_p2p.common.version import PROTOCOL_VERSION
 
 KIB = 1 << 10
 GOSSIP_BODY_BYTES = 63 * KIB  # a message that, with its envelope, fits gossip's 64 KiB

@@ -8,7 +8,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import IntEnum
 
-from psyche_p2p.ids import BlobHash, EpochIndex, Height, PeerId, RoundIndex, RunId, Signature, Tier
+from psyche_p2p.common.ids import (
+    BlobHash,
+    EpochIndex,
+    Height,
+    PeerId,
+    RoundIndex,
+    RunId,
+    Signature,
+    Tier,
+)
 from psyche_p2p.wire.messages import Denial, SignedInvitation, Ticket
 
 # The bulk plane

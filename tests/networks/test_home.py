@@ -16,7 +16,7 @@ from pathlib import Path
 
 from lab.localnet.peer import Peer, Tally
 
-from psyche_p2p.events import RunFound
+from psyche_p2p.common.events import RunFound
 from psyche_p2p.node.storage.home import Home
 from tests.support.real_peers import SLOW_MACHINE, SMALL_MODEL, expect_progress, wait_until
 

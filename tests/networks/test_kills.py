@@ -9,7 +9,7 @@ from pathlib import Path
 from lab.localnet.peer import Peer
 from lab.processes import children
 
-from psyche_p2p.events import Restarted
+from psyche_p2p.common.events import Restarted
 from tests.support.real_peers import expect_progress, found_network, wait_until
 
 

@@ -16,9 +16,9 @@ from lab.localnet.peer import Peer, Tally
 from lab.wan.links import PathProfile
 from lab.wan.network import Wan
 
+from psyche_p2p.common.events import Metrics
 from psyche_p2p.config import load_run_config
-from psyche_p2p.events import Metrics
-from psyche_p2p.identity import load_key
+from psyche_p2p.crypto.identity import load_key
 from psyche_p2p.observe.event_log import read_events
 from tests.support.model.pretrained_models import store_pretrained_model
 from tests.support.readme import (

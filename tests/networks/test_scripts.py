@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from lab.scripts.machines import PATIENCE_S, Machines, Script, open_machines
 
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode
 from tests.support.scripts import (
     SFT,
     Recipes,

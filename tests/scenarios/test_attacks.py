@@ -16,8 +16,8 @@ from lab.virtual.scenes import (
 )
 from lab.virtual.world import World
 
-from psyche_p2p import events
-from psyche_p2p.errors import (
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import (
     ExitCode,
     Rejected,
 )

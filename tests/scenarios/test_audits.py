@@ -24,8 +24,8 @@ from lab.virtual.scenes import (
 )
 from lab.virtual.world import World
 
-from psyche_p2p import events
-from psyche_p2p.errors import AuditFailed, Rejected
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import AuditFailed, Rejected
 from psyche_p2p.wire.commands import RecordVerdict
 
 OFTEN = "committee.audit_fraction=0.5"

@@ -11,7 +11,7 @@ from lab.virtual.machine import Machine
 from lab.virtual.scenes import ADAMW, tiny_run
 from lab.virtual.world import World
 
-from psyche_p2p import events
+from psyche_p2p.common import events
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.spec.schema import count_parameters

@@ -7,7 +7,7 @@ from lab.virtual.machine import Machine
 from lab.virtual.scenes import order
 from lab.virtual.world import World
 
-from psyche_p2p import events
+from psyche_p2p.common import events
 from psyche_p2p.wire.messages import OwnerAction
 from tests.scenarios.test_disks import start_one_by_one
 

@@ -9,8 +9,8 @@ from lab.virtual.machine import Machine
 from lab.virtual.scenes import ADAMW, continue_on, find_log, tiny_run
 from lab.virtual.world import World
 
-from psyche_p2p import events
 from psyche_p2p.blobs.folders import StoreFolders
+from psyche_p2p.common import events
 from psyche_p2p.node.jobs.snapshots import read_offers
 from psyche_p2p.node.storage.home import RunFolder
 

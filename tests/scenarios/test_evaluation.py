@@ -7,8 +7,8 @@ from lab.virtual.machine import Machine
 from lab.virtual.scenes import SHORT_EPOCHS, lasting, order, start_run
 from lab.virtual.world import World
 
-from psyche_p2p import events
-from psyche_p2p.errors import LossDiverged
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import LossDiverged
 from psyche_p2p.wire.messages import Amendment, OwnerAction
 
 _ADAMW = ('optimizer.name="adamw"', "schedule.learning_rate=0.003")

@@ -11,7 +11,8 @@ from lab.virtual.machine import Machine
 from lab.virtual.scenes import ADAMW, continue_on, lasting, order, start_run, tiny_run
 from lab.virtual.world import World
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import Roster, rules_of
 from psyche_p2p.coordinator.state.invitations import make_ticket
@@ -21,7 +22,6 @@ from psyche_p2p.node.joining.invite_code import open_voucher
 from psyche_p2p.node.options import Limits
 from psyche_p2p.node.storage.home import OWNER_KEY
 from psyche_p2p.node.storage.issued import Issued, IssuedInvitation
-from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire.messages import Amendment, Denial, InviteCode, OwnerAction
 
 _SHORT = (lasting(4), "members.init_min_members=2")

@@ -10,8 +10,8 @@ from lab.virtual.machine import Machine
 from lab.virtual.scenes import find_log, start_run, tiny_run
 from lab.virtual.world import World
 
-from psyche_p2p.errors import ConfigError
-from psyche_p2p.events import RoundClosed, RunFound
+from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.common.events import RoundClosed, RunFound
 from psyche_p2p.node.joining.invite_code import parse_invite_code
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.log_backup import locate_backup

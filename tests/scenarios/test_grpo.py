@@ -8,7 +8,7 @@ import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.world import World
 
-from psyche_p2p import events
+from psyche_p2p.common import events
 from psyche_p2p.config.load import with_changes
 from tests.support.model.chat_model import write_chat_model
 from tests.support.train.grpo import create_grpo_run

@@ -14,7 +14,7 @@ from lab.virtual.scenes import (
 )
 from lab.virtual.world import World, open_world
 
-from psyche_p2p.errors import (
+from psyche_p2p.common.errors import (
     PsycheError,
 )
 

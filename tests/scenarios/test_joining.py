@@ -13,11 +13,11 @@ from lab.virtual.scenes import (
 )
 from lab.virtual.world import World
 
-from psyche_p2p import events
-from psyche_p2p.errors import (
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import (
     ExitCode,
 )
-from psyche_p2p.ids import Height
+from psyche_p2p.common.ids import Height
 from psyche_p2p.node.jobs.snapshots import MAX_REPLAYED_ROUNDS
 from psyche_p2p.node.storage.block_log import copied_log
 from tests.support.cli.shell import run

@@ -14,10 +14,10 @@ from lab.virtual.machine import Machine
 from lab.virtual.scenes import continue_on, lasting, start_run, tiny_run
 from lab.virtual.world import World
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import ConfigError, ModelError
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.errors import ConfigError, ModelError
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.founding import found_run, is_successor
 from psyche_p2p.node.joining.invite_code import parse_invite_code

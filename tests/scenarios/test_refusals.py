@@ -16,17 +16,17 @@ from lab.virtual.scenes import (
 )
 from lab.virtual.world import World
 
-from psyche_p2p import events
-from psyche_p2p.coordinator.state.invitations import make_ticket
-from psyche_p2p.data.load import load_samples, pin_data
-from psyche_p2p.errors import (
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import (
     ConfigError,
     DataError,
     Rejected,
     ResourceError,
     Unavailable,
 )
-from psyche_p2p.ids import RunId
+from psyche_p2p.common.ids import RunId
+from psyche_p2p.coordinator.state.invitations import make_ticket
+from psyche_p2p.data.load import load_samples, pin_data
 from psyche_p2p.net.transport.protocol import Busy, NotTrusted
 from psyche_p2p.node.blocks.orders import revoke_invitation
 from psyche_p2p.node.endpoints import bulk_endpoint

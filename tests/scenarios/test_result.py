@@ -8,7 +8,7 @@ from lab.virtual.promises import require_final_model
 from lab.virtual.scenes import SHORT_EPOCHS, lasting, read_saved_root, start_run, tiny_run
 from lab.virtual.world import World
 
-from psyche_p2p import events
+from psyche_p2p.common import events
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
 
 _HOLDS = "this machine holds the result"

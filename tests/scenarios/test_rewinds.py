@@ -7,8 +7,8 @@ from lab.virtual.machine import Machine
 from lab.virtual.scenes import ROUND_TOKENS, lasting, order, start_run, until_rewound
 from lab.virtual.world import World
 
-from psyche_p2p import events
 from psyche_p2p.blobs import BlobStore
+from psyche_p2p.common import events
 from psyche_p2p.node.jobs.snapshots import read_offers
 from psyche_p2p.wire.messages import OwnerAction
 

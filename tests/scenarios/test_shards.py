@@ -19,9 +19,9 @@ from lab.virtual.scenes import (
 from lab.virtual.world import World
 from numpy.typing import NDArray
 
-from psyche_p2p import events
 from psyche_p2p.blobs import read_layout
-from psyche_p2p.ids import Helper, RoundIndex, Tier
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import Helper, RoundIndex, Tier
 from psyche_p2p.member.effects import Effect
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.replica import STATE_PREFIX

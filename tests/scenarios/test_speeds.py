@@ -11,7 +11,7 @@ from lab.virtual.scenes import (
 )
 from lab.virtual.world import World
 
-from psyche_p2p import events
+from psyche_p2p.common import events
 
 
 def count_samples(machine: Machine, index: int) -> int:

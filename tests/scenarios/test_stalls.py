@@ -10,10 +10,10 @@ from lab.virtual.scenes import start_run
 from lab.virtual.world import World
 from rich.console import Console
 
-from psyche_p2p import events
 from psyche_p2p.api.status import fetch_report
 from psyche_p2p.cli.peer_view import render_status
 from psyche_p2p.cli.run.report import run_sheets
+from psyche_p2p.common import events
 from psyche_p2p.observe.event_log import follow_events
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.observe.summary import summarize

@@ -9,8 +9,8 @@ from lab.attacks.catalogue import Attack
 from lab.virtual.scenes import ADAMW, lasting, list_dropped, start_run, tiny_run
 from lab.virtual.world import World, open_world
 
-from psyche_p2p import events
-from psyche_p2p.errors import Unavailable
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.member.distillation import MAX_UNTAUGHT_ROUNDS
 
 _TAUGHT = ("distillation.enabled=true", "distillation.start_round=0", "rounds.max_round_train_s=20")

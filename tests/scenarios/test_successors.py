@@ -10,11 +10,11 @@ from lab.virtual.machine import Machine
 from lab.virtual.scenes import ADAMW, continue_on, lasting, order, start_run, tiny_run
 from lab.virtual.world import World, open_world
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import ModelError, Rejected
 from psyche_p2p.config import run_id
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.errors import ModelError, Rejected
-from psyche_p2p.identity import Identity, save_key
+from psyche_p2p.crypto.identity import Identity, save_key
 from psyche_p2p.node import connect
 from psyche_p2p.node.founding import is_announced
 from psyche_p2p.node.storage.home import OWNER_KEY

@@ -9,7 +9,7 @@ from lab.virtual.machine import Machine
 from lab.virtual.scenes import ADAMW, SHORT_EPOCHS, lasting, list_dropped, order, start_run
 from lab.virtual.world import World
 
-from psyche_p2p import events
+from psyche_p2p.common import events
 from psyche_p2p.coordinator.rewinds import POINT_ROUNDS
 from psyche_p2p.wire.messages import OwnerAction
 

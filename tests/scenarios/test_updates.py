@@ -15,8 +15,8 @@ from lab.virtual.scenes import (
 )
 from lab.virtual.world import World
 
-from psyche_p2p import events
 from psyche_p2p.blobs import read_layout
+from psyche_p2p.common import events
 from psyche_p2p.wire.commands import CloseRound
 
 _MALFORMED = {

@@ -7,7 +7,7 @@ from lab.virtual.machine import Machine
 from lab.virtual.scenes import ROUND_TOKENS, start_run
 from lab.virtual.world import World
 
-from psyche_p2p import events
+from psyche_p2p.common import events
 
 
 def until_told(world: World, machine: Machine) -> events.Waiting:

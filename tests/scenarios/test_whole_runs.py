@@ -16,7 +16,7 @@ from lab.virtual.scenes import (
 )
 from lab.virtual.world import World, open_world
 
-from psyche_p2p import events
+from psyche_p2p.common import events
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load

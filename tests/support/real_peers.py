@@ -17,8 +17,8 @@ from lab.localnet.peer import Peer
 from lab.localnet.plan import Plan, make_run_config
 from lab.trainer.options import TrainerOptions
 
+from psyche_p2p.common.events import Diverged
 from psyche_p2p.config import load_run_config
-from psyche_p2p.events import Diverged
 
 SMALL_MODEL = (
     "model.num_layers=1",

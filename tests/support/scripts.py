@@ -12,7 +12,7 @@ import torch
 from lab.scripts.machines import WATCHED, Machines, Script
 from lab.text import read_speeches
 
-from psyche_p2p import events
+from psyche_p2p.common import events
 from psyche_p2p.observe.event_log import read_events
 from tests.support.model.chat_model import write_chat_model, write_rows
 

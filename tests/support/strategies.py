@@ -10,9 +10,10 @@ from typing import Any, NewType, Union, get_args, get_origin, get_type_hints
 from google.protobuf.descriptor import FieldDescriptor
 from hypothesis import strategies as st
 
-from psyche_p2p import ids, wire
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval, PeerId
+from psyche_p2p import wire
+from psyche_p2p.common import ids
+from psyche_p2p.common.ids import BatchInterval, PeerId
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire.codec import SPECS
 from psyche_p2p.wire.messages import KINDS
 

@@ -11,13 +11,13 @@ from cryptography import x509
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.certificate import (
+from psyche_p2p.crypto.certificate import (
     TlsCertificate,
     certificate_fingerprint,
     is_certificate_of,
     make_certificate,
 )
-from psyche_p2p.identity import Identity
+from psyche_p2p.crypto.identity import Identity
 from tests.support import strategies as our
 
 ALICE, BOB = Identity.from_seed(b"a" * 32), Identity.from_seed(b"b" * 32)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.child import module_command
+from psyche_p2p.common.child import module_command
 from tests.support.paths import ROOT
 
 _PROGRAM = """

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from psyche_p2p.clock import SystemClock
+from psyche_p2p.common.clock import SystemClock
 from tests.support.manual_clock import ManualClock
 
 

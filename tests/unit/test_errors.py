@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from psyche_p2p import errors
-from psyche_p2p.errors import ExitCode, PsycheError, WireCode, WireError
+from psyche_p2p.common import errors
+from psyche_p2p.common.errors import ExitCode, PsycheError, WireCode, WireError
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.errors import ExitCode, StorageError
-from psyche_p2p.files import allow_open_files, write_atomically
+from psyche_p2p.common.errors import ExitCode, StorageError
+from psyche_p2p.common.files import allow_open_files, write_atomically
 
 
 def test_a_file_is_written_with_its_mode(tmp_path: Path) -> None:
@@ -57,8 +57,8 @@ def test_a_real_refusal_of_the_disk(tmp_path: Path) -> None:
     script = """
         import resource, sys
         from pathlib import Path
-        from psyche_p2p.errors import StorageError
-        from psyche_p2p.files import write_atomically
+        from psyche_p2p.common.errors import StorageError
+        from psyche_p2p.common.files import write_atomically
         resource.setrlimit(resource.RLIMIT_FSIZE, (10, 10))
         try:
             write_atomically(Path(sys.argv[1]), b"x" * 100)
@@ -86,7 +86,7 @@ def test_a_kill_at_any_moment_leaves_the_old_or_the_new(tmp_path: Path) -> None:
     script = """
         import sys
         from pathlib import Path
-        from psyche_p2p.files import write_atomically
+        from psyche_p2p.common.files import write_atomically
         path, size = Path(sys.argv[1]), int(sys.argv[2])
         for version in range(1_000_000):
             write_atomically(path, bytes([version % 256]) * size)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p import hashing
-from psyche_p2p.hashing import hash_bytes, hash_parts
+from psyche_p2p.crypto import hashing
+from psyche_p2p.crypto.hashing import hash_bytes, hash_parts
 
 parts_lists = st.lists(st.binary(max_size=8), max_size=4)
 

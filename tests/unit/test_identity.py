@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.identity import Identity, is_acceptable_key, verify
-from psyche_p2p.ids import PublicKey
+from psyche_p2p.common.ids import PublicKey
+from psyche_p2p.crypto.identity import Identity, is_acceptable_key, verify
 from tests.support import strategies as our
 
 contexts = st.text(st.characters(min_codepoint=97, max_codepoint=122), min_size=1, max_size=20)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.ids import (
+from psyche_p2p.common.ids import (
     BatchInterval,
     PeerId,
     PublicKey,

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.errors import IdentityError, StorageError
-from psyche_p2p.identity import Identity, decode_key, encode_key, load_key, save_key
+from psyche_p2p.common.errors import IdentityError, StorageError
+from psyche_p2p.crypto.identity import Identity, decode_key, encode_key, load_key, save_key
 
 ALICE = Identity.from_seed(b"a" * 32)
 

@@ -6,7 +6,7 @@ import io
 import json
 import logging
 
-from psyche_p2p.log import configure_logging, get_logger
+from psyche_p2p.common.log import configure_logging, get_logger
 
 log = get_logger("psyche_p2p.test")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from psyche_p2p.text import is_printable
+from psyche_p2p.common.text import is_printable
 from psyche_p2p.wire import Withdraw, decode, encode
 from tests.support.coordinator.world import make_config
 

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from psyche_p2p.threads import map_in_threads
+from psyche_p2p.common.threads import map_in_threads
 
 
 def test_items_are_computed_at_once_and_only_a_few_ahead() -> None:

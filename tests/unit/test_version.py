@@ -8,13 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from psyche_p2p.common.errors import ExitCode, Rejected, VersionError
+from psyche_p2p.common.ids import Height, RunId
+from psyche_p2p.common.version import PROTOCOL_VERSION, require_protocol_version
 from psyche_p2p.config import canonical_bytes, decode_run_config, load_run_config
 from psyche_p2p.config.load import SHIPPED, parse_run_config, toml_lines
 from psyche_p2p.config.rules import InvalidConfigError
 from psyche_p2p.coordinator.log_format import LOG_MAGIC
-from psyche_p2p.errors import ExitCode, Rejected, VersionError
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import Height, RunId
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
@@ -24,7 +25,6 @@ from psyche_p2p.net.transport.protocol import Misbehaviour
 from psyche_p2p.node.joining.find_run import describe
 from psyche_p2p.node.joining.invite_code import choose_run, parse_invite_code
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.version import PROTOCOL_VERSION, require_protocol_version
 from psyche_p2p.wire import encode, encode_frame
 from psyche_p2p.wire.requests import RunDescription
 from tests.integration.net.test_description import ask

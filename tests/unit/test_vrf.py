@@ -7,10 +7,10 @@ from itertools import count
 import pytest
 from nacl import bindings as sodium
 
-from psyche_p2p import vrf
+from psyche_p2p.common.ids import BlobHash, SeedSignature
 from psyche_p2p.coordinator import next_seed
-from psyche_p2p.identity import SEED_CONTEXT, Identity, verify
-from psyche_p2p.ids import BlobHash, SeedSignature
+from psyche_p2p.crypto import vrf
+from psyche_p2p.crypto.identity import SEED_CONTEXT, Identity, verify
 
 OWNER = Identity.from_seed(b"o" * 32)
 ORDER = 2**252 + 27742317777372353535851937790883648493

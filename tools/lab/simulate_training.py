@@ -26,12 +26,12 @@ from lab.localnet.plan import require_tiers
 from psyche_p2p.annotators.targets import make_targets
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import PATH, changes_option
+from psyche_p2p.common.ids import BatchInterval, Helper, Tier
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import parse_changes, with_changes
 from psyche_p2p.coordinator.state.schedule import compute_distillation_beta, compute_learning_rate
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.samples import SampleSource
-from psyche_p2p.ids import BatchInterval, Helper, Tier
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state

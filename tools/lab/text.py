@@ -8,10 +8,10 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from psyche_p2p.common.files import write_atomically
 from psyche_p2p.config import DataConfig
 from psyche_p2p.data.manifest import make_manifest
 from psyche_p2p.data.samples import TokenSamples
-from psyche_p2p.files import write_atomically
 
 ALL_YEARS = range(10_000)
 

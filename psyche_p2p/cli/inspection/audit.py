@@ -14,8 +14,8 @@ import click
 from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH, allow_host_option
 from psyche_p2p.cli.terminal import TERMINAL, Sheet, print_sheets, show_steps
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.ids import short_id
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.ids import short_id
 from psyche_p2p.runs.audit import PeerAudit, audit_run
 
 

@@ -25,9 +25,9 @@ from psyche_p2p.cli.inspection.blob_report import (
 )
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.cli.terminal import Sheet, print_sheets
-from psyche_p2p.errors import ExitCode, StorageError
-from psyche_p2p.files import map_file, storage_error
-from psyche_p2p.ids import BlobHash
+from psyche_p2p.common.errors import ExitCode, StorageError
+from psyche_p2p.common.files import map_file, storage_error
+from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.node.storage.home import DEFAULT_HOME
 from psyche_p2p.wire import BlobKind
 

@@ -34,7 +34,7 @@ from psyche_p2p.blobs.summary import (
 from psyche_p2p.blobs.update import read_update_layout
 from psyche_p2p.cli.terminal import Sheet
 from psyche_p2p.codec import BLOCK, Quantized, VectorLayout, cut_stripes
-from psyche_p2p.ids import BlobHash, short_id
+from psyche_p2p.common.ids import BlobHash, short_id
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
 from psyche_p2p.model.spec.tiers import matformer_prefix_dim
 from psyche_p2p.optim.replica import STATE_PREFIX

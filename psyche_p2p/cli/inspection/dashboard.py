@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.errors import StorageError
+from psyche_p2p.common.errors import StorageError
 from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS
 from psyche_p2p.observe.dashboard import Dashboard, write_report
 

@@ -9,11 +9,11 @@ import click
 
 from psyche_p2p.cli import LazyCommand, LazyGroup
 from psyche_p2p.cli.options import PATH
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.files import make_folder
 from psyche_p2p.config import load_run_config, run_id, toml_lines
 from psyche_p2p.config.rules import InvalidConfigError
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.files import make_folder
-from psyche_p2p.identity import Identity, load_key, save_key
+from psyche_p2p.crypto.identity import Identity, load_key, save_key
 
 _LAZY = {
     "model": LazyCommand(

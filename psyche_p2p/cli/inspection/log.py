@@ -13,6 +13,9 @@ from typing import Any
 import click
 
 from psyche_p2p.cli.options import PATH
+from psyche_p2p.common.errors import ExitCode, Rejected, StorageError
+from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.ids import Tier, short_id
 from psyche_p2p.consensus import InvalidChain
 from psyche_p2p.consensus.anchors import verify_entries
 from psyche_p2p.coordinator import AnyCommand, State, decode_command, state_root
@@ -24,9 +27,6 @@ from psyche_p2p.coordinator.log_format import (
     decode_log_entries,
     decode_log_head,
 )
-from psyche_p2p.errors import ExitCode, Rejected, StorageError
-from psyche_p2p.files import storage_error
-from psyche_p2p.ids import Tier, short_id
 from psyche_p2p.node.storage.home import DEFAULT_HOME, Home, RunFolder
 from psyche_p2p.wire import DecidedBlock, FrameDecoder
 from psyche_p2p.wire.commands import CloseRound, OwnerCommand

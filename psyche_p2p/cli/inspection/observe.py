@@ -19,11 +19,11 @@ from typing import Any
 import click
 
 from psyche_p2p.cli.options import PATH
+from psyche_p2p.common.errors import ExitCode, ResourceError, WireError, advise_extra
+from psyche_p2p.common.ids import PeerId, RunId, short_id
 from psyche_p2p.config import load_run_config
 from psyche_p2p.config import run_id as id_of_run
-from psyche_p2p.errors import ExitCode, ResourceError, WireError, advise_extra
-from psyche_p2p.hashing import DIGEST_BYTES
-from psyche_p2p.ids import PeerId, RunId, short_id
+from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.net.libp2p.multiaddr import EXAMPLE, Multiaddr, require_peer_address
 from psyche_p2p.wire import Envelope, Vote, VoteStep, open_envelope
 

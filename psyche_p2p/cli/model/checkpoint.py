@@ -11,10 +11,10 @@ import click
 
 from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.cli.options import PATH
+from psyche_p2p.common.errors import ExitCode, ModelError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import PretrainedConfig, load_run_config
 from psyche_p2p.config.rules import find_model_contradictions
-from psyche_p2p.errors import ExitCode, ModelError
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.checkpoint.base_model import merge_adapter, write_merged
 from psyche_p2p.model.checkpoint.peft import is_adapter
 from psyche_p2p.model.checkpoint.pretrained import find_model

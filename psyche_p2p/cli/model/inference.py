@@ -15,8 +15,9 @@ import click
 from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH, allow_host_option, with_options
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.text import remove_terminal_controls
 from psyche_p2p.config import load_run_config
-from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.reader import LoadPlan, LoadStrategy
 from psyche_p2p.model.nn.generation import Sampling
 from psyche_p2p.model.spec.lora import BasePrecision
@@ -25,7 +26,6 @@ from psyche_p2p.objectives.evaluation import TierLoss
 from psyche_p2p.runs import infer
 from psyche_p2p.runs.benchmarks import Harness
 from psyche_p2p.runs.progress import Progress
-from psyche_p2p.text import remove_terminal_controls
 
 T = TypeVar("T")
 _LABEL_WIDTH = 19

@@ -19,7 +19,7 @@ from psyche_p2p.cli.network import (
 from psyche_p2p.cli.options import PATH, with_options
 from psyche_p2p.cli.run.report import run_sheets
 from psyche_p2p.cli.terminal import print_sheets
-from psyche_p2p.ids import PeerId, RoundIndex, public_key_from_peer_id
+from psyche_p2p.common.ids import PeerId, RoundIndex, public_key_from_peer_id
 from psyche_p2p.node.blocks.orders import DecidedOrder
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")

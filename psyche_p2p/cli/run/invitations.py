@@ -19,9 +19,9 @@ from psyche_p2p.cli.run.control import (
     print_order,
 )
 from psyche_p2p.cli.terminal import Sheet, print_sheets
-from psyche_p2p.clock import SystemClock
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.coordinator.state.invitations import ANY_RUN, MAX_USES
-from psyche_p2p.errors import ConfigError
 from psyche_p2p.node.blocks.orders import revoke_invitation
 from psyche_p2p.node.blocks.stopped_run import read_local_state
 from psyche_p2p.node.joining.invite_code import (

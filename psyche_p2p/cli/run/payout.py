@@ -15,14 +15,14 @@ from psyche_p2p.cli.inspection.log import verify_log
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.cli.run.control import directory_argument, find_target, owners_options
 from psyche_p2p.cli.terminal import Sheet, print_sheets
-from psyche_p2p.clock import SystemClock
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.errors import ConfigError, ExitCode, Rejected, RemoteError, WireError
+from psyche_p2p.common.files import storage_error, write_atomically
+from psyche_p2p.common.ids import EpochIndex
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import list_unaudited
 from psyche_p2p.coordinator.log_format import BrokenLog
 from psyche_p2p.coordinator.state.payouts import Statement, VestingHistory, get_paid_epoch
-from psyche_p2p.errors import ConfigError, ExitCode, Rejected, RemoteError, WireError
-from psyche_p2p.files import storage_error, write_atomically
-from psyche_p2p.ids import EpochIndex
 from psyche_p2p.node.blocks.catch_up import OnState
 from psyche_p2p.node.blocks.light_client import LightClient, require_begun
 from psyche_p2p.node.blocks.orders import require_owner, sign_order

@@ -8,11 +8,11 @@ from typing import Any
 
 from psyche_p2p.api.status import NOT_BEGUN
 from psyche_p2p.cli.terminal import Sheet
-from psyche_p2p.events import RunFound
-from psyche_p2p.ids import PeerId, short_id
+from psyche_p2p.common.events import RunFound
+from psyche_p2p.common.ids import PeerId, short_id
+from psyche_p2p.common.text import make_printable
 from psyche_p2p.observe.run_history import Curve, Point, RunHistory
 from psyche_p2p.observe.summary import describe_figures, describe_setup
-from psyche_p2p.text import make_printable
 
 
 def run_sheets(report: Mapping[str, Any]) -> list[Sheet]:

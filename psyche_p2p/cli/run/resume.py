@@ -16,9 +16,9 @@ from psyche_p2p.cli.options import PATH, selection_options
 from psyche_p2p.cli.run.control import key_option
 from psyche_p2p.cli.run.create import show_through
 from psyche_p2p.cli.start import run_peer
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config.schema import MAX_INTEGER
 from psyche_p2p.data.prepare.splits import Selection
-from psyche_p2p.errors import ExitCode
 from psyche_p2p.node.run_directory import require_free_name
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.succession.successor import Predecessor, find_successors_key

@@ -9,6 +9,8 @@ from collections import Counter
 from collections.abc import Iterable
 from dataclasses import replace
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PeerId, short_id
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.rounds import close_sealed
 from psyche_p2p.coordinator.shards.statements import is_well_formed, tally_sums
@@ -19,8 +21,6 @@ from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import require_epoch, require_rising
 from psyche_p2p.coordinator.state.signed import Signed, Verify, require_signed
 from psyche_p2p.coordinator.tally import encode_held, is_bitmap, list_held
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import PeerId, short_id
 from psyche_p2p.wire.commands import SettleRound, SumWitnessing
 from psyche_p2p.wire.messages import ShardSum, SumAttestation
 

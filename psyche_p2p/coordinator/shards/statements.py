@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator.state.signed import Signed, as_signed
 from psyche_p2p.coordinator.tally import is_bitmap, list_held
-from psyche_p2p.ids import PeerId
 from psyche_p2p.wire import Envelope
 from psyche_p2p.wire.messages import Dispute, Receipt, Reduction, ShardSum, SumAttestation
 from psyche_p2p.wire.records import OpenRound

@@ -13,9 +13,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.coordinator.state.integers import ceil_div
 from psyche_p2p.coordinator.state.replicated import State
-from psyche_p2p.ids import BatchInterval
 from psyche_p2p.wire.records import OpenRound, Slot, Trust
 
 

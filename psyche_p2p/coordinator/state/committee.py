@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import lru_cache
 
+from psyche_p2p.common.ids import PeerId, View, public_key_from_peer_id
 from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import Rules
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import PeerId, View, public_key_from_peer_id
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.wire.codec import cached_by_identity
 from psyche_p2p.wire.messages import Role
 from psyche_p2p.wire.records import Member

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from statistics import median_low
 
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator.state.committee import rank
 from psyche_p2p.coordinator.state.replicated import State
-from psyche_p2p.ids import PeerId
 from psyche_p2p.wire.records import Group
 
 MAX_STRIKES = 2

@@ -13,12 +13,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import BlobHash, PeerId, RunId, public_key_from_peer_id, short_id
 from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.coordinator.state.rules import Rules
-from psyche_p2p.errors import Rejected
-from psyche_p2p.hashing import DIGEST_BYTES, hash_parts
-from psyche_p2p.identity import Identity, verify
-from psyche_p2p.ids import BlobHash, PeerId, RunId, public_key_from_peer_id, short_id
+from psyche_p2p.crypto.hashing import DIGEST_BYTES, hash_parts
+from psyche_p2p.crypto.identity import Identity, verify
 from psyche_p2p.wire.codec import encode
 from psyche_p2p.wire.messages import Denial, Invitation, SignedInvitation, Ticket
 from psyche_p2p.wire.records import Account, InvitationRecord

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from itertools import chain
 from operator import attrgetter
 
-from psyche_p2p.errors import Rejected
-from psyche_p2p.hashing import DIGEST_BYTES, hash_parts
-from psyche_p2p.ids import PeerId, public_key_from_peer_id
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PeerId, public_key_from_peer_id
+from psyche_p2p.crypto.hashing import DIGEST_BYTES, hash_parts
 from psyche_p2p.wire.codec import encode
 from psyche_p2p.wire.records import Account
 

@@ -13,12 +13,12 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, replace
 
+from psyche_p2p.common.errors import ConfigError, Rejected
+from psyche_p2p.common.ids import BlobHash, BlockHash, EpochIndex, Height, PeerId
 from psyche_p2p.config.schema import CarriedCredit
 from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.coordinator.state.replicated import State
-from psyche_p2p.errors import ConfigError, Rejected
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import BlobHash, BlockHash, EpochIndex, Height, PeerId
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.wire.messages import Payout
 
 _AMOUNT = re.compile(r"([0-9]{1,18})(?:\.([0-9]{1,18}))?")

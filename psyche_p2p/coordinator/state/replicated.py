@@ -16,16 +16,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeVar
 
-from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator.state.invitations import Roster, new_account
-from psyche_p2p.coordinator.state.ledger import Ledger
-from psyche_p2p.coordinator.state.quorum import compute_quorum
-from psyche_p2p.coordinator.state.rules import Rules, amend_rules, require_admissible, rules_of
-from psyche_p2p.coordinator.state.signed import Verify
-from psyche_p2p.errors import Rejected
-from psyche_p2p.hashing import DIGEST_BYTES, hash_parts
-from psyche_p2p.identity import verify as verify_signature
-from psyche_p2p.ids import (
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import (
     BlobHash,
     BlockHash,
     EpochIndex,
@@ -36,6 +28,14 @@ from psyche_p2p.ids import (
     StateRoot,
     Tier,
 )
+from psyche_p2p.config import RunConfig
+from psyche_p2p.coordinator.state.invitations import Roster, new_account
+from psyche_p2p.coordinator.state.ledger import Ledger
+from psyche_p2p.coordinator.state.quorum import compute_quorum
+from psyche_p2p.coordinator.state.rules import Rules, amend_rules, require_admissible, rules_of
+from psyche_p2p.coordinator.state.signed import Verify
+from psyche_p2p.crypto.hashing import DIGEST_BYTES, hash_parts
+from psyche_p2p.crypto.identity import verify as verify_signature
 from psyche_p2p.wire.codec import cached_by_identity, decode, encode
 from psyche_p2p.wire.commands import Genesis
 from psyche_p2p.wire.messages import Join, Phase, Role

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import EpochIndex, PeerId, short_id
 from psyche_p2p.coordinator.state.replicated import State
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import EpochIndex, PeerId, short_id
 from psyche_p2p.wire.messages import Phase
 from psyche_p2p.wire.records import Account
 

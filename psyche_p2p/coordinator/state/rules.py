@@ -5,12 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from psyche_p2p.config import ModelConfig, RunConfig, ScheduleConfig, run_id
-from psyche_p2p.config.schema import CarriedCredit
-from psyche_p2p.coordinator.state.integers import ceil_div
-from psyche_p2p.coordinator.state.signed import Verify, require_signed
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import (
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import (
     EpochIndex,
     ParamRoot,
     PeerId,
@@ -20,7 +16,11 @@ from psyche_p2p.ids import (
     Tier,
     short_id,
 )
-from psyche_p2p.version import PROTOCOL_VERSION
+from psyche_p2p.common.version import PROTOCOL_VERSION
+from psyche_p2p.config import ModelConfig, RunConfig, ScheduleConfig, run_id
+from psyche_p2p.config.schema import CarriedCredit
+from psyche_p2p.coordinator.state.integers import ceil_div
+from psyche_p2p.coordinator.state.signed import Verify, require_signed
 from psyche_p2p.wire.commands import Admit
 from psyche_p2p.wire.messages import Amendment, Join
 

@@ -11,9 +11,9 @@ import struct
 from fractions import Fraction
 from functools import lru_cache
 
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config import DistillationConfig, ScheduleConfig
 from psyche_p2p.coordinator.state.rules import Rules
-from psyche_p2p.errors import ConfigError
 
 _INFINITY_BITS = 0x7F80_0000
 """The float32 infinity. All higher bit patterns are NaN or negative."""

@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import BlockHash, PeerId, RunId, Signature, short_id
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import BlockHash, PeerId, RunId, Signature, short_id
 from psyche_p2p.wire.envelope import ENVELOPE_CONTEXT, Envelope, bytes_to_sign
 
 # (signer, context, message, signature) -> bool, as `identity.verify`. Simulations may count

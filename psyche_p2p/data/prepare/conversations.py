@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
+from psyche_p2p.common.errors import DataError
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.prepare.encoders import Ids
 from psyche_p2p.data.prepare.harmony import VOCAB_SIZE, Dialect, HarmonyEncoder, gpt_oss_dialect
@@ -18,7 +19,6 @@ from psyche_p2p.data.tokens import (
     open_token_files,
     read_dataset_info,
 )
-from psyche_p2p.errors import DataError
 
 _TOKENS_AT_ONCE = 16 << 20
 _PADDING = without_prediction(np.array([PADDING]))[0] | READ_ONLY

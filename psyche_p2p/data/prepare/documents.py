@@ -28,6 +28,10 @@ import fsspec
 from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import infer_compression
 
+from psyche_p2p.common.errors import DataError, PsycheError, require_library
+from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.log import get_logger
+from psyche_p2p.common.text import make_printable
 from psyche_p2p.data.parquet import parquet_errors
 from psyche_p2p.data.prepare.formats import (
     MAX_RECORD_BYTES,
@@ -54,10 +58,6 @@ from psyche_p2p.data.prepare.splits import (
     find_other_splits,
     list_hub_files,
 )
-from psyche_p2p.errors import DataError, PsycheError, require_library
-from psyche_p2p.files import storage_error
-from psyche_p2p.log import get_logger
-from psyche_p2p.text import make_printable
 
 PIECE_BYTES = 64 << 10
 _MAX_PIECE_BYTES = 1 << 20

@@ -15,14 +15,15 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 import numpy.typing as npt
 
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.text import is_printable, make_printable
+from psyche_p2p.crypto.hashing import hash_bytes, hash_parts
 from psyche_p2p.data.prepare.documents import Piece
 from psyche_p2p.data.prepare.formats import InputError
 from psyche_p2p.data.prepare.records import Content, Example, Messages, count_common_prefix
 from psyche_p2p.data.prepare.template_sandbox import TemplateFailed, render_template
 from psyche_p2p.data.samples import without_prediction
-from psyche_p2p.errors import DataError
-from psyche_p2p.files import storage_error
-from psyche_p2p.hashing import hash_bytes, hash_parts
 from psyche_p2p.model.spec.packing import mark_begin, to_ids
 from psyche_p2p.model.spec.tokenizer_files import TEMPLATE_FILE, read_tokenizer_files
 from psyche_p2p.model.spec.tokenizer_settings import (
@@ -31,7 +32,6 @@ from psyche_p2p.model.spec.tokenizer_settings import (
     TOKENIZER_SETTINGS,
     read_settings,
 )
-from psyche_p2p.text import is_printable, make_printable
 
 _BYTE_VALUES = 256
 _KNOWN_SEPARATORS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "<|im_end|>")

@@ -16,9 +16,9 @@ from typing import Any, BinaryIO, TextIO
 
 import charset_normalizer
 
-from psyche_p2p.errors import DataError, PsycheError, require_library
-from psyche_p2p.log import get_logger
-from psyche_p2p.text import make_printable
+from psyche_p2p.common.errors import DataError, PsycheError, require_library
+from psyche_p2p.common.log import get_logger
+from psyche_p2p.common.text import make_printable
 
 MAX_RECORD_BYTES = 1 << 30
 UTF8 = "utf_8"

@@ -25,9 +25,9 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.data.prepare.documents import Piece
 from psyche_p2p.data.prepare.encoders import Ids
-from psyche_p2p.hashing import hash_parts
 
 Mode = Literal["low", "medium", "high"]
 Thirds = npt.NDArray[np.float64]

@@ -18,9 +18,9 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from psyche_p2p.common.files import new_folder
 from psyche_p2p.data.prepare.conversations import Conversations
 from psyche_p2p.data.samples import without_prediction
-from psyche_p2p.files import new_folder
 
 _MAGIC = b"MMIDIDX\0\0"
 _VERSION = 1

@@ -23,7 +23,10 @@ from typing import BinaryIO
 
 import numpy as np
 
-from psyche_p2p.clock import Clock, SystemClock
+from psyche_p2p.common.clock import Clock, SystemClock
+from psyche_p2p.common.errors import DataError, StorageError
+from psyche_p2p.common.files import storage_error, sync_folder, write_atomically
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.data.manifest import (
     BLOCKS_SUFFIX,
     BlockHasher,
@@ -62,9 +65,6 @@ from psyche_p2p.data.tokens import (
     read_manifest,
     write_corpus,
 )
-from psyche_p2p.errors import DataError, StorageError
-from psyche_p2p.files import storage_error, sync_folder, write_atomically
-from psyche_p2p.hashing import hash_parts
 from psyche_p2p.model.spec.packing import to_ids
 
 DEFAULT_FILE_BYTES = 128 << 20

@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from psyche_p2p.errors import DataError, PsycheError
-from psyche_p2p.text import make_printable
+from psyche_p2p.common.errors import DataError, PsycheError
+from psyche_p2p.common.text import make_printable
 
 _HUB_NAME = re.compile(r"(?:hf://datasets/)?(\w[\w.-]*/\w[\w.-]*)/?")
 _MAY_NAME_SPLIT = re.compile(r"train|test|val|dev|\d-of-\d")

@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from psyche_p2p.common.errors import DataError
 from psyche_p2p.data.parquet import parquet_errors
 from psyche_p2p.data.prepare.documents import (
     Cursor,
@@ -33,7 +34,6 @@ from psyche_p2p.data.prepare.preparation import (
     group_pieces,
 )
 from psyche_p2p.data.tokens import TOO_LONG
-from psyche_p2p.errors import DataError
 from psyche_p2p.model.spec.packing import mark_begin
 
 _TEXTS = ("query", "synthetic_reasoning", "synthetic_answer")

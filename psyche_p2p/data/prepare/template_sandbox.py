@@ -14,8 +14,8 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any
 
-from psyche_p2p.child import limit_memory
-from psyche_p2p.sandbox import Worker, WorkerEnded, serve
+from psyche_p2p.common.child import limit_memory
+from psyche_p2p.common.sandbox import Worker, WorkerEnded, serve
 
 _CPU_S = 2.0
 _MEMORY_BYTES = 64 << 20

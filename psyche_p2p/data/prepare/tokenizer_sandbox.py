@@ -13,9 +13,9 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from psyche_p2p.child import limit_memory
-from psyche_p2p.errors import DataError
-from psyche_p2p.sandbox import Worker, WorkerEnded, serve
+from psyche_p2p.common.child import limit_memory
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.sandbox import Worker, WorkerEnded, serve
 
 _CPU_S = 10.0
 _FIXED_BYTES = 128 << 20

@@ -9,9 +9,9 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import ParamRoot
 from psyche_p2p.config import LoRAConfig, ModelConfig
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import ParamRoot
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
 from psyche_p2p.model.checkpoint.peft import is_adapter, merge_lora, read_base_name, read_lora
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint

@@ -15,11 +15,9 @@ from typing import Any
 
 from blake3 import blake3
 
-from psyche_p2p.config import RunConfig, canonical_bytes, decode_run_config, run_id
-from psyche_p2p.errors import ConfigError, ModelError, VersionError
-from psyche_p2p.files import open_regular_file, storage_error
-from psyche_p2p.hashing import DIGEST_BYTES
-from psyche_p2p.ids import (
+from psyche_p2p.common.errors import ConfigError, ModelError, VersionError
+from psyche_p2p.common.files import open_regular_file, storage_error
+from psyche_p2p.common.ids import (
     BlobHash,
     BlockHash,
     EpochIndex,
@@ -29,6 +27,8 @@ from psyche_p2p.ids import (
     RunId,
     SchemaHash,
 )
+from psyche_p2p.config import RunConfig, canonical_bytes, decode_run_config, run_id
+from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.model.spec.json_file import read_json_object
 
 MANIFEST_FILE = "psyche.json"

@@ -14,9 +14,9 @@ from pydantic import BaseModel, ConfigDict, FiniteFloat, PositiveInt, Validation
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.files import new_folder, write_atomically
 from psyche_p2p.config import LoRAConfig, ModelConfig
-from psyche_p2p.errors import ModelError
-from psyche_p2p.files import new_folder, write_atomically
 from psyche_p2p.model.checkpoint.layouts import name_in_text_tower
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointManifest, digest_file
 from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_header, read_tensor

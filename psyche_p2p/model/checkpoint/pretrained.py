@@ -22,9 +22,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.config.families import describe_pretrained, keep_first_layers, parse_pretrained
-from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.checkpoint.safetensors import INDEX_FILE
 from psyche_p2p.model.nn.feed_forward import FeedForward

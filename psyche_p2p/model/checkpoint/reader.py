@@ -16,13 +16,13 @@ from pathlib import Path
 
 from torch import Tensor
 
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import MAX_TIER, ParamRoot, Tier
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.config.families import is_multimodal, take_text_config
 from psyche_p2p.config.rules import has_tiers
 from psyche_p2p.config.schema import CUSTOM_PREFIX
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import MAX_TIER, ParamRoot, Tier
-from psyche_p2p.log import get_logger
 from psyche_p2p.model.checkpoint.layouts import name_in_text_tower, stack_experts
 from psyche_p2p.model.checkpoint.manifest import CheckpointManifest, read_manifest, verify_files
 from psyche_p2p.model.checkpoint.peft import find_adapters, is_adapter

@@ -21,8 +21,8 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from psyche_p2p.errors import ModelError
-from psyche_p2p.files import storage_error, write_atomically
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.files import storage_error, write_atomically
 from psyche_p2p.model.spec.hf_names import CONSTANTS
 from psyche_p2p.model.spec.json_file import parse_json_object, read_json_object
 

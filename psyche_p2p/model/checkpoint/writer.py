@@ -13,10 +13,10 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor
 
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.files import new_folder, write_atomically
+from psyche_p2p.common.ids import ParamRoot, Tier
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.errors import StorageError
-from psyche_p2p.files import new_folder, write_atomically
-from psyche_p2p.ids import ParamRoot, Tier
 from psyche_p2p.model.checkpoint.layouts import unstack_experts
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointManifest, digest_file
 from psyche_p2p.model.checkpoint.safetensors import (

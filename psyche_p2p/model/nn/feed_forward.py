@@ -19,10 +19,10 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.schedule import compute_gate_openness
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.tiers import GATE_SCALAR, tier_width
 
 

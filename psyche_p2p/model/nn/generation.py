@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from psyche_p2p.errors import ModelError
+from psyche_p2p.common.errors import ModelError
 from psyche_p2p.model.nn.feed_forward import FfnView
 from psyche_p2p.model.nn.hf_decoder import HFDecoder, build_hf_model, read_hf_config
 from psyche_p2p.model.nn.transformer import Transformer

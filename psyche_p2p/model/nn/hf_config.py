@@ -15,6 +15,8 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import MAX_TIER, Tier
 from psyche_p2p.config import ModelConfig, PretrainedConfig
 from psyche_p2p.config.families import (
     FAMILIES,
@@ -26,8 +28,6 @@ from psyche_p2p.config.families import (
     take_text_config,
 )
 from psyche_p2p.config.rules import Problem, find_model_contradictions
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import MAX_TIER, Tier
 from psyche_p2p.model.nn.feed_forward import SuffixGate
 from psyche_p2p.model.spec.hf_names import CONSTANTS
 from psyche_p2p.model.spec.json_file import read_json_object

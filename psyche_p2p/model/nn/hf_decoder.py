@@ -15,9 +15,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.config.rules import has_tiers
-from psyche_p2p.errors import ModelError
 from psyche_p2p.model.nn.feed_forward import Activation, FeedForward, FfnView, PrefixView
 from psyche_p2p.model.nn.hf_config import read_pretrained, to_hugging_face
 from psyche_p2p.model.nn.hub import hub_offline

@@ -22,7 +22,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.model.nn.hub import hub_offline
 from psyche_p2p.model.nn.loss import product_type
 from psyche_p2p.model.spec.lora import NF4_BLOCK, BasePrecision

@@ -19,10 +19,10 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.config.families import resolve_pretrained
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.feed_forward import (
     ACTIVATIONS,
     FeedForward,

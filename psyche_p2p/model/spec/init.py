@@ -15,8 +15,8 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
+from psyche_p2p.common.ids import ParamRoot
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.ids import ParamRoot
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import GATE_SCALAR

@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from psyche_p2p.errors import ModelError
-from psyche_p2p.files import open_regular_file, storage_error
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.files import open_regular_file, storage_error
 
 _CURE = "fetch the checkpoint again"
 

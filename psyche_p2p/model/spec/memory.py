@@ -10,9 +10,9 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.config.families import Values, resolve_pretrained
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.lora import (
     INSIDE_BLOCKS,
     BaseForm,

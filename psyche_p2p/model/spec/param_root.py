@@ -21,13 +21,13 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import ParamRoot, Tier
+from psyche_p2p.common.threads import map_in_threads
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.errors import ModelError
-from psyche_p2p.hashing import hash_bytes, hash_parts
-from psyche_p2p.ids import ParamRoot, Tier
+from psyche_p2p.crypto.hashing import hash_bytes, hash_parts
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, matformer_prefix_dim, tier_width
-from psyche_p2p.threads import map_in_threads
 
 if TYPE_CHECKING:
     from torch import Tensor

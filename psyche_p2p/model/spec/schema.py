@@ -13,13 +13,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from types import MappingProxyType
 
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import SchemaHash, Tier
+from psyche_p2p.common.text import is_printable
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.errors import ModelError
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import SchemaHash, Tier
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.model.spec.lora import adapter_shapes, without_adapter
 from psyche_p2p.model.spec.tiers import GATE_SCALAR, UNIVERSAL, matformer_prefix_dim, tier_width
-from psyche_p2p.text import is_printable
 
 Schema = Mapping[str, str]
 Shape = tuple[int, ...]

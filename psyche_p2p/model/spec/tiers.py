@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.config.schema import CUSTOM_PREFIX
-from psyche_p2p.errors import ModelError
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import Helper, Tier
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.wire import BlobHeader
 
 if TYPE_CHECKING:  # the node imports this module without torch

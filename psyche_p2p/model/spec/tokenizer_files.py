@@ -15,9 +15,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from psyche_p2p.common.files import open_regular_file, storage_error
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.files import open_regular_file, storage_error
-from psyche_p2p.hashing import hash_bytes
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.spec.tokenizer_settings import (
     GENERATION_FILE,
     SPECIAL_TOKENS,

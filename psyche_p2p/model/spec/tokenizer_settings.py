@@ -15,8 +15,8 @@ from typing import Annotated, Any, Literal
 
 from pydantic import ConfigDict, Field, TypeAdapter, ValidationError
 
+from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config.families import json_object
-from psyche_p2p.errors import ModelError
 from psyche_p2p.model.spec.json_file import parse_json_object
 
 GENERATION_FILE = "generation_config.json"

@@ -20,9 +20,9 @@ from psyche_p2p.blobs import (
 from psyche_p2p.blobs.manifest import chunk_length, is_chunk
 from psyche_p2p.blobs.partial import count_bitmap_bytes
 from psyche_p2p.blobs.shards import HEADER_BYTES, make_excerpt
-from psyche_p2p.errors import StorageError
-from psyche_p2p.files import storage_error
-from psyche_p2p.ids import BlobHash, short_id
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.ids import BlobHash, short_id
 from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.wire import ChunkManifest
 from psyche_p2p.wire.requests import Holding

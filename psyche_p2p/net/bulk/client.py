@@ -14,10 +14,10 @@ from typing import Any, Protocol, TypeAlias, TypeVar
 import grpc
 from typing_extensions import Self
 
+from psyche_p2p.common.errors import WireError
+from psyche_p2p.common.ids import BlobHash, Height, PeerId, RunId, Tier, short_id
 from psyche_p2p.config.canonical import require_config_version
-from psyche_p2p.errors import WireError
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, Height, PeerId, RunId, Tier, short_id
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.net.tasks import Watchdog
 from psyche_p2p.net.transport.auth import PinnedCertificate
 from psyche_p2p.net.transport.protocol import (

@@ -14,10 +14,10 @@ from typing import Protocol
 
 import grpc
 
-from psyche_p2p.certificate import TlsCertificate
-from psyche_p2p.clock import SYSTEM_ENTROPY
-from psyche_p2p.ids import short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.clock import SYSTEM_ENTROPY
+from psyche_p2p.common.ids import short_id
+from psyche_p2p.common.log import get_logger
+from psyche_p2p.crypto.certificate import TlsCertificate
 from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact, MakePass
 from psyche_p2p.net.bulk.server import BulkServer, ServerLimits
 from psyche_p2p.net.streams.stream import STREAM_ERRORS, Stream, Transport, UnixListener, splice

@@ -17,10 +17,10 @@ from typing import Any, TypeVar
 import grpc
 from typing_extensions import Self
 
-from psyche_p2p.clock import Clock
-from psyche_p2p.errors import PsycheError, ResourceError
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import PsycheError, ResourceError
+from psyche_p2p.common.log import get_logger
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.net.limits import CallLimiter, CallLimits
 from psyche_p2p.net.streams.stream import Stream, Transport, connect_unix, splice
 from psyche_p2p.net.tasks import Watchdog, cancel_all, spawn

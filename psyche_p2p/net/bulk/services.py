@@ -9,9 +9,9 @@ from typing import Protocol
 
 import grpc
 
-from psyche_p2p.clock import Clock
-from psyche_p2p.errors import StorageError, WireCode, WireError
-from psyche_p2p.ids import MAX_TIER, BlobHash, Height, RunId, Tier, short_id
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import StorageError, WireCode, WireError
+from psyche_p2p.common.ids import MAX_TIER, BlobHash, Height, RunId, Tier, short_id
 from psyche_p2p.net.bulk.chunks import CACHED_BYTES, NOTHING, ChunkCache, ChunkReader, OpenBlob
 from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.limits import BlobRateLimiter

@@ -6,9 +6,9 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from psyche_p2p.clock import Clock
-from psyche_p2p.errors import ConfigError, PsycheError, ResourceError, Unavailable
-from psyche_p2p.ids import PeerId, short_id
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import ConfigError, PsycheError, ResourceError, Unavailable
+from psyche_p2p.common.ids import PeerId, short_id
 from psyche_p2p.net.ask import Answers, ask_peers
 from psyche_p2p.net.dht.node import Dht
 from psyche_p2p.net.dht.records import CLOCK_TOLERANCE_S

@@ -15,12 +15,18 @@ from dataclasses import dataclass, replace
 
 from typing_extensions import Self
 
-from psyche_p2p.clock import Clock, SystemClock
+from psyche_p2p.common.clock import Clock, SystemClock
+from psyche_p2p.common.errors import (
+    ConfigError,
+    PsycheError,
+    RemoteError,
+    ResourceError,
+    Unavailable,
+)
+from psyche_p2p.common.ids import PeerId, RunId, public_key_from_peer_id, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.consensus import compute_slowdown
-from psyche_p2p.errors import ConfigError, PsycheError, RemoteError, ResourceError, Unavailable
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import PeerId, RunId, public_key_from_peer_id, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.net.dht.attempts import (
     Attempt,
     bootstrap_error,

@@ -19,8 +19,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, TypeVar
 
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.net.dht.records import RecordValidator, subkey_of
 from psyche_p2p.net.dht.storage import BoundedStorage
 from psyche_p2p.net.libp2p.control import daemon_gone

@@ -15,12 +15,9 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Protocol
 
-from psyche_p2p.certificate import is_certificate_of
-from psyche_p2p.clock import Clock
-from psyche_p2p.errors import RemoteError
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.identity import Identity, is_acceptable_key, verify
-from psyche_p2p.ids import (
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import RemoteError
+from psyche_p2p.common.ids import (
     PUBLIC_KEY_BYTES,
     SIGNATURE_BYTES,
     PeerId,
@@ -29,6 +26,9 @@ from psyche_p2p.ids import (
     peer_id_from_public_key,
     public_key_from_peer_id,
 )
+from psyche_p2p.crypto.certificate import is_certificate_of
+from psyche_p2p.crypto.hashing import hash_parts
+from psyche_p2p.crypto.identity import Identity, is_acceptable_key, verify
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.wire import PeerRecord, RunListing, decode, max_encoded_bytes
 

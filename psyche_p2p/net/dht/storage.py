@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from psyche_p2p.hashing import hash_bytes
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.net.dht.records import CLOCK_TOLERANCE_S, MAX_RECORD_LIFE_S
 
 MAX_ENTRIES = 512

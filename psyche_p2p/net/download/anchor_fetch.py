@@ -9,12 +9,12 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 
+from psyche_p2p.common.errors import RemoteError, Unavailable
+from psyche_p2p.common.ids import Height, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.consensus import SignatureChecker
 from psyche_p2p.consensus.anchors import find_first_needed_round, verify_anchor
 from psyche_p2p.coordinator import State
-from psyche_p2p.errors import RemoteError, Unavailable
-from psyche_p2p.ids import Height, short_id
-from psyche_p2p.log import get_logger
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.download.log_fetch import fetch_log

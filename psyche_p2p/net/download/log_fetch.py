@@ -12,12 +12,12 @@ from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from functools import partial
 
+from psyche_p2p.common.errors import RemoteError, Unavailable
+from psyche_p2p.common.ids import Height, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.consensus import SignatureChecker, verify_chain
 from psyche_p2p.consensus.run_application import make_follower
 from psyche_p2p.coordinator import State
-from psyche_p2p.errors import RemoteError, Unavailable
-from psyche_p2p.ids import Height, short_id
-from psyche_p2p.log import get_logger
 from psyche_p2p.net.ask import Answers, ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.wire import DecidedBlock

@@ -16,11 +16,11 @@ from dataclasses import dataclass
 from functools import partial
 
 from psyche_p2p.blobs import BlobError
-from psyche_p2p.clock import Clock
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.ids import BlobHash, PeerId, Tier, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.coordinator.state.quorum import max_faulty
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.ids import BlobHash, PeerId, Tier, short_id
-from psyche_p2p.log import get_logger
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.download.run_description import Description
 from psyche_p2p.net.download.swarm import FetchProgress, OnProgress, Swarm

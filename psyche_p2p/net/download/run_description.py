@@ -11,13 +11,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import median, median_low
 
+from psyche_p2p.common.errors import WireError
+from psyche_p2p.common.ids import MAX_TIER, BlockHash, Height, RunId, Signature, Tier, short_id
 from psyche_p2p.config import RunConfig, decode_run_config
 from psyche_p2p.coordinator import genesis_hash
 from psyche_p2p.coordinator.log_format import BrokenLog, LogHead, begin_log
 from psyche_p2p.coordinator.state.rules import MAX_ADMIT_BYTES
-from psyche_p2p.errors import WireError
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import MAX_TIER, BlockHash, Height, RunId, Signature, Tier, short_id
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.transport.protocol import MAX_OFFERS, Misbehaviour
 from psyche_p2p.wire import decode

@@ -17,12 +17,12 @@ from random import Random
 from psyche_p2p.blobs import CHUNK_BYTES, BlobError, BlobStore, PartialBlob, decode_manifest
 from psyche_p2p.blobs.manifest import compute_blob_hash, compute_manifest
 from psyche_p2p.blobs.partial import count_bitmap_bytes
-from psyche_p2p.clock import Clock
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import PsycheError, RemoteError, StorageError, Unavailable
+from psyche_p2p.common.ids import BlobHash, PeerId, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.consensus import compute_slowdown
-from psyche_p2p.errors import PsycheError, RemoteError, StorageError, Unavailable
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, PeerId, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from heapq import nsmallest
 from math import ceil
 
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.ids import PeerId
 
 MAX_REMEMBERED = 4096
 LONGEST_STALL_S = 30.0

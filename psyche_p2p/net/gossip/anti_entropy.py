@@ -11,10 +11,10 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
-from psyche_p2p.clock import Clock
-from psyche_p2p.errors import PsycheError
-from psyche_p2p.ids import Height, PeerId, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import PsycheError
+from psyche_p2p.common.ids import Height, PeerId, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock

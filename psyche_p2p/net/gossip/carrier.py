@@ -8,8 +8,8 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from psyche_p2p.errors import PsycheError
-from psyche_p2p.ids import RunId
+from psyche_p2p.common.errors import PsycheError
+from psyche_p2p.common.ids import RunId
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.gossip.mesh import Meshes, StreamMesh
 from psyche_p2p.net.gossip.pubsub import ACCEPTED, Gossip

@@ -17,11 +17,11 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from psyche_p2p.clock import SYSTEM_ENTROPY, SystemClock
-from psyche_p2p.errors import Unavailable, WireCode, WireError
-from psyche_p2p.identity import verify
-from psyche_p2p.ids import PeerId, RunId, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.clock import SYSTEM_ENTROPY, SystemClock
+from psyche_p2p.common.errors import Unavailable, WireCode, WireError
+from psyche_p2p.common.ids import PeerId, RunId, short_id
+from psyche_p2p.common.log import get_logger
+from psyche_p2p.crypto.identity import verify
 from psyche_p2p.net.limits import MIB, CallLimiter, CallLimits
 from psyche_p2p.net.streams.host import PeerStream
 from psyche_p2p.net.streams.paths import Paths

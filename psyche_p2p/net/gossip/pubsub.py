@@ -14,11 +14,11 @@ from typing import Protocol
 
 from typing_extensions import Self
 
+from psyche_p2p.common.errors import WireCode, WireError
+from psyche_p2p.common.ids import PeerId, RunId, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.consensus import DUPLICATE_MS
-from psyche_p2p.errors import WireCode, WireError
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import PeerId, RunId, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.net.limits import TokenBucket
 from psyche_p2p.net.tasks import end_tasks
 from psyche_p2p.wire import MAX_ENVELOPE_BYTES, Envelope, Join, open_envelope

@@ -11,8 +11,17 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
 
-from psyche_p2p.hashing import hash_bytes, hash_parts
-from psyche_p2p.ids import BlobHash, BlockHash, EpochIndex, Height, PeerId, RoundIndex, RunId, View
+from psyche_p2p.common.ids import (
+    BlobHash,
+    BlockHash,
+    EpochIndex,
+    Height,
+    PeerId,
+    RoundIndex,
+    RunId,
+    View,
+)
+from psyche_p2p.crypto.hashing import hash_bytes, hash_parts
 from psyche_p2p.wire import (
     AntiEntropyDigest,
     Attestation,

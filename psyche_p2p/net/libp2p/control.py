@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 
-from psyche_p2p.errors import ConfigError, Unavailable
-from psyche_p2p.ids import PeerId, short_id
+from psyche_p2p.common.errors import ConfigError, Unavailable
+from psyche_p2p.common.ids import PeerId, short_id
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, decode_multiaddr
 from psyche_p2p.wire import control
 from psyche_p2p.wire.framing import encode_frame, read_frame

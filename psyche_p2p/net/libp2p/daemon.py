@@ -24,10 +24,10 @@ from pathlib import Path
 import psutil
 from typing_extensions import Self
 
-from psyche_p2p.errors import ConfigError, PsycheError, ResourceError, Unavailable
-from psyche_p2p.identity import Identity, encode_key
-from psyche_p2p.ids import PeerId
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.errors import ConfigError, PsycheError, ResourceError, Unavailable
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.common.log import get_logger
+from psyche_p2p.crypto.identity import Identity, encode_key
 from psyche_p2p.net.libp2p.control import ControlSocket, daemon_gone
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr

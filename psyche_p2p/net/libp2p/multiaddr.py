@@ -11,8 +11,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-from psyche_p2p.errors import ConfigError
-from psyche_p2p.ids import PeerId, peer_id_from_bytes, peer_id_to_bytes
+from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.common.ids import PeerId, peer_id_from_bytes, peer_id_to_bytes
 from psyche_p2p.wire.framing import decode_varint, encode_varint
 
 EXAMPLE = "/ip4/203.0.113.7/tcp/4001/p2p/12D3KooW..."

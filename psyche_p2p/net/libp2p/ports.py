@@ -11,7 +11,7 @@ from ipaddress import ip_address
 
 import ifaddr
 
-from psyche_p2p.errors import ConfigError, ResourceError
+from psyche_p2p.common.errors import ConfigError, ResourceError
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 
 EVERY_ADDRESS = (parse_multiaddr("/ip4/0.0.0.0/tcp/0"), parse_multiaddr("/ip6/::/tcp/0"))

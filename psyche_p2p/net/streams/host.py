@@ -7,9 +7,9 @@ import socket
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 
-from psyche_p2p.errors import ConfigError, PsycheError, Unavailable
-from psyche_p2p.ids import PeerId, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.errors import ConfigError, PsycheError, Unavailable
+from psyche_p2p.common.ids import PeerId, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.net.libp2p.control import CONNECT_TIMEOUT_S, MAX_FRAME_BYTES
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, decode_multiaddr, encode_unix_address

@@ -10,8 +10,8 @@ import asyncio
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 
-from psyche_p2p.errors import RemoteError, Unavailable
-from psyche_p2p.ids import PeerId, short_id
+from psyche_p2p.common.errors import RemoteError, Unavailable
+from psyche_p2p.common.ids import PeerId, short_id
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, decode_multiaddr
 from psyche_p2p.net.libp2p.ports import is_libp2p_at
 from psyche_p2p.net.limits import CallLimiter, CallLimits

@@ -6,8 +6,8 @@ import asyncio
 import random
 from collections.abc import Callable
 
-from psyche_p2p.ids import PeerId, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.ids import PeerId, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.streams.host import StreamHost
 from psyche_p2p.net.streams.hub import DIAL_BACK, ask_hub, require_observable

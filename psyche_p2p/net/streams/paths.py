@@ -19,10 +19,10 @@ from weakref import WeakSet
 
 from typing_extensions import Self
 
+from psyche_p2p.common.errors import PsycheError, Unavailable
+from psyche_p2p.common.ids import PeerId, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.consensus import compute_slowdown
-from psyche_p2p.errors import PsycheError, Unavailable
-from psyche_p2p.ids import PeerId, short_id
-from psyche_p2p.log import get_logger
 from psyche_p2p.net.libp2p.control import CONNECT_TIMEOUT_S
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr

@@ -12,9 +12,9 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
-from psyche_p2p.errors import PsycheError
-from psyche_p2p.ids import PeerId
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.errors import PsycheError
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.net.limits import CallLimits
 from psyche_p2p.net.tasks import Watchdog, cancel_all, report_bug, spawn
 from psyche_p2p.wire import decode, encode, encode_frame, max_encoded_bytes

@@ -20,15 +20,15 @@ from typing import Any, Protocol
 import grpc
 from cryptography import x509
 
-from psyche_p2p.certificate import (
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import RemoteError
+from psyche_p2p.common.ids import PeerId, short_id
+from psyche_p2p.crypto.certificate import (
     TLS_SERVER_NAME,
     TlsCertificate,
     certificate_fingerprint,
     is_certificate_of,
 )
-from psyche_p2p.clock import Clock
-from psyche_p2p.errors import RemoteError
-from psyche_p2p.ids import PeerId, short_id
 from psyche_p2p.net.transport.protocol import PASS_METADATA, NotTrusted, channel_options
 from psyche_p2p.wire import decode
 from psyche_p2p.wire.requests import JoinerPass

@@ -11,7 +11,7 @@ from typing import Any
 
 import grpc
 
-from psyche_p2p.errors import PsycheError, RemoteError, StorageError, Unavailable, WireError
+from psyche_p2p.common.errors import PsycheError, RemoteError, StorageError, Unavailable, WireError
 from psyche_p2p.wire import ChunkManifest, max_encoded_bytes
 
 MEMBER_SERVICE = "psyche.v1.Member"

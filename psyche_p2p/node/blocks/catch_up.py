@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import aclosing
 
+from psyche_p2p.common.errors import PsycheError, Unavailable
+from psyche_p2p.common.ids import Height, PeerId, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import State, apply
 from psyche_p2p.coordinator.state.signed import trust
-from psyche_p2p.errors import PsycheError, Unavailable
-from psyche_p2p.ids import Height, PeerId, short_id
-from psyche_p2p.log import get_logger
 from psyche_p2p.member.inputs import BlocksReceived, Input
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.net.bulk.client import BulkClient, Contact

@@ -7,11 +7,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import aclosing
 from typing import Protocol
 
+from psyche_p2p.common.errors import ExitCode, RemoteError
+from psyche_p2p.common.ids import BlockHash, Height, PeerId, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.coordinator import State, compute_block_hash
 from psyche_p2p.coordinator.log_format import begin_log
-from psyche_p2p.errors import ExitCode, RemoteError
-from psyche_p2p.ids import BlockHash, Height, PeerId, short_id
-from psyche_p2p.log import get_logger
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.download.anchor_fetch import fetch_epochs

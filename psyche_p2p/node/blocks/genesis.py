@@ -8,13 +8,13 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
+from psyche_p2p.common.errors import DataError, ModelError, Unavailable
+from psyche_p2p.common.ids import Height, ParamRoot, PeerId, SchemaHash, short_id
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator.log_format import LogHead
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.data.manifest import Manifest, decode_manifest, describe_difference
-from psyche_p2p.errors import DataError, ModelError, Unavailable
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import Height, ParamRoot, PeerId, SchemaHash, short_id
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.schema import (
     Schema,

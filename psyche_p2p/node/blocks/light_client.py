@@ -11,16 +11,16 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.ids import Height, PeerId, RunId, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import (
     State,
     compute_block_hash,
 )
 from psyche_p2p.coordinator.log_format import begin_log
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import Height, PeerId, RunId, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.ask import ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.download.anchor_fetch import fetch_epochs

@@ -10,7 +10,10 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from psyche_p2p.clock import Clock
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import Rejected, Unavailable
+from psyche_p2p.common.ids import Height, Signature
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import (
     State,
@@ -18,10 +21,7 @@ from psyche_p2p.coordinator import (
 )
 from psyche_p2p.coordinator.membership import apply_revoke
 from psyche_p2p.coordinator.state.signed import trust
-from psyche_p2p.errors import Rejected, Unavailable
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import Height, Signature
-from psyche_p2p.log import get_logger
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.gossip.pubsub import Gossip, Validation, ignore
 from psyche_p2p.node.blocks.light_client import LightClient, require_begun
 from psyche_p2p.wire import Envelope, open_envelope, seal

@@ -11,20 +11,20 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from psyche_p2p.common.errors import ConfigError, Rejected, StorageError, VersionError, WireError
+from psyche_p2p.common.files import write_atomically
+from psyche_p2p.common.text import show_some
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.canonical import list_differences
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import BrokenLog
 from psyche_p2p.coordinator.state.payouts import mark_paid
-from psyche_p2p.errors import ConfigError, Rejected, StorageError, VersionError, WireError
-from psyche_p2p.files import write_atomically
 from psyche_p2p.node.blocks.catch_up import replay_own
 from psyche_p2p.node.founding import copy_founding, records_founding
 from psyche_p2p.node.options import RUN_FILE
 from psyche_p2p.node.stalls import advise_continuing
 from psyche_p2p.node.storage.block_log import copied_log, read_log_head
 from psyche_p2p.node.storage.home import DEFAULT_HOME, Home, RunFolder
-from psyche_p2p.text import show_some
 from psyche_p2p.wire import Envelope, Phase, open_envelope
 from psyche_p2p.wire.messages import OwnerOrder, Payout
 

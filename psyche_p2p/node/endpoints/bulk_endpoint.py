@@ -16,15 +16,15 @@ from functools import cached_property, partial
 from typing_extensions import Self
 
 from psyche_p2p.blobs import BlobStore
-from psyche_p2p.certificate import TlsCertificate
-from psyche_p2p.clock import Clock
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import DataError, StorageError
+from psyche_p2p.common.ids import BlockHash, Height, RunId, Tier, View
 from psyche_p2p.config import RunConfig, canonical_bytes, run_id
 from psyche_p2p.coordinator import State, rules_of
 from psyche_p2p.coordinator.log_format import LogHead
+from psyche_p2p.crypto.certificate import TlsCertificate
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.data.serving import BaseModelServer, DataServer
-from psyche_p2p.errors import DataError, StorageError
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BlockHash, Height, RunId, Tier, View
 from psyche_p2p.model.spec.schema import encode_schema, model_schema
 from psyche_p2p.net.bulk.chunks import CACHED_BYTES, ChunkCache, ChunkReader
 from psyche_p2p.net.bulk.rpc import Rpc

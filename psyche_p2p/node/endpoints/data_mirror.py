@@ -21,11 +21,11 @@ from urllib.parse import unquote
 
 from typing_extensions import Self
 
+from psyche_p2p.common.errors import PsycheError, Unavailable
+from psyche_p2p.common.ids import RunId
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.data.http import RESPONSE_TIMEOUT_S
 from psyche_p2p.data.serving import PIECE_BYTES
-from psyche_p2p.errors import PsycheError, Unavailable
-from psyche_p2p.ids import RunId
-from psyche_p2p.log import get_logger
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.tasks import cancel_all
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.net.gossip.pubsub import Gossip
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.wire import Envelope

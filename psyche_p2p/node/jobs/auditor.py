@@ -14,15 +14,15 @@ from dataclasses import replace
 from random import Random
 from typing import Protocol
 
-from psyche_p2p import events
 from psyche_p2p.blobs import BlobError, BlobStore
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import StorageError, Unavailable
+from psyche_p2p.common.ids import PeerId, RoundIndex, Tier, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.audits import DRAWN_ROUNDS, can_convict, find_tolerance, is_convicted
 from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS
 from psyche_p2p.coordinator.state.schedule import needs_targets
-from psyche_p2p.errors import StorageError, Unavailable
-from psyche_p2p.ids import PeerId, RoundIndex, Tier, short_id
-from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import AuditEnded, DifferenceFound, Input

@@ -22,11 +22,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
+from psyche_p2p.common.errors import PsycheError, StorageError, TrainingSpoiled
+from psyche_p2p.common.files import storage_error, sync_folder, write_atomically
+from psyche_p2p.common.ids import BlobHash, PeerId, RoundIndex, Tier
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig
-from psyche_p2p.errors import PsycheError, StorageError, TrainingSpoiled
-from psyche_p2p.files import storage_error, sync_folder, write_atomically
-from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Tier
-from psyche_p2p.log import get_logger
 from psyche_p2p.member.history import AgreedRoots, RoundHistory
 from psyche_p2p.model.checkpoint.manifest import (
     MANIFEST_FILE,

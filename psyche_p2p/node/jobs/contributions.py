@@ -31,13 +31,9 @@ from psyche_p2p.blobs import (
 )
 from psyche_p2p.blobs.shards import HEADER_BYTES, PieceEntry, check_piece, read_index
 from psyche_p2p.blobs.validate import Flaw
-from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.coordinator.state.signed import require_signed
-from psyche_p2p.errors import Rejected, StorageError, Unavailable
-from psyche_p2p.events import Event, Received
-from psyche_p2p.hashing import DIGEST_BYTES
-from psyche_p2p.identity import verify
-from psyche_p2p.ids import (
+from psyche_p2p.common.errors import Rejected, StorageError, Unavailable
+from psyche_p2p.common.events import Event, Received
+from psyche_p2p.common.ids import (
     BlobHash,
     BlockHash,
     EpochIndex,
@@ -47,7 +43,11 @@ from psyche_p2p.ids import (
     Tier,
     short_id,
 )
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.log import get_logger
+from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.coordinator.state.signed import require_signed
+from psyche_p2p.crypto.hashing import DIGEST_BYTES
+from psyche_p2p.crypto.identity import verify
 from psyche_p2p.member.distillation import is_student
 from psyche_p2p.member.effects import (
     FetchPiece,

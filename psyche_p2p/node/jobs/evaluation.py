@@ -18,10 +18,10 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import TypeAlias
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import LossDiverged
+from psyche_p2p.common.ids import BatchInterval, PeerId, RoundIndex, Tier
 from psyche_p2p.config import RunConfig
-from psyche_p2p.errors import LossDiverged
-from psyche_p2p.ids import BatchInterval, PeerId, RoundIndex, Tier
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import HeldoutMeasured
 from psyche_p2p.node.jobs.checkpoints import Checkpoints, count_eval_samples

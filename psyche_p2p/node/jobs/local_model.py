@@ -14,14 +14,14 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TypeAlias
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import ConfigError, LossDiverged, ModelError, TrainingSpoiled
+from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
+from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.config import ModelConfig, RunConfig, canonical_bytes, run_id
 from psyche_p2p.coordinator.audits import list_unaudited
 from psyche_p2p.data.manifest import decode_manifest
 from psyche_p2p.data.serving import BaseModelServer, DataServer
-from psyche_p2p.errors import ConfigError, LossDiverged, ModelError, TrainingSpoiled
-from psyche_p2p.ids import PeerId, RoundIndex, Tier
-from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.effects import ApplyRounds, RecountParameters, StoreParameters
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.member import MemberCore

@@ -7,12 +7,12 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Protocol
 
-from psyche_p2p import events
 from psyche_p2p.blobs import BlobStore
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.ids import BlobHash, PeerId, RoundIndex, Tier
+from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Tier
-from psyche_p2p.log import activity, get_logger
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.net.bulk.client import BulkClient
 from psyche_p2p.net.download.parameters import ParameterFetcher, Wanted

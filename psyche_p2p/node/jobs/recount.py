@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from psyche_p2p.errors import PsycheError, Unavailable
-from psyche_p2p.ids import RoundIndex, Tier
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.errors import PsycheError, Unavailable
+from psyche_p2p.common.ids import RoundIndex, Tier
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.member.effects import RecountParameters
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Input, ParametersRecounted, Roots

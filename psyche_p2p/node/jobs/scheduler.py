@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
 
-from psyche_p2p.ids import RoundIndex
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.member.effects import (
     ApplyRounds,
     AuditAtOnce,

@@ -12,7 +12,6 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Protocol, TypeAlias
 
-from psyche_p2p import events
 from psyche_p2p.blobs import BlobError, BlobStore, BlobView, Origin, read_layout
 from psyche_p2p.blobs.shards import (
     HEADER_BYTES,
@@ -26,11 +25,12 @@ from psyche_p2p.blobs.shards import (
     split_stripes,
 )
 from psyche_p2p.codec import Stripe
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import PsycheError, StorageError, Unavailable
+from psyche_p2p.common.ids import BlobHash, EpochIndex, RoundIndex, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.errors import PsycheError, StorageError, Unavailable
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, EpochIndex, RoundIndex, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.member.effects import CheckSums, FetchPiece, FetchSum, ReduceShard
 from psyche_p2p.member.inputs import Input, PieceFetched, ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.model.spec.schema import model_schema, schema_hash

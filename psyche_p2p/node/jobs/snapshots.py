@@ -18,10 +18,10 @@ from numpy.typing import NDArray
 
 from psyche_p2p.blobs import BlobStore, check_blob, validate_blob
 from psyche_p2p.blobs.store import ALWAYS
+from psyche_p2p.common.files import write_atomically
+from psyche_p2p.common.ids import BlobHash, ParamRoot, RoundIndex, Tier
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig
-from psyche_p2p.files import write_atomically
-from psyche_p2p.ids import BlobHash, ParamRoot, RoundIndex, Tier
-from psyche_p2p.log import get_logger
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.param_root import ParamTree, bind_roots
 from psyche_p2p.model.spec.tokenizer_files import (

@@ -8,9 +8,9 @@ from dataclasses import asdict
 from pathlib import Path
 from statistics import median
 
-from psyche_p2p.errors import StorageError
-from psyche_p2p.files import write_atomically
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.files import write_atomically
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.member.inputs import Speed
 from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerFailed, TrainerLost
 from psyche_p2p.training.ipc.messages import Measure, Measured, Ready, Setup

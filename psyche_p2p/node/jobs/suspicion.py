@@ -17,8 +17,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from psyche_p2p.blobs import BlobStore
+from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.config import RunConfig
-from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.training.ipc.rounds import open_contributions
 from psyche_p2p.wire.records import ClosedRound

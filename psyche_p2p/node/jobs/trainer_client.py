@@ -12,8 +12,8 @@ from typing import Any, Protocol
 
 from typing_extensions import Self
 
-from psyche_p2p.child import module_command
-from psyche_p2p.errors import (
+from psyche_p2p.common.child import module_command
+from psyche_p2p.common.errors import (
     ExitCode,
     LocalError,
     PsycheError,
@@ -21,7 +21,7 @@ from psyche_p2p.errors import (
     Unavailable,
     local_error,
 )
-from psyche_p2p.log import Activity, activity, get_logger
+from psyche_p2p.common.log import Activity, activity, get_logger
 from psyche_p2p.training.ipc.messages import (
     COMMAND_OF_RESPONSE,
     Command,

@@ -11,12 +11,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from psyche_p2p import events
-from psyche_p2p.child import module_command
-from psyche_p2p.errors import PsycheError, Unavailable
-from psyche_p2p.files import storage_error
-from psyche_p2p.ids import RoundIndex
-from psyche_p2p.log import get_logger
+from psyche_p2p.common import events
+from psyche_p2p.common.child import module_command
+from psyche_p2p.common.errors import PsycheError, Unavailable
+from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.ids import RoundIndex
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 
 FIRST_BACKOFF_S = 5.0

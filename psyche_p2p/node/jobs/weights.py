@@ -10,11 +10,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TypeAlias, TypeVar
 
-from psyche_p2p import events
 from psyche_p2p.blobs import BlobError
-from psyche_p2p.errors import StorageError, Unavailable
-from psyche_p2p.ids import RoundIndex
-from psyche_p2p.log import get_logger
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import StorageError, Unavailable
+from psyche_p2p.common.ids import RoundIndex
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.member.divergence import DivergenceStreak
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Input, ParametersChanged, ParametersMissing, Roots

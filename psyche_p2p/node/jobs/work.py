@@ -8,13 +8,13 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import AuditFailed, ExitCode
+from psyche_p2p.common.ids import RoundIndex
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.coordinator.audits import find_clean_round
 from psyche_p2p.coordinator.rewinds import find_point
 from psyche_p2p.coordinator.state.budget import is_spent
-from psyche_p2p.errors import AuditFailed, ExitCode
-from psyche_p2p.ids import RoundIndex
-from psyche_p2p.log import get_logger
 from psyche_p2p.member.effects import MakeTargets, Train
 from psyche_p2p.member.inputs import TargetsMade, UpdateTrained
 from psyche_p2p.member.member import MemberCore

@@ -14,13 +14,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
-from psyche_p2p.clock import Clock
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PeerId, RunId, public_key_from_peer_id, short_id
+from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.coordinator import Roster, Rules
 from psyche_p2p.coordinator.state.invitations import explain_denial, is_authentic, make_ticket
-from psyche_p2p.errors import Rejected
-from psyche_p2p.identity import Identity, verify
-from psyche_p2p.ids import PeerId, RunId, public_key_from_peer_id, short_id
-from psyche_p2p.log import activity, get_logger
+from psyche_p2p.crypto.identity import Identity, verify
 from psyche_p2p.net.ask import Answers, ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.transport.protocol import Busy, NotTrusted, UnknownRun

@@ -7,11 +7,11 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
+from psyche_p2p.common.errors import ConfigError, RemoteError, Unavailable, VersionError
+from psyche_p2p.common.ids import PeerId, RunId, Tier, short_id
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig
-from psyche_p2p.errors import ConfigError, RemoteError, Unavailable, VersionError
-from psyche_p2p.hashing import DIGEST_BYTES
-from psyche_p2p.ids import PeerId, RunId, Tier, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.net.ask import Answers, ask_peers
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.dht.records import FoundRun

@@ -15,16 +15,16 @@ from datetime import datetime, timezone
 from itertools import chain, zip_longest
 from random import Random
 
-from psyche_p2p.clock import SYSTEM_ENTROPY
+from psyche_p2p.common.clock import SYSTEM_ENTROPY
+from psyche_p2p.common.errors import ConfigError, Unavailable, VersionError, WireError
+from psyche_p2p.common.ids import PeerId, RunId, base58_decode, base58_encode, short_id
+from psyche_p2p.common.log import get_logger
+from psyche_p2p.common.version import PROTOCOL_VERSION, VERSION_PATTERN, require_protocol_version
 from psyche_p2p.coordinator.state.invitations import ANY_RUN, sign_invitation
-from psyche_p2p.errors import ConfigError, Unavailable, VersionError, WireError
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import PeerId, RunId, base58_decode, base58_encode, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.crypto.hashing import hash_parts
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, decode_multiaddr
 from psyche_p2p.node.options import TrustedBlock
-from psyche_p2p.version import PROTOCOL_VERSION, VERSION_PATTERN, require_protocol_version
 from psyche_p2p.wire import decode, encode
 from psyche_p2p.wire.messages import Endpoint, Invitation, InviteCode, SignedInvitation, Voucher
 

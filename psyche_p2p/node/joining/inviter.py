@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from random import Random
 
-from psyche_p2p.clock import Clock
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import Roster, Rules
 from psyche_p2p.coordinator.state.invitations import ANY_RUN
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import PeerId
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.node.joining.invite_code import (
     DEFAULT_LIFE_MS,
     as_voucher,

@@ -7,14 +7,15 @@ from dataclasses import replace
 from random import Random
 from typing import Literal
 
-from psyche_p2p import events
-from psyche_p2p.certificate import TlsCertificate
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import ConfigError, LocalError, ModelError
+from psyche_p2p.common.ids import BlobHash, RunId, SchemaHash, Signature, Tier
+from psyche_p2p.common.log import get_logger
+from psyche_p2p.common.text import make_printable
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.canonical import list_differences
 from psyche_p2p.coordinator.state.rules import MAX_ENVIRONMENT_CHARACTERS
-from psyche_p2p.errors import ConfigError, LocalError, ModelError
-from psyche_p2p.ids import BlobHash, RunId, SchemaHash, Signature, Tier
-from psyche_p2p.log import get_logger
+from psyche_p2p.crypto.certificate import TlsCertificate
 from psyche_p2p.member.inputs import Speed
 from psyche_p2p.model.spec.schema import describe_schema_difference, model_schema, schema_hash
 from psyche_p2p.net.network import Network
@@ -27,7 +28,6 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.peer_directory import PeerDirectory
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.text import make_printable
 from psyche_p2p.training.ipc.messages import Ready
 from psyche_p2p.wire import Capabilities, Join, PeerRecord
 from psyche_p2p.wire.messages import Role, Ticket

@@ -22,19 +22,19 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Any, Protocol
 
-from psyche_p2p.clock import Clock
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import Rejected, Unavailable
+from psyche_p2p.common.ids import PeerId, RunId, short_id
+from psyche_p2p.common.log import get_logger
+from psyche_p2p.common.text import make_printable
 from psyche_p2p.coordinator import Rules
 from psyche_p2p.coordinator.state.rules import MAX_NAME_CHARACTERS
-from psyche_p2p.errors import Rejected, Unavailable
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.identity import Identity, verify
-from psyche_p2p.ids import PeerId, RunId, short_id
-from psyche_p2p.log import get_logger
+from psyche_p2p.crypto.hashing import hash_parts
+from psyche_p2p.crypto.identity import Identity, verify
 from psyche_p2p.node.consent import Prompt
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.storage.records import read_record, write_record
 from psyche_p2p.node.tasks import finish_unless
-from psyche_p2p.text import make_printable
 from psyche_p2p.wire.messages import Denial, SignedInvitation
 from psyche_p2p.wire.requests import AdmissionReply, Knock, KnockAnswer
 

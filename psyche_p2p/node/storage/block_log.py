@@ -25,6 +25,10 @@ from typing import NamedTuple
 
 from typing_extensions import Self
 
+from psyche_p2p.common.errors import DiskFull, StorageError, WireError
+from psyche_p2p.common.files import storage_error, sync_data, write_atomically
+from psyche_p2p.common.ids import BlockHash, Height
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.consensus.anchors import AnchorBuilder, find_first_needed_round
 from psyche_p2p.coordinator import State, compute_block_hash, decode_state, genesis_hash
 from psyche_p2p.coordinator.log_format import (
@@ -40,10 +44,6 @@ from psyche_p2p.coordinator.log_format import (
     strip_checksum,
     unwrap_anchor,
 )
-from psyche_p2p.errors import DiskFull, StorageError, WireError
-from psyche_p2p.files import storage_error, sync_data, write_atomically
-from psyche_p2p.ids import BlockHash, Height
-from psyche_p2p.log import get_logger
 from psyche_p2p.node.storage.log_backup import LogBackup, locate_backup, read_backup, write_backup
 from psyche_p2p.wire import DecidedBlock, decode, encode_frame
 from psyche_p2p.wire.framing import MAX_VARINT_BYTES, decode_varint

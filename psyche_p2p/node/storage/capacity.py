@@ -9,15 +9,15 @@ from contextlib import suppress
 from pathlib import Path
 
 from psyche_p2p.blobs import BlobStore
+from psyche_p2p.common.errors import DiskFull, StorageError
+from psyche_p2p.common.files import storage_error
+from psyche_p2p.common.ids import Tier
+from psyche_p2p.common.text import round_off
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS, MAX_POINTS
-from psyche_p2p.errors import DiskFull, StorageError
-from psyche_p2p.files import storage_error
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.text import round_off
 
 SNAPSHOT_ROUNDS = 16
 """Rounds between two snapshots of the replicated state."""

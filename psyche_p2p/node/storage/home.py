@@ -28,12 +28,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from psyche_p2p.certificate import TlsCertificate, make_certificate
-from psyche_p2p.clock import Clock
-from psyche_p2p.errors import ResourceError
-from psyche_p2p.files import make_folder, storage_error, sync_folder, write_atomically
-from psyche_p2p.identity import Identity, load_key, save_key
-from psyche_p2p.ids import RunId
+from psyche_p2p.common.clock import Clock
+from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.files import make_folder, storage_error, sync_folder, write_atomically
+from psyche_p2p.common.ids import RunId
+from psyche_p2p.crypto.certificate import TlsCertificate, make_certificate
+from psyche_p2p.crypto.identity import Identity, load_key, save_key
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 
 DEFAULT_HOME = Path("~/.psyche-p2p")

@@ -9,6 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from psyche_p2p.common.errors import WireError
+from psyche_p2p.common.files import storage_error, write_atomically
 from psyche_p2p.coordinator import State, decode_state, encode_state
 from psyche_p2p.coordinator.log_format import (
     LogHead,
@@ -17,8 +19,6 @@ from psyche_p2p.coordinator.log_format import (
     encode_log_head,
     strip_checksum,
 )
-from psyche_p2p.errors import WireError
-from psyche_p2p.files import storage_error, write_atomically
 from psyche_p2p.wire import FrameDecoder, encode_frame
 
 

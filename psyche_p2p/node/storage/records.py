@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 
-from psyche_p2p.errors import StorageError
-from psyche_p2p.files import make_folder, storage_error, write_atomically
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.files import make_folder, storage_error, write_atomically
 
 RecordT = TypeVar("RecordT")
 _JSON = ConfigDict(ser_json_bytes="hex", val_json_bytes="hex", ser_json_inf_nan="constants")

@@ -19,14 +19,14 @@ import os
 from collections.abc import Iterable
 from pathlib import Path
 
+from psyche_p2p.common.errors import StorageError, WireError
+from psyche_p2p.common.files import storage_error, sync_data, sync_folder, write_atomically
+from psyche_p2p.common.ids import Height, RunId
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.consensus.effects import WalRecord
 from psyche_p2p.consensus.wal import decode_record, encode_record, prune_records
 from psyche_p2p.coordinator.log_format import add_checksum, strip_checksum
-from psyche_p2p.errors import StorageError, WireError
-from psyche_p2p.files import storage_error, sync_data, sync_folder, write_atomically
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import Height, RunId
-from psyche_p2p.log import get_logger
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.wire import Commitment, FrameDecoder, decode, encode, encode_frame
 
 _MAGIC = b"psyche-p2p wal 1\n"

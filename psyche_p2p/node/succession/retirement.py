@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+from psyche_p2p.common.errors import PsycheError
+from psyche_p2p.common.files import write_atomically
+from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.config import RunConfig, canonical_bytes, run_id
-from psyche_p2p.errors import PsycheError
-from psyche_p2p.files import write_atomically
-from psyche_p2p.log import activity, get_logger
 from psyche_p2p.node.founding import is_successor, read_successor
 from psyche_p2p.node.host import Host
 from psyche_p2p.node.storage.block_log import read_log_head

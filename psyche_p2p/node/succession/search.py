@@ -10,12 +10,12 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from psyche_p2p.common.errors import ConfigError, PsycheError, Unavailable, VersionError
+from psyche_p2p.common.ids import PeerId, RunId, Tier
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.consensus import compute_slowdown
-from psyche_p2p.errors import ConfigError, PsycheError, Unavailable, VersionError
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import PeerId, RunId, Tier
-from psyche_p2p.log import get_logger
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.download.run_description import Description
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.network import Network

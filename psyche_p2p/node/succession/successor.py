@@ -16,6 +16,10 @@ from pathlib import Path
 from typing import Any
 
 from psyche_p2p.blobs import BlobStore, check_blob
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.files import write_atomically
+from psyche_p2p.common.ids import ParamRoot, PeerId, RoundIndex, Tier
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig, canonical_bytes, run_id
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.config.schema import MAX_CREDITS
@@ -24,11 +28,7 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import begin_log
 from psyche_p2p.coordinator.rewinds import find_point
 from psyche_p2p.coordinator.state.payouts import VestingHistory, count_points, get_paid_epoch
-from psyche_p2p.errors import ModelError
-from psyche_p2p.files import write_atomically
-from psyche_p2p.identity import load_key
-from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex, Tier
-from psyche_p2p.log import get_logger
+from psyche_p2p.crypto.identity import load_key
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.node.blocks.catch_up import replay_own
 from psyche_p2p.node.blocks.orders import require_owner

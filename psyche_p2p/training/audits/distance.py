@@ -22,9 +22,9 @@ from numpy.typing import NDArray
 
 from psyche_p2p.codec import Quantized, Stripe, quantize
 from psyche_p2p.codec.grid import STEPS
-from psyche_p2p.ids import Tier
+from psyche_p2p.common.ids import Tier
+from psyche_p2p.common.threads import map_in_threads
 from psyche_p2p.optim.optimizer import Tensors
-from psyche_p2p.threads import map_in_threads
 from psyche_p2p.training.step import pack_stripes
 
 FAR = 10.0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from psyche_p2p.errors import ResourceError
+from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes

@@ -25,9 +25,9 @@ from psyche_p2p.annotators.targets import TeacherTargets, make_targets
 from psyche_p2p.blobs import read_dense, read_layout
 from psyche_p2p.blobs.rollouts import decode_rollouts
 from psyche_p2p.codec import Quantized, Stripe
-from psyche_p2p.errors import LocalError, ResourceError, StorageError
-from psyche_p2p.events import AuditOutcome
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.errors import LocalError, ResourceError, StorageError
+from psyche_p2p.common.events import AuditOutcome
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.spec.lora import BasePrecision

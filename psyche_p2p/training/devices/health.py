@@ -7,8 +7,8 @@ import math
 import torch
 from torch import Tensor
 
+from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.errors import ResourceError
 from psyche_p2p.model.nn.precision import Precision, is_bfloat16_fast
 from psyche_p2p.model.nn.transformer import initial_model
 from psyche_p2p.objectives.cross_entropy import as_text

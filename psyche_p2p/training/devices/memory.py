@@ -17,9 +17,9 @@ from pathlib import Path
 import psutil
 import torch
 
+from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig
-from psyche_p2p.errors import ResourceError
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.precision import is_bfloat16_fast, is_large
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, without_adapter
 from psyche_p2p.model.spec.memory import (

@@ -11,7 +11,7 @@ from pathlib import Path
 import torch
 
 from psyche_p2p import __version__
-from psyche_p2p.errors import ResourceError
+from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.model.nn.precision import is_bfloat16_fast
 
 DEVICE_HELP = "auto, cpu, cuda, cuda:N or mps"

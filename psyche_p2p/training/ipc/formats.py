@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from psyche_p2p.blobs import MAX_BLOB_BYTES, Expectation, list_tensors
 from psyche_p2p.blobs.layout import estimate_header_bytes
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import EpochIndex, RoundIndex, Tier
 from psyche_p2p.config import ModelConfig, RunConfig, run_id
 from psyche_p2p.config.families import FAMILIES, resolve_pretrained
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import EpochIndex, RoundIndex, Tier
 from psyche_p2p.model.spec.schema import (
     count_parameters,
     model_schema,

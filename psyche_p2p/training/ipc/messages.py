@@ -14,9 +14,9 @@ from typing import TypeAlias
 
 from typing_extensions import Self
 
-from psyche_p2p.errors import PsycheError
-from psyche_p2p.events import AuditOutcome
-from psyche_p2p.ids import (
+from psyche_p2p.common.errors import PsycheError
+from psyche_p2p.common.events import AuditOutcome
+from psyche_p2p.common.ids import (
     BatchInterval,
     BlobHash,
     EpochIndex,

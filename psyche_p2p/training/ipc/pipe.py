@@ -18,7 +18,7 @@ from typing import Any, BinaryIO, get_args
 
 from pydantic import ConfigDict, TypeAdapter, ValidationError
 
-from psyche_p2p.errors import LocalError
+from psyche_p2p.common.errors import LocalError
 from psyche_p2p.training.ipc import messages
 
 MAX_LINE_BYTES = 128 << 20  # an audit lists every round since its snapshot

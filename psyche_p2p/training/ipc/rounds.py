@@ -9,14 +9,14 @@ from psyche_p2p.blobs.rollouts import bound_rollouts_bytes, decode_rollouts
 from psyche_p2p.blobs.shards import ROLLOUTS, Shard, as_blob_error, map_stripes, read_index
 from psyche_p2p.blobs.update import check_update_values
 from psyche_p2p.codec import Quantized, Stripe
+from psyche_p2p.common.ids import BlobHash, Tier
+from psyche_p2p.common.threads import map_in_threads
 from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.coordinator import learning_rate_from_bits
-from psyche_p2p.ids import BlobHash, Tier
 from psyche_p2p.model.spec.tiers import UNIVERSAL, find_neurons
 from psyche_p2p.optim.aggregation import ROUNDING, PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import Step, Vector
 from psyche_p2p.optim.replica import Means, make_optimizer
-from psyche_p2p.threads import map_in_threads
 from psyche_p2p.wire import BlobHeader, Commitment
 from psyche_p2p.wire.records import ClosedRound, OpenRound
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch.distributed as dist
 
-from psyche_p2p.errors import ExitCode, PsycheError, ResourceError
+from psyche_p2p.common.errors import ExitCode, PsycheError, ResourceError
 from psyche_p2p.training.devices.memory import share_one_heap
 from psyche_p2p.training.devices.select import choose_device, set_threads
 from psyche_p2p.training.ipc.messages import Failed, RankSetup

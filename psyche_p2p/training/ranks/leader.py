@@ -20,9 +20,9 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import torch
 import torch.distributed as dist
 
-from psyche_p2p.child import module_command
-from psyche_p2p.errors import ExitCode, ModelError, PsycheError, ResourceError, local_error
-from psyche_p2p.log import get_logger
+from psyche_p2p.common.child import module_command
+from psyche_p2p.common.errors import ExitCode, ModelError, PsycheError, ResourceError, local_error
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.training.devices.memory import is_out_of_memory
 from psyche_p2p.training.devices.select import choose_devices, count_on_cpu

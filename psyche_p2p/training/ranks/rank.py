@@ -17,10 +17,11 @@ import torch.distributed as dist
 from torch import Tensor
 
 from psyche_p2p.codec import VectorLayout
+from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.ids import Tier
+from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.config import RunConfig, decode_run_config
-from psyche_p2p.errors import ResourceError
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import Tier
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.nn.feed_forward import FfnView, SuffixGate
 from psyche_p2p.model.nn.layer_modes import run_layers
 from psyche_p2p.model.nn.moe import Router
@@ -37,7 +38,6 @@ from psyche_p2p.training.devices.memory import (
 )
 from psyche_p2p.training.ipc.messages import RankReady, RankSetup
 from psyche_p2p.training.ranks.group import RankGroup
-from psyche_p2p.version import PROTOCOL_VERSION
 
 
 def prepare_rank(

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from psyche_p2p.blobs import CHUNK_BYTES, BlobStore, check_blob
-from psyche_p2p.ids import BlobHash
+from psyche_p2p.common.ids import BlobHash
 from tests.support.blobs.builders import make_large
 from tests.support.blobs.store import list_blobs
 from tests.support.paths import ROOT

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.net.libp2p.multiaddr import require_peer_address
 
 LOOPBACK = ("--listen", "/ip4/127.0.0.1/tcp/0")

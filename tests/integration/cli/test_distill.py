@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 import torch
 
-from psyche_p2p import events
 from psyche_p2p.cli.exit_codes import _exit_code
 from psyche_p2p.cli.main import cli
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.prepare.harmony import VOCAB_SIZE, gpt_oss_dialect
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.spec.packing import read_weights
 from psyche_p2p.observe.event_log import read_events
 from psyche_p2p.runs.request import BATCH_KEY

@@ -19,14 +19,14 @@ from typing import Any
 import pytest
 from lab.trainer.options import TrainerOptions
 
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.events import RoundClosed
-from psyche_p2p.identity import Identity
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.events import RoundClosed
+from psyche_p2p.common.version import PROTOCOL_VERSION
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.libp2p.ports import can_listen
 from psyche_p2p.node.joining.invite_code import parse_invite_code
 from psyche_p2p.node.options import parse_listen
 from psyche_p2p.observe.event_log import read_events
-from psyche_p2p.version import PROTOCOL_VERSION
 from tests.support.cli.operator import WAIT_S, end, read_until, require_one_error, running
 from tests.support.cli.shell import run
 from tests.support.node.builders import NANO, SMALL_MODEL, make_config, write_run_file

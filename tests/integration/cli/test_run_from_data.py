@@ -15,9 +15,7 @@ from torch import Tensor
 
 from psyche_p2p.cli.main import cli
 from psyche_p2p.cli.run.group import run
-from psyche_p2p.config import load_run_config
-from psyche_p2p.data.load import load_samples
-from psyche_p2p.errors import (
+from psyche_p2p.common.errors import (
     ConfigError,
     DataError,
     DiskFull,
@@ -25,6 +23,8 @@ from psyche_p2p.errors import (
     ResourceError,
     StorageError,
 )
+from psyche_p2p.config import load_run_config
+from psyche_p2p.data.load import load_samples
 from psyche_p2p.model.checkpoint import reader as checkpoint
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_tensor

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.config import run_id
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.identity import save_key
-from psyche_p2p.ids import RoundIndex
+from psyche_p2p.crypto.identity import save_key
 from psyche_p2p.node.founding import copy_founding
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.succession import successor

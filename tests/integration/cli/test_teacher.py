@@ -9,8 +9,8 @@ import pytest
 
 from psyche_p2p.cli.exit_codes import _exit_code
 from psyche_p2p.cli.main import cli
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.data.prepare.harmony import VOCAB_SIZE
-from psyche_p2p.errors import ExitCode
 from tests.support.data.synth_rows import write_synth
 from tests.support.distill.teacher_server import serve
 

@@ -9,7 +9,7 @@ import torch
 
 from psyche_p2p.cli.exit_codes import _exit_code
 from psyche_p2p.cli.main import cli
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
 from psyche_p2p.model.nn.transformer import compute_loss
 from psyche_p2p.training.teacher import load_hf_model

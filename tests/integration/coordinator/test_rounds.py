@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PeerId, View
 from psyche_p2p.coordinator import (
     committee_at,
     due_commands,
@@ -17,8 +19,6 @@ from psyche_p2p.coordinator import (
 from psyche_p2p.coordinator.membership import contribution_points
 from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.coordinator.transition import apply_command
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import PeerId, View
 from psyche_p2p.wire import Phase, Role
 from psyche_p2p.wire.records import MemberStatus
 from tests.support.coordinator.closing import (

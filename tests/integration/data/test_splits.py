@@ -12,9 +12,9 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
+from psyche_p2p.common.errors import DataError
 from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.splits import Selection
-from psyche_p2p.errors import DataError
 from tests.support.data.dataset_hub import serve_dataset
 
 SPLITS = {"train_sft": 5, "train_gen": 3, "test_sft": 2}

@@ -11,6 +11,8 @@ import pytest
 import torch
 
 from psyche_p2p.annotators.on_policy import prepare_prompts
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.ids import BatchInterval, RoundIndex, RunId
 from psyche_p2p.config import DataConfig
 from psyche_p2p.config.schema import OnPolicyConfig
 from psyche_p2p.data.prepare import documents
@@ -34,8 +36,6 @@ from psyche_p2p.data.prepare.preparation import Preparation, prepare
 from psyche_p2p.data.prepare.synth import plan_synth, read_synth
 from psyche_p2p.data.samples import TokenSamples
 from psyche_p2p.data.tokens import open_token_files, read_dataset_info
-from psyche_p2p.errors import DataError
-from psyche_p2p.ids import BatchInterval, RoundIndex, RunId
 from psyche_p2p.model.spec.packing import mark_begin
 from tests.support.data.prepare_worker import FastForwardClock
 from tests.support.data.synth_rows import ROWS, write_synth

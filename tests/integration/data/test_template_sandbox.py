@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from psyche_p2p.common.errors import DataError
 from psyche_p2p.data.prepare.encoders import ChatTemplate
-from psyche_p2p.errors import DataError
 from tests.unit.data.test_encoders import CHAT, PLAIN, write_chat_model
 
 QUESTION = [{"role": "user", "content": "a"}]

@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
+from psyche_p2p.common.errors import DataError
 from psyche_p2p.data.prepare.encoders import parse_tokenizer
 from psyche_p2p.data.prepare.tokenizer_sandbox import SafeTokenizer
-from psyche_p2p.errors import DataError
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE, make_byte_tokenizer_files
 
 HONEST = make_byte_tokenizer_files()[TOKENIZER_FILE]

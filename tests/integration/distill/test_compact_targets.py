@@ -17,7 +17,7 @@ from psyche_p2p.blobs import (
     validate_blob,
 )
 from psyche_p2p.codec import TopLogits
-from psyche_p2p.ids import BatchInterval
+from psyche_p2p.common.ids import BatchInterval
 from tests.support.blobs.builders import ORIGIN, expect
 from tests.unit.distill.test_losses import make_loss
 

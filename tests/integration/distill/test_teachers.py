@@ -19,7 +19,7 @@ from psyche_p2p.annotators.teachers import (
     ServerTeacher,
     require_plain_logits,
 )
-from psyche_p2p.errors import ModelError, PsycheError
+from psyche_p2p.common.errors import ModelError, PsycheError
 from psyche_p2p.training.teacher import open_teacher
 from tests.support.distill.teacher_server import Corrupt, Refusal, serve
 

@@ -15,8 +15,8 @@ from itertools import count
 import pytest
 
 from psyche_p2p import wire
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.ids import BlockHash, Height, RunId, View
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.ids import BlockHash, Height, RunId, View
 from psyche_p2p.net.libp2p.daemon import Daemon
 from psyche_p2p.wire import encode_frame
 from tests.support.net.gossip import SigningGossip, gossip_of

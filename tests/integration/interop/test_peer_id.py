@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.identity import Identity, save_key
+from psyche_p2p.crypto.identity import Identity, save_key
 
 # The daemon's own parser makes the key; we only tell py-libp2p which part of Data is the seed.
 PY_LIBP2P = """

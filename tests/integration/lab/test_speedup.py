@@ -13,8 +13,8 @@ from lab.bench.speedup import finetune, methods, pretrain, recipes
 from lab.bench.speedup.contest import MODEL, Entry, Recipe
 from lab.bench.speedup.speedup import PARTS, bench
 
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.data.tokens import READ_ONLY
-from psyche_p2p.errors import ExitCode
 from tests.support.model.pretrained_models import store_pretrained_model
 
 PARAMETERS = 262_464

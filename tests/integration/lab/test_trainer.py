@@ -13,8 +13,8 @@ from lab.trainer.stand_in import StandIn
 
 from psyche_p2p.blobs import BlobStore, read_layout
 from psyche_p2p.blobs.update import check_update_values
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.config import decode_run_config
-from psyche_p2p.ids import RoundIndex
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.training.ipc.messages import (
     Applied,

@@ -9,9 +9,9 @@ import pytest
 import torch
 import torch.nn.functional as F
 
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import LoRAConfig
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.checkpoint.base_model import load_merged, load_quantized
 from psyche_p2p.model.checkpoint.peft import write_adapter
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load

@@ -13,7 +13,7 @@ from tests.unit.model.test_killed_writers import CONFIG, run_killed, seed_in
 _KILLED_CHECKPOINT_WRITER = """
 import os, shutil, signal, sys
 from pathlib import Path
-from psyche_p2p import files
+from psyche_p2p.common import files
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from tests.support.model.configs import tiny_config

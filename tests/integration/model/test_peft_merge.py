@@ -15,7 +15,7 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM
 
 from psyche_p2p.cli.model.checkpoint import merge
-from psyche_p2p.errors import ModelError, StorageError
+from psyche_p2p.common.errors import ModelError, StorageError
 from psyche_p2p.model.checkpoint.base_model import load_merged
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
 from psyche_p2p.model.checkpoint.reader import open_checkpoint

@@ -12,10 +12,10 @@ import torch.nn.functional as F
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import BatchInterval, Tier
 from psyche_p2p.config import DataConfig, ModelConfig
 from psyche_p2p.data.samples import load_builtin_samples
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import BatchInterval, Tier
 from psyche_p2p.model.checkpoint.pretrained import (
     find_model,
     require_same_loss,

@@ -16,8 +16,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from psyche_p2p.certificate import TLS_SERVER_NAME
-from psyche_p2p.ids import BlobHash, Height
+from psyche_p2p.common.ids import BlobHash, Height
+from psyche_p2p.crypto.certificate import TLS_SERVER_NAME
 from psyche_p2p.net.bulk.client import BulkClient
 from psyche_p2p.net.bulk.server import ServerLimits
 from psyche_p2p.net.limits import CallLimits

@@ -11,8 +11,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from psyche_p2p.certificate import TLS_SERVER_NAME, make_certificate
-from psyche_p2p.errors import RemoteError
+from psyche_p2p.common.errors import RemoteError
+from psyche_p2p.crypto.certificate import TLS_SERVER_NAME, make_certificate
 from psyche_p2p.net.bulk.server import ServerLimits
 from psyche_p2p.net.transport.auth import MemberTrust, pin_certificate
 from psyche_p2p.net.transport.protocol import (

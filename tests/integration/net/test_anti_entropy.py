@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from psyche_p2p.errors import WireError
-from psyche_p2p.ids import (
+from psyche_p2p.common.errors import WireError
+from psyche_p2p.common.ids import (
     BatchInterval,
     BlobHash,
     BlockHash,

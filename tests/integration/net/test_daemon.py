@@ -20,8 +20,8 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.errors import ConfigError, ResourceError, Unavailable
-from psyche_p2p.identity import Identity
+from psyche_p2p.common.errors import ConfigError, ResourceError, Unavailable
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.libp2p.daemon import (
     Daemon,
     DaemonConfig,

@@ -8,12 +8,13 @@ from pathlib import Path
 
 import pytest
 
+from psyche_p2p.common.errors import RemoteError
+from psyche_p2p.common.ids import BlobHash, Height, RoundIndex, RunId, Tier, short_id
+from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.config import canonical_bytes, run_id
 from psyche_p2p.config.rules import InvalidConfigError
 from psyche_p2p.coordinator.log_format import sign_genesis
-from psyche_p2p.errors import RemoteError
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, Height, RoundIndex, RunId, Tier, short_id
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.net.bulk.services import DescriptionSource
 from psyche_p2p.net.download.run_description import (
     Description,
@@ -21,7 +22,6 @@ from psyche_p2p.net.download.run_description import (
     median_losses,
 )
 from psyche_p2p.net.transport.protocol import MAX_OFFERS, Misbehaviour, UnknownRun
-from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire import encode
 from psyche_p2p.wire.requests import LossReport, ParameterOffer, RunDescription
 from tests.support.coordinator.recorded import Recorded

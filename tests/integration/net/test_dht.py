@@ -11,8 +11,8 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.errors import Unavailable
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.net.dht.node import DHTID, Dht, DHTProtocol, PeerID, dht_pb2
 from psyche_p2p.net.dht.records import RecordValidator
 from psyche_p2p.net.tasks import cancel_all

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.certificate import make_certificate
-from psyche_p2p.errors import RemoteError
-from psyche_p2p.ids import RunId, Signature, Tier
+from psyche_p2p.common.errors import RemoteError
+from psyche_p2p.common.ids import RunId, Signature, Tier
+from psyche_p2p.crypto.certificate import make_certificate
 from psyche_p2p.net.dht.records import (
     MAX_RECORD_LIFE_S,
     RecordValidator,

@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.errors import ConfigError, ResourceError, Unavailable
-from psyche_p2p.ids import EpochIndex, RunId, Signature, Tier
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.errors import ConfigError, ResourceError, Unavailable
+from psyche_p2p.common.ids import EpochIndex, RunId, Signature, Tier
 from psyche_p2p.net.dht import storage as dht_storage
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.dht.node import MAX_KEYS_PER_CALL, Dht, DHTNode, PeerID, dht_pb2

@@ -14,8 +14,8 @@ from unittest.mock import Mock
 import pytest
 
 from psyche_p2p import wire
-from psyche_p2p.errors import Unavailable, WireError
-from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, RunId
+from psyche_p2p.common.errors import Unavailable, WireError
+from psyche_p2p.common.ids import BatchInterval, BlobHash, PeerId, RunId
 from psyche_p2p.net.gossip.pubsub import (
     ACCEPTED,
     GossipLimits,

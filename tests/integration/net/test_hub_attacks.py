@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.clock import SystemClock
+from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact
 from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.gossip.statement_pool import StatementPool

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.errors import ConfigError, ResourceError
+from psyche_p2p.common.errors import ConfigError, ResourceError
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.libp2p.ports import EVERY_ADDRESS, expand_wildcards, reserve_ports
 from tests.support.net.real import daemon_of

@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.ids import short_id
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import begin_log
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.ids import short_id
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.download.log_fetch import fetch_log
 from psyche_p2p.wire import DecidedBlock

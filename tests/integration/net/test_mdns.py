@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from psyche_p2p.identity import Identity
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.mdns import advertising_on_lan, discover_on_lan
 
 LOOPBACK = ["127.0.0.1"]

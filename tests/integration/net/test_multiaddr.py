@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.errors import ConfigError
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.net.libp2p.multiaddr import (
     decode_multiaddr,
     parse_multiaddr,

@@ -22,10 +22,9 @@ from psyche_p2p.blobs import (
     read_layout,
     seal_dense,
 )
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.config import canonical_bytes, run_id
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.ids import (
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.ids import (
     BlobHash,
     EpochIndex,
     Height,
@@ -35,6 +34,7 @@ from psyche_p2p.ids import (
     Tier,
     short_id,
 )
+from psyche_p2p.config import canonical_bytes, run_id
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.download import parameters, swarm

@@ -9,9 +9,9 @@ from functools import partial
 
 import pytest
 
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.events import Event, PathsChanged, Traffic
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.events import Event, PathsChanged, Traffic
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.libp2p.ports import can_listen
 from psyche_p2p.net.network import report_traffic

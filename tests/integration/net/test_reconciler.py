@@ -14,9 +14,9 @@ from typing import Any
 import grpc
 import pytest
 
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.errors import RemoteError
-from psyche_p2p.ids import (
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.errors import RemoteError
+from psyche_p2p.common.ids import (
     BlobHash,
     BlockHash,
     EpochIndex,

@@ -16,8 +16,8 @@ from psyche_p2p.blobs import (
     decode_manifest,
 )
 from psyche_p2p.blobs.shards import Shard, seal_sum
-from psyche_p2p.errors import StorageError
-from psyche_p2p.ids import BlobHash
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.wire import ChunkManifest, encode

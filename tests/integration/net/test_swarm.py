@@ -13,8 +13,8 @@ import grpc
 import pytest
 
 from psyche_p2p.blobs import BlobError, BlobStore, SealedBlob, partial
-from psyche_p2p.errors import StorageError, Unavailable
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.errors import StorageError, Unavailable
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import CallTimeouts, Contact
 from psyche_p2p.net.bulk.server import Call, CallWrapper

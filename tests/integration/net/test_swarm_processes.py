@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.errors import StorageError, Unavailable
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.errors import StorageError, Unavailable
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.download.swarm import FetchProgress
 from tests.support.net.builders import (

@@ -8,8 +8,8 @@ from pathlib import Path
 import grpc
 import pytest
 
+from psyche_p2p.common.ids import Height
 from psyche_p2p.config import canonical_bytes, run_id
-from psyche_p2p.ids import Height
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import CallTimeouts
 from psyche_p2p.net.bulk.server import Call, CallWrapper

@@ -12,11 +12,11 @@ import numpy as np
 import pytest
 
 from psyche_p2p.blobs import Origin, SealedBlob, seal_dense
-from psyche_p2p.clock import SystemClock
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.events import Event, Resynced, WeightsDownloadProgressed
+from psyche_p2p.common.ids import Height, PeerId, RoundIndex, Tier
 from psyche_p2p.config import canonical_bytes, run_id
 from psyche_p2p.coordinator import genesis_state
-from psyche_p2p.events import Event, Resynced, WeightsDownloadProgressed
-from psyche_p2p.ids import Height, PeerId, RoundIndex, Tier
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash

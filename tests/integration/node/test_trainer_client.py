@@ -14,8 +14,8 @@ import pytest
 from lab.trainer.commands import make_apply, make_train
 from lab.trainer.options import TrainerOptions
 
-from psyche_p2p.errors import ExitCode, Unavailable
-from psyche_p2p.ids import BlobHash
+from psyche_p2p.common.errors import ExitCode, Unavailable
+from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.node.jobs.trainer_client import (
     TrainerFailed,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from psyche_p2p.ids import Tier
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.peer import Peer
 from tests.support.node.builders import SMALL_MODEL, make_config, options_of, write_run_file

@@ -9,8 +9,8 @@ import pytest
 import torch
 
 import psyche_p2p
-from psyche_p2p.errors import DataError
-from psyche_p2p.ids import BatchInterval
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.objectives.dpo import ACCURACY, MARGIN
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.training.state import TrainingState, open_training_state

@@ -20,11 +20,11 @@ from psyche_p2p.blobs import BlobError, read_layout
 from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.rollouts import Rollouts, bound_rollouts_bytes, decode_rollouts
 from psyche_p2p.blobs.shards import ROLLOUTS
+from psyche_p2p.common.errors import ConfigError, DataError, LocalError, ModelError
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.prepare.prompts import decode_prompt
-from psyche_p2p.errors import ConfigError, DataError, LocalError, ModelError
-from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.runs.create import CreatedRun

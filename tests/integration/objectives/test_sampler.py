@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from psyche_p2p.annotators.sampler import CachedSampler, Decoding, Noise, Prompt
-from psyche_p2p.ids import RunId
+from psyche_p2p.common.ids import RunId
 from psyche_p2p.model.nn.transformer import Transformer, initial_model
 from psyche_p2p.model.spec.packing import mark_begin
 from psyche_p2p.objectives.cross_entropy import as_text

@@ -9,7 +9,7 @@ import psutil
 import pytest
 from lab.scripts.machines import PATIENCE_S, Machines, Script, open_machines
 
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode
 
 _LOOP = """
 import os, sys, time, torch

@@ -10,8 +10,8 @@ import torch
 import transformers
 from peft import LoraConfig, get_peft_model
 
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config import canonical_bytes, decode_run_config
-from psyche_p2p.errors import ConfigError
 from psyche_p2p.script.loaders import Part
 from psyche_p2p.script.trainer import read_trainer
 

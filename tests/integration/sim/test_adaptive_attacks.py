@@ -15,8 +15,8 @@ from lab.sim.network import LinkModel
 from lab.sim.schedule import Schedule
 from lab.sim.world import World
 
+from psyche_p2p.common.ids import View
 from psyche_p2p.coordinator import Statements, max_faulty
-from psyche_p2p.ids import View
 from psyche_p2p.wire import Envelope, Proposal, Vote, VoteStep
 
 PEERS, ROUNDS = 7, 6

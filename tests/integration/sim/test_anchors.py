@@ -7,10 +7,10 @@ from functools import partial
 from lab.sim.schedule import OrderKind, Schedule
 from lab.sim.world import World
 
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.consensus import SignatureChecker
 from psyche_p2p.consensus.anchors import AnchorBuilder, verify_anchor
 from psyche_p2p.coordinator import State
-from psyche_p2p.ids import RoundIndex
 from psyche_p2p.member.history import RoundHistory
 
 ORDERS = ((1500, OrderKind.AMEND), (4000, OrderKind.AMEND), (6000, OrderKind.BAN))

@@ -12,8 +12,8 @@ from lab.sim.network import LinkModel
 from lab.sim.schedule import Fault, FaultKind, Schedule
 from lab.sim.world import World
 
+from psyche_p2p.common.ids import ParamRoot, PeerId, RoundIndex
 from psyche_p2p.coordinator import decode_command
-from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex
 from psyche_p2p.wire.commands import CloseRound
 
 ROUNDS = 8

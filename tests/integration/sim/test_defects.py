@@ -13,6 +13,8 @@ from lab.sim.network import LinkModel
 from lab.sim.schedule import Fault, FaultKind, OrderKind, Schedule, random_schedule
 from lab.sim.world import World
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import RoundIndex, View
 from psyche_p2p.consensus import agreement, certificates, rules, run_application
 from psyche_p2p.consensus.effects import reject
 from psyche_p2p.consensus.height import HeightState, Tally
@@ -31,8 +33,6 @@ from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state import payouts
 from psyche_p2p.coordinator.state import replicated as state
 from psyche_p2p.coordinator.state.signed import require_signed
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import RoundIndex, View
 from psyche_p2p.wire import Attestation
 from tests.unit.consensus import test_agreement, test_chain, test_recovery
 

@@ -25,6 +25,8 @@ from lab.sim.duties import stub_param_roots
 from lab.sim.schedule import Fault, FaultKind, Schedule
 from lab.sim.world import World
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import BlobHash, View
 from psyche_p2p.consensus.run_application import MAX_CLOCK_BEHIND_MS
 from psyche_p2p.coordinator import (
     build_block,
@@ -34,9 +36,7 @@ from psyche_p2p.coordinator import (
     max_faulty,
 )
 from psyche_p2p.coordinator.state.committee import proposer_at
-from psyche_p2p.errors import Rejected
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, View
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.wire import Commitment, Envelope, Phase, Proposal
 from psyche_p2p.wire.records import MemberStatus
 

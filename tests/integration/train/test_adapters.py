@@ -14,10 +14,10 @@ from safetensors.torch import load_file, save_file
 
 from psyche_p2p.cli.model.checkpoint import merge
 from psyche_p2p.cli.model.inference import evaluate_checkpoint
+from psyche_p2p.common.errors import ModelError, ResourceError
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.errors import ModelError, ResourceError
-from psyche_p2p.identity import Identity
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.model.checkpoint.base_model import load_merged
 from psyche_p2p.model.spec.init import initial_roots

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_config
 
-from psyche_p2p.ids import Helper, Tier
+from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.model.nn import precision as precisions
 from psyche_p2p.model.nn.precision import Precision
 from tests.support.model.pretrained_models import make_pretrained_run

@@ -18,9 +18,9 @@ from psyche_p2p.blobs import (
 )
 from psyche_p2p.blobs.layout import draft_header
 from psyche_p2p.blobs.manifest import count_chunks
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.config import OptimizerConfig, RunConfig, canonical_bytes, load_run_config, run_id
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.model.nn.transformer import empty_model
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash

@@ -11,11 +11,11 @@ from click.testing import CliRunner
 from lab.trainer.commands import make_apply, make_train
 
 from psyche_p2p.cli.model.inference import evaluate_checkpoint
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.errors import ModelError
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import RoundIndex
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.node.jobs.snapshots import find_parameters_fault

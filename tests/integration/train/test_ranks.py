@@ -11,7 +11,7 @@ import torch
 from lab.trainer.audited_run import SMALLEST_BF16, make_config
 from lab.trainer.commands import make_train
 
-from psyche_p2p.errors import ModelError
+from psyche_p2p.common.errors import ModelError
 from psyche_p2p.training import state
 from psyche_p2p.training.ipc.messages import Evaluate
 from psyche_p2p.training.ranks import leader, rank

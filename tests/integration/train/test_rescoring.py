@@ -12,6 +12,8 @@ import pytest
 from psyche_p2p.annotators import scores as rescoring
 from psyche_p2p.annotators.scores import Scoring, open_scores, score_conversations, write_weighted
 from psyche_p2p.annotators.teachers import Logprobs, Reply
+from psyche_p2p.common.errors import DataError, Unavailable
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig
 from psyche_p2p.data.prepare.conversations import Conversations, open_conversations
 from psyche_p2p.data.prepare.harmony import ANSWER, READ, VOCAB_SIZE
@@ -19,8 +21,6 @@ from psyche_p2p.data.prepare.preparation import prepare
 from psyche_p2p.data.prepare.synth import plan_synth
 from psyche_p2p.data.samples import TokenSamples
 from psyche_p2p.data.tokens import open_token_files
-from psyche_p2p.errors import DataError, Unavailable
-from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.spec.packing import WEIGHT_MASK, read_weights, to_ids
 from tests.support.data.synth_rows import ROWS, write_synth
 

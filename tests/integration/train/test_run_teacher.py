@@ -15,10 +15,10 @@ from psyche_p2p.annotators.sampler import Noise
 from psyche_p2p.annotators.teachers import Logprobs, Reply
 from psyche_p2p.blobs import read_layout, read_rollouts, read_teacher_targets
 from psyche_p2p.codec.top_logits import LOGSUMEXP_STEP
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import BatchInterval, RoundIndex
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import BatchInterval, RoundIndex
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.training.ipc.messages import (
     Save,

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode
 from tests.support.conda_forge import install_program
 from tests.support.data.office_files import write_pdf
 from tests.support.data.tokenizers_here import TEXT, write_tokenizer

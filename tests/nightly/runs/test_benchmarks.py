@@ -14,7 +14,7 @@ import torch
 from peft import LoraConfig, get_peft_model
 from tokenizers import Tokenizer
 
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.model.spec.tokenizer_files import make_tokenizer_files
 from tests.support.cli.shell import run
 from tests.support.data.tokenizers_here import TEXT, write_tokenizer

@@ -12,7 +12,7 @@ import pytest
 from lab.gpu.meter import Meter
 from lab.localnet.peer import Peer as RealPeer
 
-from psyche_p2p.events import Audited
+from psyche_p2p.common.events import Audited
 from psyche_p2p.model.nn.transformer import recompute_activations
 from psyche_p2p.training.ipc.messages import Apply, Work
 from tests.support.paths import ROOT

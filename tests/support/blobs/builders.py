@@ -20,10 +20,10 @@ from psyche_p2p.blobs import (
 from psyche_p2p.blobs.layout import draft_header
 from psyche_p2p.blobs.shards import Shard
 from psyche_p2p.codec import BLOCK, Quantized, TopLogits, VectorLayout, cut_stripes, quantize
+from psyche_p2p.common.ids import BatchInterval, EpochIndex, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval, EpochIndex, RoundIndex, RunId, SchemaHash, Tier
+from psyche_p2p.crypto.hashing import hash_bytes
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.training.ipc.rounds import list_shards

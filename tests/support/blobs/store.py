@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from psyche_p2p.blobs import BlobStore
-from psyche_p2p.ids import BlobHash, RoundIndex
+from psyche_p2p.common.ids import BlobHash, RoundIndex
 
 
 def list_blobs(store: BlobStore) -> list[BlobHash]:

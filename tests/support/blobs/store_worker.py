@@ -15,8 +15,8 @@ from pathlib import Path
 
 from psyche_p2p.blobs import BlobStore, PartialBlob, SealedBlob
 from psyche_p2p.blobs.manifest import split_chunks
-from psyche_p2p.errors import StorageError, Unavailable
-from psyche_p2p.ids import RoundIndex
+from psyche_p2p.common.errors import StorageError, Unavailable
+from psyche_p2p.common.ids import RoundIndex
 from tests.support.blobs.builders import make_large
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import importlib
 
-from psyche_p2p import version
+from psyche_p2p.common import version
 
 if __name__ == "__main__":
     version.PROTOCOL_VERSION += 1  # before any other module imports it

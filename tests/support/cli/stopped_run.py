@@ -8,7 +8,7 @@ from typing import Any
 
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import check_run_config
-from psyche_p2p.identity import save_key
+from psyche_p2p.crypto.identity import save_key
 from psyche_p2p.node.blocks.stopped_run import resolve_run_file
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.wire import DecidedBlock, Phase

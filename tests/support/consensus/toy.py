@@ -6,6 +6,16 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import lru_cache
 
+from psyche_p2p.common.ids import (
+    BlobHash,
+    BlockHash,
+    Height,
+    PeerId,
+    RunId,
+    SeedSignature,
+    StateRoot,
+    View,
+)
 from psyche_p2p.consensus.agreement import ConsensusCore
 from psyche_p2p.consensus.application import Committee
 from psyche_p2p.consensus.effects import (
@@ -21,17 +31,7 @@ from psyche_p2p.consensus.timeouts import Timeouts
 from psyche_p2p.consensus.wal import WalState
 from psyche_p2p.coordinator.blocks import compute_block_hash
 from psyche_p2p.coordinator.state.quorum import compute_quorum
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import (
-    BlobHash,
-    BlockHash,
-    Height,
-    PeerId,
-    RunId,
-    SeedSignature,
-    StateRoot,
-    View,
-)
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import Block, DecidedBlock, Envelope, Proposal, Vote, VoteStep
 
 RUN = RunId(b"r" * 32)

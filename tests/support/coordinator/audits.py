@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import replace
 
+from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import list_judges
 from psyche_p2p.coordinator.membership import list_keys
-from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.wire import Verdict
 from psyche_p2p.wire.commands import OwnerCommand, RecordVerdict
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder

@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import (
     Signed,
 )
 from psyche_p2p.coordinator.proposal import make_close_round
-from psyche_p2p.ids import PeerId
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import CloseRound
 from psyche_p2p.wire.records import OpenRound

@@ -8,9 +8,9 @@ from itertools import islice
 from pathlib import Path
 from random import Random
 
+from psyche_p2p.common.ids import Height, PeerId
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
-from psyche_p2p.ids import Height, PeerId
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.wire import DecidedBlock, Join, decode
 from psyche_p2p.wire.messages import Anchor

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any
 
+from psyche_p2p.common.ids import RunId
 from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import State, Statements
 from psyche_p2p.coordinator.state.invitations import make_ticket, sign_invitation
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import RunId
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import Admit, Revoke
 from psyche_p2p.wire.messages import Invitation, Revocation, SignedInvitation, Ticket

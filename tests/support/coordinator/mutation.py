@@ -8,7 +8,7 @@ from typing import Any
 
 from hypothesis import strategies as st
 
-from psyche_p2p.ids import BatchInterval
+from psyche_p2p.common.ids import BatchInterval
 from tests.support.coordinator.world import identity
 
 _HUGE = 2**63 - 1

@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import cached_property
 from pathlib import Path
 
+from psyche_p2p.common.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State, committee_at, compute_block_hash
 from psyche_p2p.coordinator.log_format import encode_log_entry, encode_log_head
-from psyche_p2p.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.wire import Certificate, DecidedBlock, Join, Phase, Vote, VoteSignature, VoteStep
 from tests.support.coordinator.world import World, make_head, make_join, quorum_at
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from psyche_p2p.common.ids import BlobHash, PeerId
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.coordinator.state.groups import list_seats
 from psyche_p2p.coordinator.tally import encode_held
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, PeerId
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import ShardSum, SumAttestation
 from tests.support.coordinator.world import World, make_config

@@ -9,6 +9,7 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
+from psyche_p2p.common.ids import BlobHash, PeerId, public_key_from_peer_id
 from psyche_p2p.config import canonical_bytes
 from psyche_p2p.coordinator import compute_quorum, encode_state, proposer_order, state_root
 from psyche_p2p.coordinator.assignment import open_rounds
@@ -17,8 +18,7 @@ from psyche_p2p.coordinator.shares import Cost, divide
 from psyche_p2p.coordinator.state.committee import score
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, PeerId, public_key_from_peer_id
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.wire import Phase, Role, encode
 from psyche_p2p.wire.records import Slot
 from tests.support.coordinator.audits import make_verdict, record

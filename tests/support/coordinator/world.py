@@ -12,6 +12,17 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any
 
+from psyche_p2p.common.ids import (
+    BlobHash,
+    BlockHash,
+    ParamRoot,
+    PeerId,
+    RoundIndex,
+    RunId,
+    SchemaHash,
+    Tier,
+    View,
+)
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.coordinator import (
@@ -35,19 +46,8 @@ from psyche_p2p.coordinator import (
 )
 from psyche_p2p.coordinator.log_format import LogHead, sign_genesis
 from psyche_p2p.coordinator.rounds import count_awaited
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import (
-    BlobHash,
-    BlockHash,
-    ParamRoot,
-    PeerId,
-    RoundIndex,
-    RunId,
-    SchemaHash,
-    Tier,
-    View,
-)
+from psyche_p2p.crypto.hashing import hash_bytes
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import (
     Attestation,
     AttestedBlob,

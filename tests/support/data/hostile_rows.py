@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.data.prepare.encoders import Ids
 from psyche_p2p.data.prepare.harmony import ANSWER, REASONING, START
-from psyche_p2p.hashing import hash_parts
 
 Numbers = npt.NDArray[np.integer]
 _SNIPPETS = (

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
 
+from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.config import RunConfig
 from psyche_p2p.consensus import IdentitySigner, SignatureChecker
 from psyche_p2p.coordinator import AnyCommand, Signed
-from psyche_p2p.ids import PeerId, RoundIndex
 from psyche_p2p.member.effects import Effect, Send, SetTimer
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import (

@@ -5,9 +5,9 @@ from __future__ import annotations
 import heapq
 from dataclasses import dataclass
 
+from psyche_p2p.common.ids import Height, PeerId, RoundIndex
 from psyche_p2p.config import RunConfig
 from psyche_p2p.consensus import IdentitySigner, SignatureChecker
-from psyche_p2p.ids import Height, PeerId, RoundIndex
 from psyche_p2p.member.effects import (
     AppendBlock,
     ApplyRounds,

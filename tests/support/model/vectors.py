@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.data.samples import Permutation
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import model_schema, schema_hash

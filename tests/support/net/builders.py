@@ -11,11 +11,11 @@ from pathlib import Path
 import grpc
 
 from psyche_p2p.blobs import BlobStore, SealedBlob
-from psyche_p2p.certificate import TlsCertificate, make_certificate
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RunId, Tier, View
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.ids import BlobHash, BlockHash, Height, PeerId, RunId, Tier, View
+from psyche_p2p.crypto.certificate import TlsCertificate, make_certificate
+from psyche_p2p.crypto.hashing import hash_bytes
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts
 from psyche_p2p.net.bulk.rpc import StreamRpc

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from psyche_p2p.blobs import SealedBlob
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.ids import BlobHash
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.download.swarm import FetchProgress, OnProgress, Swarm, SwarmLimits

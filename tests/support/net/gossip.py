@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from psyche_p2p.ids import RunId
+from psyche_p2p.common.ids import RunId
 from psyche_p2p.net.gossip.mesh import Meshes, StreamMesh
 from psyche_p2p.net.gossip.pubsub import ACCEPTED, Gossip, GossipLimits, Validator
 from psyche_p2p.net.libp2p.daemon import Daemon

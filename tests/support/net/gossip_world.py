@@ -8,8 +8,7 @@ from functools import partial
 from itertools import count
 from random import Random
 
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import (
+from psyche_p2p.common.ids import (
     BatchInterval,
     BlobHash,
     BlockHash,
@@ -19,6 +18,7 @@ from psyche_p2p.ids import (
     RoundIndex,
     View,
 )
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.gossip.anti_entropy import AntiEntropy
 from psyche_p2p.net.gossip.statement_pool import Frontier, StatementPool
 from psyche_p2p.wire import (

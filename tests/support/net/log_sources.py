@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import grpc
 
-from psyche_p2p.ids import Height
+from psyche_p2p.common.ids import Height
 from psyche_p2p.net.bulk.chunks import ChunkReader
 from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.transport.protocol import MEMBER_SERVICE

@@ -7,8 +7,8 @@ import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.identity import Identity
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig, DaemonDied
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 

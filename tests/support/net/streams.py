@@ -8,8 +8,8 @@ from contextlib import AsyncExitStack, asynccontextmanager, closing
 from dataclasses import dataclass, field
 from functools import partial
 
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.limits import CallLimits

@@ -6,9 +6,9 @@ import heapq
 from dataclasses import dataclass, field
 from itertools import count
 
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.crypto.hashing import hash_bytes
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.download.swarm_plan import Order, PlanRules, SourceBook, SwarmPlan
 
 CHUNK_BYTES = 1 << 20

@@ -20,9 +20,9 @@ from pathlib import Path
 
 from typing_extensions import Self
 
-from psyche_p2p.certificate import TlsCertificate
-from psyche_p2p.clock import SYSTEM_ENTROPY
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.clock import SYSTEM_ENTROPY
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.crypto.certificate import TlsCertificate
 from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact
 from psyche_p2p.net.bulk.rpc import ChannelPool
 from psyche_p2p.net.limits import CallLimits, source_key

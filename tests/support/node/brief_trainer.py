@@ -6,7 +6,7 @@ import os
 import sys
 from pathlib import Path
 
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.training.ipc.messages import Evaluated, Failed, Warned
 from psyche_p2p.training.ipc.pipe import MessagePipe
 from tests.support.train.messages import make_ready

@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig, load_run_config, toml_lines
 from psyche_p2p.config.load import check_run_config
-from psyche_p2p.ids import Tier
 from psyche_p2p.node.options import PeerOptions, parse_listen
 from tests.support.config.budget import convert_rounds_to_tokens
 from tests.support.paths import ROOT

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import Any
 
-from psyche_p2p.ids import RunId
+from psyche_p2p.common.ids import RunId
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.node.joining.invite_code import format_invite_code, make_invite_code
 from psyche_p2p.node.options import TrustedBlock

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from psyche_p2p.clock import SystemClock
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import RunConfig
-from psyche_p2p.ids import PeerId
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.node.endpoints.bulk_endpoint import ServedRun
 from psyche_p2p.node.peer_directory import PeerDirectory

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from psyche_p2p.events import (
+from psyche_p2p.common.events import (
     Event,
     MembersListed,
     PhaseEntered,
@@ -17,7 +17,7 @@ from psyche_p2p.events import (
     Trained,
     encode_event,
 )
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.ids import PeerId
 
 ME, OTHER, THIRD = (PeerId(f"12D3KooW{name}") for name in ("OwnPeer1", "SecondP2", "ThirdPe3"))
 ALONE = MembersListed((ME,), ("anna",), (0,), ("cuda",), (900,), (8,), (9,))

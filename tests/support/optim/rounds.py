@@ -15,9 +15,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from psyche_p2p.codec import BLOCK, Quantized, VectorLayout, quantize, take_corner
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import ModelConfig, OptimizerConfig
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import Tier
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.spec.init import initial_values
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL

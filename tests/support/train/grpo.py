@@ -14,8 +14,8 @@ from lab.trainer.audited_run import AuditedRun
 
 import psyche_p2p
 from psyche_p2p.annotators.sampler import CachedSampler, Decoding, Ids, Prompt
+from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.config import RunConfig
-from psyche_p2p.ids import BlobHash
 from tests.support.model.chat_model import turn, write_rows
 
 ROWS = [{"prompt": turn("user", f"Who jumps {n}?"), "answer": n, "level": n % 3} for n in range(60)]

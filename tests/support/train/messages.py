@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from psyche_p2p.ids import (
+from psyche_p2p.common.ids import (
     BatchInterval,
     BlobHash,
     EpochIndex,

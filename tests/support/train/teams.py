@@ -14,11 +14,11 @@ from lab.trainer.audited_run import replay_in_turns
 
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.codec import VectorLayout
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import RunConfig, canonical_bytes
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.samples import Samples, SampleSource, without_prediction
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.optim.optimizer import Vector
 from psyche_p2p.training.audits.replay import AuditExecutor

@@ -15,12 +15,7 @@ from typing import Any, get_args, get_origin
 from pydantic import BaseModel
 
 from psyche_p2p import wire
-from psyche_p2p.certificate import FINGERPRINT_CONTEXT, make_certificate
-from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config, run_id
-from psyche_p2p.coordinator.state.invitations import sign_invitation
-from psyche_p2p.hashing import hash_bytes, hash_parts
-from psyche_p2p.identity import Identity, encode_key
-from psyche_p2p.ids import (
+from psyche_p2p.common.ids import (
     BatchInterval,
     BlobHash,
     BlockHash,
@@ -33,6 +28,11 @@ from psyche_p2p.ids import (
     Tier,
     View,
 )
+from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config, run_id
+from psyche_p2p.coordinator.state.invitations import sign_invitation
+from psyche_p2p.crypto.certificate import FINGERPRINT_CONTEXT, make_certificate
+from psyche_p2p.crypto.hashing import hash_bytes, hash_parts
+from psyche_p2p.crypto.identity import Identity, encode_key
 from psyche_p2p.node.joining.invite_code import open_voucher
 from psyche_p2p.node.options import TrustedBlock
 from psyche_p2p.wire import requests as bulk

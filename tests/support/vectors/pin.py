@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.version import PROTOCOL_VERSION
+from psyche_p2p.common.version import PROTOCOL_VERSION
+from psyche_p2p.crypto.hashing import hash_bytes
 from tests.support.paths import SUPPORT
 
 RELEASED_VERSION = 9
@@ -16,7 +16,7 @@ PIN_FILE = Path(__file__).parent / "pin.json"
 COMMAND = "python -m tests.support.vectors.regenerate"
 CHANGED = (
     "the protocol changed, so peers with and without this change would disagree. If that is "
-    f"intended, raise PROTOCOL_VERSION in psyche_p2p/version.py and run: {COMMAND} "
+    f"intended, raise PROTOCOL_VERSION in psyche_p2p/common/version.py and run: {COMMAND} "
     "(a version that was never released may be amended instead, with --amend)"
 )
 _UNPINNED = ("run_ids",)

@@ -15,7 +15,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from psyche_p2p.errors import WireError
+from psyche_p2p.common.errors import WireError
 from tests.support.blobs import generate_vectors as blobs
 from tests.support.coordinator import vectors as coordinator
 from tests.support.model import vectors as model

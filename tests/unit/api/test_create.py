@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import psyche_p2p
-from psyche_p2p.errors import ConfigError
+from psyche_p2p.common.errors import ConfigError
 
 
 @pytest.mark.parametrize(

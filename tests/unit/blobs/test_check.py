@@ -19,7 +19,7 @@ from psyche_p2p.blobs import (
 )
 from psyche_p2p.blobs.manifest import split_chunks
 from psyche_p2p.blobs.partial import open_partial
-from psyche_p2p.ids import RoundIndex
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.wire import ChunkManifest
 from tests.support.blobs.builders import make_large, make_update
 from tests.support.blobs.store import list_blobs, list_pinning_rounds

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from psyche_p2p.blobs import BlobError, compute_blob_hash, compute_manifest, decode_manifest
 from psyche_p2p.blobs.manifest import CHUNK_BYTES, chunk_length, is_chunk, split_chunks
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash
+from psyche_p2p.common.ids import BlobHash
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.wire import ChunkManifest, encode
 
 LIMIT = 1 << 30

@@ -18,8 +18,8 @@ from psyche_p2p.blobs import CHUNK_BYTES, BlobError, BlobStore, PartialBlob, Sea
 from psyche_p2p.blobs import store as store_module
 from psyche_p2p.blobs.folders import StoreFolders
 from psyche_p2p.blobs.manifest import split_chunks
-from psyche_p2p.errors import StorageError, Unavailable
-from psyche_p2p.ids import BlobHash, RoundIndex
+from psyche_p2p.common.errors import StorageError, Unavailable
+from psyche_p2p.common.ids import BlobHash, RoundIndex
 from tests.support.blobs.builders import make_large, make_parameters, make_update
 from tests.support.blobs.store import (
     count_pinned_bytes,

@@ -17,7 +17,7 @@ from psyche_p2p.blobs.summary import (
     summarise_update,
 )
 from psyche_p2p.cli.inspection.blob_report import decode_update
-from psyche_p2p.ids import Tier
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.wire import BlobKind
 from tests.support.blobs.builders import (

@@ -24,7 +24,7 @@ from psyche_p2p.blobs import (
 from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.manifest import Buffer
 from psyche_p2p.cli.inspection.blob_report import BlobSource, validate_source
-from psyche_p2p.ids import (
+from psyche_p2p.common.ids import (
     BatchInterval,
     BlobHash,
     EpochIndex,
@@ -34,7 +34,7 @@ from psyche_p2p.ids import (
     SchemaHash,
     Tier,
 )
-from psyche_p2p.version import PROTOCOL_VERSION
+from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.wire import BlobKind, CodecParameters, Section, TensorEntry, encode, encode_frame
 from tests.support.blobs.builders import (
     MAX_BYTES,

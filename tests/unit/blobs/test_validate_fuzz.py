@@ -32,8 +32,8 @@ from psyche_p2p.cli.inspection.blob_report import (
     validate_source,
 )
 from psyche_p2p.codec import TopLogits, encode_top_logits
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import OptimizerConfig
-from psyche_p2p.ids import Tier
 from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean
 from psyche_p2p.optim.optimizer import Step
 from psyche_p2p.optim.replica import Replica

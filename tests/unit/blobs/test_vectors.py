@@ -8,7 +8,7 @@ import pytest
 
 from psyche_p2p.blobs import Expectation, validate_blob
 from psyche_p2p.blobs.manifest import decode_manifest
-from psyche_p2p.ids import BlobHash
+from psyche_p2p.common.ids import BlobHash
 from tests.support.blobs.generate_vectors import FILE, vectors
 from tests.support.vectors.pin import CHANGED
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.cli.inspection import audit
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.ids import PeerId, RoundIndex, RunId
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.ids import PeerId, RoundIndex, RunId
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.runs.audit import AuditReport, PeerAudit
 from psyche_p2p.training.ipc.messages import Reexecuted

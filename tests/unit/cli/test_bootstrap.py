@@ -7,9 +7,9 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import RunId
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.ids import RunId
+from psyche_p2p.crypto.identity import Identity
 from tests.support.cli import shell
 from tests.support.node.codes import write_code
 from tests.unit.cli.test_main import refused

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from psyche_p2p.cli.exit_codes import _exit_code
 from psyche_p2p.cli.main import cli
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode
 
 CONFIG = """
 [run]

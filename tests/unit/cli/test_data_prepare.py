@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from psyche_p2p.cli.exit_codes import _exit_code
 from psyche_p2p.cli.main import cli
 from psyche_p2p.cli.terminal import show_progress
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode
 from tests.support.data.synth_rows import write_synth
 from tests.support.data.tokenizers_here import TEXT, write_tokenizer
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import torch
 
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import LoRAConfig, run_id
-from psyche_p2p.errors import ExitCode
 from psyche_p2p.model.checkpoint.peft import write_adapter
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint

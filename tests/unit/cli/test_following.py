@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.clock import SystemClock
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.errors import ConfigError, ExitCode
 from psyche_p2p.coordinator.state.invitations import ANY_RUN
-from psyche_p2p.errors import ConfigError, ExitCode
-from psyche_p2p.identity import save_key
+from psyche_p2p.crypto.identity import save_key
 from psyche_p2p.node.following import Following, read_following, write_following
 from psyche_p2p.node.joining.invite_code import invite_by_name
 from psyche_p2p.node.options import Limits, parse_limits

@@ -21,9 +21,9 @@ from psyche_p2p.blobs.layout import draft_header, seal_blob
 from psyche_p2p.blobs.shards import SALT, encode_stripes
 from psyche_p2p.cli.terminal import Sheet, print_sheets
 from psyche_p2p.codec import BLOCK, Quantized
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import ModelConfig, OptimizerConfig
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
 from psyche_p2p.optim.replica import Replica

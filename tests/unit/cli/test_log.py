@@ -13,6 +13,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from psyche_p2p.cli.inspection.log import log
+from psyche_p2p.common.errors import ExitCode, StorageError
+from psyche_p2p.common.ids import Signature, Tier, View, short_id
 from psyche_p2p.coordinator import (
     apply,
     compute_block_hash,
@@ -20,8 +22,6 @@ from psyche_p2p.coordinator import (
     proposer_at,
 )
 from psyche_p2p.coordinator.log_format import encode_log_head
-from psyche_p2p.errors import ExitCode, StorageError
-from psyche_p2p.ids import Signature, Tier, View, short_id
 from psyche_p2p.wire import Block, DecidedBlock, encode_frame
 from psyche_p2p.wire.commands import CloseRound, OpenEpoch
 from tests.support.coordinator.recorded import JOINS, Recorded, certify

@@ -17,9 +17,9 @@ import pytest
 from click.testing import CliRunner
 
 from psyche_p2p.cli.main import cli
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.ids import PeerId, public_key_from_peer_id
 from psyche_p2p.config import load_run_config, parse_run_config, run_id, toml_lines
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.ids import PeerId, public_key_from_peer_id
 from tests.support.cli.shell import run
 from tests.support.coordinator.world import make_config
 from tests.support.paths import ROOT

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 
 from psyche_p2p import wire
 from psyche_p2p.cli.inspection.observe import ObservedRun
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BlockHash, Height, RunId, View
+from psyche_p2p.common.ids import BlockHash, Height, RunId, View
+from psyche_p2p.crypto.identity import Identity
 from tests.support import strategies as our
 from tests.support.net.real import identity_of
 

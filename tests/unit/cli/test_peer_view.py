@@ -20,8 +20,8 @@ from rich.console import Console
 
 from psyche_p2p.cli import peer_view
 from psyche_p2p.cli.peer_view import PeerView, render_status
-from psyche_p2p.events import Evaluated, Event, MembersListed, Recorded, Restarted
-from psyche_p2p.log import PROGRESS_LOGGER, ROOT_LOGGER, Activity, activity, get_logger
+from psyche_p2p.common.events import Evaluated, Event, MembersListed, Recorded, Restarted
+from psyche_p2p.common.log import PROGRESS_LOGGER, ROOT_LOGGER, Activity, activity, get_logger
 from psyche_p2p.node.consent import confirm
 from psyche_p2p.observe.run_history import PeerHistory
 from tests.support.observe.run_events import resume, run_events, to_lines

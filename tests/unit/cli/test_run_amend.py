@@ -12,9 +12,9 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from psyche_p2p.api.run import Run
+from psyche_p2p.common.errors import ConfigError, ExitCode
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import State
-from psyche_p2p.errors import ConfigError, ExitCode
 from psyche_p2p.node.blocks.orders import sign_order
 from psyche_p2p.node.blocks.stopped_run import read_local_state
 from psyche_p2p.node.storage.home import Home

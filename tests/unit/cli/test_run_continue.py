@@ -14,9 +14,9 @@ from lab.virtual.scenes import ADAMW, ROUND_TOKENS, lasting, tiny_run
 from lab.virtual.trainer import Device
 from lab.virtual.world import World, open_world
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import load_run_config
-from psyche_p2p.errors import ExitCode
 from psyche_p2p.node.run_directory import add_files_beside
 from tests.support.cli import shell
 

@@ -16,10 +16,10 @@ from psyche_p2p.api.discovery import find_lan_run, find_run
 from psyche_p2p.api.run import Run
 from psyche_p2p.api.status import report_run
 from psyche_p2p.cli.run.report import run_sheets
+from psyche_p2p.common.errors import ConfigError, ExitCode, Unavailable
+from psyche_p2p.common.events import Evaluated, Invited, Stopped
+from psyche_p2p.common.ids import Height, RoundIndex, RunId, Tier, short_id
 from psyche_p2p.coordinator.membership import with_accounts
-from psyche_p2p.errors import ConfigError, ExitCode, Unavailable
-from psyche_p2p.events import Evaluated, Invited, Stopped
-from psyche_p2p.ids import Height, RoundIndex, RunId, Tier, short_id
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.observe.event_log import EventLog
 from psyche_p2p.wire import Phase, Verdict

@@ -11,9 +11,9 @@ from click.testing import CliRunner, Result
 
 from psyche_p2p.cli.run.group import run
 from psyche_p2p.cli.start import start
+from psyche_p2p.common.errors import ModelError, StorageError
 from psyche_p2p.config import load_run_config
-from psyche_p2p.errors import ModelError, StorageError
-from psyche_p2p.identity import load_key
+from psyche_p2p.crypto.identity import load_key
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.node.founding import found_run
 from psyche_p2p.node.storage.home import Home

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from psyche_p2p.codec import BLOCK, Quantized, quantize
 from psyche_p2p.codec.grid import STEPS, max_encoded_bytes
-from psyche_p2p.errors import WireError
+from psyche_p2p.common.errors import WireError
 
 BLOCKS = 400
 FULL_B = np.full(BLOCKS, BLOCK, np.float32)

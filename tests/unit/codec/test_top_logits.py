@@ -17,7 +17,7 @@ from psyche_p2p.codec import (
     encode_top_logits,
 )
 from psyche_p2p.codec.top_logits import LOGIT_STEP, LOGSUMEXP_STEP, SECTIONS
-from psyche_p2p.errors import WireError
+from psyche_p2p.common.errors import WireError
 
 TOKENS = 7
 

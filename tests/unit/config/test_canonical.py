@@ -9,6 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.config import (
     DataPartConfig,
     RunConfig,
@@ -21,9 +23,7 @@ from psyche_p2p.config import (
 )
 from psyche_p2p.config.load import known_keys
 from psyche_p2p.config.schema import CarriedCredit, ConfigSection, ReasoningEffortConfig
-from psyche_p2p.errors import ConfigError
-from psyche_p2p.identity import Identity
-from psyche_p2p.version import PROTOCOL_VERSION
+from psyche_p2p.crypto.identity import Identity
 from tests.support.paths import ROOT
 
 CONFIGS = ROOT / "configs"

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from psyche_p2p.common.errors import ConfigError, ExitCode
 from psyche_p2p.config import load_run_config, parse_run_config
 from psyche_p2p.config.load import SHIPPED, read_run_values
 from psyche_p2p.config.rules import InvalidConfigError
-from psyche_p2p.errors import ConfigError, ExitCode
 from tests.support.paths import ROOT
 
 CONFIGS = ROOT / "configs"

@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from psyche_p2p.common.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.consensus.effects import Validation
 from psyche_p2p.consensus.height import (
     MAX_EARLY_PROPOSALS,
@@ -19,7 +20,6 @@ from psyche_p2p.consensus.height import (
     EarlyMessages,
     VoteBook,
 )
-from psyche_p2p.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.wire import Commitment, Envelope, Proposal, Vote, VoteStep
 from psyche_p2p.wire.envelope import Outcome
 from tests.support.consensus.toy import ToyPeer, hash_of, make_proposal, make_vote, signers

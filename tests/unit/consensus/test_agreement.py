@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
+from psyche_p2p.common.ids import BlockHash, View
 from psyche_p2p.consensus.certificates import find_certificate_fault
 from psyche_p2p.consensus.effects import Halted
 from psyche_p2p.consensus.height import MAX_UNPLACED_VOTES
 from psyche_p2p.consensus.run_application import make_follower
 from psyche_p2p.consensus.timeouts import TimerKind
 from psyche_p2p.coordinator.blocks import compute_block_hash
-from psyche_p2p.ids import BlockHash, View
 from psyche_p2p.wire import Envelope, Phase, Proposal, VoteStep
 from tests.support.consensus.toy import (
     CHECKER,

@@ -9,6 +9,7 @@ from itertools import islice
 
 import pytest
 
+from psyche_p2p.common.ids import Height, PeerId
 from psyche_p2p.consensus import InvalidChain, SignatureChecker
 from psyche_p2p.consensus.anchors import (
     MAX_CONFIRMATIONS,
@@ -20,7 +21,6 @@ from psyche_p2p.consensus.anchors import (
 from psyche_p2p.coordinator import State, compute_block_hash, encode_state, state_root
 from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.coordinator.state.replicated import genesis_state
-from psyche_p2p.ids import Height, PeerId
 from psyche_p2p.wire import Block, DecidedBlock, decode, encode
 from psyche_p2p.wire.messages import Anchor
 from psyche_p2p.wire.records import StateRecord

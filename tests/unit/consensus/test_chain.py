@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
+from psyche_p2p.common.ids import BlockHash, Signature, View
 from psyche_p2p.consensus.certificates import InvalidChain, find_certificate_fault, verify_chain
 from psyche_p2p.coordinator.blocks import compute_block_hash
-from psyche_p2p.ids import BlockHash, Signature, View
 from psyche_p2p.wire import Certificate, DecidedBlock
 from tests.support.consensus.toy import CHECKER, ToyApplication, ToyNetwork, identity, signers
 

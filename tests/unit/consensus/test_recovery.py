@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 import pytest
 
+from psyche_p2p.common.ids import Height, PeerId
 from psyche_p2p.consensus.application import Committee
 from psyche_p2p.consensus.effects import Broadcast, Decided, Effect, Persist, WalRecord
 from psyche_p2p.consensus.height import MAX_PROPOSAL_VIEWS_AHEAD
 from psyche_p2p.consensus.wal import WalState, prune_records
-from psyche_p2p.ids import Height, PeerId
 from psyche_p2p.wire import DecidedBlock, Envelope, Proposal, Vote, VoteStep
 from tests.support.consensus.toy import (
     ToyNetwork,

@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import ParamRoot, RoundIndex
 from psyche_p2p.coordinator import (
     Statements,
     order_blobs,
 )
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.coordinator.transition import apply_command
-from psyche_p2p.errors import Rejected
-from psyche_p2p.identity import verify
-from psyche_p2p.ids import ParamRoot, RoundIndex
+from psyche_p2p.crypto.identity import verify
 from psyche_p2p.wire import Attestation, Commitment, Withdraw
 from psyche_p2p.wire.commands import Release
 from psyche_p2p.wire.records import MemberStatus

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
 from psyche_p2p.coordinator import State, decode_state, encode_state, learning_rate_from_bits
-from psyche_p2p.errors import Rejected
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import OwnerCommand
 from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder

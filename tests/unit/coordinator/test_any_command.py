@@ -10,6 +10,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex, View
 from psyche_p2p.coordinator import (
     AnyCommand,
     apply,
@@ -22,9 +24,7 @@ from psyche_p2p.coordinator import (
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.coordinator.state.rules import JOIN_AHEAD_MS, JOIN_LIFE_MS
 from psyche_p2p.coordinator.transition import apply_command
-from psyche_p2p.errors import Rejected
-from psyche_p2p.identity import verify
-from psyche_p2p.ids import BlockHash, EpochIndex, Height, ParamRoot, PeerId, RoundIndex, View
+from psyche_p2p.crypto.identity import verify
 from psyche_p2p.wire import Block, Phase, Vote, VoteStep, Withdraw, encode
 from psyche_p2p.wire.commands import (
     BeginTraining,

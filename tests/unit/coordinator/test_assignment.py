@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from psyche_p2p.common.ids import BlobHash, PeerId
 from psyche_p2p.coordinator.assignment import open_rounds
 from psyche_p2p.coordinator.state.replicated import new_member
 from psyche_p2p.coordinator.state.rules import Rules, rules_of
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, PeerId
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.wire import Phase, Role
 from psyche_p2p.wire.records import Member, Slot
 from tests.support.coordinator.chi_squared import chi_squared_bound, chi_squared_statistic

@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import BlockHash, PeerId
 from psyche_p2p.coordinator import Mempool, Statements, due_commands
 from psyche_p2p.coordinator.audits import (
     ACCUSER_WAIT_ROUNDS,
@@ -18,8 +20,6 @@ from psyche_p2p.coordinator.audits import (
 from psyche_p2p.coordinator.membership import with_members
 from psyche_p2p.coordinator.misconduct import find_misconduct
 from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import BlockHash, PeerId
 from psyche_p2p.wire import Phase, Verdict
 from psyche_p2p.wire.commands import CloseRound, RecordVerdict
 from psyche_p2p.wire.messages import OwnerAction

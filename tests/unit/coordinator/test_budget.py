@@ -13,6 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from psyche_p2p.common.ids import BatchInterval, Tier
 from psyche_p2p.coordinator import State, learning_rate_from_bits
 from psyche_p2p.coordinator.state.budget import (
     count_unassigned,
@@ -20,7 +21,6 @@ from psyche_p2p.coordinator.state.budget import (
     is_spent,
     settle_samples,
 )
-from psyche_p2p.ids import BatchInterval, Tier
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import ClosedRound, Slot, Trust
 from tests.support.coordinator.world import World, identity, make_config

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from psyche_p2p.common.ids import BlobHash, PeerId, View
 from psyche_p2p.coordinator import (
     committee_at,
     compute_quorum,
@@ -19,8 +20,7 @@ from psyche_p2p.coordinator import (
 from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE, select_committee
 from psyche_p2p.coordinator.state.replicated import new_member
 from psyche_p2p.coordinator.state.rules import rules_of
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, PeerId, View
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.wire import Role
 from psyche_p2p.wire.commands import OpenEpoch
 from tests.support.coordinator.chi_squared import chi_squared_bound, chi_squared_statistic

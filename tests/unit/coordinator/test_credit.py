@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from psyche_p2p import events
 from psyche_p2p.api.status import report_run
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import EpochIndex
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.payouts import VestingHistory, count_points
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import EpochIndex
 from psyche_p2p.node.reporting import report_step
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.wire import Phase

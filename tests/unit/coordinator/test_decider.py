@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.ids import ParamRoot, PeerId, Tier
 from psyche_p2p.coordinator import State, committee_at
 from psyche_p2p.coordinator.final_roots import final_attestation, make_close_epoch
 from psyche_p2p.coordinator.membership import with_accounts, with_members
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.coordinator.state.committee import find_decider
-from psyche_p2p.ids import ParamRoot, PeerId, Tier
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import MemberStatus
 from tests.support.coordinator.closing import commitments_of, head, holding, in_training

@@ -6,13 +6,13 @@ from collections import Counter
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import State, committee_at
 from psyche_p2p.coordinator.epochs import count_late_places
 from psyche_p2p.coordinator.membership import eject
 from psyche_p2p.coordinator.state.invitations import MAX_DELEGATES
-from psyche_p2p.errors import Rejected
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import PeerId
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire.commands import Release
 from psyche_p2p.wire.messages import OwnerAction, Withdraw
 from psyche_p2p.wire.records import Delegation, MemberStatus, Trust

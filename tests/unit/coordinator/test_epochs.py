@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PeerId, Signature
 from psyche_p2p.coordinator import (
     committee_at,
     compute_quorum,
@@ -17,9 +19,7 @@ from psyche_p2p.coordinator import (
 )
 from psyche_p2p.coordinator.proposal import JOIN_BLOCK_AFTER_MS
 from psyche_p2p.coordinator.transition import apply_command
-from psyche_p2p.errors import Rejected
-from psyche_p2p.identity import verify
-from psyche_p2p.ids import PeerId, Signature
+from psyche_p2p.crypto.identity import verify
 from psyche_p2p.wire import Phase, Role, Withdraw
 from psyche_p2p.wire.commands import (
     BeginTraining,

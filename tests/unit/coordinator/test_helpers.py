@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.coordinator.epochs import ready_statement
 from psyche_p2p.coordinator.membership import contribution_points
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import Helper, Tier
 from psyche_p2p.wire.commands import Enter, PeerSignature
 from psyche_p2p.wire.messages import Phase
 from tests.support.coordinator.closing import points_of

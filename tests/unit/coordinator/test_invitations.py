@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import RunId
 from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import Mempool, Statements, committee_at, due_commands, genesis_state
 from psyche_p2p.coordinator.state.invitations import MAX_DELEGATES, make_ticket, sign_invitation
-from psyche_p2p.errors import Rejected
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import RunId
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire.commands import Release
 from psyche_p2p.wire.messages import OwnerAction, Revocation, Ticket, Withdraw
 from tests.support.coordinator.invited import (

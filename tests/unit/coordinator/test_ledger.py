@@ -7,16 +7,16 @@ from dataclasses import replace
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PeerId, PublicKey, Signature, peer_id_from_public_key
 from psyche_p2p.coordinator import State, apply, due_commands, membership
 from psyche_p2p.coordinator.membership import prune_accounts
 from psyche_p2p.coordinator.state.invitations import new_account
 from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS
 from psyche_p2p.coordinator.state.signed import trust
 from psyche_p2p.coordinator.transition import apply_command
-from psyche_p2p.errors import Rejected
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.identity import is_acceptable_key
-from psyche_p2p.ids import PeerId, PublicKey, Signature, peer_id_from_public_key
+from psyche_p2p.crypto.hashing import hash_bytes
+from psyche_p2p.crypto.identity import is_acceptable_key
 from psyche_p2p.wire import Phase, Withdraw
 from psyche_p2p.wire.commands import Admit, Release
 from psyche_p2p.wire.records import Account

@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import EpochIndex, PeerId, RunId, SchemaHash, Tier
 from psyche_p2p.coordinator import (
     AnyCommand,
     Statements,
@@ -17,9 +19,7 @@ from psyche_p2p.coordinator import (
 )
 from psyche_p2p.coordinator.membership import eject
 from psyche_p2p.coordinator.state.ledger import Ledger
-from psyche_p2p.errors import Rejected
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import EpochIndex, PeerId, RunId, SchemaHash, Tier
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import Capabilities, Phase, Role, Withdraw
 from psyche_p2p.wire.commands import Release
 from psyche_p2p.wire.records import Account, MemberStatus

@@ -10,6 +10,14 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.ids import (
+    BatchInterval,
+    BlobHash,
+    EpochIndex,
+    PeerId,
+    RoundIndex,
+    SchemaHash,
+)
 from psyche_p2p.coordinator import (
     Statements,
     due_commands,
@@ -23,8 +31,7 @@ from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.coordinator.state.rules import JOIN_LIFE_MS, MAX_CONTRIBUTIONS
 from psyche_p2p.coordinator.state.signed import as_signed
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, SchemaHash
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import (
     Attestation,
     AttestedBlob,

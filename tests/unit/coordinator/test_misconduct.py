@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import BlockHash, Height, ParamRoot, PeerId, RoundIndex, View
 from psyche_p2p.coordinator import AnyCommand, Mempool, due_commands, genesis_state
 from psyche_p2p.coordinator.misconduct import find_misconduct
 from psyche_p2p.coordinator.state.replicated import UNHELD
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import BlockHash, Height, ParamRoot, PeerId, RoundIndex, View
 from psyche_p2p.wire import Commitment, Phase, Vote, VoteStep
 from psyche_p2p.wire.commands import (
     EjectForCommitments,

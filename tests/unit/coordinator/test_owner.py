@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import Height, PeerId
 from psyche_p2p.coordinator import State
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import Height, PeerId
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import OwnerCommand
 from psyche_p2p.wire.messages import OwnerAction, OwnerOrder

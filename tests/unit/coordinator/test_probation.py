@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.events import MemberChanged
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import committee_at
 from psyche_p2p.coordinator.assignment import TURN_ROUNDS
 from psyche_p2p.coordinator.rounds import grace_ms
-from psyche_p2p.errors import Rejected
-from psyche_p2p.events import MemberChanged
-from psyche_p2p.ids import PeerId
 from psyche_p2p.node.reporting import report_step
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import ClosedRound, Trust

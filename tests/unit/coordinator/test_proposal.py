@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from psyche_p2p.common.ids import MAX_TIER, BlobHash, EpochIndex, ParamRoot, RoundIndex, Signature
 from psyche_p2p.config.schema import MAX_BLOB_BYTES
 from psyche_p2p.coordinator import Statements, due_commands, due_times_ms, encode_command
 from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE
@@ -17,7 +18,6 @@ from psyche_p2p.coordinator.state.rules import (
     MAX_ENVIRONMENT_CHARACTERS,
 )
 from psyche_p2p.coordinator.tally import encode_held
-from psyche_p2p.ids import MAX_TIER, BlobHash, EpochIndex, ParamRoot, RoundIndex, Signature
 from psyche_p2p.wire import Block, Capabilities, Phase, Withdraw, max_encoded_bytes
 from psyche_p2p.wire.commands import (
     Admit,

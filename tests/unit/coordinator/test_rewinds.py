@@ -8,13 +8,13 @@ from itertools import pairwise
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.coordinator import State, Statements, due_commands, final_attestation
 from psyche_p2p.coordinator.audits import find_clean_round
 from psyche_p2p.coordinator.membership import with_accounts
 from psyche_p2p.coordinator.rewinds import MAX_POINTS, POINT_ROUNDS, make_rewind, note_points
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import PeerId, RoundIndex
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import PeerSignature, Rewind
 from psyche_p2p.wire.messages import OwnerAction

@@ -6,6 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import ParamRoot, PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator import (
     UNHELD,
     Signed,
@@ -23,10 +25,8 @@ from psyche_p2p.coordinator.final_roots import make_close_epoch
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.coordinator.rounds import MAX_UNSETTLED_ROUNDS
 from psyche_p2p.coordinator.transition import apply_command
-from psyche_p2p.errors import Rejected
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.identity import verify
-from psyche_p2p.ids import ParamRoot, PeerId, RoundIndex, Tier
+from psyche_p2p.crypto.hashing import hash_bytes
+from psyche_p2p.crypto.identity import verify
 from psyche_p2p.wire import Attestation, Join, Phase, Role, Withdraw
 from psyche_p2p.wire.commands import CloseEpoch, OpenEpoch, PeerSignature, Release
 from psyche_p2p.wire.records import MemberStatus

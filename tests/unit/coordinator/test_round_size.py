@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
 from psyche_p2p.coordinator.planner import PROBE_INTERVAL_ROUNDS
 from psyche_p2p.coordinator.rounds import grace_ms
-from psyche_p2p.errors import Rejected
 from psyche_p2p.wire import Phase
 from tests.support.coordinator.closing import close, head
 from tests.support.coordinator.world import World, make_config

@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.coordinator.state.rules import Rules, rules_of
 from psyche_p2p.coordinator.state.schedule import (
     compute_learning_rate_bits,
     learning_rate_from_bits,
     learning_rate_to_bits,
 )
-from psyche_p2p.errors import ConfigError
 from tests.support.coordinator.world import make_config
 
 

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import decode_state, encode_state
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import BlobHash
 from psyche_p2p.wire import Commitment, Phase
 from psyche_p2p.wire.messages import OwnerAction
 from psyche_p2p.wire.records import OpenRound, Slot

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import EpochIndex, PeerId, RoundIndex
 from psyche_p2p.coordinator import decode_command, encode_command
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.shards.settlement import make_settle_round
 from psyche_p2p.coordinator.state.groups import list_seats
 from psyche_p2p.coordinator.state.replicated import decode_state, encode_state
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import EpochIndex, PeerId, RoundIndex
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import SettleRound
 from psyche_p2p.wire.messages import Dispute, Receipt, Reduction, ShardSum, SumAttestation

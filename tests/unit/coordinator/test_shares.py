@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.coordinator.shares import Cost, divide
-from psyche_p2p.identity import Identity
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import OwnerAction
 from psyche_p2p.wire.records import Member, MemberStatus

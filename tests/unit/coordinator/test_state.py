@@ -9,6 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from psyche_p2p.common.errors import Rejected, WireError
+from psyche_p2p.common.ids import BatchInterval, BlockHash, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.coordinator import (
     State,
     decode_state,
@@ -16,8 +18,6 @@ from psyche_p2p.coordinator import (
     genesis_state,
     state_root,
 )
-from psyche_p2p.errors import Rejected, WireError
-from psyche_p2p.ids import BatchInterval, BlockHash, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.wire import Phase, Verdict
 from psyche_p2p.wire.messages import Amendment, Payout
 from psyche_p2p.wire.records import (

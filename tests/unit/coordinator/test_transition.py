@@ -8,6 +8,16 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import (
+    BlobHash,
+    BlockHash,
+    Height,
+    PeerId,
+    SeedSignature,
+    StateRoot,
+    View,
+)
 from psyche_p2p.coordinator import (
     apply,
     compute_block_hash,
@@ -18,17 +28,7 @@ from psyche_p2p.coordinator import (
     proposer_order,
     state_root,
 )
-from psyche_p2p.errors import Rejected
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import (
-    BlobHash,
-    BlockHash,
-    Height,
-    PeerId,
-    SeedSignature,
-    StateRoot,
-    View,
-)
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire import Block, Phase
 from psyche_p2p.wire.commands import OpenEpoch
 from tests.support.coordinator.world import World, identity, make_config

@@ -7,12 +7,12 @@ from dataclasses import replace
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator import committee_at, compute_quorum
 from psyche_p2p.coordinator.assignment import TURN_ROUNDS
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.coordinator.state.replicated import UNHELD
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import PeerId
 from psyche_p2p.wire import Join, Phase, Role, Withdraw
 from psyche_p2p.wire.commands import Release
 from psyche_p2p.wire.records import MemberStatus

@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import BatchInterval, View
 from psyche_p2p.coordinator import (
     Statements,
     apply,
@@ -24,9 +26,7 @@ from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits, learning_rate_to_bits
 from psyche_p2p.coordinator.transition import apply_command
-from psyche_p2p.errors import Rejected
-from psyche_p2p.identity import verify
-from psyche_p2p.ids import BatchInterval, View
+from psyche_p2p.crypto.identity import verify
 from psyche_p2p.wire import Commitment, Phase
 from psyche_p2p.wire.commands import (
     BeginTraining,

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from psyche_p2p.common.errors import DataError, StorageError
 from psyche_p2p.data.prepare import documents
 from psyche_p2p.data.prepare.documents import Cursor, Piece, find_sources, read_pieces, split_text
-from psyche_p2p.errors import DataError, StorageError
 
 
 def pieces_of(*paths: Path, start: Cursor = Cursor(0, 0), field: str = "text") -> list[Piece]:  # noqa: B008

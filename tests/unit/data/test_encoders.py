@@ -10,6 +10,8 @@ from typing import Any
 import fsspec
 import pytest
 
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig, load_run_config
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.prepare.documents import Cursor, find_sources, read_first, read_pieces
@@ -22,8 +24,6 @@ from psyche_p2p.data.prepare.encoders import (
 from psyche_p2p.data.prepare.preparation import Preparation, prepare
 from psyche_p2p.data.prepare.records import Content
 from psyche_p2p.data.tokens import read_dataset_info
-from psyche_p2p.errors import DataError
-from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.spec.packing import to_ids
 from tests.support.data.tokenizers_here import write_tokenizer
 from tests.support.paths import ROOT

@@ -14,10 +14,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 from psyche_p2p.cli.data import prepare_data
+from psyche_p2p.common.errors import DataError, ResourceError
 from psyche_p2p.data.prepare import formats, preparation
 from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.records import Content, Example
-from psyche_p2p.errors import DataError, ResourceError
 from tests.support.data.office_files import write_docx, write_pdf, write_zip_bomb
 from tests.support.data.tokenizers_here import TEXT
 from tests.unit.data.test_documents import pieces_of, texts_of

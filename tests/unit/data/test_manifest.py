@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from psyche_p2p.common.errors import DataError
 from psyche_p2p.data.manifest import (
     Manifest,
     decode_manifest,
@@ -15,7 +16,6 @@ from psyche_p2p.data.manifest import (
     encode_manifest,
     make_manifest,
 )
-from psyche_p2p.errors import DataError
 
 OURS = make_manifest("uint16-le", [("a.bin", b"aa"), ("b.bin", b"bbbb")])
 

@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig, DataPartConfig, RunConfig, load_run_config
 from psyche_p2p.data.load import load_samples, pin_data, unpin_data
 from psyche_p2p.data.samples import Mixing
-from psyche_p2p.errors import DataError
-from psyche_p2p.ids import BatchInterval
 from tests.support.paths import ROOT
 
 NANO = ROOT / "configs" / "nano.toml"

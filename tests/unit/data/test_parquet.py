@@ -8,12 +8,12 @@ from typing import Any
 import numpy as np
 import pytest
 
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig, RunConfig, load_run_config
 from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.parquet import describe_parquet
 from psyche_p2p.data.samples import SampleSource
-from psyche_p2p.errors import DataError
-from psyche_p2p.ids import BatchInterval
 from tests.support.paths import ROOT
 
 pyarrow = pytest.importorskip("pyarrow")

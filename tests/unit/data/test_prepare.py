@@ -13,6 +13,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from psyche_p2p.common.errors import DataError, StorageError
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig, load_run_config
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.prepare import preparation as module
@@ -20,8 +22,6 @@ from psyche_p2p.data.prepare.documents import Piece, find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder, load_encoder
 from psyche_p2p.data.prepare.preparation import PREPARE_CHECKPOINT, Preparation, prepare
 from psyche_p2p.data.tokens import find_bad_files, read_dataset_info, read_manifest
-from psyche_p2p.errors import DataError, StorageError
-from psyche_p2p.ids import BatchInterval
 from tests.support.data.prepare_worker import BATCH_BYTES, FILE_BYTES, FastForwardClock
 from tests.support.data.tokenizers_here import TEXT, write_tokenizer
 from tests.support.paths import ROOT

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import DataError
 from psyche_p2p.data.prepare.encoders import load_encoder
 from psyche_p2p.data.prepare.preparation import plan_preparation, prepare
 from psyche_p2p.data.prepare.records import Example, read_record
 from psyche_p2p.data.tokens import describe_skipped, read_dataset_info
-from psyche_p2p.errors import DataError
 from psyche_p2p.model.spec.packing import find_begins, to_ids
 from tests.support.model.chat_model import turn, write_rows
 from tests.unit.data.test_documents import pieces_of

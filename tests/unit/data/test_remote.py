@@ -10,6 +10,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from psyche_p2p.common.errors import DataError, PsycheError, Unavailable
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig, DataPartConfig, RunConfig, load_run_config
 from psyche_p2p.config.schema import DataPlace
 from psyche_p2p.data import http as web
@@ -21,8 +23,6 @@ from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder
 from psyche_p2p.data.prepare.preparation import Preparation, prepare
 from psyche_p2p.data.remote_tokens import RemoteTokens, open_remote_tokens
-from psyche_p2p.errors import DataError, PsycheError, Unavailable
-from psyche_p2p.ids import BatchInterval
 from tests.support.data.web_server import Behaviour, Request, WebServer
 from tests.support.paths import ROOT
 

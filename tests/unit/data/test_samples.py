@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig
 from psyche_p2p.data.manifest import Manifest, make_manifest
 from psyche_p2p.data.samples import Permutation, TokenSamples, load_builtin_samples, load_stdlib
-from psyche_p2p.errors import DataError
-from psyche_p2p.ids import BatchInterval
 
 LENGTH = 8
 SLOTS = 50

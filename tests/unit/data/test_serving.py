@@ -7,11 +7,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.manifest import BLOCK_BYTES, Manifest, decode_manifest, digest_of_blocks
 from psyche_p2p.data.serving import PIECE_BYTES, BaseModelServer, DataServer
 from psyche_p2p.data.tokens import open_token_files
-from psyche_p2p.errors import DataError
-from psyche_p2p.hashing import hash_bytes
 
 SIZE = 5 * BLOCK_BYTES // 2
 """The file size: two and a half chunks."""

@@ -12,14 +12,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig, RunConfig, load_run_config
+from psyche_p2p.crypto.hashing import hash_bytes, hash_parts
 from psyche_p2p.data import tokens as token_file
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.data.samples import TokenSamples
 from psyche_p2p.data.tokens import READ_ONLY, JoinedTokens, find_files, open_token_files
-from psyche_p2p.errors import DataError
-from psyche_p2p.hashing import hash_bytes, hash_parts
-from psyche_p2p.ids import BatchInterval
 from tests.support.paths import ROOT
 
 NANO = ROOT / "configs" / "nano.toml"

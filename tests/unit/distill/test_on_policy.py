@@ -11,8 +11,8 @@ from psyche_p2p.annotators.on_policy import (
     measure_rollouts,
     prepare_prompts,
 )
+from psyche_p2p.common.ids import BatchInterval, RoundIndex, RunId
 from psyche_p2p.config.schema import OnPolicyConfig
-from psyche_p2p.ids import BatchInterval, RoundIndex, RunId
 
 RUN = RunId(bytes(32))
 GIVEN, PADDING = ~7, ~0

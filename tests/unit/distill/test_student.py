@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from psyche_p2p.annotators.targets import TeacherTargets, make_targets
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import DistillationConfig
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import compute_loss, initial_model
 from psyche_p2p.objectives.cross_entropy import as_text

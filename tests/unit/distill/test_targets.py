@@ -9,8 +9,8 @@ import torch
 
 from psyche_p2p.annotators import targets as targets_module
 from psyche_p2p.annotators.targets import make_targets
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import DistillationConfig
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.nn.feed_forward import SuffixGate
 from psyche_p2p.model.nn.transformer import initial_model
 from tests.support.model.configs import tiny_config

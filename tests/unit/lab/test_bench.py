@@ -12,8 +12,8 @@ from lab.bench.report import check_bounds
 from lab.bench.round import compute_round_costs
 from lab.processes import Sample
 
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.events import Recorded, Trained
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.events import Recorded, Trained
 
 
 @pytest.mark.slow

@@ -8,9 +8,9 @@ import numpy as np
 from lab.attacks.catalogue import Attack, set_attack
 from lab.trainer.byzantine import TamperedSamples
 
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig
 from psyche_p2p.data.samples import load_builtin_samples
-from psyche_p2p.ids import BatchInterval
 
 
 def test_data_attacks_change_the_training_samples(tmp_path: Path) -> None:

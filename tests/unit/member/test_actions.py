@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from psyche_p2p.common.ids import EpochIndex, RunId
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.state.signed import as_signed
-from psyche_p2p.ids import EpochIndex, RunId
 from psyche_p2p.member.actions import Actions
 from psyche_p2p.member.effects import ApplyRounds, Send, SetTimer
 from psyche_p2p.wire.messages import Withdraw

@@ -7,8 +7,8 @@ from itertools import product
 
 import pytest
 
+from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator import final_attestation
-from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.member.effects import AuditAtOnce, Effect, RecountParameters
 from psyche_p2p.member.inputs import AuditEnded, ParametersMissing, ParametersRecounted
 from psyche_p2p.member.last_audits import IDLE_ROUNDS

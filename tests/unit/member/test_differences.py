@@ -6,9 +6,9 @@ from dataclasses import replace
 
 import pytest
 
+from psyche_p2p.common.events import DifferenceReported
+from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.coordinator.membership import with_members
-from psyche_p2p.events import DifferenceReported
-from psyche_p2p.ids import PeerId, RoundIndex
 from psyche_p2p.member.differences import MAX_REPORTS
 from psyche_p2p.member.effects import Report
 from psyche_p2p.wire import Join, Phase

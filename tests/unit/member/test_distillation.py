@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import BatchInterval, BlobHash, PeerId, RoundIndex
 from psyche_p2p.coordinator import Signed
-from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, RoundIndex
 from psyche_p2p.member.distillation import MAX_UNTAUGHT_ROUNDS
 from psyche_p2p.member.effects import (
     Effect,

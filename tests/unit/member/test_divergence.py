@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 import pytest
 
-from psyche_p2p.errors import DivergenceError, ExitCode
-from psyche_p2p.ids import ParamRoot, RoundIndex
+from psyche_p2p.common.errors import DivergenceError, ExitCode
+from psyche_p2p.common.ids import ParamRoot, RoundIndex
 from psyche_p2p.member.divergence import RECOVERY_ROUNDS, DivergenceStreak
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Roots

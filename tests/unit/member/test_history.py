@@ -7,9 +7,9 @@ from itertools import product
 
 import pytest
 
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.coordinator import Statements
 from psyche_p2p.coordinator.proposal import make_close_round
-from psyche_p2p.ids import RoundIndex
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.wire import Commitment, Phase
 from tests.support.coordinator.closing import commitments_of, head, holding

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.events import JoinRefused
+from psyche_p2p.common.ids import BlockHash, EpochIndex, Height, PeerId, Tier, View, short_id
 from psyche_p2p.coordinator import UNHELD, recount_statement
 from psyche_p2p.coordinator.state.rules import JOIN_AHEAD_MS
-from psyche_p2p.errors import Rejected
-from psyche_p2p.events import JoinRefused
-from psyche_p2p.ids import BlockHash, EpochIndex, Height, PeerId, Tier, View, short_id
 from psyche_p2p.member.effects import RecountParameters, Report, Send, Stop
 from psyche_p2p.member.inputs import LeaveRequested, ParametersRecounted, Speed
 from psyche_p2p.member.member import REPEAT_MS

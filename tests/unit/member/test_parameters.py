@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import pytest
 
-from psyche_p2p import events
-from psyche_p2p.ids import RoundIndex, Tier
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import RoundIndex, Tier
 from psyche_p2p.member.effects import (
     ApplyRounds,
     Effect,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS, POINT_ROUNDS
 from psyche_p2p.coordinator.rounds import MAX_UNSETTLED_ROUNDS
-from psyche_p2p.ids import RoundIndex
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.wire import Phase
 from tests.support.coordinator.world import World, make_config

@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import BatchInterval, BlobHash, EpochIndex, Height, PeerId, RoundIndex
 from psyche_p2p.coordinator import Signed
 from psyche_p2p.coordinator.misconduct import make_ejection
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, Height, PeerId, RoundIndex
 from psyche_p2p.member.effects import (
     Effect,
     FetchUpdate,

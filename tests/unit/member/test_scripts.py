@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from psyche_p2p.ids import Height
+from psyche_p2p.common.ids import Height
 from psyche_p2p.member.effects import Effect
 from psyche_p2p.member.inputs import HeightReported, UpdateTrained
 from psyche_p2p.wire import Attestation

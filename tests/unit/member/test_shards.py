@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
+from psyche_p2p.common.ids import BlobHash, PeerId, RoundIndex
 from psyche_p2p.coordinator.state.groups import list_seats
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import BlobHash, PeerId, RoundIndex
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.member.effects import CheckSums, Effect, FetchPiece, FetchSum, ReduceShard
 from psyche_p2p.member.inputs import PieceFetched, ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.wire import Attestation

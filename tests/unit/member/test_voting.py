@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.consensus import Persist
 from psyche_p2p.coordinator import decode_command, proposer_at
 from psyche_p2p.coordinator.proposal import JOIN_BLOCK_AFTER_MS
-from psyche_p2p.ids import BlockHash, Height, PeerId, View
 from psyche_p2p.member.effects import AskForBlocks, Effect, Report, Send
 from psyche_p2p.member.member import PersistedState
 from psyche_p2p.member.voting import FOLLOWER_POLL_MS, PROPOSER_POLL_MS

@@ -11,8 +11,8 @@ import pytest
 import torch
 from torch import Tensor
 
-from psyche_p2p.errors import ModelError, StorageError
-from psyche_p2p.ids import Tier
+from psyche_p2p.common.errors import ModelError, StorageError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state, model_from_state

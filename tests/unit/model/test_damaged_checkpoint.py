@@ -18,8 +18,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from safetensors.torch import load_file, save_file
 
-from psyche_p2p.errors import ModelError, PsycheError
-from psyche_p2p.ids import Tier
+from psyche_p2p.common.errors import ModelError, PsycheError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import MAX_HEADER_BYTES, read_header
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint

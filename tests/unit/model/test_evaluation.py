@@ -7,8 +7,8 @@ import math
 import pytest
 import torch
 
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import Tier
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.model.nn.transformer import compute_loss, initial_model
 from psyche_p2p.objectives.evaluation import TierLoss, evaluate
 from tests.support.model.configs import tiny_config

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import Tier
+from psyche_p2p.common.ids import Tier
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.init import initial_values
 from psyche_p2p.model.spec.tiers import slice_state

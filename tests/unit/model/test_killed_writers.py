@@ -11,9 +11,9 @@ from unittest import mock
 import pytest
 import torch
 
-from psyche_p2p import files
-from psyche_p2p.errors import StorageError
-from psyche_p2p.files import new_folder
+from psyche_p2p.common import files
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.files import new_folder
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
@@ -27,7 +27,7 @@ CONFIG = tiny_config()
 _KILLED_WRITER = """
 import os, signal, sys
 from pathlib import Path
-from psyche_p2p import files
+from psyche_p2p.common import files
 
 remaining = int(sys.argv[2])
 

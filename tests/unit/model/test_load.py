@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from psyche_p2p.cli.model.inference import summarize_load
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import Tier
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.model.checkpoint.reader import (
     LoadPlan,
     LoadStrategy,

@@ -8,8 +8,8 @@ import pytest
 import torch
 from lab.trainer.commands import make_train
 
+from psyche_p2p.common.ids import BatchInterval, Tier
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.ids import BatchInterval, Tier
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.moe import Router, measure_loads

@@ -7,9 +7,9 @@ from unittest import mock
 import pytest
 import torch
 
-from psyche_p2p.errors import ModelError
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import Tier
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import Tier
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec import param_root as param_root_module
 from psyche_p2p.model.spec.param_root import (

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.ids import Tier
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.model.nn.transformer import empty_model
 from psyche_p2p.model.spec.schema import (
     model_schema,

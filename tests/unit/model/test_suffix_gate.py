@@ -11,8 +11,8 @@ from click.testing import CliRunner
 from torch.utils.flop_counter import FlopCounterMode
 
 from psyche_p2p.cli.model.checkpoint import export
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import Tier
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import SuffixGate, fold_gate

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import Tier
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.model.nn.feed_forward import PrefixView
 from psyche_p2p.model.nn.transformer import (
     Transformer,

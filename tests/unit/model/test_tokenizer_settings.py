@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import LoRAConfig
-from psyche_p2p.errors import ModelError
 from psyche_p2p.model.checkpoint.peft import write_adapter
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state

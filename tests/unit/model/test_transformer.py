@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 import torch
 
+from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.errors import ModelError
 from psyche_p2p.model.nn.transformer import (
     Transformer,
     compute_loss,

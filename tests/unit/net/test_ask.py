@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from lab.virtual.loop import run_virtually
 
-from psyche_p2p.errors import Unavailable
+from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.net.ask import Answers, ask_peers
 
 HUNG = 10_000

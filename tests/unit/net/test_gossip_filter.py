@@ -6,9 +6,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p import wire
+from psyche_p2p.common.ids import PeerId, RunId
+from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.consensus import Timeouts
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import PeerId, RunId
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.gossip.pubsub import (
     ACCEPTED,
     GossipFilter,
@@ -19,7 +20,6 @@ from psyche_p2p.net.gossip.pubsub import (
     ignore,
     reject,
 )
-from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire.envelope import Outcome
 from tests.support import strategies as our
 from tests.support.net.real import identity_of

@@ -12,9 +12,9 @@ from typing import cast
 import pytest
 
 from psyche_p2p.blobs.manifest import split_chunks
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.ids import BlobHash, Height, RoundIndex, Tier
 from psyche_p2p.coordinator.log_format import LogHead
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.ids import BlobHash, Height, RoundIndex, Tier
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.download.parameters import ParameterFetcher, Wanted
 from psyche_p2p.net.download.run_description import Description, most_common_head

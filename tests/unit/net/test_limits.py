@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.errors import Unavailable
+from psyche_p2p.common.errors import Unavailable
 from psyche_p2p.net.limits import (
     MAX_REMEMBERED_CALLERS,
     CallerBuckets,

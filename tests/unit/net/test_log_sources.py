@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from lab.virtual.loop import run_virtually
 
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.ids import Height
 from psyche_p2p.coordinator.log_format import begin_log
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.ids import Height
 from psyche_p2p.net.download import log_fetch
 from psyche_p2p.net.download.log_fetch import END_GRACE_S, HEDGE_S, REQUEST_S, fetch_log
 from psyche_p2p.wire import DecidedBlock

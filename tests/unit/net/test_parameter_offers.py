@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from psyche_p2p.ids import BlobHash, RoundIndex, Tier
+from psyche_p2p.common.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.net.download.parameters import ParameterOffers
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.support.manual_clock import ManualClock

@@ -12,8 +12,8 @@ import pytest
 
 from psyche_p2p.blobs import BlobError
 from psyche_p2p.blobs.manifest import compute_blob_hash, compute_manifest
+from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.consensus import compute_slowdown
-from psyche_p2p.ids import BlobHash
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.download import swarm
 from psyche_p2p.net.transport.protocol import NotHeld

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import EpochIndex, ParamRoot, RoundIndex, RunId
+from psyche_p2p.common.ids import EpochIndex, ParamRoot, RoundIndex, RunId
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.gossip.pubsub import validate_sender
 from psyche_p2p.wire import Withdraw, open_envelope, seal
 from psyche_p2p.wire.envelope import Outcome

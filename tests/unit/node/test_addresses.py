@@ -7,8 +7,8 @@ from typing import cast
 
 import pytest
 
-from psyche_p2p.errors import RemoteError
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.errors import RemoteError
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.streams.host import PeerStream, rank_addresses
 from psyche_p2p.net.streams.hub import require_observable

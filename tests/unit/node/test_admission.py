@@ -10,12 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.clock import SYSTEM_ENTROPY, SystemClock
+from psyche_p2p.common.clock import SYSTEM_ENTROPY, SystemClock
+from psyche_p2p.common.ids import RoundIndex, Tier
 from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import Roster, rules_of
 from psyche_p2p.coordinator.state.invitations import make_ticket
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import RoundIndex, Tier
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.download.parameters import ParameterOffers

@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import ExitCode, Unavailable
+from psyche_p2p.common.ids import BlobHash, PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.membership import with_accounts
 from psyche_p2p.coordinator.rewinds import AUDIT_ROUNDS
-from psyche_p2p.errors import ExitCode, Unavailable
-from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Tier
 from psyche_p2p.member.effects import AuditAtOnce
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import AuditEnded, Input

@@ -10,14 +10,14 @@ from random import Random
 
 import pytest
 
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.ids import Height
 from psyche_p2p.coordinator.log_format import (
     BrokenLog,
     begin_log,
     encode_log_entry,
     encode_log_head,
 )
-from psyche_p2p.errors import StorageError
-from psyche_p2p.ids import Height
 from psyche_p2p.node.storage.block_log import BlockLog, DamagedLog, read_log_head
 from tests.support.coordinator.recorded import Recorded
 from tests.support.coordinator.world import make_config

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.blobs import SealedBlob
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.ids import RoundIndex, Tier
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.ids import RoundIndex, Tier
 from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.gossip.statement_pool import StatementPool
 from psyche_p2p.net.transport.auth import MemberTrust

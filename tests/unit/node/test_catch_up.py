@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import ConfigError, Unavailable
+from psyche_p2p.common.ids import Height, PeerId
 from psyche_p2p.coordinator import compute_block_hash
 from psyche_p2p.coordinator.log_format import begin_log
-from psyche_p2p.errors import ConfigError, Unavailable
-from psyche_p2p.ids import Height, PeerId
 from psyche_p2p.node.blocks import forks
 from psyche_p2p.node.blocks.catch_up import BlockPuller, follow_one_log, replay_own
 from psyche_p2p.node.blocks.forks import (

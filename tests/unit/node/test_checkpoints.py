@@ -9,9 +9,17 @@ from pathlib import Path
 
 import pytest
 
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.ids import (
+    BatchInterval,
+    BlobHash,
+    EpochIndex,
+    Height,
+    ParamRoot,
+    RoundIndex,
+    Tier,
+)
 from psyche_p2p.coordinator import State
-from psyche_p2p.errors import ModelError
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, Height, ParamRoot, RoundIndex, Tier
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, read_manifest
 from psyche_p2p.model.checkpoint.reader import open_checkpoint

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import ConfigError, ModelError, StorageError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
-from psyche_p2p.errors import ConfigError, ModelError, StorageError
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.memory import estimate_bytes
 from psyche_p2p.node.consent import obtain_consent
 from psyche_p2p.node.footprint import compute_footprint

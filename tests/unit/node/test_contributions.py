@@ -25,11 +25,11 @@ from psyche_p2p.blobs import (
 from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.shards import SALT, encode_stripes
 from psyche_p2p.codec import BLOCK, Quantized, TopLogits
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.events import Event, Received
+from psyche_p2p.common.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import Signed
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.events import Event, Received
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
 from psyche_p2p.member.effects import FetchTargets, FetchUpdate, ForgetRounds
 from psyche_p2p.member.inputs import BlobHeld, BlobMissing, BlobRefused, Input
 from psyche_p2p.node.jobs.contributions import Contributions

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.ids import RunId
 from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.http import Mirror, MirrorFailed
 from psyche_p2p.data.serving import PIECE_BYTES
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.ids import RunId
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.node.endpoints.data_mirror import DataMirror
 

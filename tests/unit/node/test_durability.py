@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.blobs import BlobStore
+from psyche_p2p.common.ids import Height
 from psyche_p2p.consensus.effects import WalRecord
-from psyche_p2p.ids import Height
 from psyche_p2p.node.storage.wal import FileWal
 from psyche_p2p.wire import VoteStep
 from tests.support.blobs.builders import make_update

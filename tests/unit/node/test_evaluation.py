@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p import events
-from psyche_p2p.errors import LossDiverged, WireError
-from psyche_p2p.ids import BatchInterval, BlobHash, Helper, PeerId, RoundIndex, Tier
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import LossDiverged, WireError
+from psyche_p2p.common.ids import BatchInterval, BlobHash, Helper, PeerId, RoundIndex, Tier
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import HeldoutMeasured
 from psyche_p2p.node.jobs.checkpoints import Checkpoints

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import ConfigError, Rejected
 from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import rules_of
-from psyche_p2p.errors import ConfigError, Rejected
-from psyche_p2p.identity import save_key
+from psyche_p2p.crypto.identity import save_key
 from psyche_p2p.node.blocks.stopped_run import resolve_run_file
 from psyche_p2p.node.founding import (
     found_run,

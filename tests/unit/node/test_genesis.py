@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import ConfigError, DataError, ModelError
+from psyche_p2p.common.ids import BlobHash, SchemaHash
 from psyche_p2p.coordinator import genesis_state
 from psyche_p2p.coordinator.log_format import LogHead
 from psyche_p2p.data.manifest import Manifest, encode_manifest, make_manifest
-from psyche_p2p.errors import ConfigError, DataError, ModelError
-from psyche_p2p.ids import BlobHash, SchemaHash
 from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.model.spec.schema import Schema, encode_schema, model_schema, schema_hash
 from psyche_p2p.node.blocks.genesis import (

@@ -9,8 +9,8 @@ import pytest
 from click.testing import CliRunner
 
 from psyche_p2p.cli.start import start
-from psyche_p2p.errors import ConfigError
-from psyche_p2p.ids import Helper, Tier
+from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.node.jobs import local_model

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.errors import ResourceError
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import RunId
+from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.ids import RunId
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.transport.auth import pin_certificate
 from psyche_p2p.node.storage.home import Home

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from psyche_p2p.errors import ConfigError, Unavailable
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BlockHash, Height, RunId, base58_encode
+from psyche_p2p.common.errors import ConfigError, Unavailable
+from psyche_p2p.common.ids import BlockHash, Height, RunId, base58_encode
+from psyche_p2p.common.version import PROTOCOL_VERSION
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.node.joining.invite_code import (
     addresses_of,
     choose_run,
@@ -15,7 +16,6 @@ from psyche_p2p.node.joining.invite_code import (
     trusted_block_of,
 )
 from psyche_p2p.node.options import TrustedBlock
-from psyche_p2p.version import PROTOCOL_VERSION
 from psyche_p2p.wire import encode
 from psyche_p2p.wire.messages import InviteCode
 from tests.support.coordinator.world import identity

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import ConfigError, ModelError
 from psyche_p2p.config import RunConfig, load_run_config, run_id
-from psyche_p2p.errors import ConfigError, ModelError
 from psyche_p2p.node.joining.join import explain_difference, require_asked_for
 from psyche_p2p.node.options import Listen
 from tests.support.node.builders import options_of

@@ -10,12 +10,12 @@ from random import Random
 import pytest
 from lab.virtual.loop import run_virtually
 
-from psyche_p2p.clock import SystemClock
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import PublicKey, peer_id_from_public_key
 from psyche_p2p.coordinator import Roster, rules_of
 from psyche_p2p.coordinator.state.invitations import make_ticket
-from psyche_p2p.errors import Rejected
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import PublicKey, peer_id_from_public_key
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.node.joining import knock as module
 from psyche_p2p.node.joining.inviter import Inviter
 from psyche_p2p.node.joining.knock import Knocker, parse_knock_code

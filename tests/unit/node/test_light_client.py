@@ -10,11 +10,11 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.api.status import report_run
+from psyche_p2p.common.ids import Height
 from psyche_p2p.config import run_id
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import LogHead
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import Height
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.bulk.services import Log
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig

@@ -11,7 +11,7 @@ from typing import get_args, get_type_hints
 import pytest
 
 from psyche_p2p.cli.start import join, read_peer_options, start, witness
-from psyche_p2p.errors import ConfigError
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.model.checkpoint.reader import LoadStrategy
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.node.options import Listen, PeerOptions, parse_listen, parse_name

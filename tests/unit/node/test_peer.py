@@ -9,8 +9,8 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.errors import StorageError
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.errors import StorageError
 from psyche_p2p.node import driver
 from psyche_p2p.node.inbox import Dispatcher, Inbox
 from psyche_p2p.node.jobs.local_model import ModelWorker

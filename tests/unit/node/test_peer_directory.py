@@ -8,10 +8,10 @@ from typing import Any, cast
 
 import pytest
 
-from psyche_p2p.clock import SystemClock
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.ids import PeerId, RunId, Signature, Tier
 from psyche_p2p.coordinator.membership import eject
-from psyche_p2p.errors import ResourceError
-from psyche_p2p.ids import PeerId, RunId, Signature, Tier
 from psyche_p2p.net.dht.discovery import Discovery
 from psyche_p2p.net.dht.records import FoundPeer
 from psyche_p2p.net.transport.auth import MemberTrust

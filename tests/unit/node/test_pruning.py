@@ -16,11 +16,11 @@ from click.testing import CliRunner
 
 from psyche_p2p.cli.inspection.log import log as log_command
 from psyche_p2p.cli.inspection.log import verify_log
+from psyche_p2p.common.ids import EpochIndex, Height
 from psyche_p2p.consensus.anchors import find_first_needed_round
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.log_format import BrokenLog, encode_log_entry, encode_log_head
 from psyche_p2p.coordinator.state.payouts import VestingHistory
-from psyche_p2p.ids import EpochIndex, Height
 from psyche_p2p.node.blocks import catch_up
 from psyche_p2p.node.blocks.catch_up import LeftBehind, follow_one_log, replay_own, watch_anchors
 from psyche_p2p.node.blocks.forks import ForkedLog

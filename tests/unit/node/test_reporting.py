@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from psyche_p2p.common.events import Evaluated, MemberChanged, RoundClosed
+from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.coordinator import State
-from psyche_p2p.events import Evaluated, MemberChanged, RoundClosed
-from psyche_p2p.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.node.reporting import (
     format_generate_command,
     log_event,

@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p import events
 from psyche_p2p.blobs import BlobStore
-from psyche_p2p.clock import SYSTEM_ENTROPY
+from psyche_p2p.common import events
+from psyche_p2p.common.clock import SYSTEM_ENTROPY
+from psyche_p2p.common.errors import ExitCode, StorageError, Unavailable
+from psyche_p2p.common.ids import BlobHash, PeerId, RoundIndex, Signature, Tier
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.rewinds import POINT_ROUNDS
-from psyche_p2p.errors import ExitCode, StorageError, Unavailable
-from psyche_p2p.ids import BlobHash, PeerId, RoundIndex, Signature, Tier
 from psyche_p2p.member.effects import (
     ApplyRounds,
     AuditAtOnce,

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.clock import SystemClock
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.ids import Tier
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.data.tokens import open_token_files
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import Tier
 from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.node.endpoints.bulk_endpoint import ServedRun
 from psyche_p2p.node.footprint import compute_footprint

@@ -25,10 +25,10 @@ from psyche_p2p.blobs.shards import (
     seal_sum,
 )
 from psyche_p2p.codec import Quantized
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.events import Event, Received, Reduced
+from psyche_p2p.common.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
 from psyche_p2p.config import run_id
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.events import Event, Received, Reduced
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex, Tier
 from psyche_p2p.member.effects import CheckSums, FetchPiece, FetchSum, ReduceShard
 from psyche_p2p.member.inputs import Input, PieceFetched, ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.model.spec.schema import model_schema, schema_hash

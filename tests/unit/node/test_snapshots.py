@@ -16,10 +16,18 @@ from numpy.typing import NDArray
 
 from psyche_p2p.blobs import BlobStore, Origin, SealedBlob, seal_dense
 from psyche_p2p.blobs.store import ALWAYS
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.ids import (
+    BlobHash,
+    EpochIndex,
+    ParamRoot,
+    RoundIndex,
+    RunId,
+    SchemaHash,
+    Tier,
+)
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS, MAX_POINTS
-from psyche_p2p.errors import StorageError
-from psyche_p2p.ids import BlobHash, EpochIndex, ParamRoot, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import (

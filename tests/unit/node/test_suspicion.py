@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from psyche_p2p.blobs import BlobStore
-from psyche_p2p.ids import PeerId, RoundIndex, Tier
+from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.node.jobs.suspicion import Suspicion, measure_cosines
 from psyche_p2p.wire import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound, Group

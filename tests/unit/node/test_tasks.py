@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.errors import StorageError
+from psyche_p2p.common.errors import StorageError
 from psyche_p2p.node.tasks import TaskTree, finish_unless
 
 

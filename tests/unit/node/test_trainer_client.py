@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
+from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.log import current_activity
 from psyche_p2p.config import load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.errors import ResourceError
-from psyche_p2p.log import current_activity
 from psyche_p2p.node.jobs import trainer_client as trainer_module
 from psyche_p2p.node.jobs.trainer_client import (
     TrainerClient,

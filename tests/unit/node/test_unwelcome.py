@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 from lab.virtual.world import open_world
 
+from psyche_p2p.common.errors import ExitCode, Rejected
+from psyche_p2p.common.ids import BlockHash, Height, View
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.coordinator import compute_block_hash
-from psyche_p2p.errors import ExitCode, Rejected
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BlockHash, Height, View
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.node.storage.block_log import BlockLog
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.wire import Certificate, DecidedBlock, Vote, VoteStep

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.events import CheckpointUploaded, Event
-from psyche_p2p.ids import RoundIndex
+from psyche_p2p.common.events import CheckpointUploaded, Event
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.node.jobs.uploads import Uploader
 from tests.support.node.stand_in_hub import TOKEN, StandInHub, stand_in_hub
 

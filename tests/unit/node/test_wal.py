@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.ids import BatchInterval, BlobHash, EpochIndex, Height, RoundIndex, RunId
 from psyche_p2p.consensus.effects import WalRecord
-from psyche_p2p.errors import StorageError
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, Height, RoundIndex, RunId
 from psyche_p2p.node.storage.wal import CommitmentFile, FileWal, open_wal
 from psyche_p2p.wire import Commitment, VoteStep
 from tests.support.consensus.toy import RUN, make_vote, signers

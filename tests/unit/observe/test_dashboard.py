@@ -15,8 +15,8 @@ from click.testing import CliRunner
 from prometheus_client.parser import text_string_to_metric_families
 
 from psyche_p2p.cli.inspection.dashboard import dashboard
-from psyche_p2p.errors import ResourceError
-from psyche_p2p.events import (
+from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.events import (
     CheckpointWritten,
     Evaluated,
     Event,

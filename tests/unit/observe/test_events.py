@@ -14,8 +14,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.errors import StorageError
-from psyche_p2p.events import (
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.events import (
     EVENTS,
     Applied,
     Event,

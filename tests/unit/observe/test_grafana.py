@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from psyche_p2p.events import Evaluated
+from psyche_p2p.common.events import Evaluated
 from psyche_p2p.observe.dashboard import Dashboard
 from psyche_p2p.observe.event_log import EventLog
 from tests.support.observe.run_events import round_events, run_events, to_lines

@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 from huggingface_hub import ModelCard
 
+from psyche_p2p.common.events import Evaluated, Event
+from psyche_p2p.common.ids import PeerId, RoundIndex, short_id
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.ledger import Ledger
-from psyche_p2p.events import Evaluated, Event
-from psyche_p2p.ids import PeerId, RoundIndex, short_id
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.observe.model_card import as_merged, describe_model
 from psyche_p2p.observe.run_history import RunHistory

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from psyche_p2p.events import Evaluated
+from psyche_p2p.common.events import Evaluated
 from psyche_p2p.observe.overfitting import find_warnings
 from psyche_p2p.observe.run_history import RunHistory
 from tests.support.observe.run_events import ME

@@ -8,7 +8,7 @@ from itertools import pairwise
 
 import pytest
 
-from psyche_p2p.events import (
+from psyche_p2p.common.events import (
     Audited,
     CatchingUp,
     Continued,
@@ -33,7 +33,7 @@ from psyche_p2p.events import (
     Traffic,
     Trained,
 )
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.observe.metrics import render_metrics
 from psyche_p2p.observe.run_history import PeerHistory, Point, UpdateFate
 from psyche_p2p.observe.summary import Fact, Summary, describe_figures, describe_wait, summarize

@@ -12,20 +12,20 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from psyche_p2p.clock import SystemClock
-from psyche_p2p.log import configure_logging, get_logger
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.log import configure_logging, get_logger
+from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.node.joining.invite_code import SCHEME
 from psyche_p2p.observe import telemetry
 from psyche_p2p.observe.dashboard import Watcher
 from psyche_p2p.observe.metrics import render_metrics
-from psyche_p2p.version import PROTOCOL_VERSION
 from tests.support.observe.otlp_sink import read_attributes, read_points, receiving
 from tests.support.observe.run_events import ME, run_events, to_lines
 
 ENDPOINT = "OTEL_EXPORTER_OTLP_ENDPOINT"
 EXPORTING = """
 import pathlib, sys
-from psyche_p2p import log
+from psyche_p2p.common import log
 from psyche_p2p.observe import telemetry
 log.configure_logging()
 telemetry._FLUSH_S = float(sys.argv[2])

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.errors import ResourceError
-from psyche_p2p.events import (
+from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.events import (
     Evaluated,
 )
 from psyche_p2p.observe.tracking import Tracking, find_tracker

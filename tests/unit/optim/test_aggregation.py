@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from psyche_p2p.codec import take_corner
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from tests.support.optim.rounds import MODEL, compute_mean, draw_values, make_update

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from psyche_p2p.ids import Helper, Tier
+from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.model.spec.tiers import draw_neurons, helper_width, slice_state
 from psyche_p2p.optim.working import HelperCopy
 from tests.support.model.configs import tiny_config

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from psyche_p2p.errors import ModelError
+from psyche_p2p.common.errors import ModelError
 from psyche_p2p.optim import muon
 from psyche_p2p.optim.muloco import MuLoCo
 from psyche_p2p.optim.muon import choose_dtype, muon_step_, orthogonalize

@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from psyche_p2p.codec import Stripe
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import OptimizerConfig
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import list_stripes

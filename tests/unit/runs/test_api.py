@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config import load_run_config
-from psyche_p2p.errors import ConfigError
 from psyche_p2p.runs.create import make_run
 from psyche_p2p.runs.infer import evaluate, generate, load_checkpoint
 from psyche_p2p.runs.progress import Progress

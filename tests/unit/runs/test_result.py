@@ -10,11 +10,11 @@ import pytest
 import torch
 
 from psyche_p2p.cli.result import conclude
+from psyche_p2p.common.errors import AuditFailed, ExitCode, LossDiverged, StorageError
+from psyche_p2p.common.events import Audited, Evaluated
+from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.config import LoRAConfig
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.errors import AuditFailed, ExitCode, LossDiverged, StorageError
-from psyche_p2p.events import Audited, Evaluated
-from psyche_p2p.ids import PeerId, RoundIndex
 from psyche_p2p.model.checkpoint.base_model import load_merged
 from psyche_p2p.model.checkpoint.peft import write_adapter
 from psyche_p2p.model.checkpoint.reader import open_checkpoint

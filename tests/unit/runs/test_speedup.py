@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config.load import with_changes
-from psyche_p2p.errors import ConfigError
 from psyche_p2p.runs.measure import Measurement
 from psyche_p2p.runs.speedup import Prediction, parse_machines, predict_speedup
 from psyche_p2p.runs.summary import summarize

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 import psyche_p2p
-from psyche_p2p.errors import ConfigError, LocalError
+from psyche_p2p.common.errors import ConfigError, LocalError
 from psyche_p2p.script.parts import Data
 from psyche_p2p.script.recipe import Recipe, Schedule, read_recipe
 

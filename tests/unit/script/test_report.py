@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from psyche_p2p import events
-from psyche_p2p.ids import BatchInterval, BlobHash, PeerId, RoundIndex
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import BatchInterval, BlobHash, PeerId, RoundIndex
 from psyche_p2p.script.report import Report, StepTimes
 from psyche_p2p.wire import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound

@@ -16,7 +16,7 @@ from lab.sim.schedule import Fault, FaultKind, Schedule, random_schedule
 from lab.sim.shrink import reduce_schedule, replay_command, shrink
 from lab.sim.world import Result, World
 
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode
 
 FIGURES = {
     "rounds_decided",

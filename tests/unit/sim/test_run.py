@@ -11,6 +11,7 @@ from lab.attacks.catalogue import Attack
 from lab.sim.schedule import Fault, FaultKind, Schedule
 from lab.sim.world import World
 
+from psyche_p2p.common.ids import View
 from psyche_p2p.consensus import (
     ConsensusCore,
     Decided,
@@ -29,7 +30,6 @@ from psyche_p2p.consensus.run_application import (
 )
 from psyche_p2p.coordinator import State, Statements, encode_state
 from psyche_p2p.coordinator.misconduct import make_ejection
-from psyche_p2p.ids import View
 from psyche_p2p.wire import Phase, Vote, VoteStep
 from psyche_p2p.wire.commands import OpenEpoch
 from tests.support.consensus.toy import ToyPeer, make_proposal, make_vote

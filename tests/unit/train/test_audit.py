@@ -20,8 +20,8 @@ from psyche_p2p import __version__
 from psyche_p2p.annotators.targets import make_targets
 from psyche_p2p.blobs import read_layout
 from psyche_p2p.codec import Quantized
-from psyche_p2p.errors import LocalError, ResourceError, StorageError
-from psyche_p2p.ids import BatchInterval, RoundIndex
+from psyche_p2p.common.errors import LocalError, ResourceError, StorageError
+from psyche_p2p.common.ids import BatchInterval, RoundIndex
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.nn.transformer import Transformer, initial_model

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 import torch
 
+from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import LoRAConfig, ModelConfig
 from psyche_p2p.config.load import check_run_config
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.serving import PIECE_BYTES, BaseModelServer
-from psyche_p2p.errors import ModelError
-from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.model.checkpoint.base_model import describe_base, find_tokenizer, open_base
 from psyche_p2p.model.checkpoint.peft import ADAPTER_CONFIG
 from psyche_p2p.model.checkpoint.reader import open_checkpoint

@@ -11,7 +11,7 @@ import psutil
 import pytest
 import torch
 
-from psyche_p2p.errors import ResourceError
+from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.training.devices import awake, health, select
 from psyche_p2p.training.devices.select import (
     available_cores,

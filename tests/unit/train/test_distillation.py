@@ -21,10 +21,10 @@ from psyche_p2p.blobs import (
 )
 from psyche_p2p.blobs.summary import summarise_targets
 from psyche_p2p.codec import TopLogits
+from psyche_p2p.common.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
 from psyche_p2p.objectives.distillation import DistillationStats
 from psyche_p2p.objectives.evaluation import evaluate

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import ConfigError, ModelError, ResourceError
+from psyche_p2p.common.ids import RoundIndex, Tier
 from psyche_p2p.config import RunConfig
-from psyche_p2p.errors import ConfigError, ModelError, ResourceError
-from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.hf_decoder import build_hf_model

@@ -12,11 +12,11 @@ import pytest
 import torch
 from lab.trainer.commands import make_train
 
+from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import LoRAConfig, RunConfig, load_run_config
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.errors import ResourceError
-from psyche_p2p.ids import Tier
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.transformer import model_from_state
 from psyche_p2p.model.spec import memory as estimates

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.ids import MAX_TIER, BatchInterval, Helper
+from psyche_p2p.common.ids import MAX_TIER, BatchInterval, Helper
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.training.ipc.pipe import MessagePipe, PipeError, decode_message, encode_message
 

@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 from lab.trainer.commands import make_apply, make_train
 
+from psyche_p2p.common.errors import DataError
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder
 from psyche_p2p.data.prepare.preparation import Preparation, prepare
-from psyche_p2p.errors import DataError
 from psyche_p2p.training.ipc.messages import Evaluate
 from psyche_p2p.training.replicator import Replicator
 from psyche_p2p.training.state import open_replica_state, open_training_state

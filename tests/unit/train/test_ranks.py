@@ -14,8 +14,8 @@ import pytest
 import torch
 
 from psyche_p2p.codec import VectorLayout
+from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.config import load_run_config
-from psyche_p2p.errors import ResourceError
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.objectives.gradients import share_of

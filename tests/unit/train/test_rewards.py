@@ -11,8 +11,8 @@ from typing import Any, get_args
 import pytest
 
 from psyche_p2p.annotators.rewards import BUILT_IN, OWN, Completion, OwnReward, RewardFailed
+from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config.schema import RewardName
-from psyche_p2p.errors import ConfigError
 from psyche_p2p.runs.rewards import read_source
 
 WORD = "fox"

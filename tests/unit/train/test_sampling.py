@@ -9,9 +9,9 @@ import pytest
 import torch
 from lab.trainer.commands import make_train
 
+from psyche_p2p.common.errors import DataError
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.errors import DataError
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.training import sampling
 from psyche_p2p.training.ipc.messages import Generate, Progressed

@@ -15,9 +15,9 @@ from lab.trainer.audited_run import make_config as make_audited_config
 from lab.trainer.commands import make_train
 
 from psyche_p2p.blobs import read_layout
+from psyche_p2p.common.errors import ModelError, PsycheError
+from psyche_p2p.common.ids import BatchInterval, Helper, RoundIndex, Tier
 from psyche_p2p.config import RunConfig
-from psyche_p2p.errors import ModelError, PsycheError
-from psyche_p2p.ids import BatchInterval, Helper, RoundIndex, Tier
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import find_neurons
 from psyche_p2p.optim.aggregation import ROUNDING, list_stripes

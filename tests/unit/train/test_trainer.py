@@ -15,11 +15,11 @@ from torch import Tensor
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from psyche_p2p.common.errors import ModelError, ResourceError
+from psyche_p2p.common.ids import RoundIndex, Tier
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.errors import ModelError, ResourceError
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import RoundIndex, Tier
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec import param_root

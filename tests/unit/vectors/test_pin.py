@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from psyche_p2p import __version__
-from psyche_p2p.version import PROTOCOL_VERSION
+from psyche_p2p.common.version import PROTOCOL_VERSION
 from tests.support.paths import ROOT
 from tests.support.vectors.pin import (
     COMMAND,

@@ -10,9 +10,9 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from psyche_p2p import wire
-from psyche_p2p.errors import WireCode, WireError
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import MAX_TIER, BlobHash, EpochIndex, ParamRoot, PeerId, RoundIndex
+from psyche_p2p.common.errors import WireCode, WireError
+from psyche_p2p.common.ids import MAX_TIER, BlobHash, EpochIndex, ParamRoot, PeerId, RoundIndex
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.wire.codec import SPECS
 from tests.support import strategies as our
 

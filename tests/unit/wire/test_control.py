@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.errors import WireError
-from psyche_p2p.ids import PeerId, peer_id_from_bytes, peer_id_to_bytes
+from psyche_p2p.common.errors import WireError
+from psyche_p2p.common.ids import PeerId, peer_id_from_bytes, peer_id_to_bytes
 from psyche_p2p.wire import control
 from psyche_p2p.wire.generated import control_pb2 as pb
 from tests.support import strategies as our

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from psyche_p2p import wire
+from psyche_p2p.common.errors import WireCode, WireError
+from psyche_p2p.common.ids import RunId
+from psyche_p2p.common.version import PROTOCOL_VERSION
 from psyche_p2p.consensus import SignatureChecker
-from psyche_p2p.errors import WireCode, WireError
-from psyche_p2p.identity import Identity, verify
-from psyche_p2p.ids import RunId
-from psyche_p2p.version import PROTOCOL_VERSION
+from psyche_p2p.crypto.identity import Identity, verify
 from psyche_p2p.wire.generated import envelope_pb2
 from tests.support import strategies as our
 

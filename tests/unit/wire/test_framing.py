@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from psyche_p2p.errors import WireCode, WireError
+from psyche_p2p.common.errors import WireCode, WireError
 from psyche_p2p.wire import FrameDecoder, encode_frame
 from psyche_p2p.wire.framing import encode_varint
 

@@ -21,7 +21,6 @@ import numpy as np
 
 from lab.attacks import forgery
 from lab.attacks.catalogue import TRAINER_HARNESS, Attack, read_attack
-from psyche_p2p import events
 from psyche_p2p.blobs import (
     BlobStore,
     SealedBlob,
@@ -35,12 +34,13 @@ from psyche_p2p.blobs.manifest import compute_manifest
 from psyche_p2p.blobs.shards import read_index
 from psyche_p2p.cli.main import main
 from psyche_p2p.codec import TopLogits
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import BatchInterval, BlobHash, ParamRoot, PeerId, RoundIndex
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import Signed, State
 from psyche_p2p.coordinator.rounds import grace_ms
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval, BlobHash, ParamRoot, PeerId, RoundIndex
+from psyche_p2p.crypto.hashing import hash_bytes
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.member.effects import Effect, Send, Train
 from psyche_p2p.member.inputs import (
     AuditEnded,

@@ -11,7 +11,7 @@ import sys
 from enum import Enum
 from pathlib import Path
 
-from psyche_p2p.files import write_atomically
+from psyche_p2p.common.files import write_atomically
 
 TRAINER_HARNESS = (sys.executable, "-m", "lab.trainer")
 BYZANTINE_PEER = (sys.executable, "-m", "lab.attacks.byzantine_peer")

@@ -13,8 +13,8 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 
 from psyche_p2p.cli.network import run_until_signal
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import RunId, peer_id_to_bytes
+from psyche_p2p.common.ids import RunId, peer_id_to_bytes
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr, parse_multiaddr
 from psyche_p2p.net.limits import CallLimiter, CallLimits

@@ -16,8 +16,8 @@ import torch
 
 from lab.bench.report import check_bounds, check_option, report, time_in_turns
 from lab.localnet.options import config_option
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import LoRAConfig, ModelConfig, OptimizerConfig, load_run_config
-from psyche_p2p.errors import ExitCode
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes

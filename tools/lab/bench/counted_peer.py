@@ -20,10 +20,10 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from psyche_p2p import identity
 from psyche_p2p.api.session import Session
 from psyche_p2p.cli.main import main
 from psyche_p2p.coordinator import mempool, proposal
+from psyche_p2p.crypto import identity
 from psyche_p2p.member import history
 from psyche_p2p.net.gossip.pubsub import Gossip, GossipLimits
 from psyche_p2p.node import peer

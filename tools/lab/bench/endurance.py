@@ -22,8 +22,8 @@ from lab.bench.network import NetworkRun, Scenario, bench_folder, run_network
 from lab.bench.report import check_bounds, check_option, report
 from lab.localnet.options import config_option
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.events import Recorded, RoundClosed
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.events import Recorded, RoundClosed
 
 _MIB = 1 << 20
 _BEGIN, _MIDDLE, _LATE, _TENTH = 0.2, 0.55, 0.9, 0.1

@@ -13,8 +13,8 @@ import click
 
 from lab.bench.report import check_bounds, check_option, report
 from psyche_p2p.cli.options import PATH, with_options
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.files import write_atomically
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.files import write_atomically
 
 Result = dict[str, float]
 shared_options = with_options(

@@ -19,9 +19,9 @@ from lab.processes import Sample, sample
 from lab.trainer.options import TrainerOptions
 from lab.wan.links import PathProfile
 from lab.wan.network import Wan
+from psyche_p2p.common.errors import LocalError
+from psyche_p2p.common.events import Recorded
 from psyche_p2p.config import RunConfig, load_run_config
-from psyche_p2p.errors import LocalError
-from psyche_p2p.events import Recorded
 from psyche_p2p.observe.event_log import read_events
 
 _SAMPLE_EVERY_S = 1.0

@@ -10,7 +10,7 @@ from typing import Any
 
 import click
 
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode
 
 check_option = click.option("--check", is_flag=True, help="Fail if a figure misses its bound.")
 

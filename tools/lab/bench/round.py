@@ -26,8 +26,8 @@ from lab.localnet.plan import PSYCHE_PEER
 from lab.processes import Sample
 from lab.wan.links import parse_profile
 from psyche_p2p.cli.options import PATH, changes_option
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.events import Applied, Attested, Event, Recorded, RoundClosed, Trained
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.events import Applied, Attested, Event, Recorded, RoundClosed, Trained
 
 _PATH = "50ms,0,100mbit"
 _NOT_EMULATED = "none"

@@ -18,10 +18,10 @@ from lab.localnet.peer import Peer
 from lab.localnet.plan import Plan, make_run_config
 from lab.soak.waits import list_waits
 from lab.trainer.options import TrainerOptions
-from psyche_p2p import events
 from psyche_p2p.cli.options import PATH
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import ExitCode, LocalError
 from psyche_p2p.config import load_run_config
-from psyche_p2p.errors import ExitCode, LocalError
 from psyche_p2p.observe.event_log import follow_events
 
 MAX_SLOWDOWN = 1.15

@@ -19,8 +19,8 @@ from lab.localnet.options import config_option, stop_on_signals
 from lab.plot import plot_lines
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import PATH, changes_option
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.files import storage_error, write_atomically
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.files import storage_error, write_atomically
 
 LOCALNET = (sys.executable, "-m", "lab.localnet")
 MIXES = ("0,0,0", "0,1,1", "0,0,1", "0,1,1,1")

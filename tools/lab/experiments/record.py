@@ -11,10 +11,10 @@ from statistics import fmean
 from typing import Any
 
 from lab.localnet.peer import find_error_lines
-from psyche_p2p.errors import StorageError
-from psyche_p2p.events import Recorded, RoundClosed, Trained
-from psyche_p2p.files import write_atomically
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.events import Recorded, RoundClosed, Trained
+from psyche_p2p.common.files import write_atomically
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.observe.event_log import read_events
 
 

@@ -30,9 +30,9 @@ from lab.localnet.peer import Peer
 from lab.localnet.plan import DEFAULT_STEPS, Plan, make_run_config, require_helpers, require_tiers
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import PATH
+from psyche_p2p.common.files import storage_error
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.data.load import load_samples, pin_data
-from psyche_p2p.files import storage_error
 from psyche_p2p.model.spec.tokenizer_files import is_byte_level
 from psyche_p2p.observe.dashboard import Dashboard
 

@@ -13,11 +13,11 @@ from lab.localnet.display import Display, Lines, laggards
 from lab.localnet.outcome import Outcome, evaluate_run
 from lab.localnet.peer import Peer, Tally, end_all
 from lab.localnet.plan import Plan, identity_of, list_mirror_hosts, write_run_file
-from psyche_p2p.clock import SystemClock
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.errors import ExitCode, LocalError
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.errors import ExitCode, LocalError
-from psyche_p2p.identity import save_key
-from psyche_p2p.ids import PeerId
+from psyche_p2p.crypto.identity import save_key
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.node.founding import found_run
 from psyche_p2p.node.storage.home import Home

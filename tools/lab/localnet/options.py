@@ -19,9 +19,9 @@ from lab.localnet.plan import PSYCHE_PEER
 from lab.wan.links import parse_profile
 from lab.wan.network import Wan
 from psyche_p2p.cli.options import PATH, Option, changes_option, with_options
+from psyche_p2p.common.errors import ExitCode, StorageError
+from psyche_p2p.common.files import storage_error, write_atomically
 from psyche_p2p.config.load import shipped_names
-from psyche_p2p.errors import ExitCode, StorageError
-from psyche_p2p.files import storage_error, write_atomically
 
 SECONDS = click.FloatRange(0, min_open=True)
 

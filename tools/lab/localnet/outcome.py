@@ -13,8 +13,7 @@ from statistics import fmean
 from typing import Any
 
 from lab.localnet.peer import Peer, Tally
-from psyche_p2p.config import ModelConfig
-from psyche_p2p.events import (
+from psyche_p2p.common.events import (
     Audited,
     Diverged,
     Evaluated,
@@ -24,9 +23,10 @@ from psyche_p2p.events import (
     Restarted,
     Resynced,
 )
-from psyche_p2p.ids import Tier, short_id
+from psyche_p2p.common.ids import Tier, short_id
+from psyche_p2p.common.text import make_printable
+from psyche_p2p.config import ModelConfig
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.text import make_printable
 
 MAX_LEAP = 1.0
 """The most nats by which a training loss may leap. Batches alone differ by about half of it."""

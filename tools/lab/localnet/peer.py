@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from psyche_p2p.errors import ExitCode, ResourceError
-from psyche_p2p.events import (
+from psyche_p2p.common.errors import ExitCode, ResourceError
+from psyche_p2p.common.events import (
     Applied,
     Event,
     Finished,
@@ -31,7 +31,7 @@ from psyche_p2p.events import (
     Traffic,
     Trained,
 )
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 from psyche_p2p.observe.event_log import EventTail
 from psyche_p2p.observe.run_history import PeerHistory

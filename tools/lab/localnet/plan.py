@@ -9,14 +9,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from psyche_p2p.child import module_command
+from psyche_p2p.common.child import module_command
+from psyche_p2p.common.errors import ConfigError
+from psyche_p2p.common.files import write_atomically
 from psyche_p2p.config import RunConfig, toml_lines
 from psyche_p2p.config.load import apply_changes, check_run_config, parse_changes
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.data.hosts import host_of
 from psyche_p2p.data.load import Downloads, list_places, load_samples, pin_data
-from psyche_p2p.errors import ConfigError
-from psyche_p2p.files import write_atomically
-from psyche_p2p.identity import Identity
 
 DEFAULT_STEPS = 300
 PSYCHE_PEER = module_command("psyche_p2p.cli")

@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from lab.nat.routers import Internet, Nat
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.libp2p.daemon import Daemon, DaemonConfig
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.limits import CallLimits

@@ -22,7 +22,7 @@ from typing_extensions import Self
 from lab.wan import network
 from lab.wan.links import PathProfile
 from lab.wan.switch import DEVICE_NAME, kill_everyone_in
-from psyche_p2p.errors import ResourceError
+from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 
 _PROGRAMS = ("ip", "nft", "conntrack", "miniupnpd")

@@ -13,10 +13,10 @@ from lab.localnet.peer import Peer, Tally
 from lab.localnet.plan import PSYCHE_PEER, Plan, identity_of, make_run_config, write_run_file
 from lab.nat.routers import Internet, Nat
 from lab.trainer.options import TrainerOptions
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import LocalError
 from psyche_p2p.config import load_run_config
-from psyche_p2p.errors import LocalError
-from psyche_p2p.identity import save_key
+from psyche_p2p.crypto.identity import save_key
 
 _NANO = Path(__file__).parents[3] / "configs" / "nano.toml"
 _CHANGES = ("model.num_layers=1", "rounds.equal_batches=true", "committee.audit_fraction=0")

@@ -30,9 +30,9 @@ from lab.sim.shrink import describe, reduce_schedule, replay_command, shrink
 from lab.sim.timeline import draw_timeline
 from lab.sim.trace import Trace
 from lab.sim.world import Result, World
+from psyche_p2p.common.errors import ExitCode, PsycheError
+from psyche_p2p.common.files import write_atomically
 from psyche_p2p.coordinator import max_faulty
-from psyche_p2p.errors import ExitCode, PsycheError
-from psyche_p2p.files import write_atomically
 
 LIMIT_MS = 600_000
 PROGRESS_S = 2.0

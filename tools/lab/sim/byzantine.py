@@ -13,6 +13,8 @@ from lab.attacks.catalogue import SIMULATED, Attack
 from lab.sim import duties
 from lab.sim.peer import Disk, Environment, SimPeer
 from lab.sim.shards import ByzantineDataPlane
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import BlobHash, BlockHash, Height, PeerId, Signature, View
 from psyche_p2p.coordinator import (
     Signed,
     build_block,
@@ -22,9 +24,7 @@ from psyche_p2p.coordinator import (
 )
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.coordinator.tally import encode_held
-from psyche_p2p.errors import Rejected
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, Signature, View
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.member.effects import Effect, FetchUpdate, MakeTargets, Train
 from psyche_p2p.member.inputs import BlobHeld, LeaveRequested
 from psyche_p2p.member.member import Keys

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import (
+from psyche_p2p.common.ids import (
     BatchInterval,
     BlobHash,
     EpochIndex,
@@ -16,6 +15,7 @@ from psyche_p2p.ids import (
     SchemaHash,
     Tier,
 )
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.wire import Capabilities, Commitment, Join, Role
 from psyche_p2p.wire.messages import Ticket

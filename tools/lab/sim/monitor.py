@@ -7,17 +7,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from lab.sim import duties
-from psyche_p2p.coordinator import (
-    State,
-    Verify,
-    committee_at,
-    decode_command,
-    next_seed,
-    seed_message,
-)
-from psyche_p2p.coordinator.state.payouts import Statement
-from psyche_p2p.identity import SEED_CONTEXT
-from psyche_p2p.ids import (
+from psyche_p2p.common.ids import (
     BatchInterval,
     BlobHash,
     BlockHash,
@@ -27,6 +17,16 @@ from psyche_p2p.ids import (
     RunId,
     StateRoot,
 )
+from psyche_p2p.coordinator import (
+    State,
+    Verify,
+    committee_at,
+    decode_command,
+    next_seed,
+    seed_message,
+)
+from psyche_p2p.coordinator.state.payouts import Statement
+from psyche_p2p.crypto.identity import SEED_CONTEXT
 from psyche_p2p.wire import Block, DecidedBlock, Envelope, Phase, Proposal, Role, Vote, VoteStep
 from psyche_p2p.wire.commands import (
     CloseEpoch,

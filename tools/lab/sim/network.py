@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from psyche_p2p.ids import Height
+from psyche_p2p.common.ids import Height
 from psyche_p2p.wire import DecidedBlock, Envelope
 
 _REORDERED_DELAYS = 4

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 from lab.sim.peer import Environment
 from lab.sim.schedule import OrderKind
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.payouts import VestingHistory, get_paid_epoch
-from psyche_p2p.errors import Rejected
-from psyche_p2p.ids import RoundIndex
 from psyche_p2p.member.member import Keys
 from psyche_p2p.wire import Envelope
 from psyche_p2p.wire.messages import Amendment, OwnerAction, OwnerOrder, Payout

@@ -16,13 +16,13 @@ from lab.sim.shards import DataPlane, ShardTruth
 from lab.sim.signing import Notary
 from lab.sim.trace import Mark, Trace
 from lab.sim.transfers import Transfers
+from psyche_p2p.common.ids import BlobHash, Height, PeerId, RoundIndex
 from psyche_p2p.config import RunConfig
 from psyche_p2p.consensus import DUPLICATE_MS, Persist, SignatureChecker, WalRecord
 from psyche_p2p.consensus.wal import prune_records
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import DRAWN_ROUNDS, can_audit
 from psyche_p2p.coordinator.rewinds import is_rewinding
-from psyche_p2p.ids import BlobHash, Height, PeerId, RoundIndex
 from psyche_p2p.member.effects import (
     AppendBlock,
     ApplyRounds,

@@ -15,9 +15,9 @@ from typing import Any, Protocol, TypeAlias
 from lab.attacks.catalogue import Attack
 from lab.sim.monitor import Monitor
 from lab.sim.schedule import DISK_FAULTS, FaultKind, Schedule
+from psyche_p2p.common.ids import BlobHash, PeerId
 from psyche_p2p.coordinator import State
-from psyche_p2p.hashing import hash_parts
-from psyche_p2p.ids import BlobHash, PeerId
+from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.member.effects import CheckSums, FetchPiece, FetchSum, ReduceShard
 from psyche_p2p.member.inputs import Input, PieceFetched, ShardReduced, SumFetched, SumsChecked
 from psyche_p2p.wire.messages import AttestedBlob, Receipt, Reduction, ShardSum, SumAttestation

@@ -10,11 +10,11 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any
 
-from psyche_p2p.errors import WireError
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.identity import Identity, count_signature_bytes
-from psyche_p2p.identity import verify as verify_real
-from psyche_p2p.ids import BlockHash, PeerId, RunId, Signature
+from psyche_p2p.common.errors import WireError
+from psyche_p2p.common.ids import BlockHash, PeerId, RunId, Signature
+from psyche_p2p.crypto.hashing import hash_bytes
+from psyche_p2p.crypto.identity import Identity, count_signature_bytes
+from psyche_p2p.crypto.identity import verify as verify_real
 from psyche_p2p.wire import Envelope, Join, open_envelope
 from psyche_p2p.wire.envelope import ENVELOPE_CONTEXT, bytes_to_sign
 from psyche_p2p.wire.messages import KINDS

@@ -18,7 +18,9 @@ from lab.sim.shards import ShardTruth
 from lab.sim.signing import CountedKeys, Notary, make_identity
 from lab.sim.trace import Mark, Trace
 from lab.sim.transfers import Transfers
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import Unavailable
+from psyche_p2p.common.ids import BlobHash, Height, PeerId
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.consensus import IdentitySigner
@@ -30,9 +32,7 @@ from psyche_p2p.coordinator import (
 )
 from psyche_p2p.coordinator.state.committee import committee_at
 from psyche_p2p.coordinator.state.invitations import make_ticket, sign_invitation
-from psyche_p2p.errors import Unavailable
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.ids import BlobHash, Height, PeerId
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.member.effects import AppendBlock, Report, Stop
 from psyche_p2p.member.member import Keys
 from psyche_p2p.wire import Block, Envelope, Join, Phase, Proposal

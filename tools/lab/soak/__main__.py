@@ -29,8 +29,8 @@ from lab.soak.attacks import AttackRotation
 from lab.soak.faults import FaultInjector, most_away
 from lab.soak.report import Gauge, Report, make_report, report_lines
 from psyche_p2p.cli.exit_codes import run_command
+from psyche_p2p.common.ids import short_id
 from psyche_p2p.config import load_run_config
-from psyche_p2p.ids import short_id
 
 _TICK_S = 0.1
 _INTERRUPTED = 130

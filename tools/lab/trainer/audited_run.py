@@ -16,10 +16,18 @@ from lab.trainer.commands import make_train
 from lab.trainer.patch import Wrapper, wrap
 from psyche_p2p.blobs import Origin
 from psyche_p2p.blobs.shards import seal_sum
+from psyche_p2p.common.ids import (
+    BatchInterval,
+    BlobHash,
+    EpochIndex,
+    Helper,
+    RoundIndex,
+    Signature,
+    Tier,
+)
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits, needs_targets
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval, BlobHash, EpochIndex, Helper, RoundIndex, Signature, Tier
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.optim.aggregation import WeightedMean

@@ -11,9 +11,9 @@ import numpy as np
 
 from lab.attacks.catalogue import Attack, read_attack
 from lab.trainer.patch import Wrapper, wrap
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.data.manifest import Manifest
 from psyche_p2p.data.samples import Samples, SampleSource
-from psyche_p2p.ids import BatchInterval
 from psyche_p2p.training import __main__ as train
 from psyche_p2p.training.state import TrainingState
 

@@ -31,10 +31,10 @@ from psyche_p2p.blobs import (
 )
 from psyche_p2p.blobs.layout import draft_header
 from psyche_p2p.codec import BLOCK, Quantized, quantize
+from psyche_p2p.common.errors import LocalError
+from psyche_p2p.common.ids import BlobHash, EpochIndex, ParamRoot, PeerId, RoundIndex, Tier
 from psyche_p2p.config import decode_run_config, run_id
-from psyche_p2p.errors import LocalError
-from psyche_p2p.hashing import hash_bytes, hash_parts
-from psyche_p2p.ids import BlobHash, EpochIndex, ParamRoot, PeerId, RoundIndex, Tier
+from psyche_p2p.crypto.hashing import hash_bytes, hash_parts
 from psyche_p2p.model.spec.schema import (
     count_parameters,
     model_schema,

@@ -12,11 +12,11 @@ from lab.virtual.machine import Machine
 from lab.virtual.promises import Promises, require_each_sample_once, require_final_model
 from lab.virtual.scenes import ADAMW, SHORT_EPOCHS, tiny_run
 from lab.virtual.world import World
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import DiskFull, Unavailable
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import check_run_config, with_changes
 from psyche_p2p.data.load import load_samples
-from psyche_p2p.errors import DiskFull, Unavailable
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.runs.defaults import FULL_OPTIMIZER, with_default_rate

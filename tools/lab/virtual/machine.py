@@ -16,9 +16,9 @@ from lab.virtual.links import Link, Port
 from lab.virtual.loop import Timeline, VirtualLoop
 from lab.virtual.network import ADDRESS, Internet, VirtualNetwork
 from lab.virtual.trainer import Device, VirtualTrainer
-from psyche_p2p import events
-from psyche_p2p.identity import Identity, save_key
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.crypto.identity import Identity, save_key
 from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.node.driver import Driver
 from psyche_p2p.node.jobs.checkpoints import TrainedModel

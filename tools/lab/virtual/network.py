@@ -10,8 +10,8 @@ from random import Random
 
 from lab.virtual.links import Port
 from lab.virtual.rpc import VirtualRpc, VirtualServer
-from psyche_p2p import events
-from psyche_p2p.ids import PeerId, RunId
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import PeerId, RunId
 from psyche_p2p.net.dht.records import FoundPeer, FoundRun, parse_peer_record, parse_run_listings
 from psyche_p2p.net.libp2p.multiaddr import parse_multiaddr
 from psyche_p2p.net.network import Location

@@ -11,10 +11,10 @@ from statistics import median_low
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import read_saved_root
 from lab.virtual.world import World
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
-from psyche_p2p.ids import BatchInterval
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.model.spec.schema import count_parameters

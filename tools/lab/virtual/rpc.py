@@ -15,8 +15,8 @@ from grpc import StatusCode
 from grpc.aio import EOF, AioRpcError, Metadata
 
 from lab.virtual.links import Port
-from psyche_p2p.certificate import TlsCertificate
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.crypto.certificate import TlsCertificate
 from psyche_p2p.net.bulk.client import BulkClient, CallTimeouts, Contact, MakePass
 from psyche_p2p.net.bulk.server import ServerLimits
 from psyche_p2p.net.transport.auth import MemberTrust

@@ -8,13 +8,13 @@ from typing import Any
 
 from lab.virtual.machine import Machine
 from lab.virtual.world import World
+from psyche_p2p.common.events import Applied, MemberChanged, PeerFaulted, Rewound
+from psyche_p2p.common.ids import Height, ParamRoot
 from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.config.load import parse_changes, with_changes
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.blocks import decode_command
-from psyche_p2p.events import Applied, MemberChanged, PeerFaulted, Rewound
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import Height, ParamRoot
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.node.blocks.orders import give_order

@@ -13,7 +13,7 @@ import torch
 from typing_extensions import Self
 
 from lab.trainer.byzantine import TamperedSamples
-from psyche_p2p.errors import PsycheError, Unavailable
+from psyche_p2p.common.errors import PsycheError, Unavailable
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.node.jobs.trainer_client import TrainerFailed
 from psyche_p2p.optim.replica import Replica

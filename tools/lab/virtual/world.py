@@ -18,14 +18,14 @@ from lab.virtual.disks import Disks
 from lab.virtual.loop import Timeline
 from lab.virtual.machine import Machine
 from lab.virtual.network import Internet
-from psyche_p2p import events
+from psyche_p2p.common import events
+from psyche_p2p.common.files import allow_open_files
+from psyche_p2p.common.ids import Tier
+from psyche_p2p.common.log import ROOT_LOGGER, HumanFormatter
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.state.invitations import ANY_RUN
-from psyche_p2p.files import allow_open_files
-from psyche_p2p.identity import Identity, save_key
-from psyche_p2p.ids import Tier
-from psyche_p2p.log import ROOT_LOGGER, HumanFormatter
+from psyche_p2p.crypto.identity import Identity, save_key
 from psyche_p2p.node.blocks.light_client import LightClient, visit
 from psyche_p2p.node.founding import found_run
 from psyche_p2p.node.joining.invite_code import addresses_of, make_invite_code, make_voucher

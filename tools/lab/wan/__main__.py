@@ -21,7 +21,7 @@ from lab.wan.network import DEFAULT_MTU, Wan, why_unavailable
 from lab.wan.proxy import TcpProxy
 from psyche_p2p.cli.exit_codes import run_command
 from psyche_p2p.cli.options import with_options
-from psyche_p2p.errors import ExitCode, ResourceError
+from psyche_p2p.common.errors import ExitCode, ResourceError
 
 _GRACE_S = 5.0
 

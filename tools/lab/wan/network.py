@@ -22,8 +22,8 @@ from typing_extensions import Self
 
 from lab.wan.links import Counters, PathProfile
 from lab.wan.switch import MAX_PEERS, TUN_DEVICE, address_of, kill_everyone_in
-from psyche_p2p.child import module_command
-from psyche_p2p.errors import ResourceError
+from psyche_p2p.common.child import module_command
+from psyche_p2p.common.errors import ResourceError
 
 DEFAULT_MTU = 1500
 _CLOSE_S = 15.0

@@ -17,7 +17,7 @@ import threading
 from pathlib import Path
 from typing import Any, Literal
 
-from psyche_p2p.events import (
+from psyche_p2p.common.events import (
     Applied,
     Event,
     Finished,
@@ -32,8 +32,8 @@ from psyche_p2p.events import (
     Traffic,
     Trained,
 )
-from psyche_p2p.identity import load_key
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.ids import PeerId
+from psyche_p2p.crypto.identity import load_key
 from psyche_p2p.observe.event_log import EventLog, read_events
 
 _ROUND_S = 0.01

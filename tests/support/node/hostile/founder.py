@@ -26,6 +26,7 @@ from psyche_p2p.config.families import (
     import_pretrained,
     parse_pretrained,
 )
+from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.manifest import (
     BlockHasher,
     Manifest,
@@ -33,7 +34,6 @@ from psyche_p2p.data.manifest import (
     digest_of_blocks,
     encode_manifest,
 )
-from psyche_p2p.hashing import hash_bytes
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.model.spec.lora import without_adapter
 from tests.support.coordinator.world import identity, make_config

@@ -37,11 +37,11 @@ from unittest.mock import patch
 
 from lab.trainer.commands import make_train
 
+from psyche_p2p.common.errors import PsycheError, Unavailable
+from psyche_p2p.common.ids import RoundIndex, Tier
 from psyche_p2p.config import RunConfig, decode_run_config, run_id
 from psyche_p2p.coordinator.state.rules import rules_of
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits
-from psyche_p2p.errors import PsycheError, Unavailable
-from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.node.consent import obtain_consent
 from psyche_p2p.node.jobs.local_model import load_model

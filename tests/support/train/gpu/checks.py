@@ -20,8 +20,8 @@ import torch
 
 from psyche_p2p.annotators.targets import TeacherTargets
 from psyche_p2p.api import doctor_gpu
-from psyche_p2p.errors import PsycheError, ResourceError
-from psyche_p2p.ids import Helper, Tier
+from psyche_p2p.common.errors import PsycheError, ResourceError
+from psyche_p2p.common.ids import Helper, Tier
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn import loss
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens

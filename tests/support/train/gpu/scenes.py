@@ -16,11 +16,11 @@ from lab.trainer.audited_run import make_config, make_setup
 from lab.trainer.commands import make_train
 
 import psyche_p2p
+from psyche_p2p.common.ids import EpochIndex, Helper, Tier
 from psyche_p2p.config import LoRAConfig, RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits, needs_targets
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import EpochIndex, Helper, Tier
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import open_checkpoint

@@ -12,9 +12,9 @@ from lab.experiments.record import Cell, Record, find_record, make_record, save_
 from lab.experiments.report import curves_of, make_rows, table_lines
 from lab.plot import plot_lines
 
-from psyche_p2p.errors import StorageError
-from psyche_p2p.events import RoundClosed, Trained
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.events import RoundClosed, Trained
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.observe.event_log import EventLog
 
 MIXES = ("0,0,0", "0,1,1")

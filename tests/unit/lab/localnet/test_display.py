@@ -10,7 +10,7 @@ from lab.localnet.display import Display, Lines, LiveTable
 from lab.localnet.peer import Peer, Tally
 from lab.localnet.plan import identity_of
 
-from psyche_p2p.events import Applied, PhaseEntered, Recorded, RoundClosed, Trained
+from psyche_p2p.common.events import Applied, PhaseEntered, Recorded, RoundClosed, Trained
 
 
 def peers(folder: Path) -> list[Peer]:

@@ -9,7 +9,7 @@ from lab.localnet.outcome import evaluate_run, find_differences, last_root
 from lab.localnet.peer import Peer, Tally
 from lab.localnet.plan import identity_of
 
-from psyche_p2p.events import (
+from psyche_p2p.common.events import (
     Applied,
     Diverged,
     Evaluated,

@@ -12,8 +12,8 @@ from lab.localnet.plan import Plan, identity_of
 from lab.soak.attacks import ROTATION, AttackRotation
 from lab.soak.waits import Wait, list_waits
 
+from psyche_p2p.common.events import Recorded, RoundClosed
 from psyche_p2p.config import load_run_config
-from psyche_p2p.events import Recorded, RoundClosed
 from tests.support.node.builders import NANO
 
 LONG_S = 3600.0

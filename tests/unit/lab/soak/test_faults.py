@@ -9,8 +9,8 @@ from lab.localnet.peer import Peer, Tally
 from lab.localnet.plan import identity_of
 from lab.soak.faults import Fault, Kind, sum_up
 
-from psyche_p2p.events import Applied, Recorded, RoundClosed
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.events import Applied, Recorded, RoundClosed
+from psyche_p2p.common.ids import PeerId
 
 FREED_AT_ROUND = 10
 

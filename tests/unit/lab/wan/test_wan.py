@@ -13,7 +13,7 @@ import pytest
 from lab.wan.links import PathProfile
 from lab.wan.network import Wan, why_unavailable
 
-from psyche_p2p.errors import ResourceError
+from psyche_p2p.common.errors import ResourceError
 from tests.support.processes import expect_all_ended, open_pidfd
 
 TOOL = [sys.executable, "-m", "lab.wan"]

@@ -21,8 +21,8 @@ from lab.bench.report import check_bounds, check_option, report
 from lab.sim.network import LinkModel
 from lab.sim.schedule import SHARD_ATTACKS, Schedule
 from lab.sim.world import World
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.coordinator import committee_at, compute_quorum, max_faulty
-from psyche_p2p.errors import ExitCode
 
 LIMIT_MS = 30_000
 """For a round, at most."""

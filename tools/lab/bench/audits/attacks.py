@@ -29,10 +29,10 @@ from lab.virtual.scenes import (
     tiny_run,
 )
 from lab.virtual.world import World, open_world
+from psyche_p2p.common.errors import ExitCode, Rejected
+from psyche_p2p.common.events import Audited, MemberChanged, PhaseEntered, Rewound, RoundClosed
 from psyche_p2p.config import RunConfig
 from psyche_p2p.data.load import load_samples
-from psyche_p2p.errors import ExitCode, Rejected
-from psyche_p2p.events import Audited, MemberChanged, PhaseEntered, Rewound, RoundClosed
 from psyche_p2p.model.nn.transformer import Transformer
 
 MOST_ROUNDS = {Attack.OTHER_TEXT: 50, Attack.CONSTANT_PUSH: 15}

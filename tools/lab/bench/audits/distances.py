@@ -32,9 +32,9 @@ from lab.trainer.audited_run import (
     make_setup,
 )
 from lab.trainer.commands import make_train
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.ids import BatchInterval, Helper, Tier
 from psyche_p2p.config import LoRAConfig, ModelConfig
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.ids import BatchInterval, Helper, Tier
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import open_checkpoint

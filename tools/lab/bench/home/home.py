@@ -11,7 +11,7 @@ import click
 
 from lab.bench.figures import Figure, print_figures, seed_option
 from lab.bench.report import check_option
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode
 
 
 @click.command(epilog="Example: tools/bench home random --quick --check")

@@ -21,9 +21,9 @@ from lab.localnet.peer import Peer
 from lab.localnet.plan import Plan, make_run_config
 from lab.processes import children
 from lab.trainer.options import TrainerOptions
+from psyche_p2p.common.errors import LocalError
+from psyche_p2p.common.events import Restarted
 from psyche_p2p.config import load_run_config
-from psyche_p2p.errors import LocalError
-from psyche_p2p.events import Restarted
 
 _SMALL = (
     "model.num_layers=1",

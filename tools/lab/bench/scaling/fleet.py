@@ -37,9 +37,9 @@ from lab.localnet.plan import Plan, make_run_config
 from lab.text import read_speeches
 from lab.trainer.options import TrainerOptions
 from psyche_p2p.cli.options import PATH, changes_option
+from psyche_p2p.common.errors import LocalError
+from psyche_p2p.common.events import RoundClosed, Traffic
 from psyche_p2p.config import load_run_config
-from psyche_p2p.errors import LocalError
-from psyche_p2p.events import RoundClosed, Traffic
 from psyche_p2p.observe.event_log import read_events
 
 MAX_SENT_MB = 62.0

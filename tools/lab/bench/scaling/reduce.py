@@ -14,8 +14,8 @@ import numpy as np
 
 from lab.bench.report import report
 from psyche_p2p.codec import BLOCK, Quantized, Stripe, quantize
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import ModelConfig, OptimizerConfig
-from psyche_p2p.errors import ExitCode
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import Step

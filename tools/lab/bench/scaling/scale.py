@@ -21,7 +21,7 @@ from lab.sim.duties import TOKENS_PER_S
 from lab.sim.network import LinkModel
 from lab.sim.schedule import Schedule
 from lab.sim.world import SEQUENCE_LENGTH, World
-from psyche_p2p.errors import LocalError
+from psyche_p2p.common.errors import LocalError
 
 MAX_BITS, MAX_GROWTH, MIN_BUSY, MAX_SLOWDOWN = 11.8, 1.15, 0.75, 1.5
 BITS = 2

@@ -10,7 +10,7 @@ import click
 from lab.bench.report import check_bounds, check_option, report
 from lab.virtual.scenes import play_smoke
 from lab.virtual.world import open_world
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode
 
 _MOST_CPU_S = 5.0
 

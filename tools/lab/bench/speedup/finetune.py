@@ -46,12 +46,12 @@ from lab.localnet.peer import Peer, Tally, end_all
 from lab.localnet.plan import PSYCHE_PEER
 from lab.simulate_training import Setting
 from lab.text import read_speeches
-from psyche_p2p.child import module_command
+from psyche_p2p.common.child import module_command
+from psyche_p2p.common.errors import ExitCode, LocalError
+from psyche_p2p.common.events import Audited
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import load_run_config
 from psyche_p2p.data.load import load_samples
-from psyche_p2p.errors import ExitCode, LocalError
-from psyche_p2p.events import Audited
-from psyche_p2p.ids import PeerId
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.node.options import ADAPTER_FOLDER, RUN_FILE, TOKENS_FOLDER

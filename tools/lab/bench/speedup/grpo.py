@@ -32,9 +32,9 @@ from lab.localnet.options import stop_on_signals
 from lab.localnet.peer import Peer, Tally, end_all
 from lab.localnet.plan import PSYCHE_PEER
 from psyche_p2p.annotators.sampler import CachedSampler, Decoding, Noise, Prompt
-from psyche_p2p.child import module_command
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.ids import PeerId, RunId
+from psyche_p2p.common.child import module_command
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.ids import PeerId, RunId
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.transformer import model_from_state

@@ -20,7 +20,7 @@ from pydantic import TypeAdapter
 
 from lab.bench.speedup.contest import Entry, compute_training_s
 from lab.dense import RIVAL_MUON, compute_gradients, make_optimizer
-from psyche_p2p.files import write_atomically
+from psyche_p2p.common.files import write_atomically
 
 _MATCHMAKING_S = 5.0
 

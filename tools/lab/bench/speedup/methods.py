@@ -18,9 +18,9 @@ from lab.dense import RIVAL_MUON, make_optimizer, take_step
 from lab.simulate_training import Simulation, train_dense
 from lab.wan.links import parse_profile
 from lab.wan.network import Wan
-from psyche_p2p.child import module_command
+from psyche_p2p.common.child import module_command
+from psyche_p2p.common.errors import LocalError
 from psyche_p2p.config.schema import CommitteeConfig
-from psyche_p2p.errors import LocalError
 from psyche_p2p.model.spec.schema import count_parameters
 
 _PARAMETERS = count_parameters(MODEL)

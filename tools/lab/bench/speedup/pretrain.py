@@ -26,7 +26,7 @@ from lab.bench.network import bench_folder
 from lab.bench.speedup.contest import SECONDS, Entry, Recipe
 from lab.bench.speedup.methods import train_ddp, train_diloco, train_hivemind, train_psyche
 from lab.localnet.options import stop_on_signals
-from psyche_p2p.errors import ExitCode
+from psyche_p2p.common.errors import ExitCode
 
 OURS = "psyche-p2p"
 METHODS: dict[str, Callable[[Entry], Result]] = {

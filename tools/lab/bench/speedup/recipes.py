@@ -27,10 +27,10 @@ from lab.bench.speedup import contest, peft_alone
 from lab.bench.speedup.finetune import MODEL, RANK, make_job, measure_loss
 from lab.simulate_training import Setting, Simulation
 from lab.text import make_samples, read_speeches
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import LoRAConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.tokens import READ_ONLY
-from psyche_p2p.errors import ExitCode
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import open_checkpoint

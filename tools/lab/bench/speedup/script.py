@@ -26,7 +26,7 @@ from lab.bench.speedup.finetune import MIN_SPEEDUP, MODEL, list_cores, pin
 from lab.localnet.options import stop_on_signals
 from lab.scripts.machines import WATCHED, open_machines
 from lab.text import read_speeches
-from psyche_p2p.errors import ExitCode, LocalError
+from psyche_p2p.common.errors import ExitCode, LocalError
 from psyche_p2p.model.checkpoint.pretrained import find_model
 
 _STEPS = 20

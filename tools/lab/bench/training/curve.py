@@ -32,10 +32,10 @@ from lab.localnet.outcome import MAX_LEAP, measure_leap
 from lab.simulate_training import Setting, Simulation
 from lab.text import make_samples, tokenize_speeches
 from psyche_p2p.cli.options import changes_option
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import load_run_config
 from psyche_p2p.config.load import parse_changes, with_changes
 from psyche_p2p.data.samples import load_builtin_samples
-from psyche_p2p.errors import ExitCode
 
 STORED = Path(__file__).parent / "nano-curve.json"
 _TOLERANCE = 0.02

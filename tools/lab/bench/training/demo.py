@@ -16,8 +16,8 @@ from lab.bench.network import bench_folder
 from lab.bench.report import check_bounds, check_option, report
 from lab.localnet.demo import read_demo_text
 from lab.localnet.outcome import MAX_LEAP
-from psyche_p2p.child import module_command
-from psyche_p2p.errors import ExitCode, LocalError
+from psyche_p2p.common.child import module_command
+from psyche_p2p.common.errors import ExitCode, LocalError
 
 _MAX_LOSS = 1.48
 _MIN_KNOWN_WORDS = 0.7

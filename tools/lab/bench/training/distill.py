@@ -25,6 +25,7 @@ from lab.bench.report import check_bounds, check_option, report
 from psyche_p2p.annotators.scores import Scoring, score_conversations
 from psyche_p2p.annotators.teachers import ModelTeacher
 from psyche_p2p.api.stages import train_stages
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.data.prepare.conversations import Conversations, open_conversations
 from psyche_p2p.data.prepare.encoders import Ids
 from psyche_p2p.data.prepare.harmony import ANSWER, MODES, START, Dialect
@@ -32,7 +33,6 @@ from psyche_p2p.data.prepare.preparation import prepare
 from psyche_p2p.data.prepare.synth import plan_synth
 from psyche_p2p.data.samples import PADDING
 from psyche_p2p.data.tokens import READ_ONLY, open_token_files, read_dataset_info, write_corpus
-from psyche_p2p.errors import ExitCode
 from psyche_p2p.model.spec.packing import mark_begin, to_ids
 from psyche_p2p.node.options import Listen, PeerOptions
 from psyche_p2p.objectives.cross_entropy import find_spans, span_shares

@@ -25,7 +25,7 @@ from lab.bench.figures import Figure, print_figures
 from lab.bench.report import check_option, median_ratio, time_in_turns
 from lab.gpu.meter import Meter
 from lab.gpu.plug import plug_in, why_unavailable
-from psyche_p2p.errors import ExitCode, ResourceError
+from psyche_p2p.common.errors import ExitCode, ResourceError
 from psyche_p2p.model.spec.schema import count_parameters
 
 _FREE_BYTES = 24 * 10**9

@@ -32,7 +32,7 @@ from lab.localnet.options import stop_on_signals
 from lab.localnet.plan import PSYCHE_PEER
 from lab.processes import take_peaks
 from psyche_p2p.cli.options import PATH
-from psyche_p2p.errors import ExitCode, LocalError
+from psyche_p2p.common.errors import ExitCode, LocalError
 
 _SAMPLE_S = 0.2
 _TOLERANCE, _MAX_SILENCE_S = 0.3, 5.0

@@ -25,12 +25,12 @@ from lab.bench.network import bench_folder
 from lab.bench.report import check_bounds, check_option, report
 from lab.trainer.commands import make_apply, make_train
 from psyche_p2p.cli.options import PATH
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
 from psyche_p2p.config.schema import MAX_BLOB_BYTES
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import BatchInterval
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.node.options import BASE_FOLDER, CHECKPOINT_FOLDER, RUN_FILE, TOKENS_FOLDER

@@ -24,10 +24,10 @@ import grpc
 from lab.bench.report import median_ratio, report, time_in_turns
 from lab.bench.transfer.peer import TransferPeer, contact_of, make_certificates, seal_bytes
 from lab.processes import sample
-from psyche_p2p.certificate import TLS_SERVER_NAME
+from psyche_p2p.common.errors import LocalError
+from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.config import load_run_config
-from psyche_p2p.errors import LocalError
-from psyche_p2p.ids import BlobHash
+from psyche_p2p.crypto.certificate import TLS_SERVER_NAME
 from psyche_p2p.net.allocator import keep_freed_memory
 from psyche_p2p.net.bulk.client import Contact
 

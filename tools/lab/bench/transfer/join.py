@@ -30,8 +30,8 @@ from lab.localnet.options import config_option
 from lab.localnet.plan import Plan, make_run_config, write_run_file
 from lab.wan.links import PathProfile
 from psyche_p2p.cli.options import PATH, changes_option
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import load_run_config
-from psyche_p2p.errors import ExitCode
 from psyche_p2p.net.download.swarm_plan import PlanRules
 
 DONORS = 4

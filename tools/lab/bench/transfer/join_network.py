@@ -21,7 +21,7 @@ from lab.bench.transfer.join_peers import JOINER, PreparedRun, Request
 from lab.bench.transfer.peer import identity_of
 from lab.wan.links import PathProfile
 from lab.wan.network import Wan
-from psyche_p2p.events import WeightsDownloadProgressed
+from psyche_p2p.common.events import WeightsDownloadProgressed
 
 _PEERS = (sys.executable, "-m", "lab.bench.transfer.join_peers")
 _GIVE_UP_S = 240.0

@@ -16,10 +16,10 @@ from pathlib import Path
 from typing import Any
 
 from lab.bench.transfer.peer import TransferPeer, contact_of
+from psyche_p2p.common.events import Event
+from psyche_p2p.common.ids import BlobHash, PeerId, Tier
 from psyche_p2p.config import RunConfig, decode_run_config
 from psyche_p2p.coordinator import State, decode_state
-from psyche_p2p.events import Event
-from psyche_p2p.ids import BlobHash, PeerId, Tier
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.net.allocator import keep_freed_memory
 from psyche_p2p.net.bulk.chunks import OpenBlob

@@ -12,10 +12,10 @@ from pathlib import Path
 import numpy as np
 
 from lab.bench.transfer.peer import STORE_BYTES, identity_of, make_certificates
+from psyche_p2p.common.ids import BlobHash, Tier
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config, run_id
 from psyche_p2p.consensus import IdentitySigner
 from psyche_p2p.coordinator import encode_state, genesis_state
-from psyche_p2p.ids import BlobHash, Tier
 from psyche_p2p.training.ipc.messages import Ready, Setup, Snapshot
 from psyche_p2p.training.ipc.pipe import encode_message
 from psyche_p2p.training.state import open_training_state

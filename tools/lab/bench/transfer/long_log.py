@@ -15,6 +15,7 @@ from typing import Any
 from lab.sim import duties
 from lab.sim.signing import make_identity
 from psyche_p2p import coordinator
+from psyche_p2p.common.ids import BlobHash, BlockHash, Height, PeerId, RoundIndex, Tier, View
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.consensus.anchors import AnchorBuilder
 from psyche_p2p.coordinator import Signed, State, Statements
@@ -24,7 +25,6 @@ from psyche_p2p.coordinator.log_format import (
     sign_genesis,
 )
 from psyche_p2p.coordinator.state.signed import trust
-from psyche_p2p.ids import BlobHash, BlockHash, Height, PeerId, RoundIndex, Tier, View
 from psyche_p2p.model.spec.schema import model_schema, schema_hash
 from psyche_p2p.wire import (
     Attestation,

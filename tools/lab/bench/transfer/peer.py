@@ -10,12 +10,12 @@ from pathlib import Path
 import numpy as np
 
 from psyche_p2p.blobs import BlobStore, Origin, SealedBlob, seal_dense
-from psyche_p2p.certificate import TlsCertificate, make_certificate
-from psyche_p2p.clock import SystemClock
+from psyche_p2p.common.clock import SystemClock
+from psyche_p2p.common.ids import EpochIndex, RoundIndex, RunId, SchemaHash, Tier
 from psyche_p2p.config import RunConfig
-from psyche_p2p.hashing import hash_bytes
-from psyche_p2p.identity import Identity
-from psyche_p2p.ids import EpochIndex, RoundIndex, RunId, SchemaHash, Tier
+from psyche_p2p.crypto.certificate import TlsCertificate, make_certificate
+from psyche_p2p.crypto.hashing import hash_bytes
+from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.net.bulk.client import Contact
 from psyche_p2p.net.bulk.rpc import StreamRpc
 from psyche_p2p.net.gossip.statement_pool import StatementPool

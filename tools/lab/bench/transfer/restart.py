@@ -20,7 +20,7 @@ from lab.bench.transfer.long_log import LongRun
 from lab.localnet.plan import write_run_file
 from lab.sim.schedule import Schedule
 from lab.sim.world import make_config
-from psyche_p2p import events
+from psyche_p2p.common import events
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.node.storage.block_log import BlockLog

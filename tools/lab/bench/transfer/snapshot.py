@@ -17,10 +17,10 @@ from lab.bench.report import check_bounds, check_option, report
 from psyche_p2p.blobs import MAX_BLOB_BYTES, BlobStore, Origin, read_dense, read_layout, seal_dense
 from psyche_p2p.cli.options import changes_option
 from psyche_p2p.codec import VectorLayout
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.common.ids import RoundIndex, Tier
 from psyche_p2p.config import load_run_config, run_id
 from psyche_p2p.config.load import parse_changes, with_changes
-from psyche_p2p.errors import ExitCode
-from psyche_p2p.ids import RoundIndex, Tier
 from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
 from psyche_p2p.training.ipc.formats import ANY_EPOCH
 from psyche_p2p.wire import BlobKind

@@ -8,7 +8,7 @@ readers check it before they parse the rest (docs/reference/protocol.md, "Versio
 
 from __future__ import annotations
 
-from psyche_p2p.errors import VersionError
+from psyche_p2p.common.errors import VersionError
 
 PROTOCOL_VERSION = 10
 MAX_PROTOCOL_VERSION = 999_999_999

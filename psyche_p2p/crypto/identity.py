@@ -27,12 +27,10 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from nacl import bindings
 from nacl.exceptions import CryptoError
 
-from psyche_p2p import vrf
-from psyche_p2p.clock import SYSTEM_ENTROPY
-from psyche_p2p.errors import IdentityError
-from psyche_p2p.files import storage_error, write_atomically
-from psyche_p2p.hashing import hash_bytes, hash_parts
-from psyche_p2p.ids import (
+from psyche_p2p.common.clock import SYSTEM_ENTROPY
+from psyche_p2p.common.errors import IdentityError
+from psyche_p2p.common.files import storage_error, write_atomically
+from psyche_p2p.common.ids import (
     PUBLIC_KEY_BYTES,
     SIGNATURE_BYTES,
     PeerId,
@@ -41,6 +39,8 @@ from psyche_p2p.ids import (
     peer_id_from_public_key,
     public_key_from_peer_id,
 )
+from psyche_p2p.crypto import vrf
+from psyche_p2p.crypto.hashing import hash_bytes, hash_parts
 
 SEED_BYTES = 32
 KEY_FILE_BYTES = 68

@@ -15,7 +15,7 @@ from dataclasses import asdict, dataclass, fields
 from functools import cache, partial
 from typing import Any, ClassVar, Literal, TypeAlias, get_args, get_origin, get_type_hints
 
-from psyche_p2p.ids import PeerId
+from psyche_p2p.common.ids import PeerId
 
 
 @dataclass(frozen=True, slots=True)

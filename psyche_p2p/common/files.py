@@ -21,7 +21,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from psyche_p2p.errors import DiskFull, StorageError
+from psyche_p2p.common.errors import DiskFull, StorageError
 
 # Arguments of renameat2, from <fcntl.h> and <linux/fs.h>.
 _AT_FDCWD = -100

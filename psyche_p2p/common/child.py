@@ -22,7 +22,7 @@ def module_command(module: str) -> tuple[str, ...]:
 
 def _run_module() -> None:
     if not getattr(sys.flags, "safe_path", False):
-        del sys.path[0]  # this directory, whose `data` and `model` are no top-level packages
+        del sys.path[0]  # this directory, whose `log` and `errors` are no top-level modules
     os.environ["PYTHONSAFEPATH"] = "1"  # for the interpreters that libraries start
     runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
 

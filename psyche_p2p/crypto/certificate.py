@@ -17,9 +17,9 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import NameOID
 
-from psyche_p2p.hashing import hash_bytes, hash_parts
-from psyche_p2p.identity import Identity, verify
-from psyche_p2p.ids import PeerId, Signature
+from psyche_p2p.common.ids import PeerId, Signature
+from psyche_p2p.crypto.hashing import hash_bytes, hash_parts
+from psyche_p2p.crypto.identity import Identity, verify
 
 TLS_SERVER_NAME = "peer"
 FINGERPRINT_CONTEXT = "tls-certificate"

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from psyche_p2p.child import module_command
+from psyche_p2p.common.child import module_command
 
 
 class WorkerEnded(Exception):

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timezone
 from typing import Any, TextIO
 
-from psyche_p2p.text import is_printable
+from psyche_p2p.common.text import is_printable
 
 ROOT_LOGGER = "psyche_p2p"
 PROGRESS_LOGGER = f"{ROOT_LOGGER}.progress"

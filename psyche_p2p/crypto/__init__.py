@@ -1,0 +1,1 @@
+"""Hashes, a peer's key and signatures, its TLS certificate, and the VRF."""
