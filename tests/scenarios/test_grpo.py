@@ -11,7 +11,7 @@ from lab.virtual.world import World
 from psyche_p2p.common import events
 from psyche_p2p.config.load import with_changes
 from tests.support.model.chat_model import write_chat_model
-from tests.support.train.grpo import create_grpo_run
+from tests.support.training.grpo import create_grpo_run
 
 
 def play(world: World, folder: Path, rounds: int) -> list[Machine]:

@@ -21,9 +21,9 @@ from psyche_p2p.model.spec.packing import read_weights
 from psyche_p2p.observe.event_log import read_events
 from psyche_p2p.runs.request import BATCH_KEY
 from psyche_p2p.runs.stages import STAGES, StagedPlan, configure_stage
-from tests.integration.distill.test_teachers import save_tiny_model
+from tests.integration.annotators.test_teachers import save_tiny_model
 from tests.support.data.synth_rows import write_synth
-from tests.unit.train.test_distillation import TEACHER
+from tests.unit.training.test_distillation import TEACHER
 
 LENGTH = 88
 COMMAND = ["distill", "tokens", "--student", "small", "--out", "out"]

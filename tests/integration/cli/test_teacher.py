@@ -11,8 +11,8 @@ from psyche_p2p.cli.exit_codes import _exit_code
 from psyche_p2p.cli.main import cli
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.data.prepare.harmony import VOCAB_SIZE
+from tests.support.annotators.teacher_server import serve
 from tests.support.data.synth_rows import write_synth
-from tests.support.distill.teacher_server import serve
 
 
 def test_a_server_scores_prepared_data(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -13,7 +13,7 @@ from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
 from psyche_p2p.model.nn.transformer import compute_loss
 from psyche_p2p.training.teacher import load_hf_model
-from tests.integration.distill.test_teachers import save_tiny_model
+from tests.integration.annotators.test_teachers import save_tiny_model
 
 
 def upcycle(*arguments: str) -> int:

@@ -28,7 +28,7 @@ from psyche_p2p.training.ipc.messages import (
     Trained,
 )
 from psyche_p2p.training.ipc.rounds import compute_norm_bound, list_shards
-from tests.support.train.process import start_trainer
+from tests.support.training.process import start_trainer
 from tests.unit.node.test_trainer_client import BITS, result_of, setup_in
 
 

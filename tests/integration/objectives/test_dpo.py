@@ -15,7 +15,7 @@ from psyche_p2p.objectives.dpo import ACCURACY, MARGIN
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.training.state import TrainingState, open_training_state
 from tests.support.model.chat_model import as_chats, make_pairs, write_chat_model, write_rows
-from tests.support.train.teams import make_setup
+from tests.support.training.teams import make_setup
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # TRL's and accelerate's
 PAIRS = list(make_pairs(9, "Who jumps", "The fox.", "Not the lazy dog, I think."))

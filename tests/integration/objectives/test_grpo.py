@@ -38,7 +38,7 @@ from psyche_p2p.training.scoring import Scorer
 from psyche_p2p.training.state import open_training_state
 from psyche_p2p.training.trainer import Trainer
 from tests.support.model.chat_model import write_chat_model, write_rows
-from tests.support.train.grpo import (
+from tests.support.training.grpo import (
     FORGERIES,
     ROWS,
     count_vowels,
@@ -47,7 +47,7 @@ from tests.support.train.grpo import (
     train_again,
     train_as_if_unquantized,
 )
-from tests.support.train.teams import make_setup
+from tests.support.training.teams import make_setup
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # TRL's and accelerate's
 PLAIN = [{"prompt": f"Who jumps {'far ' * n}", "answer": n} for n in range(3)]

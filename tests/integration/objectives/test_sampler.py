@@ -17,7 +17,7 @@ from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.training.state import open_training_state
 from tests.support.model.configs import tiny_config
 from tests.support.model.pretrained_models import make_pretrained_run
-from tests.support.train.teams import make_setup
+from tests.support.training.teams import make_setup
 
 RUN, CPU = RunId(bytes(32)), torch.device("cpu")
 

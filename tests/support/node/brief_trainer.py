@@ -9,7 +9,7 @@ from pathlib import Path
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.training.ipc.messages import Evaluated, Failed, Warned
 from psyche_p2p.training.ipc.pipe import MessagePipe
-from tests.support.train.messages import make_ready
+from tests.support.training.messages import make_ready
 
 
 def main() -> int:

@@ -28,7 +28,7 @@ from psyche_p2p.training.ipc.messages import Train
 from psyche_p2p.training.state import open_training_state
 from psyche_p2p.training.step import compute_update
 from tests.support.optim.rounds import Way, take_steps
-from tests.support.train.teams import make_setup
+from tests.support.training.teams import make_setup
 
 FILE = Path(__file__).parent / "vectors.json"
 TOLERANCE = 1e-3

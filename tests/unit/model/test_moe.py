@@ -18,8 +18,8 @@ from psyche_p2p.model.spec.tiers import slice_state, tier_width
 from psyche_p2p.optim.working import WorkingCopy
 from tests.support.model.configs import tiny_config
 from tests.support.model.gradients import accumulate_text
-from tests.support.train.messages import close_round
-from tests.unit.train.test_step import make_config, open_trainer
+from tests.support.training.messages import close_round
+from tests.unit.training.test_step import make_config, open_trainer
 
 CONFIG = tiny_config(num_experts=6, experts_per_token=2)
 TOKENS = torch.randint(0, 61, (6, 25), generator=torch.Generator().manual_seed(0))

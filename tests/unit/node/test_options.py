@@ -18,7 +18,7 @@ from psyche_p2p.node.options import Listen, PeerOptions, parse_listen, parse_nam
 from psyche_p2p.training.state import open_training_state
 from tests.support.coordinator.world import make_config
 from tests.support.paths import ROOT
-from tests.support.train.teams import make_setup
+from tests.support.training.teams import make_setup
 
 WITH_NEW_OPTIONS = """
 import sys

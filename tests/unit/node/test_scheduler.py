@@ -46,7 +46,7 @@ from psyche_p2p.wire.records import ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 from tests.support.coordinator.closing import head, in_training
 from tests.support.coordinator.world import make_config, param_roots
-from tests.support.train.messages import make_ready
+from tests.support.training.messages import make_ready
 
 CONFIG = make_config(run={"total_rounds": 100})
 BLOB, PAYLOAD = BlobHash(b"b" * 32), BlobHash(b"p" * 32)

@@ -18,7 +18,7 @@ from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.node.jobs.local_model import LocalModel
 from psyche_p2p.node.storage.home import RunFolder
 from tests.support.node.builders import make_config, options_of
-from tests.support.train.messages import make_ready
+from tests.support.training.messages import make_ready
 
 CONTENT = b"\x01\x00" * 100
 DATA = {"manifest.txt", "a.bin", "a.bin.blocks"}

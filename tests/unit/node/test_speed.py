@@ -13,7 +13,7 @@ from psyche_p2p.member.inputs import Speed
 from psyche_p2p.node.jobs.speed import SpeedRecord
 from psyche_p2p.node.jobs.trainer_client import TrainerLost
 from psyche_p2p.training.ipc.messages import Measure, Measured, Ready, Setup
-from tests.support.train.messages import make_ready
+from tests.support.training.messages import make_ready
 
 SETUP = Setup("", "", 0, "", 0)
 READY = make_ready()

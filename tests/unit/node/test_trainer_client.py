@@ -29,7 +29,7 @@ from psyche_p2p.training.ipc.messages import (
 )
 from tests.support.net.real import until
 from tests.support.paths import ROOT, SUPPORT
-from tests.support.train.teams import make_setup
+from tests.support.training.teams import make_setup
 
 CONFIG = load_run_config(ROOT / "configs" / "nano.toml")
 BITS = learning_rate_to_bits(2e-3)

@@ -28,7 +28,7 @@ from tests.unit.observe import test_telemetry
 from tests.unit.observe.test_dashboard import request, write
 from tests.unit.observe.test_run_history import history_of
 from tests.unit.observe.test_tracking import Library
-from tests.unit.train.test_distillation import config_with, train, trainer_in
+from tests.unit.training.test_distillation import config_with, train, trainer_in
 
 events = test_telemetry.events
 

@@ -1,0 +1,188 @@
+"""Teachers: local and served models give equal scores, and invalid responses are errors."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import Tensor, nn
+
+from psyche_p2p.annotators.teachers import (
+    Api,
+    ModelTeacher,
+    Reply,
+    ServerTeacher,
+    require_plain_logits,
+)
+from psyche_p2p.common.errors import ModelError, PsycheError
+from psyche_p2p.training.teacher import open_teacher
+from tests.support.annotators.teacher_server import Corrupt, Refusal, serve
+
+VOCAB = 30
+REPLIES = [Reply(np.array([3, 1, 4, 1, 5, 9, 2, 6]), 3), Reply(np.array([27, 18, 28]), 1)]
+
+
+class Model(nn.Module):
+    """A bigram model."""
+
+    device = torch.device("cpu")
+
+    def __init__(self) -> None:
+        super().__init__()
+        torch.manual_seed(5)
+        self.logits = nn.Embedding(VOCAB, VOCAB)
+
+    def base_model(self, input_ids: Tensor, **_: object) -> SimpleNamespace:
+        return SimpleNamespace(last_hidden_state=self.logits(input_ids))
+
+    def get_output_embeddings(self) -> nn.Module:
+        return nn.Identity()
+
+    def table(self) -> Any:
+        return self.logits.weight.detach().log_softmax(1).numpy()
+
+
+@pytest.mark.parametrize("api", ["vllm", "sglang"])
+@pytest.mark.parametrize("top", [0, 4])
+def test_server_scores_match_the_local_model(api: Api, top: int) -> None:
+    model = Model()
+    expected = ModelTeacher(model).score(REPLIES, top)
+    with serve(model.table()) as address:
+        found = ServerTeacher(address, api, VOCAB).score(REPLIES, top)
+    for reply, local, served in zip(REPLIES, expected, found, strict=True):
+        before, labels = reply.tokens[reply.start - 1 : -1], reply.tokens[reply.start :]
+        np.testing.assert_allclose(local.logprobs_t, model.table()[before, labels], rtol=1e-5)
+        np.testing.assert_allclose(local.logprobs_t, served.logprobs_t, rtol=1e-5)
+        np.testing.assert_allclose(local.top_logprobs_tk, served.top_logprobs_tk, rtol=1e-5)
+        assert np.array_equal(local.top_ids_tk, served.top_ids_tk)
+        assert local.top_ids_tk.shape == (len(labels), top)
+
+
+def replace_scores(*entries: Any) -> Corrupt:
+    """Replace the scores at token 5's position; with no arguments, drop the position."""
+
+    def corrupt(response: Any) -> Any:
+        response["choices"][0]["prompt_logprobs"][4:5] = entries
+        return response
+
+    return corrupt
+
+
+def refuse(status: int) -> Corrupt:
+    def corrupt(_: Any) -> Any:
+        raise Refusal(status)
+
+    return corrupt
+
+
+@pytest.mark.parametrize(
+    ("corrupt", "message"),
+    [
+        (refuse(400), "does not score: 400"),
+        (refuse(500), "does not score: 500"),
+        (lambda _: b"<html>", "does not score: Expecting value"),
+        (lambda _: {"text": "4"}, "has no choices.0.prompt_logprobs"),
+        (replace_scores(), "scored 7 tokens instead of 8"),
+        (replace_scores({}), "scored other tokens than 5"),
+        (replace_scores({"5": {"logprob": None}}), "without the scores"),
+        (replace_scores({"5": {"logprob": -9999.0}}), "token 5 with -9999"),
+        (replace_scores({"5": {"logprob": 0.4}}), "token 5 with 0.4"),
+        (replace_scores(None), "without the scores"),
+    ],
+)
+def test_invalid_response_is_an_error_that_names_the_server(corrupt: Corrupt, message: str) -> None:
+    pauses: list[float] = []
+    with serve(Model().table(), corrupt) as address:
+        teacher = ServerTeacher(address, "vllm", VOCAB, pauses.append)
+        with pytest.raises(PsycheError, match=message) as caught:
+            teacher.score(REPLIES[:1], 0)
+    assert caught.value.cure
+    assert address in str(caught.value), "the error must name the server"
+
+
+@pytest.mark.parametrize("api", ["vllm", "sglang"])
+def test_token_outside_the_student_vocabulary_is_refused(api: Api) -> None:
+    with serve(Model().table()) as address:
+        teacher = ServerTeacher(address, api, VOCAB - 1)
+        assert len(teacher.score(REPLIES, 0)) == len(REPLIES)
+        with pytest.raises(PsycheError, match="named token 29, the student has only 29; teacher"):
+            teacher.score(REPLIES, VOCAB)
+
+
+def test_transient_errors_are_retried_with_backoff() -> None:
+    refusals = [503, 503, 429]
+
+    def corrupt(response: Any) -> Any:
+        if refusals:
+            raise Refusal(refusals.pop())
+        return response
+
+    pauses: list[float] = []
+    with serve(Model().table(), corrupt) as address:
+        (logprobs,) = ServerTeacher(address, "sglang", VOCAB, pauses.append).score(REPLIES[:1], 2)
+    assert len(logprobs.logprobs_t) == 5
+    assert pauses == [0.0, 1.0, 4.0, 16.0]
+
+
+def test_slow_server_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("psyche_p2p.annotators.teachers._TIMEOUT_S", 0.05)
+    is_over = threading.Event()
+    with serve(Model().table(), lambda response: is_over.wait() and response) as address:
+        try:
+            with pytest.raises(PsycheError, match="does not score: timed out"):
+                ServerTeacher(address, "sglang", VOCAB, lambda _: None).score(REPLIES[:1], 0)
+        finally:
+            is_over.set()
+
+
+def save_tiny_model(folder: Path, family: str, vocab_size: int = VOCAB, **settings: Any) -> Any:
+    from transformers import AutoConfig, AutoModelForCausalLM
+
+    torch.manual_seed(0)
+    shape = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1}
+    heads = {"num_attention_heads": 2, "num_key_value_heads": 2}
+    config = AutoConfig.for_model(
+        family, vocab_size=vocab_size, bos_token_id=1, eos_token_id=2, **shape, **heads, **settings
+    )
+    build: Any = AutoModelForCausalLM.from_config
+    model = build(config).eval()
+    model.save_pretrained(folder)
+    return model
+
+
+@pytest.mark.parametrize(
+    ("family", "settings"),
+    [
+        ("granite", {"logits_scaling": 8.0}),
+        ("cohere", {"logit_scale": 0.0625}),
+        ("gemma2", {"final_logit_softcapping": 30.0}),  # no effect on a random model's small logits
+    ],
+)
+def test_local_teacher_that_transforms_its_logits_is_refused(
+    tmp_path: Path, family: str, settings: dict[str, Any]
+) -> None:
+    save_tiny_model(tmp_path, family, **settings)
+    with pytest.raises(ModelError, match=r"scales or soft-caps its logits.*; serve it with vLLM"):
+        open_teacher(str(tmp_path), "vllm", "cpu", VOCAB)
+
+
+@pytest.mark.parametrize("family", ["llama", "granite", "phi"])  # scale 1; a bias in the LM head
+def test_local_teacher_matches_the_logits_of_transformers(tmp_path: Path, family: str) -> None:
+    model, reply = save_tiny_model(tmp_path, family), REPLIES[0]
+    (scores,) = open_teacher(str(tmp_path), "vllm", "cpu", VOCAB).score([reply], VOCAB)
+    with torch.no_grad():
+        logits_tv = model(torch.from_numpy(reply.tokens)[None]).logits[0, reply.start - 1 : -1]
+    expected_tv = logits_tv.log_softmax(dim=1).sort(descending=True).values
+    np.testing.assert_allclose(scores.top_logprobs_tk, expected_tv, rtol=1e-5)
+
+
+def test_model_that_scales_its_hidden_states_before_the_head_is_refused(tmp_path: Path) -> None:
+    model = save_tiny_model(tmp_path, "llama")
+    model.lm_head.register_forward_pre_hook(lambda _, inputs: inputs[0] / 4)  # as MiniCPM does
+    with pytest.raises(ModelError, match="scales or soft-caps its logits"):
+        require_plain_logits(model, "a hint")

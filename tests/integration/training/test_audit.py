@@ -1,0 +1,101 @@
+"""Audits of each kind of training: honest work passes in every round, and other data fails."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_config
+
+from psyche_p2p.common.ids import Helper, Tier
+from psyche_p2p.model.nn import precision as precisions
+from psyche_p2p.model.nn.precision import Precision
+from tests.support.model.pretrained_models import make_pretrained_run
+from tests.unit.training.test_audit import check_interleaving
+
+FP32, BF16 = Participant(), Participant(Precision.BFLOAT16)
+MOE = {"num_experts": 16, "experts_per_token": 2, "intermediate_size": 64}
+each_optimizer = pytest.mark.parametrize("name", ["adamw", "muloco"])
+
+
+def check(run: AuditedRun, machines: Sequence[Participant], rounds: int = 3) -> None:
+    """Audit all trainers in each round, and then the last one on other data."""
+    for _ in range(rounds):
+        run.play()
+        for number, machine in enumerate(machines):
+            result = run.audit(number)
+            assert result.outcome != "fail", (machine, result)
+    last = len(machines) - 1
+    assert run.audit(last, run.train_on_other_samples(last, SAMPLES)).outcome == "fail"
+
+
+@each_optimizer
+def test_helpers(tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(precisions, "FLOAT32_PARAMETERS", 0)
+    helpers = (Participant(helper=Helper(Tier(tier), 34)) for tier in (1, 2))
+    machines = FP32, BF16, *helpers
+    check(AuditedRun(tmp_path, make_config(name), machines), machines)
+
+
+@each_optimizer
+def test_sharded_rounds(tmp_path: Path, name: str) -> None:
+    machines = FP32, Participant(tier=1), BF16
+    check(AuditedRun(tmp_path, make_config(name), machines, shard_count=2), machines)
+
+
+@each_optimizer
+def test_student_is_reexecuted_with_its_teacher_targets(tmp_path: Path, name: str) -> None:
+    distillation = {"enabled": True, "start_round": 0, "warmup_rounds": 1, "top_k": 9}
+    config, machines = make_config(name, distillation=distillation), (FP32, Participant(tier=1))
+    run = AuditedRun(tmp_path, config, machines)
+    for _ in range(3):
+        run.play()
+        assert run.audit(1).distance < 0.01
+
+
+@each_optimizer
+def test_moe_whose_routing_flips_under_bf16(tmp_path: Path, name: str) -> None:
+    """With some seeds, a route flips in the auditor's own replay of the cheat, and it abstains."""
+    config = make_config(name, model=MOE, run={"seed": 2})
+    check(AuditedRun(tmp_path, config, (BF16, FP32)), (BF16, FP32))
+
+
+def test_auditor_abstains_on_moe_work_that_flipped_routes_may_explain(tmp_path: Path) -> None:
+    """One replaced sample is as far from the replay as honest work with local steps has been."""
+    run = AuditedRun(tmp_path, make_config("adamw", model=MOE))
+    run.play(2)
+    result = run.audit(0, run.train_on_other_samples(0, 1))
+    assert result.outcome == "abstain"
+
+
+@each_optimizer
+def test_lora_is_reexecuted_with_the_trainers_base_precision(tmp_path: Path, name: str) -> None:
+    known = make_pretrained_run(tmp_path, "qwen3", lora=4)
+    optimizer = known.optimizer.model_copy(update={"name": name, "local_steps": 2})
+    machines = Participant(Precision.BFLOAT16, base="bfloat16"), Participant(base="nf4"), FP32
+    config = known.model_copy(update={"optimizer": optimizer})
+    places: dict[str, Any] = {"data_dir": tmp_path / "tokens", "base": str(tmp_path / "known")}
+    check(AuditedRun(tmp_path, config, machines, **places), machines)
+
+
+def test_auditor_abstains_on_an_ill_conditioned_model_and_convicts_no_honest_trainer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With huge weights a bf16 gradient is noise, and several ranks cannot change to fp32."""
+    monkeypatch.setattr(precisions, "FLOAT32_PARAMETERS", 0)
+    monkeypatch.setattr("psyche_p2p.training.audits.precision.MAX_ROUNDING", math.inf)
+    config = make_config("adamw", model={"init_std": 1.0, "num_layers": 8})
+    run = AuditedRun(tmp_path, config, (Participant(Precision.BFLOAT16, noise=2e-4),))
+    run.play()
+    assert [run.audit(precision=ours).outcome for ours in Precision] == ["abstain", "abstain"]
+
+
+def test_suspended_lora_replay_and_the_peers_own_work_do_not_disturb_each_other(
+    tmp_path: Path,
+) -> None:
+    config = make_pretrained_run(tmp_path, "qwen3", lora=4)
+    places: dict[str, Any] = {"data_dir": tmp_path / "tokens", "base": str(tmp_path / "known")}
+    check_interleaving(AuditedRun(tmp_path, config, (FP32, FP32), samples=4, **places))

@@ -1,0 +1,16 @@
+"""Faults of a simulated CUDA GPU, and bugs that only such a device shows."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.training.gpu import expect_pass, needs_simulated_gpu
+from tests.support.training.gpu.checks import BUGS, FAULTS
+
+PLAYED = (*FAULTS, *BUGS, "idle-bus", "quantizing")
+
+
+@needs_simulated_gpu
+@pytest.mark.parametrize("name", PLAYED)
+def test_on_cuda(name: str) -> None:
+    expect_pass("cuda", name, PLAYED)

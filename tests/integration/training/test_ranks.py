@@ -1,0 +1,92 @@
+"""A trainer of several ranks (FSDP2 over gloo) against a single process."""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import asdict
+from pathlib import Path
+
+import pytest
+import torch
+from lab.trainer.audited_run import SMALLEST_BF16, make_config
+from lab.trainer.commands import make_train
+
+from psyche_p2p.common.errors import ModelError
+from psyche_p2p.training import state
+from psyche_p2p.training.ipc.messages import Evaluate
+from psyche_p2p.training.ranks import leader, rank
+from tests.support.training.messages import ask_targets, commit_targets
+from tests.support.training.teams import audit_round, compare_rounds, trainer_on
+from tests.unit.training.test_distillation import (
+    BITS,
+    OPTIMIZERS,
+    TEACHER,
+    config_with,
+    stats_of,
+    trainer_in,
+)
+
+ANOTHER_MODEL = """
+import sys
+from psyche_p2p.training.ranks import __main__, rank
+build = rank.unfilled_model
+rank.unfilled_model = lambda config, tier: build(config.model_copy(update={"num_layers": 2}), tier)
+sys.exit(__main__.main())
+"""
+
+
+@pytest.mark.parametrize("optimizer", OPTIMIZERS)
+def test_two_ranks_produce_the_update_of_one_process(tmp_path: Path, optimizer: str) -> None:
+    """With experts, local steps, uneven masks, ranks without samples, and then distillation."""
+    experts = {"num_experts": 16, "experts_per_token": 2, "init_std": 0.05}
+    config = config_with(model=experts, optimizer={"name": optimizer})
+    teacher = trainer_in(tmp_path, 0, config)
+    with (
+        trainer_on("cpu,cpu", tmp_path, config, tier=1, micro_batch=1, is_masked=True) as team,
+        trainer_on("cpu", tmp_path, config, tier=1, micro_batch=1, is_masked=True) as single,
+    ):
+        commands, sizes = [], {"local_steps": OPTIMIZERS[optimizer], "bits": 8}
+        for index, size in enumerate((4, 1, 7, 2, 5, 3)):
+            targets = teacher.make_targets(ask_targets(index, 8, 8 + size)).commitment.blob_hash
+            taught = {"teacher": TEACHER, "targets_commitment": commit_targets(targets)}
+            commands.append(make_train(index, 8, 8 + size, BITS, **sizes, **taught))
+        for trainer in (team, single):
+            trainer.measure()
+        *_, (ours, theirs) = compare_rounds(team, single, commands)
+        assert asdict(stats_of(ours)) == pytest.approx(asdict(stats_of(theirs)), rel=1e-3)
+        losses = [trainer.evaluate(Evaluate(1)).losses for trainer in (team, single)]
+        assert losses[0] == pytest.approx(losses[1], rel=1e-5)
+        tokens_bt = torch.arange(24).view(3, 8)
+        with torch.no_grad():
+            torch.testing.assert_close(*(each._state.model(tokens_bt) for each in (team, single)))
+
+
+def test_rank_with_another_model_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leader, "RANK_COMMAND", (sys.executable, "-c", ANOTHER_MODEL))
+    with (
+        pytest.raises(
+            ModelError, match=r"^rank 1 on \S+ builds another model .*; install the same"
+        ),
+        trainer_on("cpu,cpu", tmp_path, config_with(), tier=0),
+    ):
+        pass
+
+
+def test_bf16_ranks_with_local_steps_pass_an_audit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As on GPUs, layers are gathered in bf16; rank 0 also checkpoints its activations."""
+    monkeypatch.setattr(state, "is_bfloat16_fast", lambda _: True)
+    monkeypatch.setattr(rank, "choose_recomputation", lambda *_: True)
+    experts = {"num_layers": 2, "num_experts": 2, "experts_per_token": 2}
+    config = make_config("muloco", model=SMALLEST_BF16 | experts)
+    with (
+        trainer_on("cpu,cpu", tmp_path, config, tier=0) as team,
+        trainer_on("cpu", tmp_path, config, tier=0) as auditor,
+    ):
+        assert team.ready(0).precision == "bfloat16"
+        command = make_train(0, 0, 8, BITS, local_steps=4)
+        result = audit_round(auditor, command, team.train(command))
+    assert result.outcome == "pass"

@@ -1,0 +1,109 @@
+"""All scenes on the simulated GPU, real peers on it, Inductor, and a system that is not Linux."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from lab.gpu.meter import Meter
+from lab.localnet.peer import Peer as RealPeer
+
+from psyche_p2p.common.events import Audited
+from psyche_p2p.model.nn.transformer import recompute_activations
+from psyche_p2p.training.ipc.messages import Apply, Work
+from tests.support.paths import ROOT
+from tests.support.real_peers import expect_progress, found_network, wait_until
+from tests.support.training.gpu import expect_pass, needs_simulated_gpu
+from tests.support.training.gpu.checks import FAULTS, USES
+from tests.support.training.gpu.scenes import SCENES, Peer, Stage, close, order_training, pretrained
+
+_NOT_LINUX = """\
+import ctypes, os, sys
+
+def hide_proc(event, arguments):
+    if event in ("open", "os.scandir", "os.listdir") and str(arguments[0]).startswith("/proc"):
+        if "psutil" not in sys._getframe(1).f_code.co_filename:  # it has other means on a Mac
+            raise FileNotFoundError(2, "hidden", arguments[0])
+    if event == "ctypes.dlsym" and arguments[1] in ("prctl", "mallopt", "malloc_trim"):
+        raise AttributeError(arguments[1])
+
+del os.fdatasync, os.sched_getaffinity
+sys.addaudithook(hide_proc)
+with open(os.path.join(os.path.dirname(__file__), "started"), "a") as file:
+    print(*sys.orig_argv, file=file)
+"""
+
+
+@needs_simulated_gpu
+@pytest.mark.parametrize(
+    ("kind", "name", "group"),
+    [
+        pytest.param(kind, name, group, id=f"{kind}-{name}")
+        for kind in ("cuda", "mps")
+        for group in ((*SCENES,), (*USES, *(FAULTS if kind == "mps" else ())))
+        for name in group
+    ],
+)
+def test_scene(kind: str, name: str, group: tuple[str, ...]) -> None:
+    expect_pass(kind, name, group)
+
+
+@needs_simulated_gpu
+def test_planned_memory_is_that_of_the_trace() -> None:
+    command = (sys.executable, "-m", "lab.bench", "gpu", "memory", "--check")
+    result = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+@needs_simulated_gpu
+def test_real_gpu_and_cpu_peers_keep_one_root_and_pass_each_others_audits(tmp_path: Path) -> None:
+    def list_verdicts(peer: RealPeer) -> list[str]:
+        return [event.verdict for event in peer.tally.noted if isinstance(event, Audited)]
+
+    trainer = shlex.join((sys.executable, "-m", "lab.gpu", "cuda", "--sample-s=0.1"))
+    changes = ["committee.audit_fraction=0.5", "members.init_min_members=2"]
+    with found_network(
+        tmp_path, (0, 0), changes, "cuda", ("--trainer-command", trainer)
+    ) as network:
+        network.start(network.peers[1])
+        expect_progress(peers := network.peers)
+        wait_until(
+            peers, "both have audited", lambda: all("pass" in list_verdicts(p) for p in peers)
+        )
+        assert not any("fail" in list_verdicts(peer) for peer in peers)
+        assert "torch.compile failed" in peers[0].log_path.read_text(), "it is the default"
+
+
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")  # torch's own
+def test_run_compiled_by_inductor_passes_an_eager_audit(tmp_path: Path) -> None:
+    stage = Stage("cpu", Meter(0), tmp_path)
+    run = pretrained("llama", "nf4")(stage)
+    compiled, eager = (Peer(stage, run, device="cpu", compile=on) for on in (True, False))
+    recompute_activations(compiled.state.model)
+    initial, closed = eager.snapshot(), []
+    for index in range(3):
+        command = order_training(run[0], index)
+        closed.append(close(command, [compiled.train(command)]))
+        compiled.ask(Apply(closed[-1]))
+    work = Work(command.epoch, closed[-1], closed[-1].accepted[0], initial, tuple(closed[:-1]))
+    assert (compiled.warnings, compiled.trainer.gradients.compiles) == ([], True)
+    assert eager.audit(work).distance < 0.01
+
+
+def test_localnet_needs_no_call_that_only_linux_has(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(_NOT_LINUX)
+    paths = os.pathsep.join((str(tmp_path), os.environ["PYTHONPATH"]))
+    command = (sys.executable, "-m", "lab.localnet", "--headless", "--config", "nano")
+    result = subprocess.run(
+        (*command, "--tiers", "0,1", "--exit-after-steps", "6"),
+        env=os.environ | {"PYTHONPATH": paths},
+        text=True,
+        capture_output=True,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "psyche_p2p.training" in (tmp_path / "started").read_text()

@@ -1,0 +1,45 @@
+"""Play scenes, or else all, and print each one's traceback as JSON; it is empty for a pass."""
+
+from __future__ import annotations
+
+import faulthandler
+import json
+import sys
+import time
+import traceback
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
+
+import pytest
+from lab.gpu.plug import plug_in
+
+_HANGS_AFTER_S = 300
+
+
+def main(kind: str, *names: str) -> int:
+    meter = plug_in(kind)
+    from psyche_p2p.model.nn import precision
+    from tests.support.training.gpu.checks import BUGS, CHECKS
+    from tests.support.training.gpu.scenes import SCENES, Stage
+
+    plays, failures = {name: scene.play for name, scene in SCENES.items()} | CHECKS, {}
+    for name in names or [name for name in plays if kind == "cuda" or name not in BUGS]:
+        faulthandler.dump_traceback_later(_HANGS_AFTER_S, exit=True)
+        began_s, failures[name] = time.process_time(), ""
+        with (
+            TemporaryDirectory() as folder,
+            patch.object(precision, "FLOAT32_PARAMETERS", 0),  # tiny models compute like real ones
+            patch.multiple(meter, capacity_bytes=meter.capacity_bytes, spoiled=range(0)),
+        ):
+            try:
+                plays[name](Stage(kind, meter, Path(folder)))
+            except (Exception, pytest.fail.Exception):  # noqa: BLE001 - reported
+                failures[name] = traceback.format_exc()
+        sys.stderr.write(f"{name}: {time.process_time() - began_s:.1f} s\n{failures[name]}")
+    sys.stdout.write(json.dumps(failures) + "\n")
+    return int(any(failures.values()))
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

@@ -1,0 +1,364 @@
+"""Faults of the simulated GPU, what a trainer asks of it, and bugs that the scenes must catch."""
+
+from __future__ import annotations
+
+import gc
+import inspect
+import math
+import re
+import sys
+import textwrap
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+import torch
+
+from psyche_p2p.annotators.targets import TeacherTargets
+from psyche_p2p.api import doctor_gpu
+from psyche_p2p.common.errors import PsycheError, ResourceError
+from psyche_p2p.common.ids import Helper, Tier
+from psyche_p2p.member.effects import MakeTargets
+from psyche_p2p.model.nn import loss
+from psyche_p2p.model.nn.generation import Sampling, generate_tokens
+from psyche_p2p.model.nn.precision import Precision, is_bfloat16_fast
+from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.model.spec.memory import estimate_table_step_bytes
+from psyche_p2p.optim.aggregation import list_stripes
+from psyche_p2p.optim.muon import muon_step_
+from psyche_p2p.runs import infer
+from psyche_p2p.training.audits.precision import measure_rounding
+from psyche_p2p.training.devices import memory
+from psyche_p2p.training.devices.select import find_device_problem
+from psyche_p2p.training.ipc.messages import Evaluate, Generate, Measure, Reexecute, Work
+from psyche_p2p.training.step import quantize_update
+from tests.support.training.gpu.scenes import (
+    DISTILLATION,
+    SCENES,
+    Peer,
+    Stage,
+    built_in,
+    close,
+    order_training,
+    pretrained,
+)
+from tests.support.training.teams import measure_difference
+
+_SAME = 0.1
+"""The `measure_difference` of updates in bf16 whose micro-batches differ."""
+
+
+def _describe_work(peer: Peer, auditor: Peer | None = None) -> Work:
+    """Let a peer train the first round, to be audited."""
+    command, snapshot = order_training(peer.state.config, 0), (auditor or peer).snapshot()
+    update = peer.train(command)
+    return Work(command.epoch, close(command, [update]), update, snapshot)
+
+
+def _spread_over(stage: Stage, action: Callable[[], object], count: int) -> list[int]:
+    """Return evenly spaced places among an action's kernels."""
+    first = stage.meter.counts["kernels"]
+    action()
+    return [(stage.meter.counts["kernels"] - first) * i // count for i in range(count)]
+
+
+def _attempt(action: Callable[[], Any]) -> Any:
+    """Return an action's result, or the line of its error, which must have a remedy."""
+    try:
+        return action()
+    except PsycheError as error:
+        line, cure = str(error), error.cure
+    assert cure, line
+    assert "\n" not in line
+    return line
+
+
+def survive_shrinking_memory(stage: Stage) -> None:
+    """Another program takes all free memory within each command, and leaves after it."""
+    run, meter = built_in("muloco", distillation=DISTILLATION)(stage), stage.meter
+    peer, train, capacity = Peer(stage, run), order_training(run[0], 0), meter.capacity_bytes
+    work, usual, roots = _describe_work(peer), peer.ask(train), peer.trainer.roots
+    other = _describe_work(Peer(stage, run, 1, helper=Helper(Tier(1), 50)), peer)
+    commands = (train, MakeTargets(train.epoch, train.round, train.batch), Evaluate(2), Measure())
+    actions: list[Callable[[], Any]] = [partial(peer.ask, each) for each in commands]
+    actions += [partial(peer.ask, Generate(0.0)), *(partial(peer.audit, w) for w in (work, other))]
+    for action in actions:
+        results = []
+        for place in _spread_over(stage, action, 4):
+            meter.shrinks_at = meter.counts["kernels"] + place
+            results.append(result := _attempt(action))
+            meter.capacity_bytes, meter.shrinks_at = capacity, math.inf
+            assert getattr(result, "outcome", "pass") == "pass"
+            if action is actions[0] and not isinstance(result, str):
+                assert measure_difference(peer.trainer, result, usual) < _SAME
+        assert re.search("out of memory|not even one sample", str(results[0])), results
+        assert measure_difference(peer.trainer, peer.ask(train), usual) < _SAME
+    assert peer.trainer.roots == roots
+
+
+def survive_shortage_in_a_pause(stage: Stage) -> None:
+    """A parked replay cannot return, or a second model is in the way of the peer's own round."""
+    run, meter = built_in("muloco")(stage), stage.meter
+    peer, train, capacity = Peer(stage, run), order_training(run[0], 0), meter.capacity_bytes
+    work, other = _describe_work(peer), _describe_work(Peer(stage, run, 1, tier=1), peer)
+    gc.collect()
+    for resumed in (False, True):  # after the second local step, which has momentum
+        peer.ask(Reexecute(work, 0.0, 2, resumed))
+    weights_bytes = meter.held_bytes
+    meter.capacity_bytes = 2 * weights_bytes
+    with pytest.raises(ResourceError, match=r"^out of memory; close other programs"):
+        peer.ask(Reexecute(work, math.inf, 2, is_resumed=True))
+    meter.capacity_bytes = capacity
+    peer.ask(Reexecute(other, 0.0, 2))
+    meter.capacity_bytes = meter.held_bytes
+    with pytest.raises(ResourceError):
+        peer.ask(train)
+    assert meter.held_bytes <= weights_bytes
+
+
+def retry_smaller(stage: Stage) -> None:
+    run, meter = built_in("adamw", model={"num_layers": 8})(stage), stage.meter
+    peer, train = Peer(stage, run, micro_batch=4), order_training(run[0], 0, samples=4)
+    usual, capacity = peer.ask(train), meter.capacity_bytes
+    peer.trainer.gradients.micro_batch = 1
+    meter.reset_peak()
+    with peer.trainer.use_device():
+        peer.trainer.gradients.compute(0, peer.state.read_batch(train.batch))
+    meter.capacity_bytes, peer.trainer.gradients.micro_batch = meter.peak_bytes - 1, 4
+    with peer.trainer.use_device():
+        peer.trainer.gradients.compute(0, peer.state.read_batch(train.batch))
+    assert [warning.split()[-1] for warning in peer.warnings] == ["2", "1", "checkpointing"]
+    meter.capacity_bytes = capacity
+    assert measure_difference(peer.trainer, peer.ask(train), usual) < _SAME
+
+
+def publish_no_nan(stage: Stage) -> None:
+    """From some kernel on, or in one kernel only, the GPU returns NaN."""
+    run, meter = built_in("muloco", 1, distillation=DISTILLATION)(stage), stage.meter
+    peer, train = Peer(stage, run), order_training(run[0], 0)
+    usual = peer.ask(train)
+
+    def spoil(command: object, place: int, count: int) -> Any:
+        first = meter.counts["kernels"] + place
+        with patch.object(meter, "spoiled", range(first, first + count)):
+            return _attempt(partial(peer.ask, command))
+
+    for command in (train, MakeTargets(train.epoch, train.round, train.batch)):
+        for place in _spread_over(stage, partial(peer.ask, command), 4):
+            found = spoil(command, place, sys.maxsize)
+            assert re.match(rf"{stage.kind} computes wrong results: .*--device cpu", found), found
+    places = _spread_over(stage, partial(peer.ask, train), 20)
+    for place in (*places, *range(places[-1] + places[1] - 12, places[-1] + places[1])):
+        found = spoil(train, place, 1)
+        assert isinstance(found, str) or measure_difference(peer.trainer, found, usual) == 0, place
+    meter.spoiled = range(sys.maxsize)
+    with pytest.raises(ResourceError, match="computes wrong results"):
+        Peer(stage, run)
+
+
+def refuse_a_full_device(stage: Stage) -> None:
+    gc.collect()
+    for free_bytes, cause in ((0, "memory of .* is full"), (50 << 20, "tier 0 needs about")):
+        stage.meter.capacity_bytes = stage.meter.held_bytes + free_bytes
+        with pytest.raises(ResourceError, match=f"{cause}.*; close .*other programs"):
+            Peer(stage, built_in("adamw")(stage))
+
+
+def train_without_bf16(stage: Stage) -> None:
+    """CUDA says so, and a Mac is measured."""
+    run = built_in("adamw")(stage)
+    is_bfloat16_fast.cache_clear()
+    try:
+        with patch.object(stage.meter, "has_bfloat16", False):
+            peer = Peer(stage, run)
+            assert peer.trainer.gradients.precision is Precision.FLOAT32
+            assert not memory.plan_for(run[0], Tier(0), peer.state.device).is_bfloat16
+            warning = find_device_problem("auto", peer.state.device) or ""
+            assert ("has no bf16: training in float32" in warning) == (stage.kind == "cuda")
+            assert Peer(stage, run, device="cpu").audit(_describe_work(peer)).distance < 0.01
+    finally:
+        is_bfloat16_fast.cache_clear()
+
+
+def fall_back_from_compiling(stage: Stage) -> None:
+    """There is no Triton here, as on a machine without a C compiler."""
+    run = built_in("adamw")(stage)
+    peer = Peer(stage, run, compile=None)
+    assert peer.trainer.gradients.compiles == (stage.kind == "cuda")
+    peer.trainer.warm_up()
+    assert Peer(stage, run, device="cpu").audit(_describe_work(peer)).outcome == "pass"
+    lines = [re.fullmatch(r"torch.compile failed \(.+\): .*", text) for text in peer.warnings]
+    assert [bool(line) for line in lines] == ([True] if stage.kind == "cuda" else []), peer.warnings
+
+
+def keep_the_bus_idle(stage: Stage) -> None:
+    """A local step moves only scalars, and a micro-batch makes only experts wait."""
+
+    def count(peer: Peer, samples: int, steps: int) -> Any:
+        command = replace(order_training(peer.state.config, 0, samples=samples), local_steps=steps)
+        peer.ask(command)
+        before = stage.meter.counts.copy()
+        peer.ask(command)
+        return stage.meter.counts - before
+
+    peer = Peer(stage, built_in("muloco", 1)(stage), micro_batch=1)
+    step = count(peer, 2, 2) - count(peer, 2, 1)
+    assert step["to device"] + step["to host"] <= 64, step
+    assert step["waits"] <= 5, step
+    for model, waits in (({}, 0), ({"num_experts": 4, "experts_per_token": 2}, 1)):
+        peer = Peer(stage, built_in("adamw", model=model)(stage), micro_batch=1)
+        assert count(peer, 2, 1)["waits"] - count(peer, 1, 1)["waits"] == waits
+    peer = Peer(stage, pretrained("llama", "nf4")(stage), micro_batch=1)
+    assert count(peer, 2, 1)["waits"] - count(peer, 1, 1)["waits"] <= 1, "transformers' own"
+
+
+def quantize_as_the_host_does(stage: Stage) -> None:
+    """Many stripes take the transfers of one."""
+    config, _ = built_in("adamw", model={"hidden_size": 8, "intermediate_size": 9216})(stage)
+    stripes, tier = list_stripes(config.model), Tier(1)
+    masters = Peer(stage, (config, {}), tier=tier, device="cpu").state.masters
+    update = {name: weight.to(stage.kind) for name, weight in masters.items()}
+    waits = stage.meter.counts["waits"]
+    found, exact = (quantize_update(u, stripes, tier, 4, math.inf) for u in (update, masters))
+    assert [part.encode() for part in found] == [part.encode() for part in exact]
+    assert stage.meter.counts["waits"] - waits == 4 < len(stripes)
+
+
+def _measure_peak(stage: Stage, action: Callable[[], object]) -> int:
+    gc.collect()
+    stage.meter.reset_peak()
+    action()
+    return stage.meter.peak_bytes
+
+
+def fit_helpers_between_tiers(stage: Stage) -> None:
+    run = built_in("muloco", 1, model={"intermediate_size": 1024, "num_layers": 4})(stage)
+    gc.collect()
+    others, peaks = stage.meter.held_bytes, []
+    for options in ({"tier": 1}, {"helper": Helper(Tier(1), 50)}, {}):
+        peer = Peer(stage, run, **options)
+        compute = partial(peer.trainer.gradients.compute, 0)
+        batch = peer.state.read_batch(order_training(run[0], 0).batch)
+        peaks.append(_measure_peak(stage, partial(compute, batch)) - others)
+        del peer, compute
+    half, helper, full = peaks
+    assert abs(helper - (half + full) / 2) < 0.05 * helper, "it trains three quarters of the FFN"
+    assert helper < 0.9 * full
+
+
+def orthogonalize_tables_in_the_planned_memory(stage: Stage) -> None:
+    config, _ = built_in("muloco", model={"vocab_size": 128_256})(stage)
+    shape = (config.model.vocab_size, config.model.hidden_size)
+    head = {"lm_head.weight": torch.randn(shape).to(stage.kind)}
+    for dtype in (torch.float32, torch.bfloat16):
+        peak = _measure_peak(stage, partial(muon_step_, head, torch.ones(shape[0]), dtype))
+        temporary = peak - stage.meter.held_bytes
+        assert temporary <= estimate_table_step_bytes(config) <= 2 * temporary
+
+
+def audit_in_the_memory_of_training(stage: Stage) -> None:
+    """A second model goes on the GPU only if there is room beside the peer's own rounds."""
+    for optimizer in ("adamw", "muloco"):
+        run = built_in(optimizer)(stage)
+        peer = Peer(stage, run)
+        own = _describe_work(peer)
+        other = _describe_work(Peer(stage, run, 1, tier=1, device="cpu"), peer)
+        train = partial(peer.ask, order_training(run[0], 0))
+        usual = _measure_peak(stage, train)
+        assert _measure_peak(stage, partial(peer.audit, own, train)) <= 1.1 * usual
+        assert _measure_peak(stage, partial(peer.audit, other, train)) > 1.1 * usual
+        with patch.object(stage.meter, "capacity_bytes", int(1.5 * peer.state.estimate_memory(2))):
+            assert _measure_peak(stage, partial(peer.audit, other, train)) <= usual
+        del peer, train
+
+
+def generate_from_a_checkpoint(stage: Stage) -> None:
+    pretrained("qwen3")(stage)
+    for precision in BasePrecision:
+        model = infer.load_checkpoint(
+            stage.folder / "model", device="auto", precision=precision
+        ).model
+        assert model.output_weight.device.type == stage.kind
+        assert len(generate_tokens(model, [3, 4, 5], Sampling(top_k=5, top_p=0.9), 3)) == 3
+
+
+def pass_the_doctor(stage: Stage) -> None:
+    small = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2, "vocab_size": 256}
+    heads = {"num_attention_heads": 4, "num_key_value_heads": 2}
+    with (
+        patch.dict(doctor_gpu._BASE, small | heads),
+        patch.multiple(doctor_gpu, _LENGTH=32, _SAMPLES=2),
+    ):
+        found = {finding.subject: finding for finding in doctor_gpu.examine_gpu()}
+        assert {"LoRA", "pre-training", "speed", "peak memory"} < found.keys(), found
+        problems = {subject for subject, finding in found.items() if finding.remedy}
+        assert problems <= {"speed", "warning"}, found  # neither means anything here
+        stage.meter.spoiled = range(sys.maxsize)
+        *_, last = doctor_gpu.examine_gpu()
+    assert "computes wrong results" in last.detail
+    assert "--device cpu" in (last.remedy or "")
+
+
+def refuse_what_a_gpu_refuses(stage: Stage) -> None:
+    ones = torch.ones(2, 2, device=stage.kind)
+    refused: list[Callable[[], object]] = [ones.numpy, lambda: ones + torch.ones(2, 2)]
+    refused += [lambda: ones @ ones.bfloat16(), lambda: ones.new_empty(1 << 33)]
+    refused += [lambda: ones.normal_(generator=torch.Generator().manual_seed(99))]
+    if stage.kind == "mps":
+        refused += [ones.double, lambda: torch.geqrf(ones)]
+    for action in refused:
+        with pytest.raises((RuntimeError, TypeError)):
+            action()
+    with Precision.BFLOAT16.autocast(ones.device):  # the CPU's rules would leave the sum in bf16
+        assert ((ones @ ones).dtype, (ones @ ones).exp().dtype) == (torch.bfloat16, torch.float32)
+
+
+@contextmanager
+def _mutate(function: Any, right: str, wrong: str) -> Iterator[None]:
+    source, original = textwrap.dedent(inspect.getsource(function)), function.__code__
+    assert right in source, f"{function.__name__} has changed: choose another line"
+    scope: dict[str, Any] = {}
+    exec(source.replace(right, wrong), function.__globals__, scope)
+    function.__code__ = scope[function.__name__].__code__
+    try:
+        yield
+    finally:
+        function.__code__ = original
+
+
+def _catch_bug(function: Any, right: str, wrong: str, symptom: str, stage: Stage) -> None:
+    with _mutate(function, right, wrong), pytest.raises(Exception, match=symptom):
+        SCENES["distillation"].play(stage)
+
+
+BUGS = {
+    "bug-numpy-of-targets": (TeacherTargets.to_arrays, ".cpu().numpy()", ".numpy()", "numpy"),
+    "bug-numpy-of-gradient": (measure_rounding, "part.cpu()", "part", "numpy"),
+    "bug-missing-cast": (loss._run, "hidden_nd.to(dtype)", "hidden_nd", "several dtypes"),
+    "bug-typo-for-cuda": (memory.available_bytes, "mem_get_info", "mem_info", "mem_info"),
+}
+"""A function, its right and its wrong text, and the error that follows on `cuda`."""
+FAULTS: dict[str, Callable[[Stage], None]] = {
+    "refusals": refuse_what_a_gpu_refuses,
+    "shrinking-memory": survive_shrinking_memory,
+    "shortage-in-a-pause": survive_shortage_in_a_pause,
+    "retry-smaller": retry_smaller,
+    "nan": publish_no_nan,
+    "full-device": refuse_a_full_device,
+    "no-bf16": train_without_bf16,
+    "no-compiler": fall_back_from_compiling,
+}
+USES: dict[str, Callable[[Stage], None]] = {
+    "idle-bus": keep_the_bus_idle,
+    "quantizing": quantize_as_the_host_does,
+    "helper-memory": fit_helpers_between_tiers,
+    "table-memory": orthogonalize_tables_in_the_planned_memory,
+    "audit-memory": audit_in_the_memory_of_training,
+    "inference": generate_from_a_checkpoint,
+    "doctor": pass_the_doctor,
+}
+CHECKS = FAULTS | USES | {name: partial(_catch_bug, *bug) for name, bug in BUGS.items()}

@@ -1,0 +1,252 @@
+"""Kinds of training, each played through all of a trainer's commands by a GPU and a CPU peer."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from lab.gpu.meter import Meter
+from lab.trainer.audited_run import make_config, make_setup
+from lab.trainer.commands import make_train
+
+import psyche_p2p
+from psyche_p2p.common.ids import EpochIndex, Helper, Tier
+from psyche_p2p.config import LoRAConfig, RunConfig
+from psyche_p2p.config.load import with_changes
+from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits, needs_targets
+from psyche_p2p.crypto.identity import Identity
+from psyche_p2p.member.effects import MakeTargets
+from psyche_p2p.model.checkpoint.base_model import describe_base
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.nn.precision import Precision
+from psyche_p2p.training import sampling
+from psyche_p2p.training.audits.replay import AuditExecutor
+from psyche_p2p.training.dispatcher import execute_command
+from psyche_p2p.training.ipc import messages
+from psyche_p2p.training.ipc.messages import Apply, Reexecute, Suspended, Train, Warned, Work
+from psyche_p2p.training.state import open_training_state, settle_setup
+from psyche_p2p.training.trainer import Trainer
+from psyche_p2p.wire import AttestedBlob
+from psyche_p2p.wire.records import ClosedRound
+from tests.support.model import chat_model, pretrained_models
+from tests.support.training.grpo import create_grpo_run
+from tests.support.training.messages import commit_targets
+
+Options = Mapping[str, Any]
+"""Fields of a trainer's `Setup`."""
+Run = tuple[RunConfig, Options]
+RATE_BITS = learning_rate_to_bits(1e-3)
+
+
+@dataclass(frozen=True, slots=True)
+class Stage:
+    """The simulated GPU, and an empty directory."""
+
+    kind: str
+    meter: Meter
+    folder: Path
+
+
+class Peer:
+    """A trainer that takes commands as its process would. All on a stage share one store."""
+
+    def __init__(self, stage: Stage, run: Run, number: int = 0, **options: Any) -> None:
+        given = {"device": "auto", "micro_batch": 2, "compile": False, **run[1], **options}
+        setup = settle_setup(make_setup(stage.folder, run[0], number, **given))
+        self.state, self._events = open_training_state(setup), list[object]()
+        self.trainer = Trainer(self.state, self._events.append)
+        self.audits = AuditExecutor(self.state)
+        if self.state.device.type == "cpu":  # even if it has bf16 instructions
+            self.trainer.gradients.precision = Precision.FLOAT32
+            self.state.working.dtype = Precision.FLOAT32.dtype
+
+    @property
+    def warnings(self) -> list[str]:
+        return [event.text for event in self._events if isinstance(event, Warned)]
+
+    def ask(self, command: object) -> Any:
+        return execute_command(self.trainer, self.audits, command)
+
+    def snapshot(self) -> Any:
+        rounds = self.state.replica.rounds
+        return self.ask(messages.Snapshot(rounds, self.state.tier)).offer.blob_hash
+
+    def train(self, command: Train) -> AttestedBlob:
+        made = self.ask(command).commitment
+        return AttestedBlob(made.batch, self.state.peer, made.blob_hash, made.payload_hash)
+
+    def audit(self, work: Work, between: Callable[[], object] = lambda: None) -> Any:
+        """Replay some work, and call `between` in its first pause."""
+        result = self.ask(Reexecute(work, 0.0, 2))
+        if isinstance(result, Suspended):
+            between()
+            result = self.ask(Reexecute(work, math.inf, 2, is_resumed=True))
+        return result
+
+
+def order_training(config: RunConfig, index: int, place: int = 0, samples: int = 2) -> Train:
+    """Build the command for one of a round's batches, which has `samples` for each local step."""
+    steps = config.optimizer.steps_per_round
+    start = (3 * index + place) * samples * steps
+    return make_train(index, start, start + samples * steps, RATE_BITS, local_steps=steps)
+
+
+def close(command: Train, updates: Sequence[AttestedBlob]) -> ClosedRound:
+    sizes = command.learning_rate_bits, command.local_steps, command.bits
+    return ClosedRound(command.round, *sizes, tuple(updates))
+
+
+@dataclass(frozen=True, slots=True)
+class Scene:
+    """A run of a GPU and a CPU peer at tier 0."""
+
+    make_run: Callable[[Stage], Run]
+    third: Options | None = None
+    """The setup of a second GPU peer, if there is one."""
+    outcomes: tuple[str, ...] = ("pass",)
+    """The results that an audit may have."""
+
+    def play(self, stage: Stage) -> None:
+        run = self.make_run(stage)
+        teacher = str(stage.folder / "teacher") if run[0].distillation.teachers else ""
+        gpu, cpu = Peer(stage, run, 0, teacher=teacher), Peer(stage, run, 1, device="cpu")
+        peers = [gpu, cpu, *([] if self.third is None else [Peer(stage, run, 2, **self.third)])]
+        initial = gpu.snapshot()
+        first, last = (_play_round(peers, index) for index in (0, 1))
+        own = partial(gpu.train, order_training(run[0], 2))
+        for update in last.accepted:
+            work = Work(EpochIndex(0), last, update, initial, (first,))
+            results = [cpu.audit(work), gpu.audit(work, own)]
+            if update.trainer == peers[-1].state.peer and _has_tier_teacher(peers[-1]):
+                results += [each.audit(replace(work, is_targets=True)) for each in (cpu, gpu)]
+            assert all(result.outcome in self.outcomes for result in results), results
+        _use_weights(stage, gpu, cpu)
+        for peer in (gpu, cpu):
+            peer.ask(messages.Load(initial, rounds=3))  # a rewind
+        _play_round([gpu, cpu], 3)
+        for peer in (each for each in peers if each is not cpu):
+            found = peer.state.device.type, peer.trainer.gradients.precision, peer.warnings
+            assert found == (stage.kind, Precision.BFLOAT16, []), found
+
+
+def _has_tier_teacher(peer: Peer) -> bool:
+    distillation = peer.state.config.distillation
+    return distillation.enabled and peer.state.tier > 0 and not distillation.teachers
+
+
+def _play_round(peers: Sequence[Peer], index: int) -> ClosedRound:
+    """Let all train and apply a round. The first peer teaches, if the run has students."""
+    (teacher, *_), config, updates = peers, peers[0].state.config, []
+    for place, peer in enumerate(peers):
+        command = order_training(config, index, place)
+        is_student = _has_tier_teacher(peer) or (config.distillation.teachers and place)
+        if is_student and needs_targets(config.distillation, command.round):
+            made = teacher.ask(MakeTargets(command.epoch, command.round, command.batch))
+            signed = commit_targets(made.commitment.blob_hash)
+            command = replace(command, teacher=teacher.state.peer, targets_commitment=signed)
+        updates.append(peer.train(command))
+    closed = close(command, updates)
+    assert len({peer.ask(Apply(closed)).roots[0] for peer in peers}) == 1
+    return closed
+
+
+def _use_weights(stage: Stage, gpu: Peer, cpu: Peer) -> None:
+    losses, exact = (peer.ask(messages.Evaluate(2)).losses for peer in (gpu, cpu))
+    assert losses == pytest.approx(exact, rel=0.01)
+    assert gpu.ask(messages.Measure()).tokens_per_s > 0
+    gpu.ask(messages.Save(str(stage.folder / "saved")))
+    is_pretrained = bool(gpu.state.config.model.pretrained.config)
+    sizes = {"_UNCACHED_PARAMETERS": 0 if is_pretrained else math.inf}
+    with patch.multiple(sampling, _NEW_BYTES=3, _NEW_TOKENS=3, **sizes):  # type: ignore[call-overload]
+        assert gpu.ask(messages.Generate(math.inf)).prompt
+
+
+def built_in(optimizer: str, local_steps: int = 2, **sections: Any) -> Callable[[Stage], Run]:
+    """Train our own decoder from scratch; `sections` change the configuration."""
+    return lambda _: (make_config(optimizer, local_steps, **sections), {})
+
+
+def pretrained(family: str, base: str = "", optimizer: str = "adamw") -> Callable[[Stage], Run]:
+    """Fine-tune a model of transformers: in full, or with LoRA on a base of this precision."""
+
+    def make_run(stage: Stage) -> Run:
+        with patch.object(pretrained_models, "WEIGHT_STD", 0.05):  # larger ones amplify rounding
+            pretrained_models.make_pretrained_model(family).save_pretrained(stage.folder / "model")
+        stored = open_checkpoint(stage.folder / "model")
+        lora = LoRAConfig(rank=4, files=describe_base(stored)) if base else LoRAConfig()
+        model = stored.config.model_copy(update={"lora": lora, "max_tier": 0})
+        config = make_config(optimizer, 2).model_copy(update={"model": model})
+        if base:
+            return config, {"base": str(stored.folder), "base_precision": base}
+        return config, {"checkpoint": stored.folder}
+
+    return make_run
+
+
+def created(rows: Sequence[Any], **arguments: Any) -> Callable[[Stage], Run]:
+    """Let `create_run` make a LoRA run of a chat model for these rows of data."""
+
+    def make_run(stage: Stage) -> Run:
+        model = chat_model.write_chat_model(stage.folder / "model")
+        data = chat_model.write_rows(stage.folder / "rows.jsonl", list(rows))
+        folder = stage.folder / "run"
+        run = psyche_p2p.create_run(folder, model=model, data=data, lora_rank=4, **arguments)
+        return run.created.config, {"base": str(model), "data_dir": folder / "tokens"}
+
+    return make_run
+
+
+def rewarded(stage: Stage) -> Run:
+    """Make a GRPO run of a chat model."""
+    return create_grpo_run(stage.folder, chat_model.write_chat_model(stage.folder / "model"))
+
+
+def taught(**on_policy: Any) -> Callable[[Stage], Run]:
+    """Make the first peer a named teacher, with a model of its own."""
+
+    def make_run(stage: Stage) -> Run:
+        other = Peer(stage, (make_config("adamw", run={"seed": 7}), {}), device="cpu")
+        other.ask(messages.Save(str(stage.folder / "teacher")))
+        teachers = (Identity.from_seed(bytes(32)).peer_id,)
+        config = make_config("adamw", distillation=DISTILLATION | {"teachers": teachers})
+        changes = {f"distillation.on_policy.{key}": value for key, value in on_policy.items()}
+        return with_changes(config, changes), {}
+
+    return make_run
+
+
+DISTILLATION = {"enabled": True, "start_round": 0, "warmup_rounds": 0, "top_k": 9}
+_EXPERTS = {"num_experts": 4, "experts_per_token": 2}
+_ROUTED = ("pass", "abstain")
+_PAIRS = list(chat_model.make_pairs(60, "Who jumps", "The fox.", "Not the dog."))
+SCENES = {
+    "adamw": Scene(built_in("adamw")),
+    "muloco": Scene(built_in("muloco")),
+    "32-local-steps": Scene(built_in("muloco", 32)),
+    "tiers": Scene(built_in("muloco"), third={"tier": 1}),
+    "helper": Scene(built_in("adamw"), third={"helper": Helper(Tier(1), 50)}),
+    "moe": Scene(built_in("adamw", model=_EXPERTS), outcomes=_ROUTED),
+    "distillation": Scene(built_in("adamw", distillation=DISTILLATION), third={"tier": 1}),
+    "named-teacher": Scene(taught(), third={}),
+    "on-policy": Scene(
+        taught(enabled=True, start_round=1, anchor_every=5, prompt_tokens=28), third={}
+    ),
+    "packed-chats": Scene(created(chat_model.as_chats(_PAIRS), sequence_length=96)),
+    "dpo": Scene(created(_PAIRS, sequence_length=128)),
+    "grpo": Scene(rewarded),
+    "lora-float32": Scene(pretrained("llama", "float32")),
+    "lora-bfloat16": Scene(pretrained("llama", "bfloat16")),
+    "lora-int8": Scene(pretrained("llama", "int8")),
+    "lora-nf4": Scene(pretrained("llama", "nf4")),
+    "lora-muloco": Scene(pretrained("qwen3", "bfloat16", "muloco"), {"base_precision": "nf4"}),
+    "lora-qwen3_moe": Scene(pretrained("qwen3_moe", "nf4"), outcomes=_ROUTED),
+    "lora-gemma4": Scene(pretrained("gemma4_text", "bfloat16"), outcomes=_ROUTED),
+    "llama": Scene(pretrained("llama", optimizer="muloco")),
+    **{name: Scene(pretrained(name)) for name in ("gemma3_text", "gpt2", "qwen3_5_text")},
+}
