@@ -63,6 +63,8 @@ class Logprobs:
 
 
 class Teacher(Protocol):
+    """A model that scores replies, in this process or behind a server."""
+
     def score(self, replies: Sequence[Reply], top: int) -> list[Logprobs]:
         """Return the logprobs of each reply, with the `top` most likely tokens per position."""
 

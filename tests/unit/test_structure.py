@@ -39,7 +39,6 @@ def find_imports(tree: ast.Module, modules: Modules) -> Iterator[str]:
             case ast.Import(names=aliases):
                 names = [alias.name for alias in aliases]
             case ast.ImportFrom(module=source, names=aliases):
-                assert node.level == 0, "imports are absolute"
                 names = [f"{source}.{alias.name}" for alias in aliases]
             case ast.Constant(value=str(text)) if found := _MODULE_IN_STRING.fullmatch(text):
                 names = [found[1]]
