@@ -156,7 +156,9 @@ def plan_preparation(
     """Plan the tokenization of the text, chats or pairs at these paths, URLs or hub names."""
     sources, left_out = find_sources(places, field, selection=selection)
     content = read_first(sources, field).content
-    return Preparation(sources, field, encoder, content=content, left_out=left_out)
+    return Preparation(
+        sources, field, encoder, DEFAULT_FILE_BYTES, content=content, left_out=left_out
+    )
 
 
 def plan_prompts(
