@@ -29,7 +29,12 @@ def compute_learning_rate_bits(rules: Rules, samples: range) -> int:
     """
     length = rules.sequence_length
     tokens = range(samples.start * length, samples.stop * length)
-    return learning_rate_to_bits(compute_learning_rate(rules.schedule, rules.total_tokens, tokens))
+    rate = compute_learning_rate(rules.schedule, rules.total_tokens, tokens)
+    if rules.is_scripted:
+        # A short round makes up for a failed machine. At the full rate, AdamW would move a whole
+        # step further than the recipe does.
+        rate *= Fraction(len(samples), rules.batch_size)
+    return learning_rate_to_bits(rate)
 
 
 @lru_cache(maxsize=64)  # a block is applied several times before it is decided

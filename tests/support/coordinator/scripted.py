@@ -25,4 +25,5 @@ def make_script_config(owner: str = "", steps: int = STEPS) -> RunConfig:
             "pretrained": {"tensors": ["custom.layers.weight 4"]},
         },
         data={"provider": "custom"},
+        schedule={"kind": "constant", "learning_rate": 0.5},
     )

@@ -10,7 +10,8 @@ import pytest
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator import decode_state, encode_state
+from psyche_p2p.coordinator import decode_state, encode_state, learning_rate_from_bits
+from psyche_p2p.coordinator.state.budget import count_budgeted
 from psyche_p2p.wire import Commitment, Phase
 from psyche_p2p.wire.messages import OwnerAction
 from psyche_p2p.wire.records import OpenRound, Slot
@@ -69,6 +70,9 @@ def test_lost_machine_costs_two_steps_and_each_row_counts_once(speeds: tuple[int
     trained = Counter(sample for batches in rounds for sample in list_samples(batches))
     assert trained == Counter(range(STEPS * BATCH))
     assert STEPS < len(rounds) <= STEPS + 2
+    for opened in (opened for state in world.past for opened in state.open_rounds):
+        rate = 0.5 * count_budgeted(opened.slots) / BATCH
+        assert learning_rate_from_bits(opened.learning_rate_bits) == rate
 
 
 def test_private_rows_come_on_top_of_the_hosts_batch() -> None:
