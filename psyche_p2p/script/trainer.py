@@ -245,9 +245,10 @@ class _DealtLoop:
             trainer.control.should_training_stop = True
             return [], None
         self._is_idle = share is None
+        inputs: list[Any] = []
+        items = None
         if share is None:
             self._batches = Batches([], [])
-            inputs, items = [], None
         else:
             trainer.state.global_step = self._peer.steps_done
             inputs, items = self._read(share, device)

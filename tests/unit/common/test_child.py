@@ -34,5 +34,7 @@ def test_child_keeps_relative_paths_and_pythonpath_but_runs_no_file_of_its_direc
 
 
 def test_package_starts_no_interpreter_that_searches_the_working_directory() -> None:
+    """Only `launch -m` does, for the module that its user names. A shell is no interpreter."""
     sources = (ROOT / "psyche_p2p").rglob("*.py")
-    assert [path for path in sources if re.search(r'"-[cm]"', path.read_text())] == []
+    found = [path for path in sources if re.search(r'(?<!"sh", )"-[cm]"', path.read_text())]
+    assert [path.name for path in found] == ["launch.py", "launch.py"]

@@ -69,7 +69,7 @@ class Script:
     @property
     def rows(self) -> dict[int, list[str]]:
         """The rows that a watched script has trained, by step."""
-        return {note["step"]: note["rows"] for note in self._read_notes("rows")}
+        return {note["step"]: note["rows"] for note in self._read_notes("rows") if note["rows"]}
 
     @property
     def steps_done(self) -> int:
