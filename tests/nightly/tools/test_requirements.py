@@ -1,16 +1,41 @@
-"""The requirements in setup.cfg fit beside other trainers'."""
+"""The requirements in setup.cfg fit beside other trainers', and their oldest versions work."""
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
-from collections.abc import Iterable
+import venv
+from collections.abc import Iterable, Iterator
+from pathlib import Path
 
 import pytest
+from lab.scripts.machines import open_machines
 
+from psyche_p2p.common.child import module_command
 from tests.support.extras import read_requirements
+from tests.support.model.chat_model import write_chat_model
+from tests.support.paths import ROOT
 
 _UV_PIP = (sys.executable, "-m", "uv", "--quiet", "pip")
+_TRAINER = """
+import sys
+from datasets import Dataset
+from peft import LoraConfig, get_peft_model
+from transformers import AutoModelForCausalLM, Trainer, TrainingArguments, __version__
+
+print("transformers:", __version__)
+lora = LoraConfig(r=8, target_modules="all-linear", task_type="CAUSAL_LM")
+model = get_peft_model(AutoModelForCausalLM.from_pretrained(sys.argv[1]), lora)
+tokens = [list(range(first, first + 16)) for first in range(32)]
+rows = Dataset.from_dict({"input_ids": tokens, "labels": tokens})
+recipe = TrainingArguments("out", max_steps=20, learning_rate=1e-2, use_cpu=True)
+trainer = Trainer(model, recipe, train_dataset=rows, eval_dataset=rows)
+print("before:", trainer.evaluate()["eval_loss"])
+trainer.train()
+print("after:", trainer.evaluate()["eval_loss"])
+trainer.save_model()
+"""
 
 
 def resolve(requirements: Iterable[str], *options: str) -> list[str]:
@@ -25,3 +50,57 @@ def test_requirements_resolve_beside_the_newest(package: str) -> None:
     # Pinned, or the resolver would go back to any old release that fits.
     (newest,) = resolve([package], "--no-deps")
     assert newest in resolve([newest, *map(str, read_requirements().values())])
+
+
+def read_floors() -> dict[str, str]:
+    """Return the oldest allowed version of each dependency that this machine needs."""
+    floors = {}
+    for name, requirement in read_requirements().items():
+        if requirement.marker is None or requirement.marker.evaluate():
+            (floor,) = (bound for bound in requirement.specifier if bound.operator in (">=", "=="))
+            floors[name] = floor.version
+    return floors
+
+
+@pytest.fixture(scope="module")
+def oldest_python(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """The interpreter of an environment with each dependency at its floor.
+
+    It borrows the test tools from ours, and torch, since PyPI's brings gigabytes of CUDA.
+    """
+    folder = tmp_path_factory.mktemp("floors")
+    venv.create(folder)
+    python = folder / "bin" / "python"
+    (excluded := folder / "excluded.txt").write_text("torch\n")
+    pins = [f"{name}=={version}" for name, version in read_floors().items()]
+    install = [*_UV_PIP, "install", f"--python={python}", f"--excludes={excluded}"]
+    subprocess.run([*install, *pins], check=True)
+    (packages,) = folder.glob("lib/python*/site-packages")
+    (packages / "borrowed.pth").write_text(f"{Path(pytest.__file__).parents[1]}\n")
+    yield python
+    shutil.rmtree(folder)
+
+
+def test_models_lora_and_merging_work_at_the_floors(oldest_python: Path) -> None:
+    folders = ("tests/unit/vectors", "tests/unit/model", "tests/integration/model")
+    # The floors bring an old anyio, whose plugin our pytest warns of. No test uses it.
+    command = [str(oldest_python), "-m", "pytest", "-q", "-p", "no:anyio", *folders]
+    subprocess.run(command, cwd=ROOT, check=True)
+
+
+def test_two_trainers_learn_one_adapter_at_the_floors(
+    oldest_python: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model = write_chat_model(tmp_path / "model")
+    (script := tmp_path / "train.py").write_text(_TRAINER)
+    monkeypatch.setattr(sys, "executable", str(oldest_python))
+    launch = (*module_command("psyche_p2p.cli")[1:], "launch")
+    with open_machines(tmp_path) as machines:
+        host = machines.run("host", *launch, "--machines", 2, script, model)
+        guest = machines.run("guest", *launch, "--join", host.code, script, model)
+        for machine in (host, guest):
+            machine.finish()
+    assert guest.read(r"transformers: (\S+)").startswith(read_floors()["transformers"])
+    assert float(guest.read(r"after: (\S+)")) < float(guest.read(r"before: (\S+)")) - 0.5
+    adapters = [tmp_path / name / "out" / "adapter_model.safetensors" for name in ("host", "guest")]
+    assert adapters[0].read_bytes() == adapters[1].read_bytes()
