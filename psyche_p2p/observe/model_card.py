@@ -80,7 +80,7 @@ def _metadata(config: RunConfig) -> Iterator[str]:
 def _name_data(config: RunConfig) -> str:
     data = config.data
     if data.provider == "custom":
-        return "each machine's own"
+        return "read by each machine's script"
     if data.provider == "builtin":
         name = "the source of Python's standard library"
     else:

@@ -71,6 +71,11 @@ class SharedReplica:
         self.applied = queue.SimpleQueue[ClosedRound]()
         """The rounds that have been applied, for the script to take note of."""
 
+    @property
+    def rounds(self) -> int:
+        """The number of rounds that the weights have."""
+        return self.state.replica.rounds
+
     def execute(self, command: object) -> object:
         """Run a command that needs no model."""
         with self.lock:
@@ -95,7 +100,7 @@ class Turn:
         assert isinstance(self.command, Train), "any weights do for measuring"
         state = self.replica.state
         with self.replica.lock:
-            self._param_round = state.replica.rounds
+            self._param_round = self.replica.rounds
             if self._param_round != self.command.round - 1:  # there is no step to predict
                 self.command = replace(self.command, previous=None)
             yield find_start(state, self.command)
@@ -254,7 +259,7 @@ class ChildNode:
 
 
 def count_own_parts(recipe: Recipe, run: RunConfig) -> int | None:
-    """Return the parts a step with which private data gets the recipe's passes; None if shared.
+    """Return the parts per step that give private data the recipe's passes; None if shared.
 
     A machine trains at least one part, and at most the batch that its script has asked for.
     """

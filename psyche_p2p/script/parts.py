@@ -23,7 +23,7 @@ from blake3 import blake3
 _HASHED_ROWS = 256
 """Enough to tell two datasets apart, and quick even if each row decodes an image."""
 _MAX_ARROW_ROWS = 200_000
-"""Reading so many takes seconds."""
+"""The largest table that is hashed whole, which takes seconds."""
 _COMPUTED_COLUMN = re.compile(r"ref_\w*logps")
 """TRL's `precompute_ref_log_probs` adds these, which differ between devices."""
 T = TypeVar("T")

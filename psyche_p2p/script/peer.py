@@ -1,4 +1,7 @@
-"""A script's part in a run, whatever drives its loop.
+"""A script as a member of a run, whatever drives its loop.
+
+The run deals *parts*: rows, micro-batches or groups of rollouts (`parts.py`). A machine's parts of
+one step are its *share*. The node asks for work in *turns*, each a `Train` or a `Measure` command.
 
 The loop that `trainer.py` and `optimizer.py` both drive:
 
@@ -38,7 +41,7 @@ from psyche_p2p.script.placement import Placement, prepare_run, retire_run
 from psyche_p2p.script.recipe import PART_TOKENS, Recipe, count_steps
 from psyche_p2p.script.report import Report, StepTimes
 from psyche_p2p.training.gradients import wait_for_device
-from psyche_p2p.training.ipc.messages import Measured, Train, Trained
+from psyche_p2p.training.ipc.messages import Measure, Measured, Train, Trained
 from psyche_p2p.training.ipc.rounds import MAX_SCRIPT_WEIGHT
 from psyche_p2p.wire.messages import OwnerAction
 
@@ -48,11 +51,12 @@ _NOTICE = (
 )
 _POLL_S = 0.05
 _WEIGHT_UNIT = 256
-"""An update's weight is an integer, and that of a small private dataset is a fraction of a row."""
+"""The fixed-point scale of an update's weight. The wire has only integers, but a small private
+dataset weighs a fraction of a row in each step."""
 _FIRST_PASS_ENOUGH_S = 3.0
 """A shorter first pass is timed again: it may be mostly allocation and the loading of kernels."""
 _SETTLED_STEPS = 8
-"""After so many of its steps, a machine's share reflects its speed."""
+"""The number of a machine's own steps after which its share reflects its speed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,22 +79,22 @@ class OwnData:
         self.is_smaller = relative_size < 1
         self._run = run
         self._fair_parts = relative_size * run.rounds.global_batch_size
-        """The parts a step with which this data would get as many passes as the host's."""
+        """The parts per step at which this data would get as many passes as the host's data."""
         self._next_part: int | None = None
         self._has_warned = False
 
     def take(self, round_index: int, count: int) -> range:
-        """Return the next parts. After a restart, it goes on about where it would be."""
+        """Return the next parts. A restarted script goes on about where it would be by now."""
         start = round_index * count if self._next_part is None else self._next_part
         self._next_part = start + count
         return range(start, start + count)
 
     def weigh(self, parts: int) -> float:
-        """Return the factor on the weight of so many parts."""
+        """Return the factor that gives a share of this size the weight of `_fair_parts`."""
         return self._fair_parts / parts
 
     def check_passes(self, parts: int) -> None:
-        """Warn once if so many parts a step give over twice or under half the recipe's passes."""
+        """Warn once if shares of this size give over twice or under half the recipe's passes."""
         steps_per_epoch = self._run.script.steps_per_epoch
         if self._has_warned or not steps_per_epoch or 0.5 <= self.weigh(parts) <= 2:
             return
@@ -148,6 +152,7 @@ class ScriptPeer:
         self._has_stopped = False
         """True once the script has asked to stop early."""
         self._is_order_due = False
+        """True if the run has refused the order to end, which is then given again."""
         self._has_caught_up = False
         """True once the run has had a round for this machine, with or without a share."""
         self._is_warm = False
@@ -177,9 +182,13 @@ class ScriptPeer:
         that an idle script can still evaluate, save and stop.
         """
         while self.share is None and not self.is_finished:
-            applied = self._replica.state.replica.rounds  # first, or its next turn might be missed
+            # The node sends a round's turn before it applies the round before. So if no turn
+            # follows this reading, the round after `applied` has no share for this machine.
+            applied = self._replica.rounds
+            is_passed_over = self._has_caught_up and self.steps_done < applied < self.steps
             match self._node.receive(_POLL_S):
-                case Turn() as turn if not self._node.has_message:  # else it has begun again
+                # A node awaits each answer. If it sends more, it has restarted and voided the turn.
+                case Turn() as turn if not self._node.has_message:
                     self._begin(turn)
                 case Connected(replica):
                     self._replica = replica
@@ -188,7 +197,7 @@ class ScriptPeer:
                     self._end()
                 case None if self._is_run_finished:
                     self._end()
-                case None if self._has_caught_up and self.steps_done < applied < self.steps:
+                case None if is_passed_over:  # the last step is reported by `_end`
                     self.steps_done = applied
                     break
             self._follow_run()
@@ -250,11 +259,11 @@ class ScriptPeer:
         Otherwise each machine is one step ahead of the agreed weights, by its own gradient.
         """
         turn = self._turn
-        if turn is None or not isinstance(turn.command, Train):
+        if turn is None or isinstance(turn.command, Measure):
             with self._replica.lock:
                 self._load(self._replica.state.masters)
             return
-        while turn.replica.state.replica.rounds < turn.command.round:
+        while turn.replica.rounds < turn.command.round:
             if self._node.has_message:  # the node has failed or begun again
                 return
             time.sleep(_POLL_S)
@@ -300,7 +309,7 @@ class ScriptPeer:
             self._tail.close()
         if self._placement.is_host and self._is_run_finished:
             retire_run(self._placement)
-        elif self._is_new_run and not (self.has_trained or self._replica.state.replica.rounds):
+        elif self._is_new_run and not (self.has_trained or self._replica.rounds):
             # A script that failed before the first step is usually changed, and resumes nothing.
             shutil.rmtree(self._placement.folder, ignore_errors=True)
         if self._is_run_finished:
@@ -309,7 +318,7 @@ class ScriptPeer:
     def _begin(self, turn: Turn) -> None:
         self._turn = turn
         command = turn.command
-        if not isinstance(command, Train):
+        if isinstance(command, Measure):
             self.share = Share(range(1), is_rehearsal=True)
             return
         began_s = time.monotonic()
@@ -342,7 +351,7 @@ class ScriptPeer:
             raise LocalError(cause, "see the log above; the same command joins again")
         with self._replica.lock:
             self._load(self._replica.state.masters)
-            self.steps_done = self._replica.state.replica.rounds
+            self.steps_done = self._replica.rounds
         self.is_finished = True
 
     def _get_device(self) -> torch.device:
@@ -360,7 +369,7 @@ class ScriptPeer:
         for name, parameter in self.recipe.parameters.items():
             found = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
             copy = found.to(self._get_device(), torch.float32, copy=True)
-            gradient[name] = copy.view(found.shape or (1,))
+            gradient[name] = copy.view(found.shape or (1,))  # the run has no scalars
         return gradient
 
     def _warn_of_buffers(self) -> None:

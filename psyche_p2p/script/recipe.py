@@ -64,7 +64,7 @@ class Recipe:
     data: Data
 
     def configure(self, steps: int, machines: int = 1) -> RunConfig:
-        """Return the template of a run of so many steps."""
+        """Return the configuration of a run with this recipe, before its founding."""
         warmup = self.schedule.warmup_steps
         warmup_steps = math.ceil(warmup if warmup >= 1 else steps * warmup)
         step_tokens = self.data.parts_per_step * PART_TOKENS

@@ -14,9 +14,9 @@ from psyche_p2p.script.child_node import say
 from psyche_p2p.wire.records import ClosedRound
 
 _JUDGED_STEPS = 8
-"""A wait is reported if it is the median of so many steps: not a start, and not an evaluation."""
+"""The number of steps whose median wait is judged, so that no start or evaluation counts."""
 _AGREEMENT_S = 1.0
-"""Encoding, agreeing on and applying a small update take less, even on a slow machine."""
+"""A shorter wait is put down to encoding, consensus and applying, and not to other machines."""
 
 
 @dataclass(frozen=True, slots=True)
