@@ -20,6 +20,7 @@ from psyche_p2p.common.ids import BatchInterval, RoundIndex, RunId
 from psyche_p2p.config.schema import OnPolicyConfig
 
 _PADDING = ~0
+"""Token 0, masked: it is not predicted."""
 _MODES = ("low", "medium", "high")
 _EFFORT_CONTEXT = "psyche-p2p/v1/thinking"
 

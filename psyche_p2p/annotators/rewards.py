@@ -24,10 +24,13 @@ from psyche_p2p.common.sandbox import Worker, WorkerEnded, serve
 from psyche_p2p.common.text import make_printable
 
 OWN = "own"
+"""The name of the reward that is the function in the operator's file."""
 MAX_REWARD = 1e6
+"""The largest absolute value that an operator's function may return."""
 TIMEOUT_S = 20.0
-"""The longest that an operator's function may take for one group."""
+"""The seconds that an operator's function may take for one group of rollouts."""
 _IMPORT_S = 300.0
+"""The seconds that importing the operator's file may take."""
 # A minus after a digit is no sign, and a comma counts only before exactly three digits.
 _NUMBER = re.compile(r"(?:(?<![0-9])-)?[0-9]+(?:,[0-9]{3}(?![0-9]))*(?:\.[0-9]+)?")
 _CHOICE = re.compile(r"\b[A-H]\b", re.ASCII)
@@ -95,7 +98,7 @@ ANSWERS: Mapping[str, str] = {
     "last-number": "a number",
     "choice": "A to H",
 }
-"""The rewards that compare with an answer, and what that must be."""
+"""The rewards that compare with an expected answer, each with the form of that answer."""
 
 
 class OwnReward:

@@ -34,7 +34,11 @@ _WINDOWS = 1 << 18
 
 @dataclass(frozen=True)
 class Noise:
-    """The noise of one round. A token's noise is a window of one table, so that it costs a copy."""
+    """The noise of one round.
+
+    A token needs a value for each entry of the vocabulary. These values are a window, that is, a
+    slice, of one table per round, so that they are copied instead of drawn.
+    """
 
     run_id: RunId
     round: int
@@ -42,7 +46,7 @@ class Noise:
     device: torch.device
 
     def locate(self, sample: int, rollout: int, length: int) -> Ids:
-        """Return the window of each of a rollout's tokens."""
+        """Return, for each token of a rollout, the place in the table where its noise begins."""
         return self._draw("windows", length, sample, rollout).astype(np.int64) % _WINDOWS
 
     def read(self, windows_n: Tensor) -> Tensor:
@@ -66,6 +70,7 @@ class Prompt:
     """A sample's prompt, and the rollouts that are wanted of it."""
 
     sample: int
+    """The sample's index in the run's data, which selects its noise."""
     tokens: Ids
     max_new_tokens: int
     count: int = 1
@@ -120,7 +125,7 @@ class CachedSampler:
         feed_bt, mask_bt = (part_bt.to(device) for part_bt in _pad_left(prompts))
         cache = None
         live = list(range(len(windows)))  # the rollouts that have not ended
-        # The row of the cache that each of them continues. At first, a prompt's share one.
+        # The cache row that each live rollout continues. At first, a prompt's rollouts share a row.
         rows = [row for row, prompt in enumerate(prompts) for _ in range(prompt.count)]
         while True:
             positions_bt = (mask_bt.cumsum(1) - 1).clamp(min=0)[:, -feed_bt.shape[1] :]

@@ -34,6 +34,7 @@ _SCORES = "scores.bin"
 _METADATA = "scores.json"
 _TYPE = np.dtype("<f4")
 _AT_ONCE = 16
+"""The number of conversations that are scored between two writes to disk."""
 OnDone = Callable[[int], None]
 """A progress callback, given the bytes of scores written so far (four per token)."""
 
@@ -45,10 +46,11 @@ class Scoring:
     teacher: str
     mode: Mode
     data: str
-    """The manifest of the conversations."""
+    """The hash of the conversations' manifest, in hex."""
     conversations: int
     """The number of conversations scored, from the first on."""
     longest: int
+    """The most tokens that a conversation may have to be scored."""
     reasoning_mean: float | None = None
     answer_mean: float | None = None
     digest: str = ""
@@ -113,7 +115,7 @@ def open_scores(folder: Path, conversations: Conversations) -> Scores:
 
 
 def write_weighted(scores: Scores, data: DataConfig, path: Path) -> None:
-    """Write the scored samples as a token file, but none that `data` holds out.
+    """Write the scored samples as a token file with weights, except those that `data` holds out.
 
     A token's weight is exp(its logprob - its span's mean), between 1/4 and 4.
     """
@@ -146,7 +148,8 @@ def write_weighted(scores: Scores, data: DataConfig, path: Path) -> None:
 def _find_answers(stored_t: Ids, answer_token: int) -> npt.NDArray[np.bool_]:
     """Return True from each predicted `answer_token` to the next prompt."""
     places_t = np.arange(len(stored_t))
-    # The latest place of each, up to every position; -1 before the first.
+    # For every position, the latest place of an answer token, and of a prompt token (which a token
+    # file stores with `READ_ONLY` added); -1 before the first.
     answered_t = np.maximum.accumulate(np.where(stored_t == answer_token, places_t, -1))
     asked_t = np.maximum.accumulate(np.where(stored_t >= READ_ONLY, places_t, -1))
     is_answer_t: npt.NDArray[np.bool_] = answered_t > asked_t
@@ -158,7 +161,8 @@ def _write_scores(
 ) -> None:
     """Append the missing scores.
 
-    scores.json is written only after the first scores, so a mistyped teacher address is not pinned.
+    scores.json is written only after the first scores, so that a mistyped teacher address is not
+    recorded as the directory's teacher.
     """
     is_begun = (folder / _METADATA).exists()
     folder.mkdir(parents=True, exist_ok=True)

@@ -53,7 +53,10 @@ class TeacherTargets:
         return float((error / replayed._probabilities().square().sum()).sqrt())
 
     def _find_excess(self, other: TeacherTargets) -> Tensor:
-        """Return max(0, ours - theirs) for our tokens; one they lack counts as their smallest."""
+        """Return by how much each of our top-k probabilities exceeds `other`'s, or else 0.
+
+        A token outside `other`'s top-k is given the smallest probability that `other` has kept.
+        """
         positions_btk = torch.searchsorted(other.indices_btk, self.indices_btk)
         positions_btk.clamp_(max=other.shape[2] - 1)
         is_kept_btk = other.indices_btk.gather(2, positions_btk) == self.indices_btk

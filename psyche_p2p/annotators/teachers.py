@@ -31,11 +31,15 @@ Floats = npt.NDArray[np.float32]
 Api = Literal["vllm", "sglang"]
 
 _IMPOSSIBLE = -9999.0  # how vLLM writes minus infinity
-_MAX_LOGPROB = 1e-3  # rounding may take a certain token's slightly above 0
+_MAX_LOGPROB = 1e-3
+"""The largest valid logprob: rounding may put a token of probability 1 slightly above 0."""
 _TIMEOUT_S = 600.0
 _PAUSES_S = (1.0, 4.0, 16.0, *[60.0] * 30)
-"""Retry delays. A large model takes minutes to load, and a stage of days must survive that."""
+"""The seconds to wait before each retry. A server takes minutes to load a large model, and a
+scoring job that runs for days must survive that.
+"""
 _LONG_PAUSE_S = 60.0
+"""A pause of at least this many seconds is announced by a warning."""
 _REQUESTS_AT_ONCE = 8
 _TOKENS_AT_ONCE = 16 << 10
 _POSITIONS_AT_ONCE = 512

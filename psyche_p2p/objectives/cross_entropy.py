@@ -1,7 +1,8 @@
 """Next-token cross-entropy, for pre-training and supervised fine-tuning.
 
-With an answer token, a reply's reasoning and its answer have a mean each, so that long reasoning
-does not drown out a short answer. Within a mean, tokens count by the weights that the data has.
+If the run names an answer token, the loss is a weighted sum of two means, one over the replies'
+reasoning and one over their answers, so that long reasoning does not drown out a short answer.
+Within a mean, each token counts by the weight that is stored with it (`model/spec/packing.py`).
 
 Shape suffixes: b sample, t position.
 """
@@ -26,6 +27,7 @@ class CrossEntropy(Objective):
     """The fields are those of the run's `[data]` section."""
 
     answer_token_id: int = 0
+    """The token with which a reply's answer begins; 0 if the run has none."""
     answer_weight: float = 0.5
 
     def weigh(self, batch: Batch) -> Columns:
@@ -58,7 +60,10 @@ def weigh_evenly(is_counted_bt: Tensor) -> Tensor:
 
 
 def find_spans(tokens_bt: Tensor, answer_token: int) -> Tensor:
-    """Return each token's span: 0 if masked, 2 from `answer_token` to the next mask, else 1."""
+    """Return each token's span: 0 if it is not predicted, 1 for reasoning, 2 for an answer.
+
+    An answer runs from an `answer_token` to the next masked token.
+    """
     places_t = torch.arange(tokens_bt.shape[1], device=tokens_bt.device)
 
     def find_latest(found_bt: Tensor) -> Tensor:

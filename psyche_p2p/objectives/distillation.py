@@ -31,7 +31,9 @@ from psyche_p2p.objectives.cross_entropy import WEIGHTS, CrossEntropy, find_span
 from psyche_p2p.objectives.objective import LOSS, Batch, Columns, Policy, Terms
 
 EVEN = "even"
-"""The column that weighs all predicted positions equally, also where spans have weights."""
+"""The name of the batch column that gives all predicted positions equal weight. The statistics use
+it even where the loss weighs reasoning and answer differently.
+"""
 _MIN_PROBABILITY = 1e-30  # keeps the logarithm finite where float32 underflows
 _MIN_TAIL_MASS = 5e-4
 """The floor on the teacher's tail mass, which bounds the gradient of a student that disagrees."""

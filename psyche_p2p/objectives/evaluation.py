@@ -39,7 +39,7 @@ class TierLoss:
 
 
 def held_tiers(model: Transformer) -> list[Tier]:
-    """Return the tiers that a model can run: its own and all smaller ones."""
+    """Return the tiers that a model can run: its own, and the higher (smaller) ones."""
     return [Tier(tier) for tier in range(model.held_tier, model.config.max_tier + 1)]
 
 

@@ -57,7 +57,11 @@ def accumulate_gradients(
 def backpropagate(
     part: Batch, policy: Policy, precision: Precision, predicted: int, scale: float = 1.0
 ) -> Terms:
-    """Run a micro-batch forward and backward; its whole batch has so many predicted tokens."""
+    """Run a micro-batch forward and backward, and return its terms.
+
+    `predicted` is the number of predicted tokens in the whole batch. `scale` multiplies the
+    gradient: with 0 a rank takes part in the collectives without adding anything.
+    """
     device = part.tokens_bt.device
     with emulate_if_slow(precision.dtype, device):
         with precision.autocast(device, caches=False):  # checkpointing would not free the copies

@@ -4,7 +4,8 @@
     gradient  = -sum(advantage * grad log p(token)) / (rollouts * max_completion_length)
 
 The rollouts are sampled at the weights that are differentiated, so the importance ratio is 1. The
-divisor is a constant, so the trainers' mean is the gradient of one machine.
+divisor is a constant, so the mean of the trainers' gradients equals the gradient that one machine
+would compute.
 
 Shape suffixes: b sample, t position, g rollout of a group, n token, v vocabulary.
 """
@@ -36,7 +37,7 @@ class GRPO(Objective):
 
     temperature: float
     groups: int | None = None
-    """The number of prompts behind the batch; None while its samples are those prompts."""
+    """The number of prompts whose rollouts the batch holds; None for a batch of bare prompts."""
 
     def count(self, tokens_bt: Tensor) -> int:
         return len(tokens_bt) if self.groups is None else self.groups
@@ -67,7 +68,10 @@ def weigh_rollouts(
     rollouts: Sequence[Ids],
     rewards_bg: npt.NDArray[np.float32],
 ) -> Batch:
-    """Return the batch of the rollouts that have an advantage. A group with a NaN has none."""
+    """Return a batch of the rollouts with a nonzero advantage, each weighted by it.
+
+    A group with a NaN reward is left out.
+    """
     size = rewards_bg.shape[1]
     exact_bg = rewards_bg.astype(np.float64)
     advantages = np.nan_to_num(exact_bg - exact_bg.mean(axis=1, keepdims=True)).ravel()

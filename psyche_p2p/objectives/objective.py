@@ -38,7 +38,10 @@ class Objective(ABC):
     """A loss. It is a weighted sum, so that micro-batches and ranks can split it in any way."""
 
     def count(self, tokens_bt: Tensor) -> int:
-        """Count what the loss is a mean over. That is also an update's weight among the others."""
+        """Count the units that the loss is a mean over: by default, the predicted tokens.
+
+        The count is also the update's weight in the round's mean.
+        """
         return int((tokens_bt[:, 1:] >= 0).sum())
 
     @abstractmethod
@@ -47,7 +50,7 @@ class Objective(ABC):
 
     @abstractmethod
     def compute(self, policy: Policy, batch: Batch) -> Terms:
-        """Return the terms of some samples of a weighed batch."""
+        """Return the terms of a part of a batch that has the columns from `weigh`."""
 
     def report(self, means: Mapping[str, float]) -> tuple[float, dict[str, float]]:
         """Return the loss to show for a batch's terms, and its metrics."""
@@ -137,7 +140,7 @@ class Policy:
         return linear_loss(hidden_nd, model.output_weight, loss, model.softcap)
 
     def reduce(self, tokens_bt: Tensor, loss: LogitsLoss) -> Tensor:
-        """Return a loss that brings its own gradient, of the logits at all positions."""
+        """Return the value of a `LogitsLoss`, which computes its own gradient, at all positions."""
         model = self.model
         return linear_loss(self._run(tokens_bt)[0], model.output_weight, loss, model.softcap)
 

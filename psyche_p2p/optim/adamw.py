@@ -1,7 +1,8 @@
 """Replicated AdamW: trainers send gradients, and every peer takes the same step.
 
-That is DDP, up to quantization, overlap and clipping by trainer. For the mean gradient g of step t
-(I. Loshchilov and F. Hutter, arXiv 1711.05101), with the weight decay in `replica.py`:
+This equals DDP, except that gradients are quantized, that each trainer clips its own, and that
+rounds may overlap. For the mean gradient g of step t (I. Loshchilov and F. Hutter, arXiv
+1711.05101), with the weight decay in `replica.py`:
 
     m = beta1 * m + (1 - beta1) * g
     v = beta2 * v + (1 - beta2) * g^2
@@ -28,7 +29,9 @@ from psyche_p2p.optim.optimizer import (
 )
 
 _LEAST_VARIANCE = np.float32(2.0**-100)
-"""Added to v in each step. It keeps v normal, and absorbs any subnormal term."""
+"""A term that is added to v in each step. It keeps v from becoming a subnormal float, and is large
+enough to absorb a subnormal squared gradient.
+"""
 
 
 class AdamW:
@@ -70,7 +73,7 @@ class AdamW:
 
 
 def _power(base: float, exponent: int) -> float:
-    """Square and multiply: `pow` differs between math libraries."""
+    """Return `base ** exponent` by square-and-multiply: `pow` differs between math libraries."""
     result = 1.0
     for bit in f"{exponent:b}":
         factor = result * base if bit == "1" else result

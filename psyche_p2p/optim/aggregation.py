@@ -4,15 +4,16 @@ For updates x_p with b_p predicted tokens each, added in the block's order:
 
     mean = sum_p b_p * x_p / sqrt(T * W)
 
-W is the sum of all b_p, and T that of the updates that hold the parameter (`holders.py`). Where all
-hold it, this is DDP's mean. The mean of few holders is noisier, and the root gives it the same
-noise as the others. Each product and each sum is rounded by numpy on its own: an FMA rounds once.
+W is the sum of all b_p, and T is the sum over the parameter's holders: the updates whose trainers
+trained it (`holders.py`). Where all are holders, this is DDP's mean. The mean of few holders is
+noisier, and the square root scales its noise to that of the other parameters. Each product and each
+sum is rounded by numpy on its own: an FMA rounds once.
 
 No update is judged by the others, since honest norms differ with a trainer's share. Each is within
 the public norm bound, so the mean is too, and each stripe can be summed alone.
 
-An untrusted contributor may be a Sybil identity. Untrusted updates count only while they stay below
-a third, by members and by weight.
+An update is untrusted if audits have not yet proven its trainer, which may be a Sybil identity.
+Untrusted updates count only while they stay below a third, by members and by weight.
 
 Witnesses reduce shards too, so this module does not import torch.
 
@@ -39,9 +40,13 @@ from psyche_p2p.optim.holders import Holders
 from psyche_p2p.optim.optimizer import Vector, flush_tiny_
 
 ROUNDING = 1.125
-"""An update may be this many times as long as the norm bound. Rounding to 2 bits adds 4%."""
+"""The factor by which a quantized update's norm may exceed the norm bound. Rounding to 2 bits adds
+4% to the norm.
+"""
 SUM_ROUNDING = 2 * ROUNDING
-"""The factor for a shard's sum, which no reducer can shorten: rounding at most doubles it."""
+"""The factor by which a shard's quantized sum may exceed the norm bound. A reducer cannot scale its
+sum down as a trainer can, and rounding at most doubles the norm.
+"""
 _LEAST_SUM_BITS = 2
 
 
@@ -55,7 +60,9 @@ class PeerUpdate:
     weight: int = 1
     """The number of tokens that it predicted."""
     peer: PeerId | None = None
-    """The member that it counts for, which its delegates share; None for a member of its own."""
+    """The member that the update counts for: a delegate's update counts for its principal. None
+    makes the update count as a member of its own.
+    """
     is_trusted: bool = True
     neurons: Neurons = ()
     """The FFN neurons that a helper trained; empty for all of its tier."""
@@ -67,14 +74,17 @@ class PeerUpdate:
 
 @lru_cache(maxsize=8)
 def list_stripes(model: ModelConfig, shard_count: int = 1) -> tuple[Stripe, ...]:
-    """Return the stripes of a model in a round with so many shards."""
+    """Return the stripes (`codec/stripes.py`) of a model in a round with `shard_count` shards."""
     tiers = range(model.max_tier + 1)
     layouts = {tier: VectorLayout.of(parameter_shapes(model, Tier(tier))) for tier in tiers}
     return tuple(cut_stripes(layouts, shard_count))
 
 
 def choose_sum_bits(bits: int) -> int:
-    """Return the size of a round's sums; signs of a mean of signs would lose too much."""
+    """Return the bits per value of a round's sums, if its updates have `bits`.
+
+    A sum has at least 2: keeping only the signs of a mean of signs would lose too much.
+    """
     return max(bits, _LEAST_SUM_BITS)
 
 
@@ -140,7 +150,8 @@ def _cap_untrusted(updates: Sequence[PeerUpdate], is_held_pb: NDArray[np.bool_])
     for index, update in enumerate(updates):
         if update.is_trusted:
             continue
-        included[index] = True  # on trial, in the bands that it holds
+        # Include it tentatively, and test the cap in the bands of neurons that it holds.
+        included[index] = True
         shared_pb = is_held_pb[included][:, is_held_pb[index]]
         included[index] = _is_mostly_trusted([*compress(updates, included)], shared_pb)
     return included

@@ -1,7 +1,8 @@
 """The holders of each FFN neuron in a round: the updates whose trainers trained it.
 
-Tiers hold a prefix of the neurons, and helpers a block beyond it. The neurons are cut into bands
-wherever their holders change. Every update holds band 0, to which all other parameters belong too.
+A trainer's tier is a prefix of the neurons, and a helper also trains a block beyond its prefix
+(docs/concepts/tiers.md). The neurons are cut into bands wherever their holders change. Every update
+holds band 0, which also stands for all parameters outside the FFNs.
 
 Shape suffixes: p update, b band, n parameter.
 """

@@ -35,14 +35,18 @@ from psyche_p2p.optim.optimizer import (
 )
 
 OUTER_MOMENTUM = 0.6
-# The RMS of a Muon step, in learning rates. They must differ, since they also tell the kind.
+# The RMS of a Muon step, in units of the learning rate, for hidden matrices, token tables
+# (embedding and LM head) and all other tensors. The three values must differ, because `muon_step_`
+# tells the kinds of tensor apart by them.
 MATRIX_SIZE = 0.2
 TABLE_SIZE = 0.6
 VECTOR_SIZE = 0.8
 _LAST_GAINS = (2.0, 1.75, 1.5, 1.25)
-"""Gains of a round's last steps, last step first: their momentum is about to be lost."""
+"""The factors on a round's last local steps, last step first. They exceed 1 because the momentum
+that these steps build up is discarded when the round ends.
+"""
 _RATE_STEPS = 128
-"""The outer rate is a multiple of one over this."""
+"""The outer learning rate is rounded down to a multiple of 1 / `_RATE_STEPS`."""
 
 
 class MuLoCo:
@@ -58,7 +62,7 @@ class MuLoCo:
         self._step_norm = math.sqrt(math.fsum(size * size * count for size, count in sizes))
 
     def compute_norm_bound(self, local_steps: int) -> float:
-        """Return the length of so many steps of the full model in a straight line."""
+        """Return the norm of `local_steps` steps of the full model that all point the same way."""
         return sum(_list_gains(local_steps)) * self._step_norm
 
     def local(self, working: Descending, work: LocalWork) -> Tensors:
@@ -83,7 +87,7 @@ class MuLoCo:
 
 
 def choose_step_size(name: str, shape: Sequence[int], vocab_size: int) -> float:
-    """Return the RMS of a tensor's Muon step, which also tells its kind."""
+    """Return the RMS of a tensor's Muon step, which also identifies the kind of tensor."""
     if len(shape) < 2:
         return VECTOR_SIZE
     if INSIDE_BLOCKS in name:
@@ -95,6 +99,8 @@ def compute_outer_rate(batches: Sequence[int]) -> float:
     """Return min(cbrt(n) / 2, 1) for the effective number of trainers, (sum b)^2 / sum b^2.
 
     It is rounded down by integer arithmetic, since a cube root differs between math libraries.
+
+    `batches` holds b, each trainer's number of samples.
     """
     # The largest i with i / steps <= cbrt(n) / 2, that is, 8 i^3 sum b^2 <= steps^3 (sum b)^2.
     squares = sum(batch**2 for batch in batches)

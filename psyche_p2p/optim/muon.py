@@ -29,6 +29,7 @@ from psyche_p2p.model.nn.precision import emulate_if_slow, is_bfloat16_fast, may
 from psyche_p2p.optim.muloco import MATRIX_SIZE, TABLE_SIZE, choose_step_size
 
 _NARROW = 256
+"""The most singular values that a matrix may have to use `_NARROW_POLYNOMIALS`."""
 _POLYNOMIALS = ((7.9424, -22.2873, 15.8239), (3.5875, -2.5845, 0.4893), (2.6604, -1.9134, 0.4194))
 """Newton-Schulz coefficients that bring singular values in [0.01, 1] to within 0.29 of 1.
 
@@ -36,18 +37,24 @@ Each is optimal for the interval that the previous one leaves, as in "The Polar 
 et al., arXiv 2505.16932), with a margin of 2% for rounding.
 """
 _NARROW_POLYNOMIALS = ((7.5738, -20.8914, 14.7576), (3.1843, -2.3021, 0.4596))
-"""From [0.02, 1] to within 0.53: as good with up to `_NARROW` singular values, untried beyond."""
+"""Coefficients for two iterations, which bring singular values in [0.02, 1] to within 0.53 of 1.
+They are as good as `_POLYNOMIALS` with up to `_NARROW` singular values, and are untried beyond.
+"""
 _COUNT_FLOOR = 0.1
-"""Damping of rare tokens' rows, relative to the mean count."""
+"""The term added to c_i / mean(c), which limits how much the rows of rare tokens are scaled up."""
 _UNIT_FLOOR = 0.1
-"""Damping in hidden matrices, where a dead neuron's gradient may be only rounding error."""
+"""The term that `_balance` adds to each neuron's norm, as a fraction of the RMS of these norms. It
+limits how much a dead neuron, whose gradient may be only rounding error, is scaled up.
+"""
 _EPSILON = 1e-12
 _AT_ONCE = 1 << 24
-"""Parameters that are orthogonalized in one batch, which needs several times their memory.
+"""The most parameters in one GPU batch of matrices, which needs several times their memory.
 
-Small matrices would leave a GPU idle one at a time; a large model's would not fit all at once.
+Small matrices would leave a GPU idle one at a time; a large model's matrices would not fit all at
+once.
 """
-_IN_CACHE = 1 << 18  # the same on a CPU
+_IN_CACHE = 1 << 18
+"""The most parameters in one CPU batch of matrices, so that the batch stays in the cache."""
 
 
 def muon_step_(

@@ -26,7 +26,10 @@ if TYPE_CHECKING:
 Tensors: TypeAlias = "Mapping[str, Tensor]"
 """Tensors by parameter name. In a gradient or an update, a missing one is zero."""
 Vector: TypeAlias = NDArray[np.float32]
-_IN_CACHE = 1 << 16  # parameters; with fewer, threads would mostly wait for the GIL
+_IN_CACHE = 1 << 16
+"""The number of parameters in a chunk of `in_chunks`. A chunk stays in the CPU cache, and with
+smaller chunks threads would mostly wait for the GIL.
+"""
 _FLOOR = np.float32(2.0**-36)
 """fp32 has 24 bits, so adding this and taking it away again drops all bits below 2^-60."""
 
@@ -37,7 +40,7 @@ class Descending(Protocol):
     def descend(
         self, gradients: Tensors, token_counts_v: Tensor, learning_rate: float, gain: float = 1.0
     ) -> Tensors:
-        """Take a Muon step, and return the sum of this round's steps, in learning rates."""
+        """Take a Muon step; return the sum of the round's steps, in units of the learning rate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +63,7 @@ class Step:
     learning_rate: float
     local_steps: int = 1
     batches: Sequence[int] = (1,)
-    """The samples behind each trusted update."""
+    """The number of samples in each trusted update of the round."""
 
 
 class Optimizer(Protocol):
@@ -79,7 +82,8 @@ class Optimizer(Protocol):
     def step(self, state: Sequence[Vector], mean_n: Vector, step: Step, count: int) -> None:
         """Take the run's `count`th step, in place, on a slice of the weights and of each moment.
 
-        `mean_n` is overwritten.
+        `state` holds that slice of the weights, and then of each moment in the order of
+        `moment_names`. `mean_n` is the same slice of the round's mean update, and is overwritten.
         """
 
 

@@ -2,6 +2,9 @@
 
 It is in host memory and bit-identical on all peers, as far as their tiers overlap. The log's roots
 cover all of it, and so does a snapshot.
+
+A higher tier is a smaller model, each of whose tensors is the leading corner of the full model's.
+So "a smaller tier" below means a smaller model, and a higher number.
 """
 
 from __future__ import annotations
@@ -25,7 +28,9 @@ from psyche_p2p.optim.muloco import MuLoCo
 from psyche_p2p.optim.optimizer import Optimizer, Step, Vector
 
 Means: TypeAlias = Iterable[tuple[Stripe, Vector]]
-"""A round's mean update by stripe, at the replica's tier; those of a void shard are absent."""
+"""A round's mean update, stripe by stripe, at the replica's tier. The stripes of a void shard (one
+for which the round has no sum) are absent.
+"""
 Arrays: TypeAlias = Mapping[str, NDArray[Any]]
 STATE_PREFIX = "optimizer."
 STEP_COUNT = f"{STATE_PREFIX}step"
@@ -88,7 +93,11 @@ class Replica:
         return self._layout.split(ahead_n)
 
     def compute_roots(self, threads: int = 1) -> tuple[tuple[ParamRoot, ...], tuple[BlobHash, ...]]:
-        """Return the log's roots and the optimizer's, each from the smallest tier to this one."""
+        """Return the roots that the log records, and the hashes of the optimizer's state alone.
+
+        Both run from the smallest model to this replica's tier. The second tuple is empty as long
+        as the optimizer's state is the initial one.
+        """
         tree = ParamTree(self._model, self._tier, threads)
         tree.update(self.weights)
         arrays = self.to_arrays(self._tier)
@@ -128,7 +137,10 @@ class Replica:
 def compute_optimizer_roots(
     model: ModelConfig, tier: Tier, arrays: Arrays, threads: int = 1
 ) -> tuple[BlobHash, ...]:
-    """Hash the optimizer's part of a state, for each tier up to `tier`; none if it is initial."""
+    """Hash the optimizer's part of a state, for each tier from the smallest model to `tier`.
+
+    Returns an empty tuple for the initial state, which is all zeros.
+    """
     state = {name: arrays[name] for name in sorted(arrays) if name.startswith(STATE_PREFIX)}
     count = state.pop(STEP_COUNT)
     # By bits, or a negative zero would pass for the initial state.

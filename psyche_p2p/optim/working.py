@@ -32,7 +32,7 @@ class WorkingCopy:
         self._max_grad_norm = max_grad_norm
         self._momentum: dict[str, Tensor] = {}
         self.descent: dict[str, Tensor] = {}
-        """The sum of the steps since `load`, in learning rates; it is beside the gradients."""
+        """The sum of the steps since `load`, in units of the learning rate, on the device."""
         self.dtype: torch.dtype | None = None
         """The dtype for orthogonalization; None to choose by device."""
 
@@ -94,7 +94,10 @@ class WorkingCopy:
             self._parameters[name].sub_(step, alpha=learning_rate)
 
     def complete(self, update: Tensors) -> Tensors:
-        """Return a gradient or `descent` in the shapes of the replicated weights."""
+        """Return a gradient or `descent` in the shapes of the replicated weights.
+
+        Here the shapes are the same already; helpers and ranks override this.
+        """
         return update
 
 

@@ -1,7 +1,8 @@
 """The trainer process: `python -m psyche_p2p.training IN OUT` with two inherited file descriptors.
 
-It reads commands and writes events until the peer closes the pipe, and dies with the peer. SIGINT
-is ignored: Ctrl-C reaches the whole process group, and the peer may still want to finish a round.
+It reads commands and writes events until the node, which is the peer's protocol process, closes the
+pipe, and it dies with the node. SIGINT is ignored: Ctrl-C reaches the whole process group, and the
+peer may still want to finish a round.
 """
 
 from __future__ import annotations
@@ -94,7 +95,10 @@ def _begin(pipe: MessagePipe, setup: Setup, stack: ExitStack) -> Callable[[objec
 
 
 def _begin_applying(pipe: MessagePipe, setup: Setup) -> Callable[[object], None]:
-    """Begin as `_begin` does, for a peer that only keeps the replicated state."""
+    """Open only the replicated state, report readiness, and return the command handler.
+
+    This is `_begin` for a peer that applies rounds but never trains.
+    """
     replicator = Replicator(open_replica_state(setup))
     pipe.send(replicator.ready(0.0))
     return lambda command: pipe.send(respond(replicator.execute, command))

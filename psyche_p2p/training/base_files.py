@@ -6,6 +6,9 @@ directory. So a gated model comes from peers, or from the operator's --base.
 
 The configuration pins one hash per file. So a file is fetched from one peer for as long as that
 peer serves it, is verified once complete, and on a mismatch is fetched again from the next peer.
+
+The configuration describes each pinned file by a `line` of its name, its size in bytes and its
+hash, separated by spaces.
 """
 
 from __future__ import annotations
@@ -30,7 +33,9 @@ from psyche_p2p.model.checkpoint.safetensors import SINGLE_FILE, write_index
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE
 
 _AT_ONCE = 8
+"""The number of peers that are probed concurrently."""
 _PROBE_BYTES = 64 << 10
+"""The most bytes that are requested from a peer to time it."""
 _FIRST_PAUSE_S = 1.0
 _LONGEST_PAUSE_S = 30.0
 _HUB_PIECE_BYTES = 32 << 20  # large, since hubs limit the rate of requests
@@ -143,6 +148,7 @@ def _download_file(folder: Path, line: str, source: Mirrors, piece_bytes: int) -
             while (start := file.tell()) < size:
                 # A resumed download first completes its piece, and is aligned from then on.
                 length = min(piece_bytes - start % piece_bytes, size - start)
+                # The check reports no problem with any range: only the whole file has a hash.
                 file.write(source.get_range(name, start, length, size, lambda _: ""))
             os.fsync(file.fileno())
         if digest_file(partial) != FileDigest(size, bytes.fromhex(digest)):

@@ -1,7 +1,8 @@
 """The seam that makes a round's batch, so that the trainer and the step know no objective.
 
-A batch is the samples that the log assigns. A student's also has its teacher's targets, and GRPO's
-consists of rollouts, which the model samples for the assigned prompts.
+A batch is the samples that the log assigns. In distillation, a student's batch also has its
+teacher's targets. In GRPO, the batch consists of rollouts, which the model samples for the assigned
+prompts.
 
 Shape suffixes: b sample, t position.
 """
@@ -76,7 +77,8 @@ def read_batch(state: TrainingState, command: Train) -> Batch:
     """
     batch = state.read_batch(command.batch)
     distillation = state.config.distillation
-    # Named teachers teach whom the log assigns to them. Otherwise tier 0 teaches the smaller tiers.
+    # If the run names its teachers, a student is a trainer to which the log assigns one. Otherwise
+    # the full model (tier 0) teaches every trainer of a smaller model.
     is_student = command.teacher is not None if distillation.teachers else state.tier != UNIVERSAL
     if is_student and needs_targets(distillation, command.round):
         return add_targets(state, command, batch)
@@ -86,7 +88,8 @@ def read_batch(state: TrainingState, command: Train) -> Batch:
 class BatchMaker:
     """The maker of batches that are read from the run's data.
 
-    `gradients` is the trainer's own, whose precision and micro-batch size may change at any time.
+    `gradients` is the trainer's accumulator, whose precision and micro-batch size may change at any
+    time.
     """
 
     def __init__(self, state: TrainingState, gradients: GradientAccumulator) -> None:
@@ -120,7 +123,10 @@ class BatchMaker:
         first: int,  # noqa: ARG002
         tiers: Sequence[Tier],
     ) -> list[list[TierLoss]]:
-        """Return the loss of each held-out sample at each tier; `first` numbers the samples."""
+        """Return the loss of each held-out sample at each tier.
+
+        `first` is the index of the first of these samples in the held-out data.
+        """
         state = self._state
         precision = self._gradients.precision
         return [

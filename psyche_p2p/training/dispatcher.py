@@ -49,7 +49,9 @@ class CommandDispatcher:
         self._training = _open_lane("training")
         self._masters = _open_lane("masters")
         self._last: dict[ThreadPoolExecutor, Future[None]] = {}
-        """The latest command of each lane. A lane is one thread, so the earlier ones end first."""
+        """The latest command of each lane. A lane is an executor with one thread, so once this
+        command has ended, all earlier commands of the lane have too.
+        """
 
     def submit(self, command: object) -> None:
         """Schedule a command, blocking until the commands that it depends on allow that."""
@@ -82,7 +84,9 @@ def respond(execute: Callable[[Any], object], command: object) -> object:
 def execute_command(trainer: Trainer, audits: AuditExecutor, command: object) -> object:
     """Run one command on the caller's thread, and return its response."""
     if isinstance(command, (*MASTER_WEIGHT_COMMANDS, Load)):
-        return trainer.execute(command)  # on the host, where half a step must end the process
+        # These run on the host, outside `use_device`. Running out of memory here must end the
+        # process, because it may leave the master weights half changed.
+        return trainer.execute(command)
     try:
         with trainer.use_device():
             return _compute(trainer, audits, command)

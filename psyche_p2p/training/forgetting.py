@@ -1,4 +1,7 @@
-"""The loss on a fixed general text, whose rise shows that fine-tuning makes a model forget."""
+"""The loss on a fixed general text, whose rise shows that fine-tuning makes a model forget.
+
+The text is built in, unless the operator gives one with --canary; that one is called the canary.
+"""
 
 from __future__ import annotations
 
@@ -49,9 +52,10 @@ def read_canary(path: Path | None) -> str | None:
 
 
 def measure_general_loss(state: TrainingState, canary: str | None = None) -> float | None:
-    """Return the working weights' loss on a canary, or a pretrained model's on the built-in text.
+    """Return the working weights' loss on the canary, or else on the built-in text.
 
-    Returns None if there is no such text, or the model has no tokens for it.
+    Returns None for a model trained from scratch that has no canary, and if the text cannot be
+    turned into the model's tokens.
     """
     model = state.config.model
     is_pretrained = bool(model.pretrained.config)
@@ -76,7 +80,10 @@ def measure_general_loss(state: TrainingState, canary: str | None = None) -> flo
 
 @lru_cache(maxsize=1)
 def _encode(tokenizer: bytes, text: str) -> list[int]:
-    """Return a text's tokens, at most one a byte whatever the tokenizer does; none if it fails."""
+    """Return a text's tokens, or none if the tokenizer fails.
+
+    The result is cut to one token per byte of the text, whatever the tokenizer returns.
+    """
     try:
         return SafeTokenizer(tokenizer).encode(text)[: len(text.encode())]
     except DataError:

@@ -30,7 +30,9 @@ from psyche_p2p.training.ipc.messages import Warned
 Emit = Callable[[object], None]
 _ResultT = TypeVar("_ResultT")
 _FIRST_BACKOFF_ROUNDS = 32
-"""Rounds after an out-of-memory error until the original micro-batch size is tried again."""
+"""The number of rounds after the first out-of-memory error until the original micro-batch size is
+tried again. It doubles with each further shortage.
+"""
 
 
 class GradientAccumulator:
@@ -66,9 +68,9 @@ class GradientAccumulator:
         self._emit = emit
         self._pause = pause
         self.seconds = 0.0
-        """The time in `compute` so far, and in sampling, which the batch's maker adds."""
+        """The total time spent in `compute`. `RolloutBatchMaker` adds its sampling time to it."""
         self.terms = defaultdict[str, float](float)
-        """The sums of the objective's terms, each times its batch's count."""
+        """For each term of the objective, the sum over batches of its mean times `Batch.count`."""
 
     def read(self) -> Mapping[str, Tensor]:
         """Return the last gradients by parameter name; the caller may overwrite them."""
@@ -159,6 +161,7 @@ class GradientAccumulator:
             raise ResourceError(cause, advise_on_memory(self._config, self._model.held_tier))
 
     def _grow(self) -> None:
+        """Undo every `_shrink`: restore the micro-batch size, and stop checkpointing."""
         self.micro_batch = self._full_micro_batch or self.micro_batch
         self._full_micro_batch = None
         self._recomputes = False

@@ -45,7 +45,7 @@ class Replicator:
     def __init__(self, state: ReplicaState) -> None:
         self._replicated = state
         self.roots, self._optimizer_roots = state.replica.compute_roots(torch.get_num_threads())
-        """The roots of the state as it is, which only `apply` and `load` change."""
+        """The current state's roots, smallest model first. Only `apply` and `load` change them."""
 
     def ready(self, seconds: float) -> Ready:
         state = self._replicated
@@ -115,6 +115,7 @@ class Replicator:
         """Write the weights as a checkpoint, or as peft's adapter in a LoRA run."""
         state = self._replicated
         folder = Path(command.folder)
+        # The last root belongs to this peer's own tier.
         saved = Saved(self.roots[-1], self._optimizer_roots)
         if state.config.model.lora.rank:
             save_adapters(folder, state.config.model, state.masters, state.base)

@@ -1,7 +1,11 @@
 """The rollouts of GRPO in a trainer: sampling, scoring and showing them, and checking another's.
 
-A token's *margin* is its score, logit plus noise, less the best other one. It is positive for the
-token that the sampler draws, and rounding makes it slightly negative at a near-tie.
+A token's *margin* is its score (logit plus noise, see `annotators/sampler.py`) minus the best score
+of any other token. It is positive for the token that the sampler draws, and rounding makes it
+slightly negative at a near-tie.
+
+A *group* is the rollouts of one prompt. `first` is always the index of the first prompt among the
+run's samples; a prompt's index selects its noise.
 
 Shape suffixes: b sample, t position, g rollout of a group, n token, d hidden, v vocabulary.
 """
@@ -34,13 +38,14 @@ from psyche_p2p.training.state import TrainingState
 HELDOUT_ROUND = 1 << 63
 """Held-out prompts always get the noise of this round, so that evaluations are comparable."""
 _ROLLOUTS_A_SAMPLE = 16
-"""So many rollouts' KV caches take about the memory of one sample's activations."""
+"""The number of rollouts whose KV caches take about as much memory as one sample's activations."""
 # A deficit is the size of a negative margin, in nats.
 _MAX_DEFICIT = 1.0
-"""The limit on the deficit of any one token."""
+"""The limit on the deficit of any one token, in nats."""
 _MEAN_DEFICIT = 0.01
+"""The nats that each token adds to the limit on the sum of all deficits."""
 _SPARE_DEFICIT = 0.5
-"""The limit on the sum of all deficits is this, plus `_MEAN_DEFICIT` for each token."""
+"""The constant part of the limit on the sum of all deficits, in nats."""
 _SHOWN_CHARACTERS = 400
 _NO_TOKENS = np.empty(0, np.int64)
 
@@ -53,7 +58,7 @@ def sample_groups(
     precision: Precision,
     micro_batch: int,
 ) -> list[RolloutGroup]:
-    """Sample and score the group of each prompt, at the working weights; `first` numbers them."""
+    """Sample and score a group of rollouts for each prompt, at the working weights."""
     assert state.scorer is not None, "only GRPO has rollouts"
     state.scorer.load_tokenizer(state.read_tokenizer_files())
     rows = _read_rows(state, samples_bt)
@@ -64,6 +69,7 @@ def sample_groups(
 def rehearse(state: TrainingState, count: int, precision: Precision, micro_batch: int) -> Batch:
     """Return the rollouts of `count` copies of the run's first prompt, with made-up rewards."""
     rows = _read_rows(state, state.samples.train_samples(BatchInterval(0, 1))) * count
+    # The noise does not matter in a trial, so use that of sample 0 onwards in round 0.
     rollouts = _sample(state, rows, 0, 0, precision, micro_batch)
     rewards_g = np.zeros(len(rollouts[0]), np.float32)
     if rows[0] is not None:
@@ -80,7 +86,7 @@ def make_batch(state: TrainingState, groups: Sequence[RolloutGroup]) -> Batch:
 
 
 def collect_rollouts(groups: Sequence[RolloutGroup]) -> Rollouts:
-    """Return what an update carries of its groups."""
+    """Return the groups' tokens and rewards, which an update carries for its auditor."""
     tokens = [rollout for group in groups for rollout in group.rollouts]
     return Rollouts(tokens, np.stack([group.rewards_g for group in groups]))
 
@@ -125,8 +131,8 @@ def recall_groups(
 ) -> list[RolloutGroup] | None:
     """Return another trainer's groups; None if a rollout is missing or a reward is false.
 
-    An operator's own function may fail on one machine only, so a group in which it failed here or
-    there counts as published.
+    An operator's reward function may fail on one machine only. If it failed for a group on the
+    auditor or on the trainer, the published rewards of that group are accepted.
 
     Raises:
         LocalError: That function gives other rewards each time, so it proves nothing.
@@ -193,10 +199,14 @@ def measure_margins(
 
 
 def compare_margins(theirs_n: Tensor | None, ours_n: Tensor, *, has_experts: bool) -> float:
-    """Return the published tokens' deficits in units of their limit, if `theirs_n` is None.
+    """Return how far off the sampled tokens are, as a multiple of the limit.
 
-    Otherwise both are replays, and the result is how far rounding has moved their margins. With
-    experts no single token decides, since a route may flip.
+    `ours_n` are the margins of a replay. If `theirs_n` is None, the result measures their deficits,
+    that is, how badly the published tokens fit the replay. In a mixture-of-experts model no single
+    token can exceed the limit, since rounding may send it to other experts.
+
+    Otherwise `theirs_n` are the margins of a second replay, and the result measures how far
+    rounding has moved them.
     """
     if theirs_n is not None:  # the sum of deficits grows with the square of the error
         error = float((theirs_n - ours_n).abs().max())
@@ -207,6 +217,7 @@ def compare_margins(theirs_n: Tensor | None, ours_n: Tensor, *, has_experts: boo
 
 
 def _read_rows(state: TrainingState, samples_bt: Samples) -> list[PromptRow | None]:
+    """Decode each sample's prompt; None for one that is invalid, or too long to complete."""
     room = count_positions(state.config) - state.config.objective.max_completion_length
     rows = map(decode_prompt, samples_bt)
     return [row if row is not None and len(row.tokens) <= room else None for row in rows]

@@ -29,15 +29,20 @@ from psyche_p2p.training.state import TrainingState
 
 BUILTIN_PROMPT = 'def parse(text):\n    """Return the'
 _PROMPT_TOKENS = 16
+"""The length of a prompt that is cut from a sample without a reply."""
 _MAX_PROMPT_TOKENS = 256
 _MIN_QUESTION_TOKENS = 4
+"""The fewest tokens before a reply that count as a prompt."""
 _NEW_TOKENS = 64
 _NEW_BYTES = 200
+"""The number of tokens to generate with a byte-level model, in place of `_NEW_TOKENS`."""
 _MAX_CHARACTERS = 2000
 _CURE = "try a checkpoint: psyche-peer generate"
 _SAMPLING = Sampling(temperature=0.7)
 _UNCACHED_PARAMETERS = 20_000_000
-"""Below this size, importing transformers (5 s) takes longer than its KV cache saves."""
+"""The parameter count below which a model generates without a KV cache: importing transformers (5
+s) would take longer than its cache saves.
+"""
 
 
 class _OutOfTime(Exception):

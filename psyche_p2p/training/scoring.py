@@ -33,7 +33,7 @@ class RolloutGroup:
     """None if the sample is no usable prompt; its rollouts are then empty."""
     rollouts: Sequence[Ids]
     rewards_g: npt.NDArray[np.float32]
-    """The weighted sums; NaN if the group is skipped."""
+    """Each rollout's weighted sum of the run's rewards; all NaN if the group is skipped."""
     accuracy: float = 0.0
     """The mean of the first reward, with each value clipped to [0, 1]."""
     texts: Sequence[str] = field(default_factory=list)
@@ -59,7 +59,10 @@ class Scorer:
         self._tokenizer: SafeTokenizer | None = None
 
     def load_tokenizer(self, files: TokenizerFiles) -> None:
-        """Take the run's tokenizer, if it has one. With another, honest rewards would be false."""
+        """Load the run's tokenizer, if it has one; raise ModelError unless it is the pinned file.
+
+        Another tokenizer would decode other texts, and so make honest rewards look false.
+        """
         pins = [line for line in self._config.model.pretrained.files if TOKENIZER_FILE in line]
         if pins and self._tokenizer is None:
             source = files.get(TOKENIZER_FILE, b"")

@@ -15,13 +15,17 @@ from psyche_p2p.training.ipc.messages import Measured
 from psyche_p2p.training.state import TrainingState
 
 _TRIES = 3
+"""The most repetitions of a timing, of which the fastest counts."""
 _ENOUGH_S = 0.25
-"""A longer timing is not repeated: scheduling noise is small beside it."""
+"""The total seconds after which a timing is not repeated, since scheduling noise is then small."""
 _FIRST_ENOUGH_S = 3.0
-"""On a CPU even a first pass counts if it takes so long: allocating is a small part of it."""
+"""On a CPU, a first pass that takes at least this many seconds is used as the timing: its one-time
+allocations are then a small part of it.
+"""
 _SATURATED_S = 0.02
-"""A shorter pass may be mostly launch overhead, so it is timed again with more samples."""
+"""A pass of fewer seconds may be mostly launch overhead, so it is timed again with more samples."""
 _GROWTH = 4
+"""The factor by which the number of samples grows for that next timing."""
 
 
 def measure_speed(

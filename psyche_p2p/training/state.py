@@ -1,4 +1,8 @@
-"""Construction of a trainer's state, and conversion of its weights to and from blobs."""
+"""Construction of a trainer's state, and conversion of its weights to and from blobs.
+
+A higher tier is a smaller model. A *helper* holds the full model in host memory, but trains only a
+smaller tier and a rotating block of the other FFN neurons (docs/concepts/tiers.md).
+"""
 
 from __future__ import annotations
 
@@ -106,9 +110,9 @@ from psyche_p2p.training.teacher import RunTeacher, open_run_teacher
 from psyche_p2p.wire import BlobKind
 
 _COUNTED_TOKENS = 1 << 18
-"""Token frequencies are counted in so many of the run's first tokens."""
+"""The most tokens, from the start of the run's data, over which token frequencies are counted."""
 _COUNTED_A_ROW = 128
-"""A small vocabulary needs fewer: so many for each of its tokens."""
+"""The most tokens counted per entry of the vocabulary, so that a small vocabulary reads less."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -121,13 +125,15 @@ class ReplicaState:
     replica: Replica
     store: BlobStore
     first_roots: tuple[ParamRoot, ...] = ()
-    """The initial checkpoint's parameter roots, smallest tier first; empty without one."""
+    """The initial checkpoint's parameter roots, smallest model first; empty without one."""
     tokenizer_files: dict[str, bytes] = field(default_factory=dict)
     """The run's tokenizer files; empty until they come with a checkpoint or a peer's weights."""
     base: FrozenBase | None = None
     """The base model of a LoRA run."""
     helper: Helper | None = None
-    """A helper's `tier` is 0, as are its master weights; its model is narrower."""
+    """Set in helper mode. `tier` and the master weights are then those of the full model (tier 0),
+    and only the model on the device is narrower.
+    """
 
     @cached_property
     def masters(self) -> dict[str, Tensor]:
@@ -152,12 +158,12 @@ class TrainingState(ReplicaState):
 
     options: TrainingOptions
     devices: tuple[torch.device, ...]
-    """The devices of all ranks, this process's first."""
+    """The devices of all ranks, beginning with the device of this process."""
     micro_batch: int
     """The initial micro-batch size per device."""
     model: Transformer
     working: WorkingCopy
-    """The model's parameters."""
+    """The model's parameters on the device, and the state of the round's local steps."""
     samples: SampleSource
     teacher: RunTeacher | None = None
     """The teacher model, if this peer is one of the run's named teachers."""
@@ -222,7 +228,7 @@ class _MemoryPlan(NamedTuple):
 
 
 class _Engine(NamedTuple):
-    """The fields of `TrainingState` that depend on whether it is sharded."""
+    """The fields of `TrainingState` that differ between one process and several ranks."""
 
     model: Transformer
     working: WorkingCopy
@@ -352,7 +358,10 @@ def _inherit_state(state: StateT, path: Path) -> StateT:
 def _plan_memory(
     config: RunConfig, setup: Setup, device: torch.device, *, is_sharded: bool
 ) -> _MemoryPlan:
-    """Choose the LoRA base's form, or checkpointing; ranks plan their own devices."""
+    """Choose how a LoRA base is stored, or else whether to checkpoint activations.
+
+    A sharded trainer gets an empty plan, since each of its ranks plans its own device.
+    """
     if config.model.lora.rank:
         return _MemoryPlan(open_frozen_base(config, setup, device))
     if is_sharded:
@@ -447,7 +456,8 @@ def settle_setup(setup: Setup) -> Setup:
 def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> TrainingState:
     """Build a second model for an audit, sharing the device, data and store.
 
-    `precision` is that of the base model in a LoRA run. A helper's is that of `state.peer`.
+    `precision` is the base model's in a LoRA run. If `state.helper` is set, the model trains the
+    neurons that `state.peer` draws, so the caller sets that field to the audited trainer.
     """
     config = state.config
     base = None
@@ -490,7 +500,9 @@ def seal_parameters(state: ReplicaState, param_round: RoundIndex, tier: Tier) ->
 
 
 def load_parameters(state: ReplicaState, blob: BlobHash, rounds: int | None = None) -> None:
-    """Overwrite the replicated state with a blob's; a rewind gives it another count of `rounds`.
+    """Overwrite the replicated state with the snapshot in a blob.
+
+    `rounds` replaces the snapshot's own count of applied rounds, which a rewind needs.
 
     Raises:
         ModelError: The blob does not hold exactly this trainer's tensors. Nothing is changed.

@@ -5,8 +5,11 @@
     script:    a gradient of its own, then `clip_and_quantize`
     everyone:  `apply_round`
 
-With overlap, round r trains while round r - 1 is exchanged. The trainer then predicts that round's
-step from its own published gradient, which the log must hold for the new update to count.
+With overlap, round r trains while round r - 1 is exchanged. The trainer then *looks ahead*: it
+predicts the step of round r - 1 from its own published gradient. The new update counts only if the
+log has accepted that gradient.
+
+A stripe is a slice of the model that is quantized as a unit, in blocks (`codec/stripes.py`).
 
 Shape suffixes: b block, k value within a block.
 """
@@ -38,8 +41,11 @@ from psyche_p2p.training.state import ReplicaState, TrainingState
 from psyche_p2p.wire.records import ClosedRound
 
 _FIRST_SHRINK = 1.05
+"""The first divisor of an update whose norm exceeds the bound after rounding."""
 _GPU_STRIPES = 32
-"""A GPU rounds so many at once: one is less work than launching its kernels and waiting."""
+"""The number of stripes that a GPU quantizes at once. A single stripe would take less time than
+launching its kernels and waiting for them.
+"""
 
 
 def compute_update(
@@ -82,7 +88,7 @@ def clip(state: ReplicaState, command: Train, update: Tensors) -> Tensors:
 
 
 def quantize_for_round(state: ReplicaState, command: Train, update: Tensors) -> list[Quantized]:
-    """Round a clipped update to the round's bits, stripe by stripe. It may shrink in place."""
+    """Round a clipped update to the round's bits, stripe by stripe; may scale it down in place."""
     # 6. Quantizing. An auditor stops before it: the distance needs the replay unquantized.
     stripes = list_stripes(state.config.model, command.shard_count)
     bound = state.replica.optimizer.compute_norm_bound(command.local_steps)
@@ -120,7 +126,11 @@ def find_start(state: ReplicaState, command: Train) -> Tensors:
 def quantize_update(
     update: Tensors, stripes: Sequence[Stripe], tier: Tier, bits: int, norm_bound: float
 ) -> list[Quantized]:
-    """Round an update on its device. In the rare case that this makes it too long, it shrinks."""
+    """Quantize an update on its device.
+
+    In the rare case that rounding makes its norm exceed what witnesses accept, `update` is scaled
+    down in place and quantized again.
+    """
     is_on_cpu = next(iter(update.values())).is_cpu
     at_once = 1 if is_on_cpu else _GPU_STRIPES
     groups = [stripes[first : first + at_once] for first in range(0, len(stripes), at_once)]
@@ -137,7 +147,11 @@ def quantize_update(
 
 
 def require_finite(parts: Sequence[Quantized]) -> None:
-    """Raise LossDiverged if a device has rounded NaN: to the largest step, or to only zeros."""
+    """Raise LossDiverged if the quantized update shows that its values were not finite.
+
+    Depending on the device, a block with a NaN gets the coarsest grid, or gets a grid above the
+    finest one although all its integers are zero.
+    """
     for part in parts:
         is_void_b = (part.codes_b > 0) & ~part.integers_bk.any(axis=1)
         is_largest_b = part.codes_b == len(STEPS) - 1

@@ -140,7 +140,7 @@ def _read_scored_batch(
     blob: BlobHash,
     tokens_bt: Tensor,
 ) -> tuple[Tensor, TeacherTargets]:
-    """Return the tokens that the teacher scored (the data, or rollouts) and its targets."""
+    """Return the tokens that the teacher scored (the data, or rollouts), and its targets."""
     config = state.config.distillation
     view = _read_targets(state, work, teacher, blob)
     if is_on_policy_round(config, work.round):

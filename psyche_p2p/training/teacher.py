@@ -47,7 +47,9 @@ from psyche_p2p.training.ipc.messages import Setup
 
 _ROLLOUT_BATCH_SIZE = 64
 _PAUSES_S = (1.0,)
-"""In a run a server gets only one retry, since students are waiting for the targets."""
+"""The seconds to wait before each retry of a request to a teacher's server. During a run there is
+only one retry, since students are waiting for the targets.
+"""
 
 
 def open_teacher(place: str, api: Api, device: str, vocab_size: int) -> Teacher:
@@ -93,7 +95,7 @@ class RunTeacher:
     """A producer of teacher targets for students' batches."""
 
     def __init__(self, config: RunConfig, teacher: Teacher, model: Transformer) -> None:
-        """`model` is the run's, whose rollouts are sampled at its working weights."""
+        """`model` is the run's own model. Rollouts are sampled from its working weights."""
         self._config = config
         self._run_id = run_id(config)
         self._teacher = teacher
@@ -161,7 +163,7 @@ class RunTeacher:
     def _score(self, tokens_bt: Tensor, *, is_sampled: bool = False) -> TeacherTargets:
         """Score the unmasked span of each sample; other positions get uniform top-k targets.
 
-        With `is_sampled`, the one target of a position is its own token.
+        With `is_sampled`, each position has a single target: the token that was sampled there.
         """
         samples, length = tokens_bt.shape
         top_k = self._config.distillation.top_k

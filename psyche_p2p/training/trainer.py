@@ -80,7 +80,7 @@ class Trainer(Replicator):
         """The progress after each micro-batch of the current round."""
         self._measured_at = time.perf_counter()
         self._measured_busy_s = 0.0
-        """The time in passes up to `_measured_at`, which is the last call of `measure_steps`."""
+        """The value of `gradients.seconds` at `_measured_at`, the last call of `measure_steps`."""
         self.has_begun = threading.Event()
         """Set once the current command has read the master weights, which may then change."""
         self.has_begun.set()
@@ -109,9 +109,11 @@ class Trainer(Replicator):
 
     @contextmanager
     def use_device(self) -> Iterator[None]:
-        """Give a command the device's memory, and turn the device's faults into ResourceError.
+        """Run a command on the device, after freeing the tensors of the last round.
 
-        The command is not repeated: the master weights may have changed since it has read them.
+        Running out of memory raises ResourceError, and so does a non-finite loss if the device then
+        fails its health check. The command is not retried: the master weights may have changed
+        since the command read them.
         """
         state = self._state
         state.working.release()
@@ -217,7 +219,10 @@ class Trainer(Replicator):
         return generate_sample(self._state, command.limit_s)
 
     def measure_steps(self) -> dict[str, float]:
-        """Return the metrics of the steps since the last call; a new entry reaches every sink."""
+        """Return the metrics of the time since the last call, and begin the next interval.
+
+        A metric that is added here reaches every metrics sink without further code.
+        """
         now = time.perf_counter()
         busy_s = self.gradients.seconds
         utilization = (busy_s - self._measured_busy_s) / (now - self._measured_at)
@@ -248,7 +253,8 @@ class Trainer(Replicator):
 def _list_milestones(command: Train, count: int, micro_batch: int) -> Iterator[Progressed]:
     """Yield the progress after each micro-batch, in assigned samples.
 
-    The batch that was made of them may have another `count`.
+    `count` is the number of samples in the batch that is trained on. It can differ from the number
+    assigned: GRPO, for one, turns the assigned prompts into packed rollouts.
     """
     assigned = command.batch.size
     for part in split_samples(count, command.local_steps):

@@ -126,9 +126,11 @@ def find_tokenizer(folder: Path) -> Path | None:
 
 
 def find_base_of(adapters: Path) -> Path:
-    """Locate an adapter's base model; `RUN/base` for `RUN/adapter` or `RUN/checkpoints/round-N`.
+    """Locate an adapter's base model, without downloading it.
 
-    The name in the checkpoint was chosen by the run's founder, so it starts no download.
+    An adapter that a peer saved in `RUN/adapter` or `RUN/checkpoints/round-N` uses `RUN/base`, if
+    that exists. Otherwise the adapter's config names the base. The run's founder chose that name,
+    so it is looked up only locally.
     """
     parent = adapters.resolve().parent
     is_of_a_round = parent.name == "checkpoints"

@@ -16,7 +16,9 @@ _TOWER = re.compile(r"^(model\.language_model|language_model\.model)\.")
 _PARTS = {"gate_up_proj": ("gate_proj", "up_proj"), "down_proj": ("down_proj",)}
 _MIXTRAL = {"mlp": "block_sparse_moe", "gate_proj": "w1", "down_proj": "w2", "up_proj": "w3"}
 _UNSTACKED = ("mixtral", "olmoe", "qwen3_moe")
-"""The families that are published, and that other programs expect, with tensors per expert."""
+"""The families whose published checkpoints have separate tensors for each expert, as other programs
+expect. In memory, a layer's experts are stacked into one tensor.
+"""
 T = TypeVar("T")
 
 
@@ -33,7 +35,8 @@ def stack_experts(
     for name in filter(is_experts, shapes.keys() - stacked.keys()):
         count, rows, columns = shapes[name]
         names = _name_parts(name, count)
-        shape = (count * rows // len(names), columns)  # `gate_up_proj` is two matrices an expert
+        # The shape of one stored matrix. `gate_up_proj` is stored as two matrices per expert.
+        shape = (count * rows // len(names), columns)
         if all(part in stacked and stacked[part].shape == shape for part in names):
             parts = tuple(map(stacked.pop, names))
             stacked[name] = replace(parts[0], shape=shapes[name], parts=parts)

@@ -63,9 +63,11 @@ class CheckpointOrigin:
     tokens: int
     """Number of tokens of the run's budget that the weights have been trained on."""
     param_roots: tuple[ParamRoot, ...]
-    """The committed parameter root of each tier, smallest first."""
+    """The committed parameter root of each tier, from the smallest model to the largest."""
     optimizer_roots: tuple[BlobHash, ...] = ()
-    """The hashes of the optimizer's state up to this tier, which link the weights to them."""
+    """The hashes of the optimizer's state, from the smallest model to the saved tier. With them,
+    `bind_roots` turns the roots of the saved weights into `param_roots`.
+    """
 
     @property
     def run_id(self) -> RunId:
@@ -97,7 +99,9 @@ class CheckpointManifest:
     suffix_roots: tuple[bytes, ...]
     files: Mapping[str, FileDigest]
     origin: CheckpointOrigin | None = None
-    """None also if the run had another protocol version; the weights stay usable."""
+    """None if no peer saved the checkpoint during a run, or if that run had another protocol
+    version. The weights are usable either way.
+    """
 
     def to_json(self) -> bytes:
         values: dict[str, Any] = {

@@ -119,7 +119,10 @@ def take_first_layers(checkpoint: Checkpoint, layers: int = _FIRST_LAYERS) -> Ch
 
 
 def with_first_layers(config: ModelConfig, layers: int) -> ModelConfig:
-    """Return the config of a model that is cut off after so many layers, or the next possible."""
+    """Return the config of a model that is cut off after its first `layers` layers.
+
+    If the model's family cannot be cut there, the next possible number of layers is kept.
+    """
     if layers >= config.num_layers:
         return config
     pretrained = config.pretrained

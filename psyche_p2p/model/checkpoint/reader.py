@@ -6,6 +6,8 @@ tensor names and shapes, and infers the stored tier. Reading checks that all val
 A `LoadStrategy` states what the operator expects: `auto` detects it, `universal` is a full model to
 be sliced, `sliced` is already sliced. Slicing a slice again at the same tier would halve the FFN
 twice, so that is an error.
+
+A higher tier is a smaller model, so a checkpoint can be loaded at its own tier or a higher one.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The safetensors library validates a file's layout (the tensors must fill it without gap or overlap)
 and reads the tensors. This module adds the checks that the library lacks, and verifies an index
-against its files. They are read with `pread`, not mapped: a private mapping of a file larger than
+against its files. Files are read with `pread`, not mapped: a private mapping of a file larger than
 host memory can fail, and a file truncated under a mapping ends the process with SIGBUS. Nothing is
 ever unpickled. (https://github.com/huggingface/safetensors)
 """
@@ -33,6 +33,7 @@ _MAX_INDEX_BYTES = 16 << 20
 _LENGTH_BYTES = 8
 _MAX_DIMENSIONS = 8
 _MAX_SIZE = 1 << 48
+"""The exclusive limit on the length of any one dimension of a tensor."""
 _REASON_CHARACTERS = 200
 _CURE = "fetch the checkpoint again"
 StoredDtype = Literal["float32", "float16", "bfloat16"]
@@ -198,9 +199,10 @@ def _require_total(index: Path, values: dict[str, Any], tensors: dict[str, Store
 
 
 def _require_strict_header(path: Path) -> None:
-    """Refuse what the library would wait for or accept.
+    """Refuse files that the safetensors library would accept, or would block on.
 
-    That is a FIFO, a header of up to 100 MB, duplicate keys, and entries with unknown fields.
+    It would block on a FIFO. It would accept a header of up to 100 MB, duplicate keys, and entries
+    with unknown fields.
     """
     if path.exists() and not path.is_file():
         raise _damaged(path, "it is not a regular file")

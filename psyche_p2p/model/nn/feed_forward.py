@@ -5,7 +5,7 @@
 only the prefix; an open one gives the whole layer. A gate belongs to a round of a run, and applies
 whenever the model runs at a tier wider than the prefix: in training, distillation and evaluation.
 It is not a parameter and is in no root; a checkpoint stores it in config.json.
-`LearnedGateFeedForward` multiplies it by a scalar that is a parameter.
+`LearnedGateFeedForward` also scales those neurons by a scalar that is a parameter.
 
 Shape suffixes: b batch, t position, d hidden, f FFN neuron.
 """

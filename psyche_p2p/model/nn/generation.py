@@ -137,7 +137,10 @@ def share_modules(model: Transformer) -> Any:
 
 
 def select_own_width(model: Transformer) -> None:
-    """Undo what the last forward pass has left in the layers of a transformers decoder."""
+    """Reset a transformers decoder to its held tier, and to samples that are not packed.
+
+    Its layers keep the FFN view and the document boundaries of the last forward pass.
+    """
     if isinstance(model.model, HFDecoder):
         model.model.select(model.view_at(model.held_tier))
 

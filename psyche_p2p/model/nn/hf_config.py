@@ -67,6 +67,7 @@ class StoredConfig:
     model: ModelConfig
     width: int
     claimed_tier: Tier | None
+    """The tier that the file says its weights have; None if it does not say."""
     names_base: bool
     """True if the file states the tier-0 FFN width."""
     suffix_gate: SuffixGate | None = None
@@ -275,7 +276,10 @@ def _suffix_gate(values: Mapping[str, Any], source: str) -> SuffixGate | None:
 
 
 def _base_width(values: Mapping[str, Any], width: int, claimed: Tier | None) -> int:
-    """Return the tier-0 FFN width: as stored, else from the claimed tier, else `width`."""
+    """Return the tier-0 FFN width.
+
+    If the file does not state it, it is `width` doubled once for each claimed tier.
+    """
     base = values.get("matformer_base_intermediate_size")
     if base is None:
         return width << (claimed or 0)

@@ -23,6 +23,7 @@ from psyche_p2p.model.spec.memory import GPU_POSITIONS_AT_ONCE, POSITIONS_AT_ONC
 from psyche_p2p.model.spec.packing import WEIGHT_MASK
 
 IGNORED = -100
+"""The target of a position that has no loss; torch's default `ignore_index`."""
 
 
 def split_tokens(tokens_bt: Tensor) -> tuple[Tensor, Tensor]:
@@ -55,8 +56,9 @@ def linear_cross_entropy(
 ) -> Tensor:
     """Mean cross-entropy in nats of `hidden @ weight.T` over the targets that are not IGNORED.
 
-    With `shares_n` it is the sum with these weights, which must be zero for those targets. A CPU
-    computes no logits for them. On a GPU, selecting the others would stall the pipeline.
+    With `shares_n` it is the sum with these weights, which must be zero for IGNORED targets. A CPU
+    computes no logits for such positions. A GPU does, because selecting the other positions would
+    make the host wait for the device.
     """
     shares_n = mean_shares(targets_n) if shares_n is None else shares_n
     if targets_n.is_cpu and not (kept_n := targets_n != IGNORED).all():

@@ -21,7 +21,7 @@ _CPU_SIZE = 256
 _METAL_SIZE = 1024
 _TRIES = 3
 _METAL_GAIN = 1.1
-"""A Mac that is not so much faster in bf16 keeps the better precision."""
+"""The speedup over fp32 that bf16 must reach on a Mac's GPU to be chosen."""
 
 
 class Precision(Enum):

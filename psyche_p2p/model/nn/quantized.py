@@ -35,7 +35,7 @@ _NF4_VALUES = (
 _BINS = 64
 """Bins of the lookup table; enough that no bin contains two NF4 decision boundaries."""
 _BLOCKS_AT_ONCE = 1 << 14
-"""Groups quantized per step, so that the temporaries fit the CPU cache."""
+"""The number of groups that are quantized at a time, so that the temporaries fit the CPU cache."""
 _Dequantize = Callable[[Tensor, Tensor, torch.dtype], Tensor]
 _log = get_logger(__name__)
 
@@ -141,7 +141,7 @@ def _dequantize_with_bitsandbytes(codes: Tensor, scales: Tensor, dtype: torch.dt
 
 @cache
 def choose_nf4_backend(device: torch.device, dtype: torch.dtype) -> _Dequantize:
-    """Return bitsandbytes' dequantizer if it matches the reference on a probe, else that one."""
+    """Return bitsandbytes' dequantizer if it matches `dequantize_nf4` on a probe, else ours."""
     if device.type not in ("cpu", "cuda") or find_spec("bitsandbytes") is None:
         return dequantize_nf4
     # every byte at each of 512 scales

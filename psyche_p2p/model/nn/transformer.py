@@ -173,7 +173,8 @@ class Transformer(nn.Module):
     """A language model that holds the weights of `held_tier` and runs at it or a smaller tier.
 
     `config` always describes the tier-0 model. `suffix_gate` applies to every view from `view_at`.
-    A helper's `width` exceeds its tier's: it also runs the further neurons unless given a view.
+    A helper's model has a larger `width` than its tier, and runs all of its neurons unless a view
+    selects fewer.
     """
 
     def __init__(

@@ -22,14 +22,19 @@ from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import GATE_SCALAR
 
 _SUMMANDS = 4
+"""The number of 16-bit integers that are summed for one weight."""
 _LORA_A = ".lora_A.weight"
-_MEAN_TIMES_TWO = 0xFFFF  # doubled to be an integer; `factor` halves it again
-_VARIANCE = ((1 << 32) - 1) / 12  # of integers uniform below 2**16
+_MEAN_TIMES_TWO = 0xFFFF
+"""Twice the mean of a uniform 16-bit integer. Doubling makes it an integer, and `factor` in
+`initial_values` halves it again.
+"""
+_VARIANCE = ((1 << 32) - 1) / 12
+"""The variance of a uniform 16-bit integer."""
 _WEIGHTS_AT_ONCE = 1 << 16  # fits the CPU cache
 
 
 def initial_roots(config: ModelConfig, seed: int) -> tuple[ParamRoot, ...]:
-    """Return the initial parameter root of each tier, smallest first, one tensor at a time."""
+    """Return the initial parameter root of each tier, from the smallest model to the full one."""
     tree = ParamTree(config)
     for name, shape in parameter_shapes(config).items():
         tree.update({name: initial_values(config, seed, name, shape)})

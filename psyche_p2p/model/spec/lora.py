@@ -15,6 +15,7 @@ from typing import NamedTuple
 from psyche_p2p.config import LoRAConfig, ModelConfig
 
 INSIDE_BLOCKS = ".layers."
+"""The substring by which a tensor's name shows that it belongs to a decoder layer."""
 _WEIGHT = ".weight"
 ROUTERS = (".mlp.gate", ".mlp.shared_expert_gate", ".router.proj")
 """The modules that score the experts of a pretrained MoE. They stay frozen and in float32."""
@@ -66,9 +67,10 @@ def without_adapter(model: ModelConfig) -> ModelConfig:
 
 
 def is_adapted(name: str, shape: Shape) -> bool:
-    """Return True if a tensor gets an adapter: a layer's matrices, but no router or routed expert.
+    """Return True if a tensor gets an adapter.
 
-    An adapter for each expert would multiply the update's size, and see only a few tokens.
+    Every matrix of a decoder layer does, except routers and routed experts. An adapter for each
+    expert would multiply the update's size, and would see only a few tokens.
     """
     is_router = name.removesuffix(_WEIGHT).endswith(ROUTERS)
     return INSIDE_BLOCKS in name and len(shape) == 2 and not is_router

@@ -3,6 +3,8 @@
 Buffers are counted exactly. Activations are estimated from what a decoder layer saves for its
 backward pass. `tools/bench plan` holds the sum against the peak of a real peer on a CPU, and
 `tools/bench gpu memory` against that of a simulated GPU.
+
+A higher tier is a smaller model. `recomputes` means activation checkpointing.
 """
 
 from __future__ import annotations
@@ -26,33 +28,59 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL, tier_width
 
 FLOAT32_PARAMETERS = 4_000_000
 """Models with fewer parameters are computed in float32 on every device."""
-POSITIONS_AT_ONCE = 128  # faster than 256 to 1024 at 32,000 tokens: the logits stay in cache
-GPU_POSITIONS_AT_ONCE = 1024  # each chunk reads and writes the LM head's whole gradient
+POSITIONS_AT_ONCE = 128
+"""The token positions per chunk of logits on a CPU. At a vocabulary of 32,000 this is faster than
+256 to 1024, since the logits stay in the cache.
+"""
+GPU_POSITIONS_AT_ONCE = 1024
+"""The token positions per chunk of logits on a GPU. Chunks are larger there, since each one reads
+and writes the LM head's whole gradient.
+"""
 CPU_ACTIVATION_BYTES = 256 << 20
+"""The bytes of activations that a micro-batch on a CPU may fill; a larger one is no faster."""
 CPU_TOKENS = 512
-"""A CPU's micro-batch fills those bytes, and has at least these tokens: with fewer, it reads the
-weights too often, and more is no faster."""
+"""The tokens that a micro-batch on a CPU may have even if they exceed `CPU_ACTIVATION_BYTES`. With
+fewer, the CPU would read the weights too often.
+"""
 FLOAT_BYTES = 4
 BF16_BYTES = 2
-_TABLE_COPIES = 1.5  # three in bf16: an iteration's input, its product, and the scaled result
-_GRAM_COPIES = 6  # the Gram matrix, its square, the factors and their product
-_FSDP_COPIES = 2  # FSDP's weights and gradients, beside the whole tensors at their owners
-_UPDATE_BYTES = 2  # per parameter: the integers of this trainer's updates that are not applied yet
+_TABLE_COPIES = 1.5
+"""The temporaries of Muon's step on a token table, in fp32 copies of the table. There are three in
+bf16: an iteration's input, its product, and the scaled result.
+"""
+_GRAM_COPIES = 6
+"""The temporaries of that step that have the size of the table's Gram matrix: the matrix itself,
+its square, the factors and their product.
+"""
+_FSDP_COPIES = 2
+"""The further copies of its share of the model that a rank holds: FSDP's weights and gradients."""
+_UPDATE_BYTES = 2
+"""The bytes per parameter of this trainer's quantized updates that are not applied yet."""
 _TORCH_BYTES = 380 << 20
 _TRANSFORMERS_BYTES = 130 << 20
 _CUDA_BYTES = 128 << 20  # workspaces of libraries, and the temporaries of quantizing
-_VOCABULARY_BYTES = 1 << 10  # per token of a tokenizer
-_PLAIN_PARAMETERS = 20_000_000  # a smaller model that is not pretrained needs no transformers
-_HEAP_SLACK = 1.3  # measured: freed temporaries leave holes in the C heap
-_LORA_HEAP_SLACK = 1.45  # and LoRA layers have more of them
-_MERGE_BYTES = 8  # per parameter: float32 weights, and their copy in the stored dtype
-_EXPERT_COPIES = 3  # of an expert's inputs and outputs
-# The copies that autograd keeps of a layer's activations, by their width.
+_VOCABULARY_BYTES = 1 << 10
+"""The bytes that a tokenizer takes per token of its vocabulary."""
+_PLAIN_PARAMETERS = 20_000_000
+"""The parameter count below which a model trained from scratch needs no transformers."""
+_HEAP_SLACK = 1.3
+"""The measured factor on a CPU's activations for the holes that temporaries leave in the C heap."""
+_LORA_HEAP_SLACK = 1.45
+"""What replaces `_HEAP_SLACK` in a LoRA run, whose layers have more temporaries."""
+_MERGE_BYTES = 8
+"""The bytes per parameter of a merge: the float32 weights, and their copy in the stored dtype."""
+_EXPERT_COPIES = 3
+"""The vectors of the hidden size that are kept per token and selected expert: inputs and outputs.
+"""
+# The activations that autograd keeps per token and layer, counted in vectors of one width: the
+# hidden size (for each norm), the width of the queries, and the width of the FFN.
 _NORM_COPIES = 3
 _QUERY_COPIES = 6
 _FFN_COPIES = 4
-_DELTA_COPIES = 12  # of a Gated DeltaNet head
-_DELTA_CHUNK = 64  # such a head pads a sample to whole chunks of so many tokens
+_DELTA_COPIES = 12
+"""The key and value vectors that are kept per token and head of a Gated DeltaNet."""
+_DELTA_CHUNK = 64
+"""The tokens per chunk of a Gated DeltaNet, which pads a sample to whole chunks."""
 _FIRST_LAYER = "model.layers.0."
 
 
@@ -167,7 +195,11 @@ def _count_rank_bytes(config: RunConfig, tier: Tier, ranks: int) -> int:
 
 
 def estimate_replay_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
-    """Estimate an audit's host memory: a second replica or a parked round, and its first result."""
+    """Estimate the host memory of an audit.
+
+    It needs either a second replica or room for a suspended replay's tensors, whichever is larger,
+    and also keeps its first replayed update.
+    """
     largest = max(estimate_host_bytes(config, tier), count_working_bytes(config, tier))
     return largest + count_parameters(config.model, tier) * FLOAT_BYTES
 
@@ -175,7 +207,10 @@ def estimate_replay_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
 def estimate_audit_bytes(
     config: RunConfig, tier: Tier, precision: BasePrecision, device: Device = CPU
 ) -> int:
-    """Estimate the second model for work of another kind; `precision` is that of a LoRA base."""
+    """Estimate the second model that an audit needs if it cannot use the trainer's own.
+
+    `precision` is the base model's in a LoRA run.
+    """
     if config.model.lora.rank:
         return estimate_adapter_bytes(config, 1, BaseForm(precision, recomputes=True), device)
     return estimate_bytes(config, tier, 1, device)

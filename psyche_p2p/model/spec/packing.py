@@ -1,9 +1,10 @@
 """The marks in a sample's tokens: the loss mask, weights, and the boundaries of packed documents.
 
 A negative value is `~token`, which is an input but not a target (prompts, padding). The first token
-of a chat is stored as `~(token | BEGINS)`: nothing from there on attends to what came before.
-A target has its weight in the loss above its id, as a signed number of steps from 1. Samples of
-plain text have no mark. The functions take int64 arrays of numpy or torch.
+of a chat is stored as `~(token | BEGINS)`: nothing from there on attends to what came before. A
+target's bits above its id hold a signed number of steps, which gives its weight in the loss as 2 **
+(steps / STEPS_PER_DOUBLING). Samples of plain text have no mark. The functions take int64 arrays of
+numpy or torch.
 """
 
 from __future__ import annotations
@@ -16,9 +17,10 @@ _WEIGHT_BITS = 6
 ID_MASK = (1 << ID_BITS) - 1
 WEIGHT_MASK = ((1 << _WEIGHT_BITS) - 1) << ID_BITS
 BEGINS = 1 << (ID_BITS + _WEIGHT_BITS)
+"""The bit that marks the first token of a packed document."""
 STEPS_PER_DOUBLING = 15
 MAX_WEIGHT_STEPS = 30
-"""So a weight lies between 1/4 and 4."""
+"""The most steps in either direction, so that a weight lies between 1/4 and 4."""
 TokensT = TypeVar("TokensT", bound=Any)
 
 
@@ -41,7 +43,7 @@ def mark_begin(token: int) -> int:
 
 
 def mark_weights(targets: Any, steps: Any) -> Any:
-    """Return unmarked targets with weights of `2 ** (steps / STEPS_PER_DOUBLING)`."""
+    """Return `targets`, which have no marks yet, marked with the weights of these `steps`."""
     return targets | ((steps << ID_BITS) & WEIGHT_MASK)
 
 

@@ -1,8 +1,9 @@
 """The parameter root: a Merkle commitment to a peer's weights, at any tier.
 
-A leaf is the part of a tensor that one tier adds to the next smaller one. The smallest tier holds
-the core: every tensor without tiers and the narrowest prefix of the others. Each group of leaves
-has a Merkle root, and the groups are chained from the core outwards:
+A higher tier is a smaller model. A leaf is the part of a tensor that tier t has and tier t + 1
+lacks. The smallest model, `max_tier`, holds the core: every tensor without tiers and the narrowest
+prefix of the others. Each group of leaves has a Merkle root, and the groups are chained from the
+core outwards:
 
     root(max_tier) = H(core)        root(t) = H(root(t + 1), leaves that tier t adds)
 
@@ -124,7 +125,10 @@ def extend_root(prefix_root: ParamRoot, suffix_roots: tuple[bytes, ...]) -> Para
 def bind_roots(
     roots: Sequence[ParamRoot], optimizer_roots: Sequence[bytes]
 ) -> tuple[ParamRoot, ...]:
-    """Return the log's roots for weights and optimizer state; the initial state has no roots."""
+    """Return the roots that the log records, which cover weights and optimizer state.
+
+    The initial optimizer state has no `optimizer_roots`, and then the weights' roots stand alone.
+    """
     if not optimizer_roots:
         return tuple(roots)
     pairs = zip(roots, optimizer_roots, strict=True)

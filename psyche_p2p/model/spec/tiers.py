@@ -1,7 +1,11 @@
 """Tiers: MatFormer sub-models with nested FFN widths (arXiv 2310.07707).
 
-Tier t uses the first `base >> t` neurons of every FFN. A neuron is a row of `gate_proj` and
-`up_proj` and a column of `down_proj`; every other parameter is the same at every tier.
+Tier t uses the first 1 / 2^t of the neurons of every FFN, so a higher tier is a smaller model. A
+neuron is a row of `gate_proj` and `up_proj` and a column of `down_proj`; every other parameter is
+the same at every tier.
+
+A *helper* trains its tier's neurons (the prefix) and also a block of the remaining ones (the
+suffix), which is drawn anew for each round (docs/concepts/tiers.md).
 """
 
 from __future__ import annotations
@@ -72,15 +76,22 @@ def find_neurons(config: RunConfig, header: BlobHeader) -> Neurons:
 
 
 def helper_seed(run: bytes, peer: str) -> bytes:
-    """Return the public seed of a helper's blocks; grinding it gains nothing over tier 0."""
+    """Return the public seed from which a helper's blocks are drawn.
+
+    Trying many keys to get a chosen block gains nothing: a peer at tier 0 trains every neuron.
+    """
     return run + peer.encode()
 
 
 def as_tier(config: RunConfig, tier: Tier, helper: Helper | None) -> tuple[RunConfig, Tier]:
-    """Return a run and a tier with the shapes of what a peer trains, for memory estimates."""
+    """Return a configuration and a tier whose shapes are those that a peer trains.
+
+    They differ from the arguments only for a helper, and describe only sizes, as memory estimates
+    need them: the full width in them is made up.
+    """
     if helper is None:
         return config, tier
-    # A made-up full width, of which the helper's tier takes just what the helper trains.
+    # A made-up full width, chosen so that the helper's tier of it has `helper_width` neurons.
     width = helper_width(config.model, helper) << helper.tier
     model = config.model.model_copy(update={"intermediate_size": width})
     return config.model_copy(update={"model": model}), helper.tier

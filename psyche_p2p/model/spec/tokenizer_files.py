@@ -131,7 +131,10 @@ def describe_tokenizer_files(files: TokenizerFiles) -> tuple[str, ...]:
 
 
 def bundled_files(model: ModelConfig) -> tuple[str, ...]:
-    """Return the pins of the files bundled with the weights; a LoRA run bundles none."""
+    """Return the "name size hash" lines of the files that travel with the weights.
+
+    A LoRA run bundles none.
+    """
     return () if model.lora.rank else model.pretrained.files
 
 

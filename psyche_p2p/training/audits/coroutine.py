@@ -49,7 +49,7 @@ class Coroutine(Generic[ResultT]):
             self._call = None
 
     def resume(self, seconds: float) -> ResultT | None:
-        """Run the call for about `seconds`; return its result once it ends."""
+        """Run the call for about `seconds`; return its result, or None if it is suspended again."""
         call = self._call
         assert call is not None, "started"
         self._run_until(self._clock() + seconds)
@@ -60,7 +60,7 @@ class Coroutine(Generic[ResultT]):
 
     @property
     def is_due(self) -> bool:
-        """True if the time that `resume` gave the call is up."""
+        """True if the time that `resume` gave the call is up. This waits for a GPU's kernels."""
         if self._device.type != "cpu":  # queued kernels count too
             torch.accelerator.synchronize(self._device)
         return self._clock() >= self._deadline_s

@@ -4,9 +4,10 @@ p is rounded, so the distance is the error that rounding does not explain:
 
     distance^2 = sum_b w_b * (|p_b - x_b|^2 - |round(x_b) - x_b|^2) / sum_b w_b * |x_b|^2
 
-For a trainer that rounded x + e this is about |e| / |x|, whatever the bits. `round` takes the
-published grid of block b, unless that is much coarser than ours: a huge grid would explain
-anything. w_b = 1 / (|x_b|^2 + a floor), since the optimizers move small and large blocks alike.
+For a trainer that rounded x + e this is about |e| / |x|, whatever the bits. A block is a run of
+values that the quantizer rounds to one grid. `round` uses the published grid of block b, unless
+that is much coarser than the grid that the auditor would choose: a huge grid would explain any
+error. w_b = 1 / (|x_b|^2 + a floor), since the optimizers move small and large blocks alike.
 
 Shape suffixes: b block, k value within a block.
 """
@@ -28,10 +29,15 @@ from psyche_p2p.optim.optimizer import Tensors
 from psyche_p2p.training.step import pack_stripes
 
 FAR = 10.0
-"""The largest distance reported, which is also that of a header that contradicts the log."""
-_BLOCK_FLOOR = 0.1  # of the mean squared norm of a block
+"""The largest distance reported. Work that is plainly false, such as an update whose header
+contradicts the log, gets this distance without a replay.
+"""
+_BLOCK_FLOOR = 0.1
+"""The floor in w_b, as a fraction of the blocks' mean squared norm."""
 _SIGN_GAIN = math.pi / 2
-"""Signs show only 2 / pi of a small error's square, for Gaussian values; a grid shows all of it."""
+"""The factor on the squared error of a 1-bit update. For Gaussian values, signs reveal only 2 / pi
+of a small squared error, whereas a grid of several bits reveals all of it.
+"""
 
 
 def measure_distance(
@@ -57,7 +63,9 @@ def _compare_blocks(
 ) -> NDArray[np.float64]:
     """Return each block's unexplained squared error, and its squared norm."""
     ours_b = quantize(values_bk, counts_b, theirs.bits).codes_b.astype(int)
-    codes_b = np.minimum(theirs.codes_b, ours_b + 1)  # an honest scale may be rounded the other way
+    # A block's code is the index of its grid's spacing in `STEPS`. An honest trainer may have
+    # rounded the spacing the other way, so its code may exceed ours by one.
+    codes_b = np.minimum(theirs.codes_b, ours_b + 1)
     if theirs.bits == 1:  # a sign takes its size from the grid, so a finer one is bounded too
         rounded_bk = np.sign(values_bk) * STEPS[np.maximum(codes_b, ours_b - 1)][:, None]
     else:

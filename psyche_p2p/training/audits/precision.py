@@ -18,11 +18,17 @@ from psyche_p2p.training.state import TrainingState
 from psyche_p2p.training.step import quantize_update
 
 MAX_ROUNDING = 0.1
-"""Beyond this a trainer changes to fp32. One sample in bf16 is usually at 0.03 to 0.05."""
+"""The largest acceptable distance (`distance.py`) between a sample's gradient and its eager fp32
+gradient. In bf16 that distance is usually 0.03 to 0.05.
+"""
 TEST_ROUNDS = 256
 """Rounds between two self-tests."""
 _BITS = 8
+"""The bits per value to which the tested gradient is quantized, since `measure_distance` compares a
+quantized update with an unquantized one.
+"""
 _NO_BOUND = 1e30
+"""A norm bound so large that `quantize_update` does not shrink the gradient."""
 
 
 class PrecisionTest:
@@ -40,7 +46,8 @@ class PrecisionTest:
     def run_if_due(self, command: Train) -> None:
         """Give up torch.compile, then bf16, if the gradient is too far from fp32.
 
-        This overwrites the working copy. Several ranks cannot change either, and are not tested.
+        This overwrites the working copy. A trainer with several ranks can change neither its
+        precision nor its compilation, and so is not tested.
         """
         state = self._state
         gradients = self._gradients

@@ -6,8 +6,10 @@ its own precision. If the result is further than `MIN_LIMIT` from the published 
     distance = published against the fp32 replay
     limit    = max(MIN_LIMIT, 4 * the bf16 replay against the fp32 one)
 
-A replay runs a few micro-batches at a time, between the peer's own rounds. Work of the peer's own
-kind uses its own model, and waits in host memory meanwhile; other work needs a second model.
+A replay runs a few micro-batches at a time, between the peer's own rounds. If the work has the
+auditor's tier and base precision, neither peer is a helper, and the auditor has a single device,
+the work is replayed on the auditor's own model, and the unfinished replay waits in host memory
+during the auditor's own rounds. Any other work needs a second model.
 """
 
 from __future__ import annotations
@@ -56,14 +58,19 @@ from psyche_p2p.training.step import apply_round, compute_update, find_start, qu
 from psyche_p2p.wire import BlobHeader
 
 MIN_LIMIT = 0.2
-"""A distance that always passes. Honest bf16 lies at about 0.04, and other data at 1.3."""
+"""The distance (`distance.py`) up to which work always passes. An honest bf16 update is at a
+distance of about 0.04, and an update computed from other data at about 1.3.
+"""
 _ROUTED_LIMIT = 0.75
-"""The least limit with experts: a trainer's rounding may flip routes where ours flips none."""
+"""What replaces `MIN_LIMIT` in a confirming replay of a mixture-of-experts model: the trainer's
+rounding may send a token to other experts even where the auditor's rounding does not.
+"""
 _MARGIN = 4
-"""The limit in units of our own bf16 error."""
+"""The limit, as a multiple of the distance between the auditor's own bf16 and fp32 replays."""
 _LOCAL_STEPS_MARGIN = 8
-"""The same for several local steps, which amplify an error unevenly."""
+"""What replaces `_MARGIN` in a round of several local steps, which amplify an error unevenly."""
 _SEVERITY: tuple[AuditOutcome, ...] = ("pass", "abstain", "differ", "fail")
+"""The outcomes from the mildest to the worst; `Reexecuted.outcome` defines them."""
 ResultT = TypeVar("ResultT")
 
 
@@ -83,7 +90,10 @@ class AuditExecutor:
         return self._earlier_samples + (self._replay.samples if self._replay else 0)
 
     def run(self, command: Reexecute, precision: Precision) -> Reexecuted | Suspended:
-        """Run a replay for about the given time; a command that is not resumed begins another."""
+        """Run a replay for about `command.seconds`.
+
+        Unless the command `is_resumed`, this drops any suspended replay and begins a new one.
+        """
         if not command.is_resumed:
             self._call.start(partial(self._run_whole, command, precision))
         elif not self._call.is_suspended:
@@ -117,6 +127,7 @@ class AuditExecutor:
         tier = header.tier
         helper = header.helper
         base = BasePrecision(header.base_precision or BasePrecision.FLOAT32)
+        # A lower tier is a larger model.
         if tier < own.tier:
             raise ResourceError(f"work at tier {tier} takes more of the model than we hold")
         require_replay_memory(own.config, tier)
@@ -139,14 +150,19 @@ class AuditExecutor:
         return open_beside(theirs, tier, base)
 
     def _pause(self, state: TrainingState) -> None:
-        """Give way if the time is up. The peer's own round overwrites its model meanwhile."""
+        """Suspend the replay if its time is up.
+
+        If the replay uses the peer's own model, its tensors wait in host memory, because the peer's
+        own round overwrites that model meanwhile.
+        """
         if not self._call.is_due:
             return
         if state.model is not self._state.model:
             self._call.suspend()
             return
         gate = state.model.suffix_gate
-        # the caller retries after running out of memory, but half a round may be on the host then
+        # `fit_memory` would retry after a library's out-of-memory error, but part of the replay's
+        # tensors may be on the host by then. A ResourceError ends the replay instead.
         with translate_out_of_memory(state.config, state.tier), state.working.parked():
             self._call.suspend()
         state.model.suffix_gate = gate
@@ -178,10 +194,10 @@ class Replay:
         self.samples = 0
         """The samples computed so far."""
         self.is_confirming = False
-        """True once the first result was too far."""
+        """True once the first replay was further than `MIN_LIMIT` from the published work."""
 
     def check(self, precision: Precision = Precision.FLOAT32) -> Reexecuted:
-        """Replay the work in this precision, and in the other as well if it is too far."""
+        """Replay the work in this precision, and in the other too if the result is too far off."""
         header = read_header(self._state, self._work)
         if self._work.is_targets:
             return self._check_targets(header, precision)
@@ -210,13 +226,15 @@ class Replay:
             )
 
         def measure(theirs: Tensor | None, ours: Tensor) -> float:
+            # `compare_margins` returns multiples of its own limit, so 1 must become `MIN_LIMIT`.
             in_limits = compare_margins(theirs, ours, has_experts=self._has_experts)
             return min(FAR, MIN_LIMIT * in_limits)
 
         tokens = self._judge(compute, measure, precision, _MARGIN)
         if tokens.outcome == "fail":
             return tokens
-        # Tokens that only differ must not end the audit, or any gradient could hide behind them.
+        # Only the outcome "fail" may end the audit here, or a trainer could hide a false
+        # gradient behind slightly wrong tokens.
         update = self._check_update(header, command, make_batch(state, groups), precision)
         return max(update, tokens, key=lambda result: _SEVERITY.index(result.outcome))
 
@@ -303,7 +321,9 @@ class Replay:
     ) -> Reexecuted:
         """Replay in one precision, and in both if that is too far; return distance and limit.
 
-        `measure(theirs, ours)` is the distance between two results, where None is the published.
+        `measure(theirs, ours)` is the distance between two results, where `theirs` is None for the
+        published work. `margin` is the limit as a multiple of the distance between our own two
+        replays.
         """
         results = {precision: compute(precision)}
         if (distance := measure(None, results[precision])) <= MIN_LIMIT:
@@ -321,7 +341,7 @@ class Replay:
         )
 
     def _rebuild(self, rounds: int) -> TrainingState:
-        """Return the state with a replica of its own, as it was after so many rounds."""
+        """Return the state with a replica of its own, to which `rounds` rounds are applied."""
         config = self._state.config
         view = read_layout(self._state.store.read(self._work.snapshot))
         replica = Replica(config.optimizer, config.model, self._state.tier)

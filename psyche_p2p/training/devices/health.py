@@ -25,7 +25,8 @@ _MODEL = ModelConfig(
     max_seq_len=64,
     max_tier=0,
 )
-_MAX_ERROR = 0.1  # bf16 gives 0.003
+_MAX_ERROR = 0.1
+"""The largest relative error of the test gradient on a sound device; bf16 causes about 0.003."""
 _DRIVER_CURE = "update its driver and PyTorch, or use --device cpu"
 
 

@@ -2,6 +2,9 @@
 
 The estimates are in `model/spec/memory.py`. To fit, a trainer first shrinks its micro-batch, then
 checkpoints activations. On a GPU, quantizing a LoRA base model comes last.
+
+A higher tier is a smaller model, so the remedy for a lack of memory is a higher `--tier`.
+`recomputes` means activation checkpointing.
 """
 
 from __future__ import annotations
@@ -38,16 +41,23 @@ from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 
 _CPU = torch.device("cpu")
-_TENSOR_BYTES = 24 << 10  # measured: Python objects and autograd nodes of any one tensor
-_TOKEN_BYTES = 24  # of a batch while it is read: three int64 copies
-_SAMPLE_BYTES = 512  # of the lists that hold them
-_GPU_SHARE = 0.8  # of what is free; the rest is for fragmentation, and for errors of the estimate
+_TENSOR_BYTES = 24 << 10
+"""The measured bytes of Python objects and autograd nodes for each tensor, whatever its size."""
+_TOKEN_BYTES = 24
+"""The bytes per token of a batch while it is read: three int64 copies."""
+_SAMPLE_BYTES = 512
+"""The bytes per sample of the lists that hold a batch while it is read."""
+_GPU_SHARE = 0.8
+"""The fraction of a GPU's free memory that a plan uses. The rest is left for fragmentation, and for
+errors of the estimate.
+"""
 # The options of glibc's mallopt, from <malloc.h>.
 _M_MXFAST = 1
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
-# Blocks from such a size on get a mapping of their own, which freeing returns to the kernel.
+# An allocation of at least this size gets a mapping of its own, which goes back to the kernel when
+# it is freed. The first is the usual threshold, and the second applies where memory is short.
 _LARGEST_REUSED_BYTES = 32 << 20
 _LARGEST_FRUGAL_BYTES = 256 << 10
 
@@ -65,7 +75,7 @@ _allowance = _Allowance()
 
 
 def limit_host_memory(config: RunConfig, limit_bytes: int) -> None:
-    """Make every later check and choice of this process count on at most so much host memory."""
+    """Limit the host memory that this process's later checks count on; 0 means no limit."""
     _allowance.limit_bytes = limit_bytes or sys.maxsize
     _allowance.library_bytes = estimate_process_bytes(config.model)
 
@@ -138,7 +148,7 @@ def available_bytes(device: torch.device) -> int:
 
 
 def plan_for(config: RunConfig, tier: Tier, device: torch.device) -> Device:
-    """Describe a device to the estimates, with the precision in which it will compute a model."""
+    """Describe a device for the memory estimates: its type, and whether it computes in bf16."""
     count = count_parameters(without_adapter(config.model), tier)
     uses_bf16 = device.type != "cpu" and is_large(count) and is_bfloat16_fast(device)
     return Device(device.type, uses_bf16)
@@ -178,10 +188,11 @@ def advise_on_memory(config: RunConfig, tier: Tier) -> str:
 def require_memory(
     config: RunConfig, tier: Tier, device: torch.device, processes: int = 1, ranks: int = 1
 ) -> None:
-    """Raise ResourceError, naming the largest tier that fits, if a micro-batch of 1 does not.
+    """Raise ResourceError unless a micro-batch of one sample fits on the device.
 
-    The need is that with activation checkpointing. Of the trainer's `ranks`, `processes` share
-    this device.
+    The estimate assumes activation checkpointing. The trainer has `ranks` processes in all, of
+    which `processes` share this device. The error names the largest model (lowest tier) that would
+    fit.
     """
 
     def find_need(tier: Tier) -> int:
@@ -211,6 +222,7 @@ def _ask_for_more() -> str:
 
 
 def _is_limited() -> bool:
+    """Return whether `--max-memory` leaves less memory than the machine has free."""
     return _left_by_limit() < _free_on_machine()
 
 
@@ -223,7 +235,10 @@ def choose_recomputation(
 
 
 def _find_ample_bytes(device: torch.device) -> float:
-    """Return the memory that a plan may use if there is a more frugal one."""
+    """Return the bytes that a plan without activation checkpointing may use.
+
+    On a GPU this leaves a reserve. A plan with checkpointing, the last resort, may use all.
+    """
     return available_bytes(device) * (1 if device.type == "cpu" else _GPU_SHARE)
 
 
@@ -299,9 +314,10 @@ def largest_micro_batch(
 ) -> int:
     """Halve `batch` until it fits beside the optimizer state; the model is already loaded.
 
-    Of the trainer's `ranks`, `processes` share 80% of a GPU's free memory, or half of the host's.
-    With several ranks the model is not on its GPU yet. A CPU gains nothing from large
-    micro-batches, so it gets small ones.
+    The trainer has `ranks` processes in all, of which `processes` share this device. Together they
+    may use 80% of a CUDA GPU's free memory, or half of any other device's. With several ranks the
+    model is not on its GPU yet. A CPU gains nothing from large micro-batches, so it gets small
+    ones.
     """
     share = _GPU_SHARE if device.type == "cuda" else 0.5
     usable = available_bytes(device) * share / processes

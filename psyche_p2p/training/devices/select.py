@@ -16,6 +16,7 @@ from psyche_p2p.model.nn.precision import is_bfloat16_fast
 
 DEVICE_HELP = "auto, cpu, cuda, cuda:N or mps"
 _NAMED_DEVICES = 8
+"""The most devices that `describe_devices` lists by name."""
 _GPU_CURE = 'see docs/how-to/troubleshoot.md, "If the GPU is not used"'
 _GPU_DEVICE_NODES = (Path("/dev/nvidia0"), Path("/dev/dxg"), Path("/dev/kfd"))
 """Device nodes of NVIDIA GPUs, of any GPU under WSL, and of AMD GPUs."""
@@ -49,6 +50,8 @@ def choose_devices(wanted: str) -> tuple[torch.device, ...]:
         raise ResourceError("auto is one device", "name each, like cuda:0,cuda:1")
     devices = tuple(choose_device("cuda:0" if name == "cuda" else name) for name in names)
     gpus = {device for device in devices if device.type == "cuda"}
+    # `gpus` is a set, so it is shorter than `devices` after either of two faults: a GPU that is
+    # named twice, or GPUs mixed with another kind of device. Several CPU processes are allowed.
     if gpus and len(gpus) < len(devices):
         raise ResourceError(f"{wanted!r} are not distinct GPUs", "name each once, and no CPU")
     return devices
@@ -85,7 +88,10 @@ def describe_driver(device: torch.device) -> str:
 
 
 def set_threads(threads: int, processes: int = 1) -> None:
-    """Give torch one process's share of `threads`; 0 is OMP_NUM_THREADS, or 3/4 of the cores."""
+    """Give torch an equal share of `threads`, which `processes` divide among them.
+
+    If `threads` is 0, the total is OMP_NUM_THREADS, or else three quarters of the cores.
+    """
     cores = available_cores()
     stated = os.environ.get("OMP_NUM_THREADS", "")
     threads = threads or (int(stated) if stated.isdecimal() else cores - cores // 4)

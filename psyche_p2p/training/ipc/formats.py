@@ -20,8 +20,10 @@ from psyche_p2p.wire import BlobHeader, BlobKind, TensorEntry, max_encoded_bytes
 
 ANY_EPOCH = EpochIndex(0)
 """The epoch in weight blobs: weights are identified by their round count alone."""
-_BESIDE_BYTES = 256 << 20  # the blob's header, and the tokenizer's files
-_PARAMETER_BYTES = 3 * 4  # a weight and AdamW's two moments, in fp32
+_BESIDE_BYTES = 256 << 20
+"""The bytes that a snapshot reserves for its header and the tokenizer's files."""
+_PARAMETER_BYTES = 3 * 4
+"""The most bytes per parameter in a snapshot: a weight and AdamW's two moments, in fp32."""
 MAX_PARAMETERS = (MAX_BLOB_BYTES - _BESIDE_BYTES) // _PARAMETER_BYTES
 """The most trained parameters whose snapshot fits into one blob."""
 

@@ -1,8 +1,12 @@
 """The messages between the node, its trainer process and that trainer's ranks. Imports no torch.
 
 Bulk data never travels here. Updates and weights are blobs in the store that node and trainer
-share, and messages carry their hashes, mostly within the log's own records. `MakeTargets` is the
-member's effect, which the node passes on as it is.
+share, and messages carry their hashes, mostly within the log's own records. One command,
+`MakeTargets`, is defined in `member/`, whose state machine emits it; the node passes it on
+unchanged.
+
+A higher tier is a smaller model, and tier 0 is the full one. Every tuple of roots runs from the
+smallest model to the largest. A `param_round` is the number of rounds applied to the weights.
 """
 
 from __future__ import annotations
@@ -38,7 +42,7 @@ from psyche_p2p.wire.requests import ParameterOffer
 class Setup(TrainingOptions):
     """The first command: the run, the operator's options and the local resources to train with.
 
-    Its `max_memory_bytes` is the trainer's part of the peer's.
+    Its `max_memory_bytes` is what the peer's --max-memory leaves after the node's own needs.
     """
 
     config: str
@@ -65,7 +69,10 @@ class Setup(TrainingOptions):
 
 @dataclass(frozen=True, slots=True)
 class Previous:
-    """A trainer's own update of the round before, which is in the store, and that round's rate."""
+    """A trainer's own update of the previous round, and that round's learning rate.
+
+    The update is in the store.
+    """
 
     blob: BlobHash
     learning_rate_bits: int
@@ -85,10 +92,15 @@ class Train:
     """The teacher's commitment, which the update carries; None if the targets have not arrived."""
     local_steps: int = 1
     bits: int = 4
+    """The bits per value to which the update is quantized."""
     previous: Previous | None = None
-    """The update to look ahead with, unless its round has been applied when training begins."""
+    """The update with which to look ahead, that is, to predict the previous round's step. It is
+    ignored unless exactly that round is still to be applied when training begins.
+    """
     shard_count: int = 1
-    """With more than one, the update is stored as an index and so many pieces."""
+    """The round's number of shards. With more than one, the update is stored as an index blob and
+    one piece for each shard.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +108,9 @@ class Apply:
     """Apply a closed round's accepted contributions, all of which are in the store."""
 
     closed: ClosedRound
-    """With several shards its sums are applied, and its updates need not be in the store."""
+    """If the round has several shards, their sums are applied, and the trainers' updates need not
+    be in the store.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +121,9 @@ class Work:
     closed: ClosedRound
     update: AttestedBlob
     snapshot: BlobHash
-    """In the store, and no newer than the earliest state that the round could train from."""
+    """The snapshot to rebuild from. It is in the store, and is no newer than the earliest state
+    that the round could have been trained from.
+    """
     earlier: tuple[ClosedRound, ...] = ()
     """The rounds from the snapshot up to this one."""
     is_targets: bool = False
@@ -198,7 +214,9 @@ class Ready:
     data_files: str = ""
     """The manifest itself, encoded, for peers whose data differs."""
     first_roots: Roots = ()
-    """The initial checkpoint's parameter roots at all tiers; empty without a checkpoint."""
+    """The parameter roots of the initial checkpoint, for each tier that it holds; empty if the
+    trainer was given no checkpoint.
+    """
     base: str = ""
     """The directory of the LoRA base model."""
     micro_batch: int = 0
@@ -206,9 +224,9 @@ class Ready:
     """True with activation checkpointing."""
     heldout_count: int = 0
     environment: str = ""
-    """The model of the device, and the versions of the libraries that compute an update."""
+    """The device's product name, and the versions of the libraries that compute an update."""
     own_samples: int | None = None
-    """For a script with private data: the samples of it that it wants to train in a round."""
+    """For a script with private data: how many of its samples it wants to train on per round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,7 +279,7 @@ class Trained(WithMetrics):
     tokens: int
     seconds: float
     speed: Measured
-    """`step_s` includes a step's share of the time that encoding the update took."""
+    """Its `step_s` also covers encoding the update, divided among the round's local steps."""
     examples: tuple[Generated, ...] = ()
     """Texts that the model generated in this round, to show."""
 
@@ -288,7 +306,7 @@ class Suspended:
 
     seconds: float
     is_confirming: bool
-    """True once its first result was too far from the published one."""
+    """True once the first replay was too far from the published work, so that a second is run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,16 +315,21 @@ class Reexecuted:
 
     round: int
     distance: float
-    """The update's error beyond its rounding, relative to the replay's length."""
+    """The update's error beyond its rounding, relative to the norm of the replayed update."""
     limit: float
     """The largest distance that an honest trainer's arithmetic explains."""
     seconds: float = 0.0
     tolerance: float = 0.0
-    """Beyond the limit and up to this distance, the work differs but does not fail."""
+    """If the distance exceeds `limit` but not this, the outcome is "differ" instead of "fail"."""
 
     @property
     def outcome(self) -> AuditOutcome:
-        """The finding. Zeros are about 0.7 away, so a limit near that would hide a cheat."""
+        """The audit's finding.
+
+        Beyond the limit it is "fail", or "differ" within the tolerance. Within the limit it is
+        "pass", or "abstain" if the limit is too wide to prove anything: an update of only zeros is
+        at a distance of about 0.7, so a limit near that would hide a cheat.
+        """
         if self.distance > self.limit:
             return "fail" if self.distance > self.tolerance else "differ"
         return "pass" if self.limit < 0.5 else "abstain"
@@ -319,9 +342,9 @@ class Evaluated(WithMetrics):
     tiers: tuple[int, ...]
     losses: tuple[float, ...]
     tokens: int = 0
-    """The predicted tokens that these are the means of."""
+    """The number of predicted tokens over which `losses` are means."""
     sample_losses: tuple[float, ...] = ()
-    """The mean loss of each sample, at the first tier."""
+    """The mean loss of each sample, at `tiers[0]`."""
     general_loss: float | None = None
     """The loss on general text at this trainer's tier; None if it was not measured."""
 
@@ -331,7 +354,9 @@ class Saved:
     """The checkpoint has been written completely."""
 
     root: ParamRoot
-    """The log's root of this tier, if it agrees with this peer."""
+    """The root of the saved state at this trainer's tier. Unless this peer has diverged, the log
+    has the same root.
+    """
     optimizer_roots: tuple[BlobHash, ...] = ()
     """The hashes that link the saved weights to the log's roots (`bind_roots`)."""
 
@@ -378,7 +403,8 @@ class Failed:
 class RankSetup(TrainingOptions):
     """The settings that all ranks of a trainer share; most are as in `Setup`.
 
-    Of the operator's options it has the numbers and switches. The others are at their defaults.
+    It carries only those of the operator's options that are numbers or booleans. Paths, hosts and
+    URLs keep their defaults, because anyone who reaches the rendezvous can read this message.
     """
 
     config: str
@@ -394,7 +420,7 @@ class RankReady:
 
     device: str
     build: str
-    """The model's tensors and the libraries' versions, which all ranks must share."""
+    """A description of the model's tensors and the libraries' versions; equal on all ranks."""
     micro_batch: int
     recomputes: bool
 

@@ -1,4 +1,8 @@
-"""A round's blobs as the optimizer's inputs. Imports no torch, so that the node can use it."""
+"""A round's blobs as the optimizer's inputs. Imports no torch, so that the node can use it.
+
+A stripe is a slice of the model that is quantized and summed as a unit (`codec/stripes.py`). A
+shard is the set of stripes that one group of voters sums (docs/concepts/sharding.md).
+"""
 
 from __future__ import annotations
 
@@ -21,11 +25,11 @@ from psyche_p2p.wire import BlobHeader, Commitment
 from psyche_p2p.wire.records import ClosedRound, OpenRound
 
 MAX_SCRIPT_WEIGHT = 1 << 30
-"""The largest weight that a script may state for its update."""
+"""The largest `tokens` that a script's update may state, which is its weight in the mean."""
 
 
 def list_shards(model: ModelConfig, count: int) -> list[Shard]:
-    """Return the shards of a round that has so many; those of a tiny model may have no stripes."""
+    """Return the `count` shards of a round; in a tiny model, some may have no stripes."""
     stripes = list_stripes(model, count)
     return [Shard(index, count, stripes[index::count]) for index in range(count)]
 
@@ -36,12 +40,13 @@ def compute_norm_bound(config: RunConfig, local_steps: int) -> float:
 
 
 def bound_payload_bytes(config: RunConfig, bits: int, samples: int) -> int:
-    """Return the size limit of the sections of an update."""
+    """Return the most bytes that the payload of an update of `samples` samples may have."""
+    # The only shard of a round with one shard is the whole model.
     return list_shards(config.model, 1)[0].bound_bytes(bits) + bound_rollouts_bytes(config, samples)
 
 
 def make_commitment(sealed: SealedBlob) -> Commitment:
-    """Build the commitment to an update or to targets, as yet without its trainer's speed."""
+    """Build the commitment to an update or to targets. Its `tokens_per_s` is 0: no claim yet."""
     header = sealed.header
     assert header.batch is not None, "only weights and sums have none"
     return Commitment(
@@ -60,7 +65,8 @@ def check_update(config: RunConfig, opened: OpenRound, view: BlobView) -> None:
     """Raise BlobError if an update that passed `validate_blob` breaks a rule of its round."""
     header = view.header
     assert header.batch is not None, "validated"
-    is_nominal = config.data.provider == "custom"  # a script's batch is its own
+    # A script makes its own batches, so the run's sequence length does not bound their tokens.
+    is_nominal = config.data.provider == "custom"
     most = MAX_SCRIPT_WEIGHT if is_nominal else header.batch.size * config.data.sequence_length
     if header.tokens > most:  # they are the update's weight in the mean
         raise BlobError(f"{header.tokens} predicted tokens, the batch has {most}")
@@ -75,7 +81,8 @@ def check_update(config: RunConfig, opened: OpenRound, view: BlobView) -> None:
     check_update_values(view, list_shards(config.model, 1)[0], opened.bits, max_norm)
     has_rollouts = bound_rollouts_bytes(config, header.batch.size) > 0
     if has_rollouts:
-        decode_rollouts(config, view)  # which validates them
+        # Called only to raise BlobError for invalid rollouts.
+        decode_rollouts(config, view)
     elif header.sections[-1].name == ROLLOUTS:
         raise BlobError("the updates of this run have no rollouts")
 
@@ -85,6 +92,7 @@ def open_update(
 ) -> tuple[BlobHeader, dict[int, memoryview]]:
     """Return a valid update's header, and its encoded stripes in these shards or in all."""
     view = read_layout(store.read(blob))
+    # A `shard_count` of 0 marks an update in one blob. Otherwise the blob is an index of pieces.
     listed = list_shards(config.model, view.header.shard_count or 1)
     if not view.header.shard_count:
         return view.header, map_stripes(view, listed[0])
@@ -124,7 +132,11 @@ def open_contributions(
 
 
 def find_step(closed: ClosedRound) -> Step | None:
-    """Return a round's step; None if it has no trusted update, or all its shards are void."""
+    """Return the inputs of a round's optimizer step, or None if the round takes no step.
+
+    It takes none if it has no update of a proven trainer, or if it is sharded and no shard has a
+    sum.
+    """
     batches = [blob.batch.size for blob in closed.accepted if blob.trainer not in closed.unproven]
     if not batches or (closed.groups and not closed.sums):
         return None

@@ -69,7 +69,8 @@ def serve(host: str, port: int) -> None:
             name, arguments = group.broadcast()
             group.gather(vars(Rank)[name](rank, *arguments))
     except RuntimeError:
-        watcher.join(_LAST_HEARTBEAT_S)  # it exits without a message if the fault is another's
+        # If another rank caused the failure, the heartbeat thread now ends this process quietly.
+        watcher.join(_LAST_HEARTBEAT_S)
         raise
 
 
@@ -81,7 +82,9 @@ def main() -> int:
         sys.stderr.write(str(__doc__))
         return ExitCode.USAGE
     try:
-        if sys.argv[2:] in ([], [str(os.getppid())]):  # rank 0 passes its pid, and may be gone
+        # Rank 0 passes its pid to the ranks that it starts. If our parent has another pid, rank 0
+        # died before `die_with_parent` took effect. Under torchrun there is no such argument.
+        if sys.argv[2:] in ([], [str(os.getppid())]):
             serve(host, int(port))
     except (RuntimeError, PsycheError) as error:
         sys.stderr.write(f"error: {describe_failure(error)}\n")

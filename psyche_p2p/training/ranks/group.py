@@ -29,9 +29,11 @@ from psyche_p2p.model.nn.feed_forward import GatedView, PrefixView, SuffixGate
 LOOPBACK = "127.0.0.1"
 HEARTBEAT_S = 0.25
 SILENCE = timedelta(minutes=2)
-"""A rank or a rendezvous that is silent for so long counts as lost."""
+"""The time without an answer after which a rank, or the rendezvous, counts as lost."""
 _IDLE = timedelta(days=3650)
-"""A rank may wait for its next call for any time; the heartbeats detect a loss."""
+"""The timeout of a rank's wait for its next call. It is practically endless, since heartbeats
+detect a lost rank.
+"""
 _ALLOWED = (PrefixView, GatedView, SuffixGate)
 """The only classes that a message may name, beside the dataclasses of `objectives`."""
 Transfer = Callable[[Tensor], object]
@@ -108,7 +110,10 @@ def write_value(value: Any, send: Transfer) -> None:
 
 
 def read_value(receive: Transfer, device: torch.device) -> Any:
-    """Invert `write_value`, with tensors on `device`; other classes than ours are refused."""
+    """Receive a value from `write_value`, with its tensors on `device`.
+
+    The pickle may name only `_ALLOWED` and the dataclasses of `objectives`.
+    """
 
     def fill(dtype: str, *shape: int) -> Tensor:
         tensor = torch.from_numpy(np.empty(shape, dtype))

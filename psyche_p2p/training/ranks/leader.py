@@ -2,6 +2,9 @@
 
 It alone has the data, the blob store and the master weights, and it applies rounds and runs audits
 as a single process does. If any rank fails, all exit, and the peer starts a new trainer.
+
+The ranks meet at the rendezvous: a `torch.distributed.TCPStore` that rank 0 serves, and that is
+called `store` here. It is not the blob store.
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ from psyche_p2p.training.ranks.rank import Rank, prepare_rank
 
 RANK_COMMAND = module_command("psyche_p2p.training.ranks")
 _JOIN_S = 900.0
+"""The seconds that rank 0 waits for all other ranks to report that they are ready."""
 _POLL_S = 0.05
 _MAX_PORT = 65_535
 _P = ParamSpec("_P")
@@ -88,7 +92,9 @@ class Launch:
         devices = choose_devices(setup.device)
         device = devices[0]
         ranks = len(devices) + setup.remote_ranks
-        # anyone who reaches the store can read it, so paths, hosts and URLs stay here
+        # Security: the store has no authentication, so anyone who reaches it can read the setup.
+        # The `isinstance` filter lets only numbers and booleans through, never a path, a host or a
+        # URL.
         given = get_training_options(setup).items()
         options: dict[str, Any] = {k: v for k, v in given if isinstance(v, int | float)}
         shared = RankSetup(setup.config, setup.tier, ranks, device.type, precision.value, **options)
@@ -111,7 +117,10 @@ class Launch:
         return Team(Rank(config, model, shared, group), members, self.on_loss)
 
     def _watch(self, ranks: int, is_stopping: threading.Event) -> None:
-        """Report a lost rank, for which the collectives would wait; at the end, dismiss all."""
+        """Call `on_loss` if a rank is lost, since collectives would wait for it indefinitely.
+
+        Once `is_stopping` is set, tell all ranks to exit.
+        """
         store = self.store.clone()
         most = SILENCE.total_seconds() / HEARTBEAT_S
         while not is_stopping.wait(HEARTBEAT_S):
@@ -119,7 +128,8 @@ class Launch:
             is_silent = any(store.add(f"silence {rank}", 1) > most for rank in range(1, ranks))
             if is_silent or any(child.poll() is not None for child in self.children):
                 self.on_loss("one of the trainer's ranks is gone")
-            elif store.add("joined", 0) >= ranks:  # the count leaves out rank 0
+            # Adding 0 reads the counter, which each rank other than rank 0 increments as it joins.
+            elif store.add("joined", 0) >= ranks:
                 self.on_loss(
                     "one of the trainer's ranks has restarted, or --remote-ranks is too low"
                 )
@@ -128,7 +138,10 @@ class Launch:
             time.sleep(3 * HEARTBEAT_S)
 
     def _await(self, rank: int, own: RankReady, deadline_s: float) -> RankReady:
-        """Wait for a rank's report; raise its error, or that it has built another model."""
+        """Wait for a rank's report, and return it.
+
+        Raises the rank's own error if it failed, and ModelError if its build differs from rank 0's.
+        """
         while not self.store.check([f"rank {rank}"]):
             if any(child.poll() is not None for child in self.children):
                 raise ResourceError("a rank died while it started", "see the log above")

@@ -1,8 +1,9 @@
 """One rank's work, which all ranks do at once.
 
 FSDP2 shards every tensor's rows across the ranks. Muon needs whole matrices, so each tensor also
-has one owner, which holds its momentum and its steps: gradient rows go to the owner, and the rows
-of the new working weights come back (as in J. Liu et al., "Muon is Scalable", arXiv 2502.16982).
+has one owner, the rank that holds the tensor's momentum and computes its steps: gradient rows go to
+the owner, and the rows of the new working weights come back (as in J. Liu et al., "Muon is
+Scalable", arXiv 2502.16982).
 """
 
 from __future__ import annotations
@@ -96,7 +97,9 @@ class Rank:
         self._owned.dtype = self.precision.dtype
         self._has_descended = False
         self.masters: Mapping[str, Tensor] = {}
-        """On rank 0, the weights of the whole model that the next call reads or writes."""
+        """On rank 0, the tensors of the whole model that the next call uses: the weights that
+        `load_weights` reads, or the buffer that `gather_update` fills.
+        """
         self.gradients: Mapping[str, Tensor] = {}
         """The whole batch's gradients of the owned tensors."""
         self.pause: Callable[[], None] = lambda: None
@@ -110,7 +113,10 @@ class Rank:
         self._publish()
 
     def gather_update(self) -> None:
-        """Copy the owners' steps to `masters`, or their gradients if they have taken none."""
+        """Copy the update into rank 0's `masters`, which serves as the output buffer here.
+
+        The update is the sum of the local steps, or the gradient if no local step was taken.
+        """
         update = self._owned.descent if self._has_descended else self.gradients
         # An expert that got no token has taken no step.
         self._gather({name: update.get(name, 0 * w) for name, w in self._working.items()})

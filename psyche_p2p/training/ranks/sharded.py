@@ -52,7 +52,10 @@ class ShardedModel(Transformer):
 
 
 class ShardedAccumulator(GradientAccumulator):
-    """Gradients of a `ShardedModel`. A micro-batch is that of all ranks, and never shrinks."""
+    """The gradient accumulator of a `ShardedModel`.
+
+    Its `micro_batch` counts the samples of all ranks together, and never shrinks.
+    """
 
     def __init__(self, config: RunConfig, model: Any, *args: Any, **kwargs: Any) -> None:
         super().__init__(config, model, *args, **kwargs)
