@@ -76,7 +76,7 @@ def muon_step_(
         else:
             # a router's bias moves more slowly the better its experts are balanced
             floor = BALANCE_SIZE if name.endswith(ROUTER_BIAS) else _EPSILON
-            tensor.mul_(size * tensor.numel() ** 0.5 / (_measure(tensor) + floor))
+            tensor.mul_(size * tensor.numel() ** 0.5 / (_compute_norm(tensor) + floor))
     for (rows, columns), tensors in alike.items():
         at_once = max(1, (_IN_CACHE if tensors[0].is_cpu else _AT_ONCE) // (rows * columns))
         for first in range(0, len(tensors), at_once):
@@ -100,7 +100,7 @@ def _table_step_(table_vd: Tensor, token_counts_v: Tensor, dtype: torch.dtype) -
     counts_v1 = token_counts_v.to(table_vd)[:, None]
     table_vd.mul_((counts_v1 / counts_v1.mean() + _COUNT_FLOOR).rsqrt())
     # The iteration takes eighth powers, which would vanish for a small gradient.
-    table_vd.div_(_measure(table_vd) + _EPSILON)
+    table_vd.div_(_compute_norm(table_vd) + _EPSILON)
     tokens, width = table_vd.shape
     wide_rc = table_vd if tokens < width else table_vd.T
     with emulate_if_slow(dtype, table_vd.device):
@@ -108,7 +108,7 @@ def _table_step_(table_vd: Tensor, token_counts_v: Tensor, dtype: torch.dtype) -
     # Singular values end only near 1. Tables make up most of the norm bound, so an excess here
     # would have the whole update clipped.
     longest = TABLE_SIZE * table_vd.numel() ** 0.5
-    table_vd.mul_(longest / _measure(table_vd).clamp(min=longest))
+    table_vd.mul_(longest / _compute_norm(table_vd).clamp(min=longest))
 
 
 def choose_dtype(tensors: Collection[Tensor]) -> torch.dtype:
@@ -160,7 +160,7 @@ def _compute_first_factor(square_nrr: Tensor, polynomial: tuple[float, float, fl
     """
     a, b, c = polynomial
     fourth_nrr = (square_nrr @ square_nrr).float()
-    scale_n11 = (_measure(fourth_nrr, (1, 2)) + _EPSILON) ** -0.25
+    scale_n11 = (_compute_norm(fourth_nrr, (1, 2)) + _EPSILON) ** -0.25
     factor_nrr = fourth_nrr.mul_(c * scale_n11**5).addcmul_(square_nrr, b * scale_n11**3)
     factor_nrr.diagonal(dim1=1, dim2=2).add_(a * scale_n11[:, 0])
     return factor_nrr.to(square_nrr.dtype)
@@ -171,6 +171,6 @@ def _multiply(factor_nrr: Tensor, x_nrc: Tensor) -> Tensor:
     return factor_nrr @ x_nrc if x_nrc.is_contiguous() else (x_nrc.mT @ factor_nrr.mT).mT
 
 
-def _measure(tensor: Tensor, dim: int | tuple[int, int] | None = None) -> Tensor:
+def _compute_norm(tensor: Tensor, dim: int | tuple[int, int] | None = None) -> Tensor:
     lengths: Tensor = torch.linalg.vector_norm(tensor, dim=dim, keepdim=True)
     return lengths

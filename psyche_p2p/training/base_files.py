@@ -120,9 +120,9 @@ class _PeerDownloader:
         def measure(number: int) -> tuple[float, int]:
             mirror = Mirror(f"{self._peers}{number}", self._policy)
             began_s = time.monotonic()
-            tried = min((size - 1) % PIECE_BYTES + 1, _PROBE_BYTES)  # within the last piece
+            probe_bytes = min((size - 1) % PIECE_BYTES + 1, _PROBE_BYTES)  # within the last piece
             try:
-                mirror.get_range(name, size - tried, tried, size)
+                mirror.get_range(name, size - probe_bytes, probe_bytes, size)
             except MirrorFailed:
                 return math.inf, number
             finally:

@@ -37,7 +37,7 @@ from psyche_p2p.training.state import TrainingState
 
 HELDOUT_ROUND = 1 << 63
 """Held-out prompts always get the noise of this round, so that evaluations are comparable."""
-_ROLLOUTS_A_SAMPLE = 16
+_ROLLOUTS_PER_SAMPLE = 16
 """The number of rollouts whose KV caches take about as much memory as one sample's activations."""
 # A deficit is the size of a negative margin, in nats.
 _MAX_DEFICIT = 1.0
@@ -237,7 +237,7 @@ def _sample(
     prompts = [Prompt(at, row.tokens, longest, size) for at, row in enumerate(rows, first) if row]
     decoding = _make_decoding(state, round_index)
     rollouts: list[Ids] = []
-    at_once = max(1, _ROLLOUTS_A_SAMPLE * micro_batch // size)
+    at_once = max(1, _ROLLOUTS_PER_SAMPLE * micro_batch // size)
     with emulate_if_slow(precision.dtype, state.device), precision.autocast(state.device):
         for begin in range(0, len(prompts), at_once):
             rollouts += state.sampler.sample(prompts[begin : begin + at_once], decoding)

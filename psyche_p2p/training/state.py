@@ -111,7 +111,7 @@ from psyche_p2p.wire import BlobKind
 
 _COUNTED_TOKENS = 1 << 18
 """The most tokens, from the start of the run's data, over which token frequencies are counted."""
-_COUNTED_A_ROW = 128
+_COUNTED_PER_VOCABULARY_ENTRY = 128
 """The most tokens counted per entry of the vocabulary, so that a small vocabulary reads less."""
 
 
@@ -240,7 +240,7 @@ class _Engine(NamedTuple):
 def count_frequencies(samples: SampleSource, vocab_size: int) -> Tensor:
     """Count each token id in a run's first samples."""
     length = samples.train_samples(BatchInterval(0, 1)).shape[1] - 1
-    tokens = min(_COUNTED_TOKENS, _COUNTED_A_ROW * vocab_size)
+    tokens = min(_COUNTED_TOKENS, _COUNTED_PER_VOCABULARY_ENTRY * vocab_size)
     ids_bt = samples.train_samples(BatchInterval(0, math.ceil(tokens / length)))
     return torch.from_numpy(np.bincount(to_ids(ids_bt).ravel(), minlength=vocab_size)).float()
 

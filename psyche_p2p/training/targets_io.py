@@ -135,19 +135,19 @@ def add_targets(state: TrainingState, command: Train, batch: Batch) -> Batch:
 
 def _read_scored_batch(
     state: TrainingState,
-    work: Train,
+    command: Train,
     teacher: PeerId,
     blob: BlobHash,
     tokens_bt: Tensor,
 ) -> tuple[Tensor, TeacherTargets]:
     """Return the tokens that the teacher scored (the data, or rollouts), and its targets."""
     config = state.config.distillation
-    view = _read_targets(state, work, teacher, blob)
-    if is_on_policy_round(config, work.round):
+    view = _read_targets(state, command, teacher, blob)
+    if is_on_policy_round(config, command.round):
         # The blob has only the rollouts. The student derives the prompts as the teacher did.
         rollouts_bt = torch.from_numpy(read_rollouts(view)).to(tokens_bt.device)
         prompts_bt = prepare_prompts(
-            tokens_bt, state.run_id, work.round, work.batch, config.on_policy
+            tokens_bt, state.run_id, command.round, command.batch, config.on_policy
         )
         tokens_bt = join_rollouts(prompts_bt, rollouts_bt, config.on_policy)
     top = read_teacher_targets(view)
@@ -155,13 +155,15 @@ def _read_scored_batch(
     return tokens_bt, targets
 
 
-def _read_targets(state: TrainingState, work: Train, teacher: PeerId, blob: BlobHash) -> BlobView:
+def _read_targets(
+    state: TrainingState, command: Train, teacher: PeerId, blob: BlobHash
+) -> BlobView:
     try:
         data = state.store.read(blob)
     except StorageError as error:
-        raise MissingTargets(work.batch, teacher, error.cause) from error
-    origin = make_origin(state, work, teacher, UNIVERSAL)
+        raise MissingTargets(command.batch, teacher, error.cause) from error
+    origin = make_origin(state, command, teacher, UNIVERSAL)
     reasons = validate_blob(data, expect_run_targets(state.config, origin))
     if reasons:
-        raise InvalidTargets(work.batch, teacher, str(reasons[0]))
+        raise InvalidTargets(command.batch, teacher, str(reasons[0]))
     return read_layout(data)

@@ -49,10 +49,10 @@ def choose_devices(wanted: str) -> tuple[torch.device, ...]:
     if "auto" in names:
         raise ResourceError("auto is one device", "name each, like cuda:0,cuda:1")
     devices = tuple(choose_device("cuda:0" if name == "cuda" else name) for name in names)
-    gpus = {device for device in devices if device.type == "cuda"}
-    # `gpus` is a set, so it is shorter than `devices` after either of two faults: a GPU that is
-    # named twice, or GPUs mixed with another kind of device. Several CPU processes are allowed.
-    if gpus and len(gpus) < len(devices):
+    distinct_gpus = {device for device in devices if device.type == "cuda"}
+    # One comparison finds two faults: a GPU that is named twice, and GPUs mixed with another kind
+    # of device. Several CPU processes are allowed.
+    if distinct_gpus and len(distinct_gpus) < len(devices):
         raise ResourceError(f"{wanted!r} are not distinct GPUs", "name each once, and no CPU")
     return devices
 

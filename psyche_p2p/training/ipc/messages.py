@@ -37,6 +37,9 @@ from psyche_p2p.wire import AttestedBlob, Commitment, SignedCommitment
 from psyche_p2p.wire.records import ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 
+_INCONCLUSIVE_LIMIT = 0.5
+"""An audit whose limit on the distance is at least this abstains instead of passing."""
+
 
 @dataclass(frozen=True, slots=True)
 class Setup(TrainingOptions):
@@ -332,7 +335,7 @@ class Reexecuted:
         """
         if self.distance > self.limit:
             return "fail" if self.distance > self.tolerance else "differ"
-        return "pass" if self.limit < 0.5 else "abstain"
+        return "pass" if self.limit < _INCONCLUSIVE_LIMIT else "abstain"
 
 
 @dataclass(frozen=True, slots=True)

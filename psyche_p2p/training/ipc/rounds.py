@@ -66,8 +66,8 @@ def check_update(config: RunConfig, opened: OpenRound, view: BlobView) -> None:
     header = view.header
     assert header.batch is not None, "validated"
     # A script makes its own batches, so the run's sequence length does not bound their tokens.
-    is_nominal = config.data.provider == "custom"
-    most = MAX_SCRIPT_WEIGHT if is_nominal else header.batch.size * config.data.sequence_length
+    is_script = config.data.provider == "custom"
+    most = MAX_SCRIPT_WEIGHT if is_script else header.batch.size * config.data.sequence_length
     if header.tokens > most:  # they are the update's weight in the mean
         raise BlobError(f"{header.tokens} predicted tokens, the batch has {most}")
     if header.max_tier != config.model.max_tier:

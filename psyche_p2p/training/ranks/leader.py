@@ -122,10 +122,12 @@ class Launch:
         Once `is_stopping` is set, tell all ranks to exit.
         """
         store = self.store.clone()
-        most = SILENCE.total_seconds() / HEARTBEAT_S
+        max_missed_heartbeats = SILENCE.total_seconds() / HEARTBEAT_S
         while not is_stopping.wait(HEARTBEAT_S):
             # We count each rank's silence up, and its heartbeat resets it: no clocks are compared.
-            is_silent = any(store.add(f"silence {rank}", 1) > most for rank in range(1, ranks))
+            is_silent = any(
+                store.add(f"silence {rank}", 1) > max_missed_heartbeats for rank in range(1, ranks)
+            )
             if is_silent or any(child.poll() is not None for child in self.children):
                 self.on_loss("one of the trainer's ranks is gone")
             # Adding 0 reads the counter, which each rank other than rank 0 increments as it joins.
