@@ -20,7 +20,7 @@ from urllib.parse import urlsplit
 
 _DEFAULT_PORTS = {"http": 80, "https": 443}
 _CDN_DOMAINS = {"huggingface.co": ("huggingface.co", "hf.co")}
-"""Hosts that redirect downloads to changing subdomains of these domains."""
+"""For each host, the domains to whose changing subdomains it redirects its downloads."""
 _GLOBAL_UNICAST = IPv6Network("2000::/3")
 _NAT64 = IPv6Network("64:ff9b::/96")
 
@@ -31,12 +31,12 @@ class HostRefused(Exception):
 
 @dataclass(frozen=True, slots=True)
 class HostPolicy:
-    """The hosts of a download, each written `name`, or `name:port` for a non-default port."""
+    """The hosts that a download may contact, as `name`, or `name:port` for a non-default port."""
 
     public: tuple[str, ...]
-    """Named by the run: reachable at global addresses only."""
+    """The hosts that the run names. They are reachable at global addresses only."""
     allowed: tuple[str, ...]
-    """Named by the operator: reachable at any address."""
+    """The hosts that the operator names with --allow-host. They are reachable at any address."""
 
     @classmethod
     def for_urls(cls, urls: Iterable[str], allowed: Iterable[str] = ()) -> HostPolicy:

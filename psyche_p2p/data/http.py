@@ -35,10 +35,14 @@ _NAMED_MIRRORS = 4  # in an error message
 _RETRYABLE_STATUSES = frozenset({408, 425, 429})
 _CONTENT_RANGE = re.compile(r"bytes (\d{1,18})-(\d{1,18})/(\d{1,18}|\*)")
 _PAUSES_S = (0.0, 0.5, 1.0, 2.0, 4.0, 8.0)
+"""The pause, in seconds, before each pass over all the eligible mirrors."""
 _FAILURE_PENALTY_S = 10.0
-"""A failed mirror is tried last only for this long, so that a slow one does not win for good."""
+"""Seconds for which a failed mirror is tried last. The penalty ends so that one failure does not
+leave the work to a slower mirror for good.
+"""
 _RETRY_TIMEOUT_S = 60.0  # no retry after this long: the round would be over
 _EMA_WEIGHT = 0.2
+"""The weight of the newest response time in a mirror's moving average."""
 _log = get_logger(__name__)
 
 
@@ -159,7 +163,7 @@ class _Record:
     seconds: float | None = None
     """The moving average of the response time; None before the first response."""
     refused: dict[str, str] = field(default_factory=dict)
-    """Files that it must not be asked for again, with the reason."""
+    """The files that this mirror must not be asked for again, each with the reason."""
 
 
 class Mirrors:
@@ -332,6 +336,7 @@ class _TimedSocket:
 
     def __init__(self, sock: Any) -> None:
         self._sock = sock
+        # The connection and each open reader hold the socket; the last `close` closes it.
         self._users = 1
         self.deadline_s = 0.0
 

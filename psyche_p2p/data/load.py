@@ -32,9 +32,13 @@ BYTE_VALUES = 256
 PREPARED_TOKENS: dict[str, Any] = {"provider": "tokens", "files": ("shard-*.bin",)}
 """The keys of `[data]` that name the files of a prepared dataset."""
 _ALL_BYTES = 1 << 30
-"""Data up to this size is downloaded in full, so that the peers serving it may leave."""
+"""The largest dataset, in bytes, that is downloaded in full when it comes from the run's peers, so
+that the peers serving it may leave. Of a larger one, only the chunks that are read are fetched.
+"""
 _HELDOUT_SAMPLES = 32
-"""A small dataset holds out a larger fraction, in order to have this many."""
+"""The number of held-out samples to aim for. A small dataset holds out a larger fraction than the
+default to reach it, up to `_MAX_HELDOUT_FRACTION`.
+"""
 _MAX_HELDOUT_FRACTION = 0.1
 _COMPARE = "compare with another peer's: psyche-peer inspect data --compare FILE"
 
@@ -44,7 +48,9 @@ class Downloads:
     """This machine's settings for data that is downloaded."""
 
     directory: Path | None = None
-    """Receives downloads and decoded parquet; None for a temporary directory. Never --data-dir."""
+    """The directory for downloads and decoded parquet, which is never --data-dir. None stands for a
+    temporary directory.
+    """
     allowed_hosts: tuple[str, ...] = ()
     """The operator's --allow-host."""
     peers: tuple[str, ...] = ()
@@ -66,14 +72,18 @@ def load_samples(
 
 
 def list_places(data: DataConfig) -> tuple[DataConfig | DataPartConfig, ...]:
-    """Return the parts of a data mixture, or the single corpus of another provider."""
+    """Return the sections that each describe one corpus: a mixture's parts, or else `data`."""
     return data.parts or (data,)
 
 
 def describe_tokens(
     dataset: DatasetInfo, length: int, bos_token_id: int, *, is_served: bool
 ) -> dict[str, Any]:
-    """Return the section `[data]` for a prepared dataset, without its pins."""
+    """Return the section `[data]` for a prepared dataset, without what `pin_data` adds.
+
+    `length` is the sequence length in tokens. A slot, the room of one sample in the files, is
+    longer than that only for GRPO, which stores each prompt's row in it (`prepare/prompts.py`).
+    """
     slot_length = dataset.sample_tokens or length
     return {
         **PREPARED_TOKENS,
@@ -93,7 +103,10 @@ def _choose_heldout(samples: int) -> float:
 
 
 def pin_data(config: RunConfig, samples: SampleSource) -> RunConfig:
-    """Return the run with the hash and size of these samples' manifest, and of each part's."""
+    """Return the configuration with the data pinned: its manifest's hash and its size are set.
+
+    Each part of a mixture is pinned too. Peers refuse data that does not match the pins.
+    """
 
     def pin_of(source: SampleSource) -> dict[str, object]:
         return {"manifest": source.manifest.digest.hex(), "size_bytes": source.manifest.size_bytes}

@@ -85,7 +85,11 @@ def open_parquet_files(
     on_progress: Progress,
     scratch: Path,
 ) -> tuple[Manifest, npt.NDArray[np.integer], npt.NDArray[np.integer]]:
-    """Decode the files into `scratch`; return the manifest, all tokens and the n + 1 offsets."""
+    """Decode the files into temporary files in `scratch`.
+
+    Returns the manifest, all tokens, and the offset of each sequence within the tokens, followed by
+    the end of the last sequence.
+    """
     entries: list[ManifestEntry] = []
     with (
         _Spool(np.dtype(np.int32), scratch) as tokens,

@@ -51,7 +51,9 @@ _PARALLEL_DOWNLOADS = 8
 _RETRY_DELAY_S = 30.0
 _MAX_NAME_BYTES = 512  # also bounds the depth of directories, which mkdir and rmtree recurse over
 _FREE_PATHS = 4096
-"""A download may create this many files and directories, and one more per MiB of its size."""
+"""The number of files and directories that any download may create. One more is allowed for every
+`_BYTES_PER_PATH` of its size.
+"""
 _BYTES_PER_PATH = 1 << 20
 
 
@@ -157,7 +159,7 @@ class RemoteTokens:
         list(self._pool.map(require, sorted(wanted)))  # waits, and raises the first error
 
     def fetch_rest(self) -> None:
-        """Download all remaining chunks in the background, using a quarter of the bandwidth."""
+        """Download all remaining chunks in the background, pausing three quarters of the time."""
         threading.Thread(target=self._fetch_rest, name="rest of the data", daemon=True).start()
 
     def _fetch_rest(self) -> None:
@@ -260,7 +262,8 @@ def _require_token_files(manifest: Manifest, token_bytes: int) -> None:
         raise DataError(cause, "correct data.token_bytes")
     if not manifest.entries:
         raise DataError("the mirrors' manifest names no files", "prepare the data again")
-    # macOS and Windows take such names for one file
+    # macOS and Windows take names that differ only in case for one file, and macOS also those that
+    # differ only in Unicode normalization.
     names = {unicodedata.normalize("NFD", entry.name).casefold() for entry in manifest.entries}
     if len(names) < len(manifest.entries):
         cause = "the mirrors' manifest names a file twice, or two that differ only in case"

@@ -165,7 +165,8 @@ class TokenSamples(SlotSamples):
         tokens = np.stack([self._tokens[span] for span in spans]).astype(np.int64)
         if self._bos_token_id:
             tokens[:, 0] = self._bos_token_id  # the first position is never a target
-        # A file marks a masked token by its top bit, and a sample by its complement.
+        # A file marks a masked token by setting its top bit (READ_ONLY). A sample marks it by
+        # holding its complement, `~token`.
         return np.where(tokens < READ_ONLY, tokens, without_prediction(tokens - READ_ONLY))
 
 
@@ -188,7 +189,9 @@ class MixedSamples:
         self._manifest = _join([(part.name, part.samples.manifest) for part in parts])
         held = [part for part in parts if part.heldout]
         self._heldout_parts = held
-        unit = math.gcd(*(part.weight for part in held))  # a small part cannot fill a long cycle
+        # Shorten the cycle as far as possible: a part with few held-out samples cannot fill a long
+        # one.
+        unit = math.gcd(*(part.weight for part in held))
         self._heldout_mixing = Mixing([part.weight // unit for part in held], shuffle_seed)
         counts = [part.samples.heldout_count for part in held]
         self._heldout_count = self._heldout_mixing.longest_prefix(counts)
@@ -248,7 +251,10 @@ class Mixing:
         return part, turn * self._weights[part] + offset
 
     def longest_prefix(self, counts: Sequence[int]) -> int:
-        """Count the leading indices before the first that exceeds its part's sample count."""
+        """Return how many samples the mixture yields before a part runs out.
+
+        `counts` holds the number of samples that each part has.
+        """
         turns = min(count // weight for count, weight in zip(counts, self._weights, strict=True))
         index = turns * self.cycle
         while True:

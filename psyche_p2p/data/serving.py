@@ -1,7 +1,7 @@
 """The files that a peer serves to joining peers: token files, and the LoRA base model.
 
 Every response is checked against the hashes that the run pins, right before it is sent. So a file
-that was replaced, redirected by a link or only partly downloaded gives nothing else away.
+that was replaced, redirected by a link or only partly downloaded leaks no other content.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from psyche_p2p.data.manifest import (
 from psyche_p2p.data.tokens import MANIFEST, are_hashes_of
 
 PIECE_BYTES = 1 << 20
-"""Size of the pieces in which base model files are hashed and served."""
+"""The size, in bytes, of the pieces in which base model files are hashed and served."""
 _READ_BYTES = 16 << 20
 
 

@@ -3,9 +3,11 @@
 A file is `.bin` (raw integers) or `.npy`, little-endian. Files are concatenated in the byte order
 of their names, which is the same on every file system; the manifest hashes names, sizes and
 contents. A file is opened once and the mapped bytes are the ones that were hashed, so replacing the
-path later changes nothing. In 4-byte tokens the highest bit is the loss mask: it marks a token that
-is not predicted, such as one of a chat's prompt. Of such a token, the next bit begins a document.
-Of any other, bits 24 to 29 are its weight (`model/spec/packing.py`).
+path later changes nothing.
+
+In 4-byte tokens, bit 31 is the loss mask: it marks a token that is not predicted, such as a token
+of a chat's prompt. In a masked token, bit 30 marks the beginning of a document. In an unmasked
+token, bits 24 to 29 hold the token's weight in the loss (`model/spec/packing.py`).
 
 `psyche-peer data prepare` writes a directory with
 
@@ -55,9 +57,9 @@ Progress = Callable[[int], None]
 Skipped = dict[str, tuple[int, str]]
 """Skipped rows by reason: their count, and the location of the first."""
 CUT = "cut"
-"""The reason of rows that have only lost their end."""
+"""The key in `Skipped` for rows that were kept, but cut to the length of a sample."""
 TOO_LONG = "that are longer than a sample"
-"""The reason of rows that cannot be cut, and were skipped."""
+"""The key in `Skipped` for rows that were skipped because they are too long and cannot be cut."""
 BIN_TYPES: dict[int, np.dtype[np.integer]] = {2: np.dtype("<u2"), 4: np.dtype("<u4")}
 READ_ONLY = 1 << 31
 """The loss-mask bit of a 4-byte token: set if the token is an input but not a target."""
@@ -177,7 +179,8 @@ def require_in_vocabulary(name: str, block: Tokens, start: int, vocab_size: int)
 def _require_no_halves(tokens: JoinedTokens, vocab_size: int) -> None:
     """Raise a DataError if 4-byte tokens are being read as twice as many 2-byte tokens.
 
-    Those can all be in the vocabulary, but every second one is then a token's small upper half.
+    Such halves can all be in the vocabulary, so the range check may miss the mistake. It shows in
+    that every second value is the upper half of a token, and therefore small.
     """
     halves = tokens[:_PROBED_TOKENS]
     without_marks = (BEGINS >> 16) - 1  # the loss mask and BEGINS are an upper half's top bits
@@ -192,7 +195,7 @@ def _require_no_halves(tokens: JoinedTokens, vocab_size: int) -> None:
 
 
 def ids_of(tokens: Tokens) -> Tokens:
-    """Return a file's token ids without their marks."""
+    """Return a file's token ids, without the bits for loss mask, document start and weight."""
     if tokens.dtype != BIN_TYPES[4]:
         return tokens
     is_target = tokens < READ_ONLY
@@ -222,7 +225,9 @@ class DatasetInfo:
     """The hash of all inputs and settings, by which a repeated preparation knows its own output."""
     skipped: Skipped = field(default_factory=dict)
     sample_tokens: int = 0
-    """The length of the samples that no chat spans; 0 if there is none."""
+    """The sample length in tokens to which chats were aligned, so that none spans two samples; 0 if
+    the tokens were not aligned.
+    """
 
 
 def describe_skipped(skipped: Skipped, length_remedy: str | None = None) -> Iterator[str]:

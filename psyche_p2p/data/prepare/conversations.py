@@ -1,4 +1,8 @@
-"""Random access to the conversations written by `psyche-peer data prepare --format synth`."""
+"""Random access to the conversations written by `psyche-peer data prepare --format synth`.
+
+The loss mask has two encodings. A file sets the top bit (`READ_ONLY`) of a masked token, whereas
+the arrays returned here hold its complement, `~token`, which is negative.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,9 @@ from psyche_p2p.data.tokens import (
 
 _TOKENS_AT_ONCE = 16 << 20
 _PADDING = without_prediction(np.array([PADDING]))[0] | READ_ONLY
-"""PADDING as a file stores it, before a conversation that would otherwise span two samples."""
+"""`PADDING` in the encoding of a file. It precedes a conversation that would otherwise span two
+samples.
+"""
 
 
 class Conversations:
@@ -46,6 +52,7 @@ class Conversations:
         stored = self.tokens[slice(self.starts[number], self.starts[number + 1])]
         stored = stored[np.argmax(stored != _PADDING) :]  # from the first token that is no padding
         ids = ids_of(stored).astype(np.int64)
+        # A stored token below READ_ONLY lacks the mask bit, so it is a target and stays as it is.
         return np.where(stored < READ_ONLY, ids, without_prediction(ids))
 
 

@@ -1,5 +1,6 @@
 """Resumable reading of text, JSON, CSV, parquet, PDF and Word files in pieces.
 
+A piece is the unit that is tokenized at once: about 64 KiB of a document, or one whole record.
 A piece ends at a line break where possible. Its boundaries depend only on the input, not on when
 reading was interrupted, so the same files always give the same pieces and tokens. A chat or a
 preference pair (`records.py`) is one piece, rendered later by the model's chat template.
@@ -61,9 +62,11 @@ from psyche_p2p.data.prepare.splits import (
 
 PIECE_BYTES = 64 << 10
 _MAX_PIECE_BYTES = 1 << 20
-"""A piece ends at the first line break or space after PIECE_BYTES, and at the latest here."""
+"""The largest piece, in bytes. A piece ends at the first line break after `PIECE_BYTES`, failing
+that at the first space, and failing that at this size.
+"""
 _SNIFFED_BYTES = 4 << 20
-"""The beginning of a file, from which its encoding is guessed."""
+"""The number of bytes at the beginning of a file from which its encoding is guessed."""
 _ROWS_AT_ONCE = 256
 _JSON_LINES = (".jsonl", ".ndjson")
 _PARQUET = ".parquet"
@@ -71,8 +74,8 @@ _RECORD_READERS = {".json": read_json_values, ".csv": read_table, ".tsv": read_t
 _EXTRACTORS = {".pdf": extract_pdf, ".docx": extract_docx}
 _NO_TEXT = (".doc", ".odt", ".rtf", ".xls", ".xlsx", ".epub", ".zip", ".tar", ".arrow")
 _ENDINGS = (".txt", ".text", ".md", *_JSON_LINES, *_RECORD_READERS, _PARQUET, *_EXTRACTORS)
-"""Suffixes read from a directory. A file that is named by itself is text unless it is one of these
-or of `_NO_TEXT`.
+"""The suffixes of the files that are read from a directory. A file that the user names directly is
+read as plain text if its suffix is unknown, and is refused if the suffix is in `_NO_TEXT`.
 """
 _DESCRIPTION = "readme.md"
 _log = get_logger(__name__)
@@ -82,7 +85,7 @@ class _Store(NamedTuple):
     """A kind of object store."""
 
     extra: str
-    """The extra of this package that reads it."""
+    """The optional dependency group (`psyche-p2p[EXTRA]`) that is needed to read the store."""
     access: str
     """How a user gets access to it."""
 
@@ -101,8 +104,8 @@ class Cursor(NamedTuple):
     input: int
     """The index of an input file."""
     position: int
-    """An offset in its text: in bytes, for JSON arrays and tables in characters, for parquet in
-    rows.
+    """The offset within that file. It counts characters in JSON arrays and tables, rows in parquet,
+    and bytes of the UTF-8 text in all other formats.
     """
 
 
@@ -115,7 +118,7 @@ class Piece(NamedTuple):
     """The position of the next piece, or None if reading cannot resume there."""
     content: Content = Content.TEXT
     place: str = ""
-    """Its file and its position there, for messages. Pieces of text have none."""
+    """The piece's file and position, for error messages. Empty for pieces of plain text."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,8 +161,8 @@ class _Place(NamedTuple):
 
     files: list[InputFile]
     folder: str | None
-    """A directory's path with a final slash, with which all its files' paths begin. None for a
-    single file, and for the files of a split on the hub.
+    """The directory's path with a final slash, which is a prefix of the path of each file. None for
+    a single file, and for the files of a split on the hub.
     """
 
 
@@ -224,14 +227,14 @@ def read_pieces(sources: Sequence[InputFile], start: Cursor, field: str | None) 
 
 
 def read_first(sources: Sequence[InputFile], field: str | None) -> Piece:
-    """Return the first piece, whose kind all others must have; empty text if there is none."""
+    """Return the first piece, or empty text if there is none. It decides the dataset's content."""
     return next(
         read_pieces(sources, Cursor(0, 0), field), Piece(b"", ends_document=True, after=None)
     )
 
 
 def split_text(data: bytes) -> Iterator[bytes]:
-    """Split a document into pieces of at least 64 KiB, at a line break or space if possible."""
+    """Split a document every 64 KiB or a little later, at a line break or space if possible."""
     start = 0
     while len(data) - start > PIECE_BYTES:
         end = _cut(data, start)
@@ -315,13 +318,16 @@ def _find_unwanted(files: Sequence[InputFile], endings: Sequence[str]) -> dict[I
     reasons = {source: other_format for source in files if source.suffix not in endings}
     known = [source for source in files if source not in reasons]
     readmes = [source for source in known if source.name.lower() == _DESCRIPTION]
-    if len(readmes) < len(known):  # or else they are the data
+    if len(readmes) < len(known):  # if there are only READMEs, they are the data
         reasons |= dict.fromkeys(readmes, "a description of the dataset")
     return reasons
 
 
 def _find_unusable(files: Sequence[InputFile], field: str | None) -> dict[InputFile, str]:
-    """Return the files that begin unreadably, and the smaller part of a mix of text and chats.
+    """Return the files to skip because of their content, and why.
+
+    These are the files whose beginning cannot be read and, in a mix of text and chats, the kind
+    with fewer bytes.
 
     Raises:
         InputError: No file is usable.
@@ -359,7 +365,10 @@ def _find_unusable(files: Sequence[InputFile], field: str | None) -> dict[InputF
 
 
 def _begins_with_chat(source: InputFile, field: str | None) -> bool:
-    """Return whether a file's first piece is a chat. Raises InputError if it is unusable."""
+    """Return whether a file's first piece is other than plain text: a chat, a pair or a prompt.
+
+    Raises InputError if the piece is unusable.
+    """
     first = next(read_pieces([source], Cursor(0, 0), field), None)
     if first is None:
         raise InputError(f"{source.name} is empty", "remove it")
@@ -447,7 +456,7 @@ def _reading_from(place: str) -> Iterator[None]:
 
 
 def _seek(file: BinaryIO, position: int) -> int:
-    """Go to a position, which is never before the end of a byte order mark, and return it."""
+    """Seek to `position`, or past the byte order mark if it is 0. Return the position reached."""
     if not position and file.read(len(BOM_UTF8)) == BOM_UTF8:
         position = len(BOM_UTF8)
     file.seek(position)
@@ -533,7 +542,7 @@ def _parquet_pieces(file: BinaryIO, name: str, start: Cursor, field: str | None)
 def read_parquet_rows(
     file: BinaryIO, name: str, first: int, choose: Callable[[Any], list[str]]
 ) -> Iterator[tuple[int, dict[str, Any]]]:
-    """Yield numbered rows from `first` on, with the columns that `choose` takes of the schema."""
+    """Yield numbered rows from `first` on, with the columns that `choose` picks from the schema."""
     from pyarrow import parquet
 
     with parquet_errors(name), parquet.ParquetFile(file) as table:

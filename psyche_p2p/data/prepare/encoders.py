@@ -1,6 +1,7 @@
 """Encoders from text to token ids: one token per byte, or a model's tokenizer.
 
-Chats get a completion-only loss mask: all but the assistant's turns is stored as `~token`.
+Chats get a completion-only loss mask: every token outside the assistant's turns is returned as
+`~token`, which is negative. The pieces that are encoded come from `documents.py`.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ _BYTE_VALUES = 256
 _KNOWN_SEPARATORS = ("<|endoftext|>", "<|end_of_text|>", "</s>", "<eos>", "<|im_end|>")
 _TEMPLATE_FILES = (TEMPLATE_FILE, TOKENIZER_SETTINGS)
 _SHOWN = 120
+"""The number of characters of a chat that an error message quotes."""
 _SAMPLE_SPANS = 4
 _SPAN_CHARACTERS = 240
 Ids = npt.NDArray[np.int64]
@@ -137,7 +139,7 @@ class TokenizerEncoder:
                 yield np.concatenate(both)
 
     def _write(self, example: Example, reply: Any) -> Iterator[Chat]:
-        if isinstance(reply, str):  # as in TRL: no template, and an end that is trained
+        if isinstance(reply, str):  # as in TRL: no template, and the end token is trained
             text = example.prompt + reply.removesuffix(self._end) + self._end
             yield Chat(text, ((len(example.prompt), len(text)),))
         else:
@@ -184,8 +186,9 @@ class ChatTemplate:
         return _read_eos_token(self._folder)
 
     def write(self, messages: Messages, first: int = 0, tools: Any = None) -> Iterator[Chat]:
-        """Render a conversation up to its last assistant turn; those from `first` on are answers.
+        """Render a conversation up to its last assistant turn.
 
+        The assistant turns from message number `first` on are the answers, which are trained.
         Some templates render earlier turns differently from the last (without their reasoning).
         Each such turn then ends its own `Chat`, so that training matches inference.
         """
@@ -239,7 +242,8 @@ class ChatTemplate:
             template = {item.get("name"): item.get("template") for item in template}.get("default")
         if not template:
             raise TemplateFailed("the model has no chat template")
-        # special_tokens_map.json only takes precedence over settings of the older format.
+        # special_tokens_map.json (`legacy`) overrides the settings only if they are in the older
+        # format, which has no `added_tokens_decoder`. The right operand of `|` wins.
         named = legacy | settings if "added_tokens_decoder" in settings else settings | legacy
         tokens = {name: named[name] for name in NAMED_TOKENS if named.get(name)}
         return template, {
@@ -249,7 +253,7 @@ class ChatTemplate:
 
 
 def _require_tool_support(template: str, messages: Messages, tools: Any) -> None:
-    """Refuse tool calls that a template would drop without a word, or fail on obscurely."""
+    """Refuse tools and tool calls that the template would silently drop, or fail on obscurely."""
     has_calls = any(message.get("tool_calls") for message in messages)
     if (has_calls and "tool_calls" not in template) or (tools and "tools" not in template):
         raise InputError(

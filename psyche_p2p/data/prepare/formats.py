@@ -51,6 +51,7 @@ def detect_encoding(head: bytes, name: str) -> str:
     invalid = len(text) - len(valid.decode())
     multibyte = len(valid.decode()) - len(valid.decode("ascii", errors="ignore"))
     is_wide = b"\0" in head  # UTF-16 or UTF-32
+    # Take it for UTF-8 if it has at least four valid multibyte characters per invalid byte.
     if not is_wide and multibyte >= 4 * invalid:
         return UTF8  # perhaps damaged, and then any other guess would garble all the rest
     last_break = head.rfind(b"\n")
@@ -59,7 +60,7 @@ def detect_encoding(head: bytes, name: str) -> str:
     best = guesses.best()
     if best is None:
         raise InputError(f"{name} is not text in a common encoding", "convert it to UTF-8")
-    tied = (guess for guess in guesses if not best < guess)  # as Latin code pages often are
+    tied = (guess for guess in guesses if not best < guess)  # Latin code pages often tie
     is_western = any(_WESTERN in guess.could_be_from_charset for guess in tied)
     return _WESTERN if is_western else best.encoding
 
@@ -75,7 +76,8 @@ def read_json_values(file: TextIO, name: str) -> Records:
         try:
             value, at = decoder.raw_decode(text, at)
         except (ValueError, RecursionError) as error:
-            # The value may only be incomplete. Doubling the text keeps the retries linear in all.
+            # The value may only be incomplete. Doubling the text keeps the total time of all
+            # retries linear in the value's length.
             rest = text[at:]
             has_room = len(rest) < MAX_RECORD_BYTES
             more = file.read(max(_CHUNK_CHARACTERS, len(rest))) if has_room else ""
@@ -92,7 +94,7 @@ def read_json_values(file: TextIO, name: str) -> Records:
 
 
 def read_table(file: TextIO, name: str) -> Records:
-    """Stream the rows of a CSV or TSV file, by the lowercase column names in its first line."""
+    """Stream the rows of a CSV or TSV file, keyed by the lowercased names in its header."""
     header = file.readline(MAX_RECORD_BYTES)
     done = 0
 
@@ -102,7 +104,7 @@ def read_table(file: TextIO, name: str) -> Records:
         return line
 
     csv.field_size_limit(MAX_RECORD_BYTES)
-    candidates = "\t,;" if ".tsv" in name.lower() else ",;\t"  # of equals, the first wins
+    candidates = "\t,;" if ".tsv" in name.lower() else ",;\t"  # in a tie, the first wins
     delimiter = max(candidates, key=header.count)
     rows = csv.reader(map(count, chain([header], file)), delimiter=delimiter, strict=True)
     cure = 'put fields with a separator, quote or line break in "quotes", and double their quotes'

@@ -5,11 +5,13 @@
     <|channel|>analysis<|message|>...<|end|>                    the reasoning
     <|start|>assistant<|channel|>final<|message|>...<|return|>  the answer
 
-A model that is to write this format has to predict its control tokens, so they belong to the spans.
+A model that is to write this format has to predict its control tokens, so these count as part of
+the reasoning or the answer.
 Text is never encoded as a control token, even if it spells one.
 
 The vocabulary is OpenAI's o200k_base (github.com/openai/tiktoken, MIT License, Copyright (c) 2022
-OpenAI, Shantanu Jain): all tokens' lengths, a byte each, then their bytes.
+OpenAI, Shantanu Jain). The file o200k_base.xz holds the length of every token, one byte each, and
+then the bytes of all tokens.
 """
 
 from __future__ import annotations
@@ -31,6 +33,7 @@ from psyche_p2p.data.prepare.encoders import Ids
 
 Mode = Literal["low", "medium", "high"]
 Thirds = npt.NDArray[np.float64]
+"""The two reasoning lengths, in tokens, that divide conversations into three equal groups."""
 
 VOCAB_SIZE = 201_088
 TEXT_TOKENS = 199_998
@@ -39,7 +42,7 @@ RETURN, CHANNEL, START, END, MESSAGE = 200_002, 200_005, 200_006, 200_007, 200_0
 MODES: dict[Mode, int] = {"low": 4465, "medium": 14093, "high": 1932}
 """The token after `Reasoning:` in the system prompt, for each reasoning effort."""
 READ, REASONING, ANSWER = range(3)
-"""The spans of a conversation."""
+"""The labels of a conversation's spans. READ is the prompt, which is masked from the loss."""
 MEASURED = 2048
 """The number of conversations that `Dialect.find_thirds` is calibrated on."""
 
@@ -130,7 +133,7 @@ class Dialect:
         return spans
 
     def prompt_of(self, conversation: Ids, mode: Mode) -> Ids:
-        """Return a conversation's unmasked prompt, set to the reasoning effort `mode`."""
+        """Return a conversation's prompt as plain token ids, set to the reasoning effort `mode`."""
         prompt = ~conversation[conversation < 0]
         prompt[self.mode_place] = self.modes[mode]
         return prompt
@@ -218,7 +221,10 @@ def _byte_letters() -> dict[int, str]:
 
 @cache
 def _frame() -> tuple[Ids, Ids, Ids, Ids]:
-    """Return the fixed tokens around the question and before the reasoning and the answer."""
+    """Return the four fixed token sequences of a conversation.
+
+    In order, they come before the question, after it, before the reasoning and before the answer.
+    """
     texts = ("system", _SYSTEM, "user", "assistant", "analysis", "final")
     system, rules, user, assistant, analysis, final = _encode_all(texts)
     frame = (

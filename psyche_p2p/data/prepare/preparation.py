@@ -116,8 +116,9 @@ class Preparation:
     make_batches: Callable[[Preparation, Cursor], Iterator[EncodingBatch]] | None = None
     """A custom batcher, for formats whose pieces are rows that may be skipped."""
     sample_tokens: int = 0
-    """If set, chats are padded so that none spans two samples of this length. Longer ones are cut;
-    longer pairs and SYNTH rows are skipped.
+    """The length of a sample in tokens, or 0 to write the tokens without regard to samples. If it
+    is set, chats are padded so that none spans two samples. Longer chats are cut; longer pairs and
+    SYNTH rows are skipped.
     """
 
     @property
@@ -142,7 +143,9 @@ class Preparation:
         settings = [self.encoder.digest, column.encode(), str(self.file_bytes).encode()]
         if self.sample_tokens:
             settings.append(str(self.sample_tokens).encode())
-        if self.make_batches:  # SYNTH's, which labels each row by its third of reasoning lengths
+        # Only SYNTH has its own batcher. It labels each row with a reasoning effort, by the third
+        # of all reasoning lengths that the row falls into.
+        if self.make_batches:
             settings.append(b"thirds")
         return hash_parts("data preparation", *settings, *files).hex()
 
@@ -319,7 +322,10 @@ class TokenFileWriter:
 
 
 def _remove(folder: Path, patterns: Sequence[str]) -> None:
-    """Remove the files that match these patterns, in order; with the manifest also its export."""
+    """Remove the files that match these patterns, in order.
+
+    If the manifest is among the patterns, the Megatron export is removed too.
+    """
     try:
         for path in [path for pattern in patterns for path in folder.glob(pattern)]:
             path.unlink()
@@ -338,7 +344,8 @@ def _write_all(
     clock: Clock,
 ) -> None:
     """Encode and write everything after the cursor of `progress`, which is updated and saved."""
-    before = [0, *accumulate(source.size_bytes for source in plan.sources)]  # bytes, by input
+    # `before[i]` is the total size in bytes of the inputs before input number i.
+    before = [0, *accumulate(source.size_bytes for source in plan.sources)]
     saved_s = clock.monotonic_s()
     on_done(before[progress.cursor.input] + progress.cursor.position)
     for batch in _encoded(plan, progress.cursor):
@@ -358,7 +365,9 @@ def _write_all(
         if clock.monotonic_s() - saved_s >= _SAVE_EVERY_S:
             _save(folder, progress, writer)
             saved_s = clock.monotonic_s()
-    if plan.sample_tokens and progress.tokens:  # a sample needs its length, and one token more
+    # Pad the last sample to its full length, and add one token: a sample is read together with the
+    # token that follows it.
+    if plan.sample_tokens and progress.tokens:
         room = _count_room(progress.tokens, plan.sample_tokens)
         padding = np.full(room + 1, PADDING, np.int64)
         writer.write(_pack(padding, plan.token_bytes))
@@ -444,7 +453,7 @@ def group_pieces(plan: Preparation, start: Cursor) -> Iterator[tuple[list[Piece]
 def _fit_chats(
     encoder: TokenizerEncoder, pieces: list[Piece], after: Cursor, length: int
 ) -> EncodingBatch:
-    """Encode chats so that each fits a sample, and note what that loses."""
+    """Encode chats so that each fits a sample, and record the rows that are cut or skipped."""
     if any(piece.content is Content.TEXT for piece in pieces):
         raise InputError("there is text among the chats", "prepare chats and text apart")
     kept = []
@@ -528,6 +537,7 @@ def _finish(
 
 
 def _finished(plan: Preparation, folder: Path) -> Manifest:
+    """Return the manifest of an already complete dataset; raise if another plan produced it."""
     if read_dataset_info(folder).fingerprint != plan.fingerprint:
         raise DataError(f"{str(folder)!r} was prepared from other inputs or settings", _START_OVER)
     return read_manifest(folder)

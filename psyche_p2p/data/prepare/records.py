@@ -35,7 +35,7 @@ _QUESTIONS = (
     ("input", "output"),
 )
 _LAYOUTS = (_PAIR, *_CHATS, *_INSTRUCTIONS, _COMPLETION, *_QUESTIONS)
-"""The known sets of columns. Of those that a record has, the first counts."""
+"""The known sets of columns. If a record has several of them, the first in this order is used."""
 _SPEAKERS = {"human": "user"} | dict.fromkeys(("gpt", "chatgpt", "bing", "bard"), "assistant")
 """The roles of ShareGPT's speakers."""
 Messages = list[dict[str, Any]]
@@ -124,13 +124,16 @@ def _make_example(record: Mapping[str, Any], keys: tuple[str, ...], values: Any)
     if system is not None:
         first = {"role": "system", "content": str(system)}
         chat = [*prompt, *replies[0]]
-        if chat[:1] != [first]:  # some datasets have it in a column and among the messages
+        if chat[:1] != [first]:  # some datasets repeat the system column among the messages
             prompt = [first, *prompt]
     return Example(prompt, replies, _parse_cell(record.get("tools"), "tools") or None)
 
 
 def _find_prompt(record: Mapping[str, Any], chosen: Any, rejected: Any) -> tuple[Any, list[Any]]:
-    """Return a pair's prompt and replies. Without a column for it, it is what both begin with."""
+    """Return a pair's prompt and its two replies.
+
+    If no column holds the prompt, it is the prefix that the replies share.
+    """
     prompt = _parse_cell(record.get("prompt"), "prompt")
     if prompt and type(prompt) is type(chosen):
         return prompt, [chosen, rejected]
@@ -179,7 +182,8 @@ def _read_turns(turns: Any) -> Messages | None:
 
 
 def _read_turn(turn: dict[str, Any]) -> dict[str, Any]:
-    if "from" not in turn:  # parquet gives every message the keys of all
+    # Parquet gives every message the keys of all messages, with None for those that it lacks.
+    if "from" not in turn:
         return {key: value for key, value in turn.items() if value is not None or key == "content"}
     speaker = str(turn["from"])
     return {"role": _SPEAKERS.get(speaker, speaker), "content": str(turn.get("value", ""))}

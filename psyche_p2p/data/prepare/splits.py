@@ -19,7 +19,7 @@ from psyche_p2p.common.text import make_printable
 
 _HUB_NAME = re.compile(r"(?:hf://datasets/)?(\w[\w.-]*/\w[\w.-]*)/?")
 _MAY_NAME_SPLIT = re.compile(r"train|test|val|dev|\d-of-\d")
-"""Without one of these in a path, `datasets` would not tell splits apart."""
+"""If no path matches this pattern, `datasets` would find no separate splits."""
 _TRAIN = "train"
 
 
@@ -32,7 +32,10 @@ class Selection:
 
 
 def find_hub_name(place: str) -> str | None:
-    """Return OWNER/NAME, unless `place` is a path whose first directory exists, or another URL."""
+    """Return the OWNER/NAME of the hub dataset that `place` names.
+
+    None if `place` has another form, or if OWNER exists locally, which makes it a local path.
+    """
     found = _HUB_NAME.fullmatch(place)
     if found is None:
         return None
@@ -48,12 +51,13 @@ def list_hub_files(name: str, selection: Selection) -> list[str]:
 
 
 def find_other_splits(folder: str, names: Sequence[str], selection: Selection) -> dict[str, str]:
-    """Return the split of each file in a directory that belongs to another than the selected one.
+    """Return the split of each file in a directory that is outside the selected split.
 
     Args:
         folder: An absolute path or a URL.
-        names: The files' paths within it. Those that belong to no split are left out only if a
-            split or subset is selected, or the directory is a hub dataset's copy.
+        names: The files' paths within it. A file that belongs to no split is returned, with the
+            split "none", only if a split or subset is selected or the directory is a copy of a hub
+            dataset.
     """
     is_described = _has_configs(Path(folder, "README.md"))
     is_strict = is_described or selection != Selection()

@@ -1,8 +1,8 @@
 """Reader for PleIAs/SYNTH (huggingface.co/datasets/PleIAs/SYNTH): question, reasoning, answer.
 
-A row is skipped if it lacks one of the three, or is longer than a run's sample, because the next
-sample would start in its middle. The sources of a `rag` exercise are in a separate column and are
-appended to the question.
+A row is skipped if it lacks one of the three. It is also skipped if it is longer than a run's
+sample, because the next sample would then start in the middle of the row. The sources of a `rag`
+exercise are in a separate column and are appended to the question.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ _CPU_S = 2.0
 _MEMORY_BYTES = 64 << 20
 _OUTPUT_CHARACTERS = 1 << 16
 _GROWTH = 32
-"""A long chat gets this many further bytes of memory and of output for each of its own bytes."""
+"""The extra bytes of memory, and characters of output, allowed per byte of a chat's JSON."""
 _REASON_CHARACTERS = 200
 
 
@@ -55,7 +55,10 @@ def _shared_worker() -> Worker:
 
 
 def _render(request: dict[str, Any]) -> dict[str, str]:
-    """Answer one request in the child. The limits hold only meanwhile, as they depend on it."""
+    """Answer one request in the child process.
+
+    The limits depend on the size of the request, so they are set here and lifted afterwards.
+    """
     from transformers.utils.chat_template_utils import render_jinja_template
 
     render: Any = render_jinja_template
@@ -63,7 +66,8 @@ def _render(request: dict[str, Any]) -> dict[str, str]:
     unlimited = resource.getrlimit(resource.RLIMIT_AS)
     extra = _GROWTH * len(json.dumps(request["messages"]))
     limit_memory(_MEMORY_BYTES + extra)
-    signal.setitimer(signal.ITIMER_PROF, _CPU_S)  # unhandled, so it ends a loop in C as well
+    # SIGPROF has no handler, so it kills the process even inside a loop in C.
+    signal.setitimer(signal.ITIMER_PROF, _CPU_S)
     try:
         (text,), _ = render(
             [request["messages"]], chat_template=request["template"], **request["variables"]

@@ -1,7 +1,8 @@
 """A run's tokenizer in a child process with limits on memory, CPU time and output.
 
-A tokenizer.json is a program too: a few chained `Replace` rules turn a word into gigabytes. A
-trainer runs the founder's without its operator asking for it, so the kernel bounds that process.
+A tokenizer.json is in effect a program: a few chained `Replace` rules turn a word into gigabytes. A
+trainer runs the tokenizer of the run's founder without its operator asking for that, so the kernel
+bounds the process that runs it.
 """
 
 from __future__ import annotations
@@ -20,15 +21,15 @@ from psyche_p2p.common.sandbox import Worker, WorkerEnded, serve
 _CPU_S = 10.0
 _FIXED_BYTES = 128 << 20
 _GROWTH = 16
-"""The further bytes of memory for each byte of the tokenizer.json."""
+"""The bytes of memory allowed, on top of `_FIXED_BYTES`, per byte of the tokenizer.json."""
 _MAX_BYTES = 1 << 30
 _OUTPUT_BYTES = 1 << 16
 _OUTPUT_GROWTH = 128
-"""The further bytes of a reply for each byte of its request."""
+"""The bytes of a reply allowed, on top of `_OUTPUT_BYTES`, per byte of its request."""
 
 
 def count_sandbox_bytes(source_bytes: int) -> int:
-    """Return the memory that a tokenizer of this size may take for a moment."""
+    """Return the child's memory limit in bytes, for a tokenizer.json of `source_bytes`."""
     return min(_FIXED_BYTES + _GROWTH * source_bytes, _MAX_BYTES)
 
 
@@ -60,7 +61,8 @@ def _serve() -> None:
 
     size_bytes = int(sys.stdin.buffer.readline())
     limit_memory(count_sandbox_bytes(size_bytes))
-    signal.setitimer(signal.ITIMER_PROF, _CPU_S)  # unhandled, so it ends a loop in Rust as well
+    # SIGPROF has no handler, so it kills the process even inside a loop in Rust.
+    signal.setitimer(signal.ITIMER_PROF, _CPU_S)
     tokenizer = Tokenizer.from_buffer(sys.stdin.buffer.read(size_bytes))
     tokenizer.no_truncation()
     tokenizer.no_padding()
