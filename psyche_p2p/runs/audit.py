@@ -127,6 +127,7 @@ def _find_snapshot(
     """Find the newest valid snapshot from which a round can be re-executed."""
     store = BlobStore(StoreFolders(folder.store), max_bytes=0)
     for offer in read_offers(folder.snapshots):
+        # `is_start` checks that a replay of the round can begin at this snapshot.
         is_early = is_start(history, offer, index, config.optimizer.pipeline_depth)
         if is_early and not find_parameters_fault(store, config, offer, history.agreed_roots):
             return offer
@@ -142,6 +143,7 @@ def _reexecute(setup: Setup, work: Work, progress: Progress) -> Reexecuted | Non
     name = short_id(work.update.trainer)
     try:
         header = read_layout(store.read(work.update.blob_hash)).header
+        # A lower tier is a larger model, which this home's snapshot does not cover.
         if header.tier < setup.tier:
             progress.on_message(f"{name} trains tier {header.tier}: audit it from such a peer")
             return None

@@ -20,7 +20,7 @@ class Harness:
         task_dir: A directory of task definitions, which take precedence. They can run code.
 
     Raises:
-        DataError: A task is unknown, or its data cannot be had.
+        DataError: A task is unknown, or its data cannot be loaded.
         ResourceError: The harness is not installed.
     """
 
@@ -29,7 +29,8 @@ class Harness:
         self._names = list(names)
         make_manager = require_library("lm_eval.tasks", "eval", "scoring benchmarks").TaskManager
         self._manager = make_manager(include_path=task_dir, include_defaults=False)
-        if not set(names) <= set(self._manager.all_tasks):  # its own take seconds to index
+        # Index the harness's own tasks only if they are needed, because that takes seconds.
+        if not set(names) <= set(self._manager.all_tasks):
             self._manager = make_manager(include_path=task_dir)
         if unknown := sorted(set(names).difference(self._manager.all_tasks)):
             cure = "`lm-eval ls tasks` lists them, and --task-dir adds your own"

@@ -4,7 +4,10 @@
 refused before the model is downloaded or the data is tokenized.
 
 The creator's own values are applied once, in `_settle`. Every later step only fills in the keys
-that are still open, with `Choices.fill`.
+that the creator has not set, with `Choices.fill`.
+
+To pin data or weights is to put their hash into the configuration. Tiers are nested sub-models:
+tier 0 is the full model, and a higher tier is a smaller one (docs/concepts/glossary.md).
 """
 
 from __future__ import annotations
@@ -72,17 +75,21 @@ from psyche_p2p.training.scoring import open_scorer
 
 _MANIFEST = "manifest.txt"
 _INTERRUPTED_CONTENT = frozenset({TOKENS_FOLDER, _MANIFEST})
-"""A directory with anything else is not taken for an interrupted one: it may be the user's."""
+"""The entries that an interrupted `run create` leaves in its directory. A directory that holds
+anything else may be the user's, and is not resumed.
+"""
 _REFUSALS = (ConfigError, DataError, ModelError, ResourceError)
-"""The errors after which the command has to be changed, and not just repeated."""
+"""The errors after which the user has to change the command, and not just repeat it."""
 _IMPORTANCE_TOKENS = 4096
-"""The tokens on which the importance of FFN neurons is measured."""
+"""The number of tokens on which the importance of FFN neurons is measured."""
 _COMPARED_TOKENS = 128
-"""The tokens on which our implementation of a model is compared with that of transformers."""
+"""The number of tokens on which our implementation of a model is compared with transformers'."""
 _MODEL_COPIES = 2
-"""The weights, and their gradient while a step is timed."""
+"""The fp32 copies of the model in memory while a step is timed: weights and gradient."""
 _UPDATE_MARGIN = 2
-"""A run allows updates of so many times the estimated size, which depends on their entropy."""
+"""The least size limit for an update, as a multiple of its estimated size. The true size varies
+with the update's entropy.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +156,7 @@ def make_run(request: Request, progress: Progress = SILENT) -> CreatedRun:
 
 def pin_initial_weights(config: RunConfig, checkpoint: Checkpoint) -> RunConfig:
     """Pin the checkpoint's param root in `[resume]`, so the run starts from these weights."""
+    # Roots run from the smallest model to the full one, so the last is the full model's.
     root = {"param_root": checkpoint.compute_roots(config.model)[-1].hex()}
     return config.model_copy(update={"resume": config.resume.model_copy(update=root)})
 
@@ -171,8 +179,8 @@ def _open_pretrained(request: Request, progress: Progress) -> Checkpoint | None:
     _require_memory(base, has_lora=request.lora_rank is not None)
     name = "" if Path(source).expanduser().is_dir() else source
     pretrained = base.config.pretrained.model_copy(update={"name": name})
-    # A narrower peer adds nothing to a pretrained model, so it has tiers only if the owner asks for
-    # them, or if its learned gate is defined by one.
+    # A peer that trains a sub-model adds nothing to a pretrained model. So the model has tiers only
+    # if the owner asks for them, or if it has a learned gate, which is defined by a tier.
     changes = {"pretrained": pretrained, "max_tier": base.config.learned_gate_tier}
     return replace(base, config=base.config.model_copy(update=changes))
 
@@ -212,7 +220,8 @@ def _settle(
         values["model"] |= {"lora": describe_lora(base, request.lora_rank), "max_tier": 0}
         values.setdefault("optimizer", {})["name"] = LORA_OPTIMIZER
     members = values.setdefault("members", {})
-    if request.is_open:  # it begins alone, since only invitees are awaited
+    # An open run begins with the fewest members allowed, since only invitees are awaited.
+    if request.is_open:
         members["open"] = True
         members["init_min_members"] = members.get("min_members", MembersConfig().min_members)
     if request.trainers is not None:
@@ -252,9 +261,10 @@ def _plan(
 
 
 def _check_first_layers(base: Checkpoint, samples: SampleSource, progress: Progress) -> None:
-    """Raise ModelError unless a LoRA run's base model has the loss here that transformers gives it.
+    """Raise ModelError unless our code and transformers give a LoRA run's base the same loss.
 
-    It reads only the first layers: trainers may quantize a model that does not fit here in fp32.
+    Only the first layers are compared: trainers may quantize a model that does not fit here in
+    fp32.
     """
     progress.on_step("checking the model")
     part = take_first_layers(base)
@@ -291,12 +301,17 @@ def _write_weights(
     base: Checkpoint | None,
     checkpoint: _InitialCheckpoint | None,
 ) -> tuple[RunConfig, ParamRoot]:
-    """Write the checkpoint, or link a LoRA run's base. Return the pinned run and its first root."""
+    """Write the checkpoint, or link a LoRA run's base model.
+
+    Returns the configuration, with any files to download pinned, and the parameter root of the full
+    model's initial weights.
+    """
     if checkpoint is None:
         if base is not None:
             link_beside(request.out, BASE_FOLDER, base.folder)
         return config, initial_roots(config.model, config.run.seed)[-1]
-    # Peers compute random weights from the seed. Anything more they download, and check by hash.
+    # Peers compute random weights from the seed. Pretrained weights and tokenizer files have to be
+    # downloaded instead, and are checked by their hashes.
     is_downloaded = base is not None or bool(checkpoint.tokenizer_files)
     if is_downloaded:
         config = _pin_tokenizer_files(config, checkpoint.tokenizer_files)
@@ -316,7 +331,7 @@ def _pin_tokenizer_files(config: RunConfig, tokenizer_files: TokenizerFiles) -> 
 
 
 def _write_files(request: Request, config: RunConfig, samples: SampleSource) -> Path:
-    """Write the small files, and return the run file. It comes last, and marks a complete run."""
+    """Write the small files and then the run file, which marks a complete run; return its path."""
     write_atomically(request.out / _MANIFEST, encode_manifest(samples.manifest))
     if request.reward_source:  # to hand to the other machines; no peer runs it unasked
         write_atomically(request.out / REWARD_FILE, request.reward_source)
@@ -331,10 +346,10 @@ def _is_interrupted(out: Path) -> bool:
 
 @contextmanager
 def _open_directory(out: Path, *, is_resumed: bool) -> Iterator[None]:
-    """Make the run directory. After a failure, leave at most the tokens that a repetition can use.
+    """Make the run directory. After a failure, remove it unless it holds tokens worth keeping.
 
-    Those are the tokens of an earlier attempt, of a tokenization that can resume, and of a command
-    that was interrupted but not refused.
+    The tokens are kept, and all else is removed, if they come from an earlier attempt, if their
+    tokenization can resume, or if the failure is not one of `_REFUSALS`.
     """
     if not is_resumed:
         make_run_folder(out)

@@ -17,7 +17,7 @@ from psyche_p2p.runs.request import Dataset
 def plan_dataset(
     dataset: Dataset, encoder: Encoder, objective: str | None, *, has_lora: bool
 ) -> Preparation:
-    """Plan a dataset's tokenization for an objective; with None, its columns decide on one.
+    """Plan a dataset's tokenization. With an `objective` of None, its columns decide the objective.
 
     Raises:
         DataError: The data is unreadable, or such a run cannot train on it.
@@ -39,7 +39,10 @@ def plan_dataset(
 def tokenize_dataset(
     plan: Preparation, folder: Path, length: int, progress: Progress
 ) -> DatasetInfo:
-    """Tokenize into `folder`, or resume that. Only plain text is not padded to `length`."""
+    """Tokenize a dataset into `folder`, resuming earlier work.
+
+    Chats, pairs and prompts are aligned to samples of `length` positions. Plain text is not.
+    """
     if plan.content is not Content.TEXT:
         plan = replace(plan, sample_tokens=length)
     progress.report_skipped(plan.left_out)

@@ -16,23 +16,26 @@ _LORA_RATE = {"adamw": 1e-3, "muloco": 1e-3}
 _FULL_RATE_TIMES_WIDTH = {"adamw": 0.04, "muloco": 0.016}
 """Learning rate times hidden size in full fine-tuning: AdamW's usual 2e-5 at a width of 2,048."""
 _NARROWEST_FULL = 400
-"""Narrower pretrained models get the rate of this width: 1e-4 with AdamW."""
+"""The hidden size whose learning rate all narrower pretrained models get: 1e-4 with AdamW."""
 _SCRATCH_RATE_TIMES_WIDTH = {"adamw": 0.4, "muloco": 1.3}
+"""Learning rate times hidden size when training from random weights."""
 _ALIGNMENT_DIVISOR = 10
-"""DPO and GRPO fine-tune at a rate that is so many times lower than that of cross-entropy."""
+"""The factor by which DPO and GRPO fine-tune at a lower learning rate than cross-entropy."""
 _MAX_LENGTH = 1024
 _MIN_TEXT_LENGTH = 32
 _MIN_CHAT_LENGTH = 256
 _MIN_SAMPLES = 64
 """A small dataset gets a shorter sequence length, so that it has at least this many samples."""
 _BYTES_PER_TOKEN = 4
-"""A guess for text that is not tokenized yet."""
+"""The assumed bytes of text per token, for sizing a dataset that is not tokenized yet."""
 _CHECKPOINT_BYTES = 20e9
-"""All of a run's checkpoints are kept if they fit in this: the last may not be the best."""
+"""The disk space, in bytes, within which all planned checkpoints are kept. Keeping all is preferred
+because the last one may not be the best.
+"""
 
 
 def choose_longest_length(model: ModelConfig) -> int:
-    """Choose the sequence length for a large dataset."""
+    """Return the longest default sequence length, which a large dataset gets."""
     return min(_MAX_LENGTH, model.max_seq_len)
 
 

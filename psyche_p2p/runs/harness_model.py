@@ -61,6 +61,7 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
         model = self._model
         device = model.output_weight.device
         results = {}
+        # A row keeps one token more than the model's length: its last token is only a target.
         rows = [(context + rest)[-model.config.max_seq_len - 1 :] for _, context, rest in requests]
         # Rows of similar length share a batch. Padding follows a row, so it changes no score.
         waiting = sorted(range(len(rows)), key=lambda index: len(rows[index]))

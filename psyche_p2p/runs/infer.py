@@ -94,12 +94,14 @@ class Generation:
 
 @dataclass(frozen=True, slots=True)
 class FoundModel:
-    """A checkpoint directory, and that of the model it was trained from if that is known."""
+    """A checkpoint's directory and, as `base`, the model that it was trained from, if known."""
 
     folder: Path
     base: Path | None = None
     adapted: Path | None = None
-    """The `base` of `load_checkpoint`, for an adapter that is not beside its base model."""
+    """The directory of an adapter's base model, to pass as `base` to `load_checkpoint`. None if the
+    adapter names its base model itself.
+    """
 
     def merge_into(self, out: Path) -> Path:
         """Merge this adapter into its base model, write that to `out`, and return `out`."""
@@ -118,7 +120,7 @@ def find_checkpoint(
 
     Args:
         source: The directory or name.
-        prefers_adapter: Of a LoRA run's result, take the adapter and not the merged model.
+        prefers_adapter: For a LoRA run's result, return the adapter instead of the merged model.
         home: A peer's home. Its latest checkpoint of the run is taken if that is newer than the
             result, as in a run in progress. `source` may then be a home too, for its last run.
 
@@ -148,7 +150,7 @@ def _find_first_folder(parent: Path, names: Sequence[str]) -> Path | None:
 def _find_latest(folder: Path, home: Home) -> Path | None:
     """Return a peer's latest agreed checkpoint, given the run's directory or the peer's home."""
     run = Home(folder).newest_run()
-    with suppress(ConfigError, VersionError):  # the result outlasts the run file's format
+    with suppress(ConfigError, VersionError):  # an unreadable run file must not hide the result
         if (folder / RUN_FILE).exists():
             run = home.locate_run(run_id(load_run_config(folder / RUN_FILE)))
     return None if run is None else run.find_latest_checkpoint()
@@ -175,7 +177,8 @@ def load_checkpoint(
         precision: The precision in which the weights, or an adapter's base model, are held.
         on_plan: Receives the resolved tier and FFN width before loading a model that has tiers.
         base: The base model of an adapter. Default: the one that it names.
-        merges: Merge an adapter into its base model, which is then lost as a reference.
+        merges: Merge an adapter into its base model. The unadapted model is then no longer
+            available as a reference.
 
     Raises:
         ModelError: The checkpoint is invalid or lacks the tier.
@@ -278,6 +281,7 @@ def _tokenize(loaded: LoadedModel, source: str, progress: Progress) -> Iterator[
         for ids in encoder.encode_apart([piece]):
             for start in range(0, len(ids) - 1, stride):
                 row = np.array([[*prefix, *ids[start : start + stride + 1]]])
+                # Skip a row in which every target is masked.
                 if (row[:, 1:] >= 0).any():
                     yield row
 

@@ -59,19 +59,23 @@ from psyche_p2p.wire import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound
 
 _MAX_PARAMETERS = 200_000_000
-"""A larger model is measured on its first layers, and the times are scaled up."""
+"""The size, in weights as `_count_multiplied` counts them, above which a model is measured only
+on its first layers. The times are then scaled up.
+"""
 _LONGEST_EVALUATION_S = 30.0
 _MAX_ROUNDS = 3
 _ENOUGH_S = 3.0
-"""The first round also allocates memory, so rounds are repeated until they have taken this long."""
+"""The seconds of timed rounds after which no further one is begun. Short rounds are repeated, up to
+`_MAX_ROUNDS`, because the first also allocates memory.
+"""
 _TRIED_PROMPTS = 8
-_DECODINGS = 2  # of a received update: to validate it, and to add it
+_DECODINGS = 2  # a received update is decoded twice: to validate it, and to add it to the mean
 _Result = TypeVar("_Result")
 
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """The seconds that a trainer of the full model needs on this machine."""
+    """The time, in seconds, that a trainer of the full model needs here for each operation."""
 
     device: str
     load_s: float
@@ -95,8 +99,10 @@ class Measurement:
         """Extrapolate to another model.
 
         Args:
-            computed: The factor on the weights that a token is multiplied by.
-            trained: The factor on the trained parameters.
+            computed: The other model's weights that a token is multiplied by, as a multiple of
+                this model's. It scales the time of loading and of passes through the model.
+            trained: The other model's trained parameters, as a multiple of this model's. It scales
+                the time of handling updates and checkpoints.
         """
         return replace(
             self,
@@ -120,14 +126,14 @@ class InitialLoss:
 
 
 class _RoundTimes(NamedTuple):
-    """The seconds of the parts of one round."""
+    """The time, in seconds, of each part of one round."""
 
     evaluate_s: float
     """One held-out sample."""
     sample_s: float
     """One trained sample."""
     rest_s: float
-    """All of training but the samples' passes."""
+    """The time of training that is not spent in the samples' forward and backward passes."""
     apply_s: float
     decode_s: float
 
@@ -149,7 +155,8 @@ def measure_model(
     part = _shorten(config, _count_measured_layers(config, device))
     with _default_threads(), TemporaryDirectory(prefix="psyche-measure-") as scratch:
         open_state = partial(_open_state, samples, base, device, Path(scratch), scorer)
-        # A part of a model writes nonsense, so the rewards are tried on the whole one.
+        # A model cut to its first layers writes nonsense, so the rewards are tried on the whole
+        # model.
         if scorer is not None and part != config:
             progress.on_step("trying the rewards")
             try:
@@ -196,10 +203,11 @@ def measure_loss(
     measured: Measurement,
     progress: Progress,
 ) -> InitialLoss | None:
-    """Evaluate the samples that the run's peers will, or as many as half a minute allows.
+    """Measure the initial loss on the held-out samples that the run's peers will evaluate.
 
-    Returns None for a model that was too large to be measured whole, without held-out data, and
-    for GRPO, whose samples have no loss.
+    Fewer samples are used if all would take more than half a minute. Returns None if the model was
+    too large to be measured whole, if there is no held-out data, and for GRPO, whose samples have
+    no loss.
     """
     count = min(count_eval_samples(config), samples.heldout_count)
     if not (count and measured.is_whole) or config.objective.rewards:
@@ -220,7 +228,7 @@ def measure_loss(
 def _default_threads() -> Iterator[None]:
     """Use the threads that a peer would, and then give the caller its own setting back."""
     threads = torch.get_num_threads()
-    set_threads(0)
+    set_threads(0)  # 0 selects the default
     try:
         yield
     finally:
@@ -295,15 +303,17 @@ def _count_measured_layers(config: RunConfig, device: torch.device) -> int:
     def is_too_large(layers: int) -> bool:
         part = _shorten(config, layers)
         is_slow = _count_multiplied(part.model) > _MAX_PARAMETERS
+        # A model that would need activation recomputation counts as not fitting in memory.
         lacks_memory = choose_recomputation(part, UNIVERSAL, device)
         return lacks_memory or (is_slow and layers > 2)
 
     depths = range(1, config.model.num_layers + 1)
-    return max(1, bisect_right(depths, x=False, key=is_too_large))  # those that are not too large
+    # The keys run from False to True, so the bisection counts the depths that are not too large.
+    return max(1, bisect_right(depths, x=False, key=is_too_large))
 
 
 def _count_multiplied(model: ModelConfig) -> int:
-    """Count the weights that a token is multiplied by: no embedding, and only its own experts."""
+    """Count the weights that a token is multiplied by: no embedding, and only the experts used."""
     shapes = parameter_shapes(without_adapter(model))
     count = sum(math.prod(shapes[name]) for name in shapes if not is_token_table(name))
     for name in filter(is_experts, shapes):

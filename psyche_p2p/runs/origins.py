@@ -59,11 +59,11 @@ class Origin(Protocol):
 
     @property
     def label(self) -> str:
-        """The name of the new configuration in an error."""
+        """The phrase by which error messages refer to the new configuration."""
 
     @property
     def tuned_optimizer(self) -> str | None:
-        """The optimizer that the learning rate of `describe` is for; None if it names no rate."""
+        """The optimizer that `describe`'s learning rate was chosen for; None without a rate."""
 
     def describe(self) -> dict[str, Any]:
         """Return the configuration's plain values, before any option applies."""
@@ -81,7 +81,8 @@ class Origin(Protocol):
 def open_source(request: Request, progress: Progress) -> Callable[[Checkpoint | None], Origin]:
     """Read the run file or the dataset's first rows, and refuse what is wrong with them.
 
-    That needs no model. The returned function takes the pretrained one, or None for random weights.
+    This needs no model, so it can precede the model's download. The returned function makes the
+    `Origin` from the pretrained model, or from None for random weights.
     """
     source = request.source
     if isinstance(source, RunFile):
@@ -89,6 +90,7 @@ def open_source(request: Request, progress: Progress) -> Callable[[Checkpoint | 
         return partial(_FromFile, source, values)
     progress.on_step(f"opening {source.place}")
     objective = request.choices.changes.get(OBJECTIVE_KEY)
+    # The ByteEncoder is a placeholder, which `add_model` replaces with the model's tokenizer.
     plan = plan_dataset(source, ByteEncoder(), objective, has_lora=bool(request.lora_rank))
 
     def add_model(base: Checkpoint | None) -> Origin:
@@ -117,7 +119,8 @@ class _FromFile:
 
     def describe(self) -> dict[str, Any]:
         values = deepcopy(self.values)
-        # The file may be that of a founded run. The new one is a template again.
+        # The file may belong to a run that has been founded. The new run is a template again: it
+        # has no founder and no nonce, and so no run id.
         values["run"] = values.get("run", {}) | {"founder": "", "nonce": "", "signature": ""}
         if self.base is not None:
             values["model"] = self.base.config.model_dump() | values.get("model", {})
@@ -219,10 +222,10 @@ class _FromDataset:
         return files if eos_id is None else with_eos_token(files, eos_id)
 
     def _choose_length(self) -> int:
-        """Choose a sample's length. That of text and prompts is the most that they may get.
+        """Choose the sequence length for chats and pairs, or its upper bound for text and prompts.
 
-        Chats are padded to their length as they are tokenized. The others are fitted to the data
-        by `load_data`, after the configuration has been validated with this bound.
+        Chats are padded to this length as they are tokenized. For text and prompts, `load_data`
+        fits the length to the data, after the configuration has been validated with this bound.
         """
         match self.preparation.content:
             case Content.TEXT:
@@ -233,7 +236,10 @@ class _FromDataset:
                 return choose_chat_length(self.base.config, self.preparation.size_bytes)
 
     def _name_data(self) -> str | None:
-        """Return the dataset's name for others, without any local path; None if it is private."""
+        """Return the dataset's name as other peers see it, without any local path.
+
+        None if the dataset is private, or if its name is unprintable or too long.
+        """
         if self.dataset.is_private:
             return None
         place = self.dataset.place

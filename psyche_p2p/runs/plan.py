@@ -17,22 +17,30 @@ from psyche_p2p.runs.request import BATCH_KEY, TOKENS_KEY, Choices
 from psyche_p2p.runs.speedup import CONSENSUS_S, Prediction, estimate_work_s, predict_speedup
 
 BASE_BATCH = 16
+"""The batch size, in samples, from which planning starts."""
 CHECKPOINTS = 10
-"""The checkpoints of a planned run, each of which is evaluated."""
+"""The number of checkpoints in a planned run. Each of them is evaluated."""
 _MIN_BATCH, _MAX_BATCH = 4, 256
 _MIN_ROUNDS, _TARGET_ROUNDS = 30, 1000
-"""A planned batch size is halved or doubled, within its limits, to give a run so many rounds."""
+"""The range of round counts to aim for. The planned batch size is doubled while the budget has more
+than `_TARGET_ROUNDS`, and halved while it has fewer than `_MIN_ROUNDS`.
+"""
 _MAX_ROUNDS = 1 << 32
 _MAX_GROWTH = 16
-"""Allowed for a planned batch size. The run's own planner keeps enough steps when it grows one."""
+"""The `rounds.max_batch_growth` of a run whose batch size is planned here. The coordinator's
+planner (`coordinator/planner.py`) keeps enough steps when it grows the batch.
+"""
 _PASSES = 3
+"""The default budget, in passes over the training data."""
 _LONGEST_DEFAULT_S = 7 * 86400.0
-"""The default budget ends within a week, so that its learning rate schedule completes."""
+"""The longest duration of the default budget, in seconds. It is limited to a week so that the
+learning rate schedule completes.
+"""
 _MAX_WARMUP_ROUNDS = 10
 _MIN_EPOCH_S = 600.0
 _MIN_TIMEOUT_S = 300.0
 _LAUNCH_S = 15.0
-"""Starting a peer's processes and its network, and writing its result."""
+"""The seconds allowed for starting a peer's processes and network, and writing its result."""
 
 
 def count_rounds(config: RunConfig) -> int:
@@ -106,7 +114,8 @@ class Planner:
         checkpoints = epochs + (count_rounds(config) // every if every else 0)
         samples = min(count_eval_samples(config), self.samples.heldout_count)
         evaluate_s = measured.evaluate_s * samples / members.init_min_members
-        saving_s = (checkpoints + 1) * (evaluate_s + measured.save_s)  # and before training
+        # The extra one is for the evaluation before training.
+        saving_s = (checkpoints + 1) * (evaluate_s + measured.save_s)
         return start_s + pauses_s + saving_s
 
     def _choose_batch(self) -> int:
@@ -183,5 +192,6 @@ class Planner:
         if self.choices.minutes:
             seconds = self.estimate_duration_s(self._build(batch, 1, is_tuned=is_tuned))
             cause += f", which takes {show_duration(seconds)} with start-up"
-            least = f"--minutes {math.ceil(1.1 * seconds / 60)}"  # the next measurement differs
+            # Add a tenth, because the next attempt will measure a slightly different speed.
+            least = f"--minutes {math.ceil(1.1 * seconds / 60)}"
         raise ConfigError(cause, f"give {least} or more, or a shorter --sequence-length")

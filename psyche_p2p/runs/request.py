@@ -25,7 +25,7 @@ class Choices:
     """The budget and the overrides of a new run; everything else is planned."""
 
     minutes: float | None = None
-    """A budget in time, on as many machines like this one as the run begins with."""
+    """A budget in minutes, assuming that the run's first trainers are as fast as this machine."""
     passes: float | None = None
     """A budget in passes over the training data."""
     tokens: int | None = None
@@ -33,8 +33,8 @@ class Choices:
     changes: Mapping[str, Any] = field(default_factory=dict)
     """Values by dotted key, such as `schedule.learning_rate`. No default or plan replaces them."""
     speeds: tuple[float, ...] = ()
-    """The relative speeds of the machines to predict the speedup for, this machine's first. By
-    default they are equal, and as many as the run begins with, but at least two.
+    """The relative speeds of the machines to predict the speedup for, starting with this machine.
+    Empty stands for equal machines: as many as the run begins with, but at least two.
     """
     link_mbit: float = 100.0
     """The bandwidth of each of these machines, in Mbit/s."""
@@ -56,7 +56,7 @@ class Choices:
         return key in self.changes or section in self.changes
 
     def fill(self, config: RunConfig, planned: Mapping[str, Any]) -> RunConfig:
-        """Set the planned values, by `SECTION.KEY`, of the keys that the creator has left open.
+        """Set the planned values, by `SECTION.KEY`, except for keys that the creator has set.
 
         The result is not validated, since a plan is made in steps and by trial.
         """
@@ -70,7 +70,7 @@ class Choices:
 
 @dataclass(frozen=True, slots=True)
 class RunFile:
-    """A configuration that names its data, and whose settings stay."""
+    """A configuration file that names its own data. Only its budget is planned."""
 
     path: Path
     """A TOML file, or the name of a built-in configuration such as `nano`."""

@@ -2,10 +2,10 @@
 
     model/      the newest weights; of a LoRA run, merged into the base model, if that is wanted
     adapter/    the newest LoRA adapter
-    best/       like model/, the checkpoint with the lowest held-out loss, if that is an older one
+    best/       like model/, the checkpoint with the lowest held-out loss, if that is not the newest
     Modelfile   for `ollama create`
 
-Only the merge of an adapter imports torch. Without it, `best/` is an adapter too.
+Only the merge of an adapter imports torch. If adapters are not merged, `best/` is an adapter too.
 """
 
 from __future__ import annotations
@@ -33,14 +33,19 @@ from psyche_p2p.observe.model_card import MODEL_CARD_FILE, as_merged
 BEST_FOLDER = "best"
 MODELFILE = "Modelfile"
 _MARK = "\N{OBJECT REPLACEMENT CHARACTER}"
-"""A system message that no template would write by itself, to see where it puts one."""
+"""A stand-in system message that no template writes by itself. It shows where a template puts the
+system message.
+"""
 _STAMP_FILE = "result.json"
 _log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class _Stamp:
-    """How far an exported model was trained. Weights saved at Ctrl-C have no origin to tell it."""
+    """The run and the number of rounds that an exported model was trained for.
+
+    It is stored beside the weights, because weights saved at Ctrl-C do not record their origin.
+    """
 
     run: str
     rounds: int
@@ -49,7 +54,8 @@ class _Stamp:
 def export_result(trained: TrainedModel, out: Path, *, merges: bool = True) -> Iterator[Path]:
     """Write a peer's result into a directory, replacing an older one; yield each part's path.
 
-    A newer result of this run stays, and its parts are yielded. One of another run is moved aside.
+    A newer result of this run stays, and its parts are yielded. A result of another run is
+    replaced, but a copy of it is kept if it has more rounds.
     An adapter is yielded before its merge begins, and the model only once its Modelfile is written.
 
     Raises:
@@ -87,14 +93,15 @@ def export_result(trained: TrainedModel, out: Path, *, merges: bool = True) -> I
 
 
 def find_newer_result(trained: TrainedModel, out: Path) -> int | None:
-    """Return the rounds of a directory's result, if it is of this run and must not be replaced.
+    """Return the round count of the result in `out` if it is newer and must stay; else None.
 
     A peer that stops while it catches up may have only an older checkpoint than at its last stop.
     """
     stored = _read_stamp(_locate_weights(trained, out))
     if stored is None or stored.run != run_id(trained.config).hex():
         return None
-    # Fewer rounds are the better result if a rewind has undone the others, or if the run is over.
+    # A result with fewer rounds may still replace the stored one if a rewind has undone the stored
+    # rounds, or if the run is over.
     is_undone = any(rewind.to_round < stored.rounds <= rewind.round for rewind in trained.rewinds)
     if is_undone or trained.is_finished or trained.failure is not None:
         return None
@@ -123,7 +130,8 @@ def make_modelfile(model: Path) -> str:
     """Return Ollama's recipe for a model directory beside it.
 
     Ollama replaces the chat template by its own, which lacks the default system message that the
-    model was trained with. The template is untrusted, so that text must not leave its quotes.
+    model was trained with, so the recipe states that message. It comes from an untrusted template,
+    and is left out if it could escape from its quotes.
     """
     system = _find_system_message(model) if has_chat_template(read_tokenizer_files(model)) else ""
     is_safe = system and is_printable(system) and '"' not in system

@@ -1,5 +1,7 @@
 """`run continue`: make the directory of a run's successor, perhaps with other data.
 
+A successor is a run with a new id that goes on from the state of another, its predecessor.
+
 To unpause a live run, its owner uses `run amend --resume`.
 """
 
@@ -51,11 +53,11 @@ class Continuation:
     key_path: Path | None = None
     """The owner's key, if it is neither in the home nor in the earlier run's directory."""
     at_most: int | None = None
-    """Go on from the state after at most so many rounds."""
+    """Continue from an earlier state: the one after at most this number of rounds."""
     tokens: int | None = None
-    """The budget from now on."""
+    """The budget for further training, in tokens."""
     passes: float | None = None
-    """The budget from now on, in passes over the data."""
+    """The budget for further training, in passes over the data."""
     data: str | None = None
     """Other data to train on: a file, a directory, a URL or a hub name."""
     selection: Selection | None = None
@@ -69,7 +71,7 @@ class Continuation:
 def find_predecessor(source: Path | None, home: Path) -> Predecessor:
     """Read the run of a directory or of a model in it, or else a home's last run.
 
-    A run that has a successor in this home stands for that one.
+    If the run already has a successor in this home, the latest successor is read instead.
 
     Raises:
         ConfigError: This home has no such run.
@@ -114,7 +116,7 @@ def continue_run(
 
 
 def _locate(source: Path, home: Home) -> RunFolder | None:
-    """Find the run of a run directory or of a home's folder, at `source` or up to two above."""
+    """Find the run whose directory, or folder in a home, is `source` or up to two levels above."""
     for place in (source, *source.absolute().parents[:2]):
         if (place / RUN_FILE).is_file():
             return home.locate_run(run_id(find_original(load_run_config(place / RUN_FILE), home)))
@@ -150,12 +152,16 @@ def _change(
 
 
 def count_pass_tokens(config: RunConfig, passes: float) -> int:
-    """Return the tokens of so many passes over a run's data; ConfigError if it is not known."""
+    """Return the number of tokens in `passes` passes over a run's training data.
+
+    Raises ConfigError if the size of the data is not known.
+    """
     data = config.data
     if data.provider not in ("tokens", "http") or not data.size_bytes:
         raise ConfigError("the size of this run's data is not known here", "give --tokens")
     positions = data.size_bytes // data.token_bytes
-    tokens = positions * data.sequence_length // data.slot_length  # GRPO's rows are no tokens
+    # In GRPO, a slot also holds the bytes of the prompt's row, which do not count as tokens.
+    tokens = positions * data.sequence_length // data.slot_length
     return max(1, round(passes * tokens * (1 - data.heldout_fraction)))
 
 
@@ -164,7 +170,8 @@ def _replace_data(
 ) -> RunConfig:
     """Tokenize data into the successor's directory, with the model's own tokenizer.
 
-    That is in the directory `base` for a LoRA run, and otherwise in the successor's snapshot.
+    The tokenizer is in the directory `base` for a LoRA run, and otherwise in the successor's
+    snapshot.
     """
     with TemporaryDirectory() as temporary:
         path = (base or _unpack_tokenizer(out / SNAPSHOT_FILE, Path(temporary))) / TOKENIZER

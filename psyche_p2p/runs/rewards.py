@@ -29,13 +29,16 @@ Reward: TypeAlias = str | Path | Callable[..., Any]
 """A built-in reward's name, a file that defines `reward`, or a function with TRL's signature."""
 REWARD_FILE = "reward.py"
 _PACKED_TOKENS = 256
-"""A sample is made long enough for a whole group of short rollouts, up to this. A micro-batch has
-at most as many samples as the round has prompts, and would otherwise be tiny.
+"""The length, in tokens, up to which a sample is extended to hold a whole group of short rollouts.
+A micro-batch has at most as many samples as the round has prompts, and would otherwise be tiny.
 """
 
 
 def describe_rewards(rewards: Sequence[Reward]) -> tuple[dict[str, Any], bytes]:
-    """Return the keys that name these rewards in a run, and the source of the user's own."""
+    """Return the configuration keys for these rewards, and the source of the user's own one.
+
+    The source is empty if all rewards are built in.
+    """
     names = [
         reward if isinstance(reward, str) and reward in BUILT_IN else OWN for reward in rewards
     ]
@@ -127,7 +130,9 @@ class PromptSizes(NamedTuple):
 
 
 def measure_prompts(plan: Preparation, config: RunConfig, most_tokens: int) -> PromptSizes:
-    """Read all prompts, of which each may have `most_tokens` together with its completion.
+    """Read all prompts, and return the sequence length and row size that they need.
+
+    A prompt and its longest completion may together have at most `most_tokens` tokens.
 
     Raises:
         DataError: A row is unusable.

@@ -1,7 +1,8 @@
 """Predict how much sooner several machines finish a run than the fastest of them alone (pure).
 
-Shares follow the speeds, and a round has the size at which `coordinator/planner.py` settles: fewer
-bits and then more samples, until trainers are busy. Stragglers and lost rounds are left out.
+Each machine's share of a round's samples follows its speed. A round has the size at which
+`coordinator/planner.py` settles: it lowers the bits of an update, and then adds samples, until
+trainers are busy for enough of the round. Stragglers and lost rounds are left out.
 """
 
 from __future__ import annotations
@@ -20,13 +21,14 @@ from psyche_p2p.node.storage.capacity import estimate_round_bytes, estimate_upda
 from psyche_p2p.runs.measure import Measurement
 
 CONSENSUS_S = 0.05
-"""Validating an update and deciding the round's block."""
+"""The seconds allowed per round for validating an update and deciding the round's block."""
 _MAX_MACHINES = 256
 _MAX_SPEED_RATIO = 1e6
 _MULOCO_MACHINES = (1, 2, 4, 8, 32)
 _MULOCO_SPEEDUPS = (1.0, 1.7, 2.6, 4.0, 6.0)
-"""At equal loss, by `tools/bench speedup pretrain`; the last is a guess. A mean of local steps is
-worth less than their sum.
+"""The speedup of `muloco`, at equal loss, for each number in `_MULOCO_MACHINES`. It is less than
+that number because a mean of local steps is worth less than their sum. The values were measured by
+`tools/bench speedup pretrain`, except for the last, which is a guess.
 """
 _BISECTIONS = 40
 
@@ -38,12 +40,15 @@ class Prediction:
     speeds: tuple[float, ...]
     link_mbit: float
     speedup: float
-    """The fastest machine's time alone, divided by theirs; for `muloco`, to an equal loss."""
+    """The fastest machine's time alone, divided by the time of all machines together. For `muloco`,
+    both are times to reach the same loss.
+    """
     bits: int
+    """The bits per parameter in an update."""
     growth: int
     """The factor on a round's samples, and with `muloco` on its local steps."""
     round_bytes: int
-    """Sent by each machine in a round, and received."""
+    """The bytes that each machine sends in a round. It receives as many."""
 
 
 def parse_machines(text: str) -> tuple[float, ...]:
@@ -82,7 +87,8 @@ def estimate_work_s(
     alone_s = (samples * measured.sample_s + fixed_s) / max(speeds) * speeds[0]
     if count == 1:
         return alone_s + measured.apply_s
-    # Bisect for the least time in which the machines train all samples, each a whole number.
+    # Bisect for the shortest time in which the machines together train all samples, where each
+    # machine trains a whole number of them.
     relative_m = np.array(speeds) / speeds[0]
     low_s, high_s = 0.0, alone_s
     for _ in range(_BISECTIONS):
@@ -92,6 +98,7 @@ def estimate_work_s(
             high_s = middle_s
         else:
             low_s = middle_s
+    # The number of whole updates that a machine's received bytes amount to.
     received = estimate_round_bytes(config, count) / estimate_update_bytes(config)
     audit_s = config.committee.audit_fraction * high_s
     return high_s + audit_s + measured.apply_s + received * measured.receive_s
@@ -114,7 +121,7 @@ def predict_speedup(
     batch = config.rounds.global_batch_size
 
     def estimate_s(bits: int, growth: int) -> tuple[float, float]:
-        """Return the work of a round, and its duration."""
+        """Return the seconds of work in a round, and the round's duration in seconds."""
         work_s = estimate_work_s(config, measured, speeds, batch, growth)
         size_bytes = estimate_round_bytes(config, len(speeds), bits)
         exchange_s = 8 * size_bytes / (1e6 * link_mbit) + CONSENSUS_S
@@ -137,7 +144,8 @@ def predict_speedup(
         growth += 1
     rounds = config.run.total_tokens / (batch * config.data.sequence_length)
     together_s = rounds / growth * estimate_s(bits, growth)[1]
-    if rules.has_local_steps:  # they need more tokens than one machine for an equal loss
+    # Machines that take local steps need more tokens than one machine to reach the same loss.
+    if rules.has_local_steps:
         machines = sum(speeds) / max(speeds)
         together_s *= machines / float(np.interp(machines, _MULOCO_MACHINES, _MULOCO_SPEEDUPS))
     alone_s = estimate_work_s(config, measured, (1,), batch) * speeds[0] / max(speeds)

@@ -54,7 +54,9 @@ _CURRICULUM = (
     (0.7, {"low": 0.2, "medium": 0.6, "high": 0.2, "rollouts_per_prompt": 2}),
     (1.0, {"low": 0.1, "medium": 0.3, "high": 0.6, "rollouts_per_prompt": 2}),
 )
-"""The share of the last stage at which a phase ends, and its mix of reasoning efforts."""
+"""The phases of the on-policy stage. Each entry has the fraction of the stage at which the phase
+ends, and the phase's mix of reasoning efforts.
+"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -66,12 +68,14 @@ class StagedPlan:
     dialect: Dialect
     out: Path
     tokens: Mapping[str, int]
-    """The budget of each stage."""
+    """The budget of each stage, in tokens."""
     scores: Scores | None = None
     scored_share: float = 0.65
     """The fraction of weighted samples in the second stage."""
     changes: Mapping[str, Any] = field(default_factory=dict)
-    """Values by dotted key. Those of `distillation` hold for the last stage, the others for all."""
+    """Overrides by dotted key. Keys of `distillation` apply only to the last stage, and all other
+    keys to every stage.
+    """
 
     def find_data(self, stage: str) -> Path:
         """Return the directory of a stage's token files."""
@@ -155,7 +159,8 @@ def _mix(scored_share: float) -> dict[str, Any]:
 
 def _teach(dialect: Dialect, rounds: int, teacher: str) -> dict[str, Any]:
     """Return the keys of on-policy distillation from one teacher."""
-    # By their last round, so that phases which a short run cannot tell apart become one.
+    # Phases are keyed by their last round, so that those which end in the same round of a short run
+    # become one.
     phases = {max(1, round(share * rounds)): mix for share, mix in _CURRICULUM}
     return {
         "members.init_min_members": 2,

@@ -28,19 +28,22 @@ from psyche_p2p.runs.plan import Planner, count_rounds
 from psyche_p2p.runs.speedup import Prediction
 
 _HELPFUL = 1.15
-"""A speedup below this is within the error of the prediction."""
+"""The smallest speedup that counts as a gain. Less is within the error of the prediction."""
 _SHARP_STEPS = 32
-"""The most local steps at which audits have convicted. At 128 the default rate hid a cheat."""
+"""The largest number of local steps per round at which audits have convicted a cheater. At 128
+steps and the default learning rate, a cheat went unnoticed.
+"""
 _FASTER_LINK = 10
+"""The factor by which a suggested link is faster."""
 _LARGER = 4
 """The factor by which a suggested batch is larger, or a suggested LoRA rank is smaller."""
 _LORA_SAMPLE_COST = 2 / 3  # the frozen weights get no gradient
 _SHORTER_MINUTES = (60, 10)
-"""Budgets to suggest for a run that takes more than twice as long."""
+"""Budgets in minutes, of which the largest below half of the run's duration is suggested."""
 _STEP_BYTES = 50_000_000
-"""The precision with which memory is printed."""
+"""The multiple of bytes to which printed memory sizes are rounded up."""
 _WORTHWHILE = 0.9
-"""An option is suggested if it lowers the memory below this share."""
+"""An option is suggested if it lowers the memory below this fraction of the usual need."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +57,7 @@ class RunEstimates:
     prediction: Prediction
     """The speedup of the chosen machines."""
     lines: tuple[str, ...]
-    """All of it for a reader."""
+    """The estimates as lines of text for the user."""
 
 
 def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -> RunEstimates:
