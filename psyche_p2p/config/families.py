@@ -25,13 +25,13 @@ from psyche_p2p.config.family_tensors import Sizes, Tensors
 
 Values = Mapping[str, Any]
 """The content of a config.json."""
-MAX_EXPERTS = 1 << 15  # of all layers: a peer lists or builds each before it trains
+MAX_EXPERTS = 1 << 15  # summed over all layers: a peer lists or builds each before it trains
 _FULL = "full_attention"
 _ANY_OBJECT = TypeAdapter(dict[str, Any])
 
 
 class UnsupportedModel(ValueError):
-    """A config.json whose `key` is not on the allowlist, or has a value that is not."""
+    """An error for a config.json in which `key`, or its value, is not on the allowlist."""
 
     def __init__(self, key: str, value: Any, reason: str) -> None:
         super().__init__(reason)
@@ -55,8 +55,8 @@ def _list(item: Any, longest: int) -> Any:
     return Annotated[list[item], Field(max_length=longest)]
 
 
-# Capitalized names are the types of values. Names in capitals are sets of keys with their types,
-# which several families share.
+# CamelCase names, such as `_Width`, are the types of single values. UPPER_CASE names, such as
+# `_COMMON`, map keys to their types, and are shared by several families.
 _Layers = _Heads = _Experts = _integer(1, 1024)
 _Head = _integer(2, 1024)
 _Width = _integer(8, 1 << 22)
@@ -170,8 +170,8 @@ class Family:
     aliases: Mapping[str, str] = field(default_factory=dict)
     """The family's own names for keys that most families share."""
     needs_lora: bool = False
-    """True if full fine-tuning is unsupported: nothing here balances or steps stacked experts, or
-    Gemma 4's per-layer embeddings and FFN widths.
+    """True if full fine-tuning is unsupported. Nothing here balances or steps stacked experts, nor
+    handles Gemma 4's per-layer embeddings and FFN widths.
     """
 
 
@@ -415,7 +415,9 @@ _INERT = frozenset(
     mtp_num_hidden_layers mtp_use_dedicated_embeddings
     """.split()  # noqa: SIM905
 )
-"""Keys of published models that do not affect the loss of a family that does not list them."""
+"""Keys of published models that can be dropped: unless a model's family lists such a key, it does
+not affect the loss.
+"""
 _NEUTRAL: Mapping[str, tuple[Any, ...]] = {
     **dict.fromkeys(("attention_bias", "mlp_bias", "lm_head_bias", "use_mrope"), (False,)),
     **dict.fromkeys(("rope_interleaved", "add_cross_attention", "n_special"), (False,)),
@@ -428,7 +430,7 @@ _NEUTRAL: Mapping[str, tuple[Any, ...]] = {
     "mlp_type": ("default",),
     "norm_type": ("layer_norm",),
 }
-"""Keys of published models that do not affect it while they have one of these values."""
+"""Keys of published models that do not affect the loss while they have one of these values."""
 
 
 def is_inert(key: str, value: Any) -> bool:
@@ -589,7 +591,8 @@ def _list_tensor_lines(values: Values, ffn_width: int) -> tuple[str, ...]:
 def keep_first_layers(text: str, layers: int) -> str:
     """Return `model.pretrained.config` of the same model cut off after `layers` decoder layers.
 
-    If its kinds of layers have different tensors, the cut is after the next full attention.
+    If the model's kinds of layers have different tensors, the cut is moved on to just after the
+    next full-attention layer.
     """
     values = parse_pretrained(text)
     full = _resolve(values)
@@ -598,7 +601,7 @@ def keep_first_layers(text: str, layers: int) -> str:
         values["layer_types"] = kinds
         later = range(layers - 1, len(kinds))
         layers = next((index + 1 for index in later if kinds[index] == _FULL), len(kinds))
-    if shared := values.get("num_kv_shared_layers"):  # those are the last layers
+    if shared := values.get("num_kv_shared_layers"):  # the sharing layers are the last ones
         dropped = full["num_hidden_layers"] - layers
         values["num_kv_shared_layers"] = max(0, shared - dropped)
     values |= {key: values[key][:layers] for key in _PER_LAYER if values.get(key)}
@@ -687,7 +690,10 @@ def _require_consistent(values: Values) -> None:
 
 
 def _list_family_rules(values: Values) -> Iterator[tuple[str, Any, str]]:
-    """Yield the rules that only some families have; each is evaluated if the earlier hold."""
+    """Yield the rules that only some families have, in the form of `_require_consistent`.
+
+    The caller stops at the first broken rule, so each rule may assume that the earlier ones hold.
+    """
     experts = values["num_experts"]
     if experts != 0:  # None if Gemma 4 enables experts and does not count them
         required = ["num_experts", "num_experts_per_tok"]

@@ -1,7 +1,8 @@
 """The tensors of each pretrained model family, as transformers builds them.
 
-Each `list_` function yields those of one decoder layer and those outside the layers, except for the
-embedding and the LM head. A layer's routed experts are stacked into two 3-D tensors.
+Each `list_` function yields the name and shape of the tensors of one decoder layer and of the
+tensors outside the layers, except for the embedding and the LM head. A layer's routed experts are
+stacked into two 3-D tensors.
 """
 
 from __future__ import annotations

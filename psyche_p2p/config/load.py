@@ -31,7 +31,10 @@ else:
 SHIPPED = Path(__file__).with_name("shipped")
 """The directory of the built-in configurations, each stored as NAME.toml."""
 MAX_CONFIG_BYTES = 1 << 20
-_MAX_PROBLEMS = 100  # a suggestion for an unknown key takes milliseconds, and 30,000 keys fit
+_MAX_PROBLEMS = 100
+"""The most problems that are reported. Suggesting a fix for an unknown key takes milliseconds, and
+a file has room for 30,000 keys.
+"""
 _COMMENT_COLUMNS = 98
 _REFUSED = {
     "objective.loss_type": "it is dr_grpo; dapo and bnpo need the other peers' token counts",
@@ -141,8 +144,8 @@ def with_changes(config: RunConfig, changes: Mapping[str, Any]) -> RunConfig:
 def toml_lines(config: RunConfig, *, is_brief: bool = False) -> Iterator[str]:
     """Yield the configuration as loadable TOML, marking default values with a comment.
 
-    `is_brief` leaves those out, and explains each other key. The run id is the same, because the
-    defaults are part of the protocol version, which is always written.
+    `is_brief` leaves the default values out, and explains each remaining key in a comment. The run
+    id is the same, because the defaults are part of the protocol version, which is always written.
     """
     for name in RunConfig.model_fields:
         yield from _section_lines(f"[{name}]", getattr(config, name), is_brief=is_brief)

@@ -28,15 +28,16 @@ class OptimizerTraits:
     has_local_steps: bool
     """Trainers take several steps in a round, and send their sum. If false, they send a gradient.
 
-    Only gradients may be a round stale, since local steps lose too much by that. A round grows by
-    more local steps, or else by a larger batch.
+    Only a gradient may be applied a round late, as overlap does; local steps lose too much by being
+    stale. A round grows by more local steps if the optimizer has them, and otherwise by a larger
+    batch.
     """
     orthogonalizes: bool
-    """Its local steps are Muon's, which need temporaries in the size of the largest matrix."""
+    """True if local steps are Muon's, which need temporaries as large as the largest matrix."""
     moments: int
-    """The vectors in the model's size that peers replicate beside the weights."""
+    """The number of model-sized state vectors that peers replicate beside the weights."""
     device_copies: int
-    """The vectors in the model's size that a trainer keeps on its device."""
+    """The number of model-sized vectors that a trainer keeps on its device."""
     min_bits: int
     """The fewest bits per parameter that a run chooses for an update by itself."""
 
@@ -56,6 +57,6 @@ TRAITS: dict[OptimizerName, OptimizerTraits] = {
         orthogonalizes=True,
         moments=1,
         device_copies=4,  # also Muon's momentum and the sum of its steps
-        min_bits=2,  # the sum of local steps suffers from plain signs
+        min_bits=2,  # one bit keeps only signs, which is too coarse for a sum of local steps
     ),
 }

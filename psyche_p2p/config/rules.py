@@ -1,4 +1,8 @@
-"""Cross-key validation of a run configuration, and the error type that reports violations."""
+"""Cross-key validation of a run configuration, and the error type that reports violations.
+
+Tier 0 is the full model, and each higher tier halves the FFN width. So `model.max_tier` names the
+smallest model, and is 0 in a run without tiers (docs/concepts/glossary.md).
+"""
 
 from __future__ import annotations
 
@@ -320,7 +324,8 @@ def _data(config: RunConfig) -> Iterator[Problem]:
     if data.bos_token_id >= model.vocab_size:
         allowed = f"must be below model.vocab_size ({model.vocab_size})"
         yield Problem("data.bos_token_id", data.bos_token_id, allowed)
-    limit = 1 if data.provider == "custom" else model.vocab_size  # a script has its own loss
+    # A script has its own loss, so the only valid `answer_token_id` for it is 0.
+    limit = 1 if data.provider == "custom" else model.vocab_size
     if data.answer_token_id >= limit:
         yield Problem("data.answer_token_id", data.answer_token_id, f"must be below {limit}")
     if data.serve_to_peers and data.provider != "tokens":
@@ -454,7 +459,8 @@ def _distillation(config: RunConfig) -> Iterator[Problem]:
         )
     if model.max_tier == 0:
         no_students = "must be false while model.max_tier is 0: no students"
-        if distillation.enabled and not distillation.teachers:  # they would teach tier 0 too
+        # Dedicated teachers also teach tier 0, so with them a run without tiers has students.
+        if distillation.enabled and not distillation.teachers:
             yield Problem("distillation.enabled", distillation.enabled, no_students)
         if gate.enabled:
             yield Problem("distillation.suffix_gate.enabled", gate.enabled, no_students)
