@@ -1,4 +1,4 @@
-"""A sign of life on standard error, for steps that cannot report their progress."""
+"""Shows on standard error that a step is still running, if it cannot report its progress."""
 
 from __future__ import annotations
 
@@ -17,10 +17,12 @@ CLEAR_LINE = "\r\x1b[K"
 
 @dataclass(slots=True)
 class _Silence:
-    """When the current silence began, and when a step last ended within it."""
+    """The current period without output, which may span several consecutive steps."""
 
     began_s: float = -math.inf
+    """The monotonic time at which the period began."""
     paused_s: float = -math.inf
+    """The monotonic time at which the last step ended."""
 
 
 _silence = _Silence()
@@ -38,8 +40,8 @@ def show_activity(label: str) -> Iterator[Callable[[str], None]]:
     done = threading.Event()
     labels = [label]
     is_terminal = stream.isatty()
-    # Steps that follow each other closely share one silence, so that many short steps still write a
-    # line.
+    # Steps that follow each other closely share one period of silence, so that a pipe also gets a
+    # line during many short steps.
     if began_s - _silence.paused_s > _PIPE_INTERVAL_S:
         _silence.began_s = began_s
 

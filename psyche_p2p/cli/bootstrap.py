@@ -1,4 +1,7 @@
-"""`psyche-peer bootstrap`: a DHT entry point, and a hub for peers behind NAT."""
+"""`psyche-peer bootstrap`: a DHT entry point, and a hub for peers behind NAT.
+
+A hub is a peer that others can dial. It coordinates hole punches, and relays where they fail.
+"""
 
 from __future__ import annotations
 

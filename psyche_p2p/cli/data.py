@@ -87,7 +87,8 @@ def _show_manifest(
     other_path: Path | None,
 ) -> int:
     config = load_run_config(config_path)
-    if other_path is not None or out is not None:  # comparing must work even if the pin differs
+    # Comparing must work even if the data does not match the manifest that the run pins.
+    if other_path is not None or out is not None:
         config = unpin_data(config)
     downloads = Downloads(allowed_hosts=allowed_hosts)
     with show_reading() as on_progress:

@@ -22,7 +22,9 @@ _NODE_OPTIONS = {
     "--listen": ("HOST[:PORT]", "The listen address.  [default: 0.0.0.0]"),
     "--announce": ("HOST[:PORT]", "The public address that is forwarded to that of --listen."),
 }
-"""The node checks them, and takes any other option of `start` from $PSYCHE_OPTIONS."""
+"""The options that are passed on to the node unchecked, each with its metavar and help. The node
+validates them, and takes any other option of `start` from $PSYCHE_OPTIONS.
+"""
 
 
 @click.command(
@@ -74,7 +76,8 @@ def launch(
     if not (args["is_module"] or Path(script).exists()):
         raise ConfigError(f"there is no script {script!r}", "for a module, write: -m NAME")
     if code is not None:
-        parse_invite_code(code)  # now, and not after the script has loaded its model
+        # Called only to refuse a bad code now, and not after the script has loaded its model.
+        parse_invite_code(code)
     options = shlex.split(os.environ.get(OPTIONS_VARIABLE, ""))
     for name in _NODE_OPTIONS:
         if (value := args[name.removeprefix("--")]) is not None:

@@ -48,7 +48,8 @@ def with_options(*options: Option) -> Option:
 def make_options(declaration: type, command: str = "") -> dict[str, Option]:
     """Return a command's click options for the fields with a `Flag` in a dataclass's own body.
 
-    Each passes a value for its field, under the field's name.
+    Each option passes its value to the command under the field's name. If `command` is given,
+    fields that are restricted to other commands are left out.
     """
     hints = get_type_hints(declaration, include_extras=True)
     options = {}
@@ -96,7 +97,10 @@ def _make_option(field: Field[Any], kind: Any, flag: Flag, text: str) -> Option:
 
 
 def _choose_type(kind: Any, flag: Flag) -> Any:
-    """Return click's type for an annotation. An optional, a tuple or a NewType has its base's."""
+    """Return click's type for an annotation.
+
+    For an optional, a tuple or a NewType, that is the type for the annotation that it wraps.
+    """
     if get_origin(kind) is Literal:
         return click.Choice(get_args(kind))
     if get_args(kind):

@@ -50,10 +50,12 @@ from psyche_p2p.observe.summary import (
 )
 
 QUIET_S = 3.5
-"""The time without a log line after which one reports the status, if there is no live panel."""
+"""The seconds without a log line after which a status line is logged, if no live panel shows."""
 _TICK_S = 0.5
 _MAX_WIDTH = 80
-"""A wider panel would wrap, and leave lines behind, when the window is narrowed."""
+"""The panel's greatest width, in columns. A wider panel would wrap, and leave lines behind, when
+the window is narrowed.
+"""
 _MAX_MEMBERS = 6
 _BAR_WIDTH = 16
 _SPARK_WIDTH = 24

@@ -46,8 +46,9 @@ def conclude(
 ) -> None:
     """Write the result into the run's directory, or else into the peer's home, and print it.
 
-    Only a peer that has the run's directory merges an adapter, if `merges`. Each path is printed as
-    soon as it exists. A failed export is a warning: the checkpoint is still there.
+    An adapter is merged only if `merges` is true and this peer has the run's directory. Each path
+    is printed as soon as it exists. A failed export is only a warning: the checkpoint is still
+    there.
     """
     out = run_folder or trained.home
     written: dict[str, Path] = {}
@@ -85,7 +86,7 @@ def conclude(
 
 
 def _write(trained: TrainedModel, events: Path, out: Path, *, merges: bool) -> Iterator[Path]:
-    """Write the parts of the result. The activity's line is gone whenever one is yielded."""
+    """Write each part of the result and yield its path, with the activity line cleared."""
     write_report([events], out / REPORT)
     yield out / REPORT
     parts = export_result(trained, out, merges=merges)
@@ -106,6 +107,7 @@ def _print(lines: Iterable[tuple[str, str]]) -> None:
 def _describe_losses(history: RunHistory) -> Iterator[tuple[str, str]]:
     if history.heldout:
         label = "Held-out loss" if history.measure == "loss" else history.measure.capitalize()
+        # The lowest tier is the largest model that was evaluated.
         yield label, _describe_change(history.heldout[min(history.heldout)])
     if history.general.last is not None:
         yield "General text", _describe_change(history.general)
@@ -172,6 +174,7 @@ def _describe_change(curve: Curve) -> str:
     # The first and the last point, or only one if they are the same.
     points = dict.fromkeys(point for point in (curve.first, curve.last) if point is not None)
     change = " -> ".join(f"{point.loss:.3f} (round {point.round:,})" for point in points)
+    # A first point after 0 tokens is from before training; any other shows a late join.
     has_joined_late = len(points) > 1 and all(point.tokens for point in points)
     return f"{change}, since this peer joined" if has_joined_late else change
 

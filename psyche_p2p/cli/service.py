@@ -1,4 +1,7 @@
-"""`psyche-peer join --follow --service`: a user service that follows an owner from the login on."""
+"""`psyche-peer join --follow --service`: a user service that starts a follower at login.
+
+A follower is a machine that joins an owner's later runs without being asked.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ from psyche_p2p.common.files import make_folder, write_atomically
 
 _NAME = "psyche-peer"
 _FINAL = (ExitCode.USAGE, ExitCode.CONFIG, ExitCode.IDENTITY)
-"""The exit codes that another start would only repeat."""
+"""The exit codes after which systemd does not restart the service, as it would fail again."""
 _KEPT_VARIABLES = (
     "HF_ENDPOINT",
     "HF_HOME",
@@ -66,7 +69,8 @@ def format_unit(command: Sequence[str], variables: dict[str, str]) -> str:
         "Restart=on-failure",
         f"RestartSec={_RESTART_S}",
         f"RestartPreventExitStatus={' '.join(str(code.value) for code in _FINAL)}",
-        "KillMode=mixed",  # the peer needs its trainer and its daemon to leave in order
+        # Signal only the peer at first: it needs its trainer and its daemon to leave gracefully.
+        "KillMode=mixed",
         f"TimeoutStopSec={_STOP_S}",
         "[Install]",
         "WantedBy=default.target",

@@ -90,7 +90,7 @@ def _peer_options(command: str) -> Option:
 
 
 class _PeerCommand(click.Command):
-    """A command that lists its common options first, and keeps its words for a service."""
+    """A command that lists its common options first, and keeps its arguments for `--service`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         ctx.meta[_WORDS] = tuple(args)
@@ -269,7 +269,8 @@ def _parse_helper(args: dict[str, Any]) -> dict[str, Any]:
     if "," in args["device"] or args.get("remote_ranks"):
         cause = f"{given} works on one device"
         raise ConfigError(cause, "leave it out, or start a peer for each device")
-    # A helper holds the full weights, so to the run it is a peer of tier 0.
+    # A helper holds the full weights, so the run sees it as a peer of tier 0 (the full model).
+    # `Helper` keeps the tier of the sub-model that it trains, and the fraction in percent.
     return {"tier": 0, "helper": Helper(tier, max(1, round(100 * fraction)))}
 
 
@@ -293,7 +294,8 @@ def run_peer(
                 raise click.Abort from None
         if trained is None:
             return ExitCode.OK
-        from psyche_p2p.cli.result import conclude  # imports the network, as `Peer` does
+        # Imported late, because it imports the network, as `Peer` does.
+        from psyche_p2p.cli.result import conclude
 
         conclude(trained, options.event_log, trained.result_dir, merges=options.merges)
     if trained.failure is not None:

@@ -34,7 +34,9 @@ from psyche_p2p.wire import BlobKind
 _LARGEST_BYTES = 1 << 40
 _SHORTEST_HASH = 6
 _DEEPEST_STORE = 5
-"""Deep enough for a localnet directory: PEER/runs/RUN/store."""
+"""The number of directory levels that are searched for stores. It suffices for a localnet
+directory, whose stores are at PEER/runs/RUN/store.
+"""
 _HEXADECIMAL = set("0123456789abcdef")
 
 

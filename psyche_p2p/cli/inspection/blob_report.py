@@ -1,4 +1,9 @@
-"""The reports of `inspect blob`, as JSON values and as tables."""
+"""The reports of `inspect blob`, as JSON values and as tables.
+
+A stripe is a range of the model's parameters that is encoded by itself. In a sharded run, an update
+only lists its pieces, each of which holds the stripes of one shard. Tier 0 is the full model, and
+each higher tier halves the FFN width (docs/concepts/glossary.md).
+"""
 
 from __future__ import annotations
 
@@ -45,7 +50,9 @@ _DENSE_COLUMNS = ("tensor", ">shape", "dtype", ">bytes", ">min", ">max", ">norm"
 _OVERLAP_COLUMNS = ("tensor", ">in both", ">only A", ">only B", ">overlap", ">agreement")
 _FITS = "fits"
 _MOST_BLOCKS = 1 << 15
-"""Of one stripe, which is decoded at once. Only a row of millions of parameters exceeds it."""
+"""The most codec blocks in a stripe that is decoded. This bounds memory, since a stripe is decoded
+at once. Only a tensor row of millions of parameters exceeds it.
+"""
 Report = dict[str, Any]
 
 
@@ -93,7 +100,8 @@ def decode_update(view: BlobView) -> Strips:
     for tier in range(header.max_tier + 1):
         shapes = {name: _at_tier(name, s, header.tier, tier) for name, s in own.shapes.items()}
         layouts[tier] = VectorLayout(shapes)
-    # Counting stops at one too many, however many stripes the header describes.
+    # Counting stops one past the listed number, so a header that describes very many stripes costs
+    # little time.
     stripe_count = sum(1 for _ in islice(cut_stripes(layouts), len(listed) + 1))
     if stripe_count != len(listed):
         raise BlobError(f"these tensors do not have {len(listed)} stripes")

@@ -1,4 +1,8 @@
-"""`psyche-peer checkpoint` and `inspect model`: checkpoint tools."""
+"""`psyche-peer checkpoint` and `inspect model`: checkpoint tools.
+
+Tier 0 is the full ("universal") model, and a higher tier is a smaller one, with a prefix of the FFN
+neurons. A slice is a checkpoint that holds only such a smaller tier.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +54,11 @@ def checkpoint() -> None:
 
 
 def _slice(tier: int, source: Path, out: Path, *, replace_old: bool) -> None:
-    """Write a tier's weights, with the roots of the rest that prove the full model's root."""
+    """Write a tier's weights as a slice.
+
+    The slice also stores the Merkle roots of the weights that it lacks, from which a peer can
+    compute the full model's root.
+    """
     full = _open(source)
     if tier <= full.held_tier:
         raise ModelError(
@@ -261,7 +269,7 @@ def _read_schema(source: Path, tier: Tier | None = None) -> Schema:
         tier_width(config, tier or UNIVERSAL)  # raises if there is no such tier
         return model_schema(config)
     checkpoint = open_checkpoint(source, verify_hashes=False)
-    plan_load(checkpoint, tier, LoadStrategy.AUTO)  # likewise
+    plan_load(checkpoint, tier, LoadStrategy.AUTO)  # raises if the tier cannot be loaded
     return checkpoint.schema
 
 

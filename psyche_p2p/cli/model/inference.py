@@ -143,7 +143,10 @@ def evaluate_checkpoint(data: str | None, as_json: bool, **args: Any) -> None:
 def _measure_models(
     args: dict[str, Any], measure: Callable[[infer.LoadedModel], T]
 ) -> dict[str, T]:
-    """Measure the model and then its base model: a running peer soon prunes a checkpoint."""
+    """Measure the model and its base model, and return the results by role, the base first.
+
+    The model is measured first, because a running peer soon prunes its checkpoint.
+    """
     models = _find_models(args)
     results = {}
     chosen = models["model"].folder
@@ -244,7 +247,7 @@ def generate_text(prompt: str | None, chat: bool, compare: bool, **args: Any) ->
 def _talk(
     loaded: infer.LoadedModel, prompt: str | None, options: dict[str, Any], *, is_chat: bool
 ) -> None:
-    """Stream the model's replies, with a sign of life until the first token of each."""
+    """Stream the model's replies, showing an activity line until the first token of each."""
     with ExitStack() as waiting:
 
         def announced(prompts: Iterable[str]) -> Iterator[str]:
@@ -295,7 +298,7 @@ def _count_steps(label: str, steps: int) -> Iterator[Callable[[int], None]]:
 
 
 def _find_models(args: dict[str, Any]) -> dict[str, infer.FoundModel]:
-    """Return the base model, if it is known, and the model."""
+    """Return the models by role: "base" if the base model is known, and then "model"."""
     with show_activity(f"looking for {args['model']}"):
         is_quantized = args["base_precision"] != BasePrecision.FLOAT32.value
         found = infer.find_checkpoint(

@@ -73,6 +73,6 @@ def _check_options(args: dict[str, Any]) -> None:
     budgets = [args[name] for name in ("tokens", "passes", "minutes") if args[name]]
     if len(budgets) > 1:
         raise click.UsageError("give only one of --tokens, --passes and --minutes")
-    # NaN passes click's ranges.
+    # NaN passes click's range checks, so a budget of NaN is refused here.
     if not (budgets or args["learning_rate"]) or any(map(math.isnan, budgets)):
         raise click.UsageError("give a new budget, --learning-rate or --pause")

@@ -1,4 +1,7 @@
-"""`psyche-peer run status|ban|rewind`, and what the owner's commands share."""
+"""`psyche-peer run status|ban|rewind`, and what the owner's commands share.
+
+An order is a command that the run's owner signs. It takes effect through the run's block log.
+"""
 
 from __future__ import annotations
 
@@ -123,7 +126,7 @@ def print_order(result: DecidedOrder, args: Mapping[str, Any]) -> None:
 def parse_peer(text: str) -> PeerId:
     """Return the argument PEER as a peer id, or raise a usage error."""
     try:
-        public_key_from_peer_id(PeerId(text))
+        public_key_from_peer_id(PeerId(text))  # called only to validate the id
     except ValueError as error:
         where = "`psyche-peer run status` shows full PeerIds"
         raise click.BadParameter(f"not a PeerId: {error}; {where}", param_hint="PEER") from None

@@ -197,7 +197,7 @@ def _require_consistent(options: dict[str, Any]) -> None:
 
 
 def show_through(relabel: Callable[[str], None]) -> Progress:
-    """Return callbacks that share the activity's line, and print messages above it."""
+    """Return progress callbacks that update the activity line, and print messages above it."""
 
     def track_bytes(label: str, total: int) -> Tracker:
         return nullcontext(lambda done: relabel(f"{label} {done / max(1, total):.0%}"))

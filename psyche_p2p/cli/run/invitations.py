@@ -106,7 +106,8 @@ def invite(
         code = find_target(args).invite(uses=uses, days=days, standing=standing, delegate=delegate)
         _print_code(code, is_delegate=delegate, as_json=args["as_json"])
     elif (typed := parse_knock_code(whom, now_ms)) is not None:
-        # A code asks for a standing invitation by its suffix, which --standing adds.
+        # A knock code with the suffix FOLLOW asks for a standing invitation, which also admits to
+        # later runs. --standing adds the suffix.
         suffix = FOLLOW if standing and not typed.is_standing else ""
         name = find_target(args).admit(whom + suffix)
         is_standing = standing or typed.is_standing
@@ -169,7 +170,8 @@ def _revoke(text: str, args: Mapping[str, Any]) -> None:
     target = Run(home=args["home"], key_path=key_path)
     code, entry = _find_invitation(text, Issued(here))
     invitation = entry.signed.invitation
-    # A member revokes its delegates' invitations with its own key, and the owner any with theirs.
+    # A member revokes its delegates' invitations with its own peer key. The owner can revoke any
+    # invitation with the owner's key.
     is_own = here.key_path.exists() and here.identity().peer_id == invitation.inviter
     key = target.load_peer_key() if is_own and not key_path else target.load_key()
     # Later runs learn of a revoked standing invitation from this home, so no run needs to be up.
@@ -197,7 +199,11 @@ def _revoke(text: str, args: Mapping[str, Any]) -> None:
 
 
 def _find_invitation(text: str, issued: Issued) -> tuple[InviteCode | None, IssuedInvitation]:
-    """Return an invitation, and the code that says where its run is unless it is a standing one."""
+    """Return the invite code and the invitation that `text`, a code or an id, names.
+
+    The code says where the run is. It is None if `text` is an id, and for a standing invitation,
+    which belongs to no single run.
+    """
     if not text.startswith(SCHEME):
         matching = [entry for entry in issued if entry.id.startswith(text)]
         if len(matching) != 1 or len(text) < SHORT_ID_DIGITS:

@@ -114,7 +114,10 @@ def _mark_paid(target: Run, statement: Statement) -> tuple[Envelope, str]:
 
 
 def _replay(target: Run, log: Path | None, on_state: OnState) -> State:
-    """Verify the run's log from genesis. In a home, its receipts count too."""
+    """Verify the run's log from genesis, and return the final state.
+
+    If the log is read from a home, the payout receipts that are kept there are applied too.
+    """
 
     async def fetch(client: LightClient) -> State:
         return await client.look(on_state) or await require_begun(client)

@@ -78,13 +78,15 @@ def describe_amendment(amendment: Mapping[str, Any]) -> str:
 
 
 def _as_history(report: Mapping[str, Any]) -> RunHistory:
-    """Return what a report knows of the history that panel and page describe."""
+    """Convert a status report to a `RunHistory`, so that it is worded like panel and dashboard."""
     seen = RunHistory()
     seen.run = RunFound(*(report[field.name] for field in fields(RunFound)))
     for loss in report["losses"]:
         tier = loss["tier"]  # None for the training loss
         curve = seen.loss if tier is None else seen.heldout.setdefault(tier, Curve())
-        tokens = report.get("tokens", 0) if loss["rounds"] else 0  # at most so many
+        # The report has no token count for each loss, so the run's total stands in for it. A loss
+        # from before training gets 0.
+        tokens = report.get("tokens", 0) if loss["rounds"] else 0
         curve.add(Point(0, tokens, loss["rounds"], loss["loss"]))
     return seen
 

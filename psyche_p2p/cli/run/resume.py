@@ -76,14 +76,15 @@ def continue_run(
     here = Home(earlier.folder.home)
     # Whatever can be refused is refused first, so that a mistake does not stop a working peer.
     earlier.require_whole_model()
-    find_successors_key(earlier, here, wish.key_path)
+    find_successors_key(earlier, here, wish.key_path)  # called only to raise if the key is unusable
     if wish.out is not None:
         require_free_name(wish.out)
     if here.runner() is not None:
         click.echo("stopping this machine's peer", err=True)
         Run(home=earlier.folder.home, wait_s=_STOP_S).withdraw()
     with here.locked(), show_activity("starting") as relabel:
-        earlier = Predecessor.read(earlier.folder)  # again: the peer has gone on until it stopped
+        # Read the run again, because the peer went on training until it stopped.
+        earlier = Predecessor.read(earlier.folder)
         made = resume.continue_run(earlier, wish, show_through(relabel))
     start = made.config.resume
     values = {
