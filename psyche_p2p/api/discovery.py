@@ -58,7 +58,7 @@ def find_run(
     if bootstrap:
         return parse_bootstrap(bootstrap), run
     own = None if home.runner() is None else _read_invite_code(home)
-    # Any machine on the LAN can announce a run.
+    # Any machine on the LAN can announce a run, so some callers must not fall back to the LAN.
     if own is None and not trust_lan:
         raise ConfigError("no peer runs on this machine", "name one that you trust: --bootstrap")
     invited = choose_run([own] if own else _discover_lan_runs())

@@ -91,7 +91,7 @@ async def _examine_nat(paths: Paths) -> Finding:
 
 
 def describe_nat(observed: Multiaddr | None, own: tuple[Multiaddr, ...]) -> Finding:
-    """Classify the NAT by the address at which a peer sees this machine's `own` ones."""
+    """Classify the NAT by comparing `observed`, as a peer sees us, with our `own` addresses."""
     if observed is None or not observed.is_public:
         return Finding("NAT", "unknown: no peer sees this machine from the internet")
     if any(address.ip == observed.ip for address in own):
@@ -111,7 +111,7 @@ async def _examine_path(paths: Paths, peer: PeerId) -> Finding:
 
 
 async def _measure(paths: Paths, peer: PeerId) -> str:
-    """Describe the path to a peer. Of a relayed one, only the part up to the hub is measured."""
+    """Describe the path to a peer. If it is relayed, only the part up to the hub is measured."""
     kind = "direct"
     end = peer
     if not await paths.connect(peer):

@@ -1,7 +1,7 @@
 """The check of a GPU by real training: `psyche-peer doctor --gpu`.
 
-A trainer on the GPU and one on the CPU play a round of two runs, and audit each other. The base
-model has random weights, so nothing is downloaded.
+A trainer on the GPU and one on the CPU play one round each of a LoRA run and of a pre-training run,
+and audit each other. The base model has random weights, so nothing is downloaded.
 """
 
 from __future__ import annotations
@@ -54,14 +54,14 @@ _BASE: dict[str, Any] = {
 }
 """A Qwen3 of 127M parameters, which a CPU can audit in seconds."""
 _PRETRAINED = {"model.hidden_size": 256, "model.intermediate_size": 1024}
-"""The changes that make nano just large enough for bf16."""
+"""The overrides that make the built-in configuration `nano` just large enough to use bf16."""
 _LENGTH = 512
 _SAMPLES = 4
 _RANK = 8
 _LOCAL_STEPS = 4
 _TIMED_STEPS = 3
 _RATE_BITS = learning_rate_to_bits(1e-3)
-_LEAST_SPEED = 0.8  # of peft's
+_LEAST_SPEED = 0.8  # the lowest acceptable speed, as a fraction of eager peft's
 _REPORT = "please report this block; meanwhile try --no-compile, or --device cpu"
 
 

@@ -52,7 +52,7 @@ class Result:
     is_finished: bool = False
     """False if this peer left before the run's end."""
     heldout_losses: dict[int, float] = field(default_factory=dict)
-    """The held-out loss after so many rounds."""
+    """The held-out loss of the largest evaluated model, keyed by the number of rounds trained."""
 
 
 def train(
@@ -120,7 +120,8 @@ def _take_part(
     verbose: bool,
 ) -> Result:
     options = with_environment(options)
-    if options.serves_result is None:  # `confirm` is no terminal: the caller waits for the result
+    # By default a peer that can prompt stays to serve the result. This caller waits for a return.
+    if options.serves_result is None:
         options = replace(options, serves_result=False)
     with Home(options.home).locked():
         if reward is not None:
@@ -157,7 +158,7 @@ class _Watcher:
         self._cancelling = Future[None]()
         """Set to end the peer at once, without a result."""
         self.failure: BaseException | None = None
-        """The interrupt, or a callback's error, for which the peer has left."""
+        """The interrupt, or a callback's error, that made the peer leave."""
 
     def watch(self) -> TrainedModel | None:
         """Run the peer on a thread, and serve its calls on this one until it has ended."""
@@ -190,7 +191,7 @@ class _Watcher:
         return await living
 
     async def _prompt(self, question: str) -> str:
-        """Ask the caller for consent, before the run's first phase is seen.
+        """Ask the caller for consent, if the run's first phase has not been seen yet.
 
         A later question stays unanswered, because it would hold up the caller's thread.
         """

@@ -63,7 +63,7 @@ class Run:
     key_path: Path | None = None
     """The owner's key, if it is neither in the home nor in the run's directory."""
     wait_s: float = 60.0
-    """The time to wait for an order to take effect."""
+    """The seconds to wait for an order to take effect."""
 
     def status(self) -> dict[str, Any]:
         """Return the verified progress and members; from the local log if no peer is left."""
@@ -87,7 +87,7 @@ class Run:
 
         Args:
             uses: The number of machines that it admits.
-            days: Its life. Default: 7, or 365 if it is standing.
+            days: The days until it expires. Default: 7, or 365 if it is standing.
             standing: Admit to all of this owner's runs.
             delegate: As a member, admit further machines of one's own.
         """
@@ -141,11 +141,12 @@ class Run:
         """Change the budget or the peak learning rate.
 
         Args:
-            tokens: The new budget, including what is trained.
-            passes: The same, in passes over the data.
-            minutes: The new budget from now on, at the run's speed.
-            learning_rate: The new peak.
-            epoch: The membership epoch from which it holds. Default: the next, begun at once.
+            tokens: The new token budget, including the tokens already trained.
+            passes: The new budget, in passes over the data since the start.
+            minutes: The new budget, in minutes from now at the run's speed.
+            learning_rate: The new peak learning rate.
+            epoch: The membership epoch from which the change holds. By default the current epoch
+                ends early, and the change holds from the next one.
         """
 
         def count(config: RunConfig, state: State) -> int | None:
@@ -177,7 +178,7 @@ class Run:
                 raise Unavailable(f"{cause} after {self.wait_s:.0f} s", cure)
             time.sleep(_POLL_S)
 
-    # The parts of these commands, and of those that only the command line has
+    # The building blocks of the methods above, which the command line also uses directly.
 
     def order(
         self, action: OwnerAction, peer: PeerId | None = None, round_index: int | None = None
@@ -231,7 +232,7 @@ class Run:
         return load_key(self._home.key_path)
 
     def find_folder(self) -> RunFolder | None:
-        """Return this home's directory of the run, unless `bootstrap` names other peers."""
+        """Return this home's directory of the run; None if it has none, or `bootstrap` is given."""
         if self.bootstrap:
             return None
         if (run := self._name_run()) is None:
@@ -280,7 +281,10 @@ class Run:
 
 
 def _count_tokens_within(state: State, minutes: float) -> int:
-    """Return the budget that lasts so many minutes, if rounds are like the fullest recent one."""
+    """Return the total token budget at which the run would end `minutes` from now.
+
+    It assumes that every round trains as many samples as the fullest recent one.
+    """
     sizes = (sum(blob.batch.size for blob in closed.accepted) for closed in state.closed_rounds)
     samples = max(sizes, default=0)
     if not samples or not state.usual_round_ms:

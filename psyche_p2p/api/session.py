@@ -80,7 +80,7 @@ def with_invitation(options: PeerOptions, code: str | None) -> PeerOptions:
 
 @dataclass
 class Session:
-    """The life of one peer, whose home is locked."""
+    """One running peer and the listeners to its events. The caller holds the lock of its home."""
 
     options: PeerOptions
     listeners: list[Callable[[Event], None]]

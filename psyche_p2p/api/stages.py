@@ -34,13 +34,14 @@ def train_stages(
 ) -> Iterator[Path]:
     """Train or resume each stage that has a budget and is not finished, and yield its model.
 
-    `options` are those of the student's peer, and `teacher_flags` those of the teacher's `join`.
+    `options` are for the student's peer. `teacher_flags` are command-line arguments for the
+    teacher's `psyche-peer join`.
     """
     stages = [stage for stage in STAGES if plan.tokens[stage]]
     home = Home(plan.out / _TEACHER)
     with home.locked():
         teacher = home.identity().peer_id
-    for stage in stages:  # fail now, and not after days
+    for stage in stages:  # called only to validate: fail now, and not after days
         configure_stage(plan, stage, student, teacher)
     for number, stage in enumerate(stages):
         run = plan.out / stage

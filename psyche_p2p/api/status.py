@@ -86,6 +86,7 @@ def _report_state(state: State, stall: Stalled) -> dict[str, Any]:
 def _members(state: State) -> list[dict[str, Any]]:
     """List current, waiting and former members, sorted by descending points."""
     joins: dict[PeerId, tuple[Join, str]] = {}
+    # An applicant has asked to join. An entrant has been chosen for the coming epoch.
     for label, waiting in (("waiting", state.applicants), ("entering", state.entrants)):
         joins |= {applicant.peer: (applicant.join, label) for applicant in waiting}
     # A former member that has asked to join again is listed as waiting or entering.
