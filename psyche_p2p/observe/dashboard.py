@@ -49,7 +49,7 @@ _READ_S = 1.0
 _SAMPLE_HEADER = "X-Psyche-Request"
 _SAMPLE_EVERY_S = 10.0
 _POLL_S = 0.2
-"""Maximum time that shutdown waits for the server thread."""
+"""The server thread's poll interval, in seconds, and so the longest that shutdown waits for it."""
 _FOLDER = Path(__file__).with_name("web")
 _FILES = {
     "/": ("page.html", "text/html"),
@@ -282,7 +282,10 @@ class _Handler(BaseHTTPRequestHandler):
             self._respond(HTTPStatus.NOT_FOUND, "text/plain", b"not found\n")
 
     def do_POST(self) -> None:
-        """Request a sample. For another site the header takes a CORS preflight, which fails."""
+        """Request a text sample.
+
+        Another site cannot send the required header: that needs a CORS preflight, which fails here.
+        """
         samples = self.server.samples
         if find_refusal(self.headers) or _SAMPLE_HEADER not in self.headers:
             status = HTTPStatus.FORBIDDEN

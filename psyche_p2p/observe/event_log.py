@@ -27,7 +27,7 @@ from psyche_p2p.common.log import get_logger
 MAX_FILE_BYTES = 64 << 20
 _READ_BYTES = 1 << 16
 _RECENT_BYTES = 2 << 20
-_NAME_BYTES = 80  # a line begins with the time and the event's name
+_NAME_BYTES = 80  # the start of a line, with the time and the event's name, that is searched
 _log = get_logger(__name__)
 
 
@@ -98,7 +98,7 @@ class EventLog:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))  # the cause of a short write
 
     def _rotate(self) -> None:
-        with suppress(FileNotFoundError):  # an earlier try came this far
+        with suppress(FileNotFoundError):  # an earlier attempt has already renamed the file
             self.path.replace(_older(self.path))
         descriptor = _open_to_append(self.path)
         os.close(self._descriptor)
@@ -177,7 +177,10 @@ def follow_events(path: Path) -> Iterator[Recorded]:
 
 
 def skim_events(path: Path, kinds: Iterable[type[Event]]) -> Iterator[Recorded]:
-    """Yield the newest events, and of older ones only these kinds: decoding all takes too long."""
+    """Yield all events in the last `_RECENT_BYTES`, and of the older events only these kinds.
+
+    Decoding every event would take too long.
+    """
     wanted = re.compile(b'"event":"(%s)"' % "|".join(kind.NAME for kind in kinds).encode())
     files = [file for file in (_older(path), path) if file.is_file()]
     left = sum(file.stat().st_size for file in files)

@@ -1,7 +1,7 @@
 """A listen-only peer in pure Python: it subscribes to a run's gossip through py-libp2p.
 
-It is a second, independent implementation of the transport: TCP, Noise and yamux. Nothing else
-imports this module: py-libp2p and hivemind cannot share a process (both register
+It is a second, independent implementation of the transport: TCP, Noise and yamux. Only `inspect
+gossip` imports this module, because py-libp2p and hivemind cannot share a process (both register
 `crypto.pb.KeyType`).
 """
 

@@ -8,14 +8,17 @@ from psyche_p2p.observe.run_history import Point, RunHistory
 
 _HELDOUT_NATS = 0.02
 _HELDOUT_SHARE = 0.03
-"""The held-out loss has turned up once it is above its minimum by both of these."""
+"""The held-out loss counts as risen once it exceeds its minimum both by `_HELDOUT_NATS` nats and by
+the fraction `_HELDOUT_SHARE`.
+"""
 _GENERAL_NATS = 0.2
-"""A rise of the perplexity on general text by 22%."""
+"""The rise of the loss on general text, in nats, that counts as forgetting: 22% in perplexity."""
 
 
 def find_warnings(history: RunHistory, *, only_new: bool = False) -> Iterator[str]:
     """Yield the warnings that hold now; if `only_new`, those that the last evaluation raised."""
     has_losses = history.heldout and history.measure == "loss"  # sampled answers are too noisy
+    # The lowest tier is the largest model that was evaluated.
     heldout = history.heldout[min(history.heldout)].points() if has_losses else []
     checks: tuple[tuple[Callable[[Sequence[Point]], str | None], list[Point]], ...] = (
         (_warn_of_overfitting, heldout),

@@ -68,9 +68,13 @@ _MOST_SAMPLES = 3
 _MOST_ROLLOUTS = 4
 _MOST_METRICS = 1000
 _NEAR_ROUNDS = 2
+"""The number of rounds by which a history may trail the furthest and still be up to date."""
 _CATCH_UP_RATIO = 3
-"""A round that seems this much faster than all members together was only learned of late."""
+"""The greatest plausible ratio of a round's throughput to the sum of all members' speeds. A round
+that seems faster was only learned of late, and is left out of the throughput.
+"""
 _RATE_S = 60.0
+"""The window, in seconds, over which traffic rates are averaged."""
 
 
 class Point(NamedTuple):
@@ -148,7 +152,7 @@ class TrainerPart:
     peer: PeerId
     outcome: UpdateFate
     late_s: float | None
-    """Delay of its update after the round's first; None if it never arrived."""
+    """The seconds from the round's first update to this trainer's; None if it never arrived."""
 
 
 @dataclass(slots=True)
@@ -158,7 +162,7 @@ class TimelineRound:
     round: int
     time_ms: int
     seconds: float | None
-    """Time since the previous round closed, or since the phase began."""
+    """The seconds since the previous round closed or the phase began; None if that was not seen."""
     work: list[TrainerPart]
     tokens: int
     """Tokens that the run has trained on, including this round."""
@@ -182,6 +186,7 @@ class MemberRow(NamedTuple):
     """An active member's entries in `MembersListed`."""
 
     tier: int
+    """The member's tier: 0 is the full model, and higher is smaller. Negative for a witness."""
     device: str
     tokens_per_s: int
     samples: int
@@ -215,7 +220,7 @@ class Bytes:
 
 
 class _Opening(NamedTuple):
-    """The next round to close, the time at which it became that, and the tokens before it."""
+    """The next round to close, the time since which it has been next, and the tokens before it."""
 
     round: int
     time_ms: int
@@ -252,7 +257,7 @@ class RunHistory:
         """The newest generated texts that have a reward."""
         self.loss = Curve()
         self.heldout: dict[int, Curve] = {}
-        """By tier."""
+        """The held-out loss by tier. The lowest tier is the largest model."""
         self.general = Curve()
         """The loss on general text, of a pretrained model."""
         self.metrics: dict[str, float] = {}
@@ -262,7 +267,9 @@ class RunHistory:
         self.audits: dict[PeerId, Counter[AuditOutcome]] = {}
         """The outcomes of this peer's own audits, by trainer."""
         self.differences: dict[frozenset[PeerId], DifferenceReported] = {}
-        """The newest reports, by pair of machines. Unlike notices, nothing else displaces them."""
+        """The newest reports, by pair of machines. Unlike notices, they are displaced only by other
+        reports.
+        """
         self._updates: dict[int, dict[PeerId, tuple[int, Trained | Received]]] = {}
         """Arrival time and event of each update, by open round and trainer."""
         self._opened: _Opening | None = None
@@ -296,7 +303,7 @@ class RunHistory:
 
     @property
     def speedup(self) -> float | None:
-        """The recent throughput over that of the fastest trainer's passes; None if it is alone."""
+        """The recent throughput as a multiple of the fastest trainer's own; None if it is alone."""
         return median(self._speedups) if self._speedups else None
 
     def _on_rate(self, tokens_per_s: float) -> None:
@@ -308,7 +315,8 @@ class RunHistory:
         if len(trainers) < 2:
             self._speedups.clear()
             return
-        # a smaller tier alone would not train the same model
+        # Compare with the fastest trainer of the lowest tier, which is the largest model: a trainer
+        # of a smaller model would not train the same model alone.
         fastest = min(trainers, key=lambda member: (member.tier, -member.tokens_per_s))
         self._speedups.append(tokens_per_s / fastest.tokens_per_s)
 
@@ -397,7 +405,7 @@ class RunHistory:
         self.tokens = rewound.tokens
 
     def _on_metrics(self, values: Mapping[str, float]) -> None:
-        """Replace each reported metric with all its labels, so that no stale one stays."""
+        """Store new metrics. A reported metric loses all its old labels, so none goes stale."""
         reported = {key.partition("=")[0] for key in values}
         kept = [
             (key, value)

@@ -33,7 +33,9 @@ _ROLLOUT_FIGURES = (
     ("groups_skipped_total", "skipped", "{:.0f} groups"),
 )
 _SILENT_MS = 15_000
-"""A running peer emits an event every 5 s."""
+"""The milliseconds without an event after which a peer counts as silent. A running peer emits an
+event every 5 s.
+"""
 _PHASES = {
     "WAITING_FOR_MEMBERS": "waiting for peers",
     "WARMUP": "waiting for peers to load the model",
@@ -83,7 +85,7 @@ class Summary:
     name: str
     """Empty until the run is found."""
     phase: str
-    """In words; empty if it may be out of date."""
+    """The run's phase in words; empty if it may be out of date."""
     progress: str
     done: float
     """The fraction of the token budget that is trained."""
@@ -97,7 +99,7 @@ class Summary:
     samples: list[tuple[str, str, str]]
     """Generated texts: when, the prompt, and its continuation."""
     rollouts: list[tuple[str, str, str]]
-    """The newest of those that have a reward."""
+    """The newest generated texts that have a reward, in the form of `samples`."""
     members: list[Row]
     former: str
     """The contributors that have left."""
@@ -253,7 +255,7 @@ def describe_wait(history: PeerHistory) -> str:
 
 
 def _describe_phase(seen: RunHistory) -> str:
-    # Only a stall for lack of a quorum has a remedy. Any other is an ordinary wait.
+    # A stall with a remedy, such as a lost quorum, needs the operator. Others are ordinary waits.
     if seen.stall and seen.stall.remedy:
         return "stalled"
     return "joining" if seen.phase is None else _PHASES.get(seen.phase, "joining")

@@ -26,7 +26,7 @@ from psyche_p2p.observe.metrics import HELP, MetricFamily, collect_metrics
 _PROTOCOL = "http/protobuf"
 _FLUSH_S = 1.0
 _OUTAGE_S = 600.0
-"""Failures that are less far apart count as one outage."""
+"""Export failures less than this many seconds apart count as one outage."""
 _INVITE_CODE = re.compile(r"psyche:\d\S+")
 _log = get_logger(__name__)
 
@@ -58,8 +58,8 @@ def export_telemetry(events: Path, name_peer: Callable[[], str]) -> Iterator[Non
         yield
     finally:
         ours.handlers = handlers
-        # A flush to a collector that is down would delay the peer's exit, so it gets a thread and a
-        # second at most.
+        # A flush to a collector that is down would delay the peer's exit. So it runs on a thread,
+        # which is awaited for `_FLUSH_S` at most.
         flushing = threading.Thread(target=_flush, args=(providers, watcher), daemon=True)
         flushing.start()
         until_s = time.monotonic() + _FLUSH_S
@@ -93,7 +93,10 @@ class _Outage(logging.Handler):
 
 
 class _MetricProducer:
-    """Hands the SDK the metrics of a scrape. Instruments would need their names in advance."""
+    """Hands the SDK the metrics that a Prometheus scrape would get.
+
+    The SDK's instruments are not used, because they need the metrics' names in advance.
+    """
 
     def __init__(self, watcher: Watcher) -> None:
         self._watcher = watcher
