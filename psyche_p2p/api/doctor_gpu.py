@@ -60,6 +60,7 @@ _SAMPLES = 4
 _RANK = 8
 _LOCAL_STEPS = 4
 _TIMED_STEPS = 3
+_UPDATE_BITS = 4  # per parameter
 _RATE_BITS = learning_rate_to_bits(1e-3)
 _LEAST_SPEED = 0.8  # the lowest acceptable speed, as a fraction of eager peft's
 _REPORT = "please report this block; meanwhile try --no-compile, or --device cpu"
@@ -177,7 +178,7 @@ def _compare_devices(subject: str, gpu: _Peer, folder: Path, steps: int) -> Find
     cpu = _Peer(gpu.state.config, folder, torch.device("cpu"), gpu.state.options.base)
     initial = cpu.ask(Snapshot(0, 0)).offer.blob_hash
     updates = gpu.train(0, steps), cpu.train(steps, steps)
-    closed = ClosedRound(RoundIndex(0), _RATE_BITS, steps, 4, updates)
+    closed = ClosedRound(RoundIndex(0), _RATE_BITS, steps, _UPDATE_BITS, updates)
     audits = [
         auditor.ask(Reexecute(Work(EpochIndex(0), closed, update, initial), math.inf, 1))
         for auditor, update in zip((cpu, gpu), updates, strict=True)

@@ -119,11 +119,11 @@ class SlotSamples(ABC):
         """Return the content of these slots, one row each."""
 
     def _train_slot(self, index: int) -> int:
-        turn, position = divmod(index, self.train_count)
-        return self._slots[self._pass_order(turn)[position]]
+        pass_number, position = divmod(index, self.train_count)
+        return self._slots[self._pass_order(pass_number)[position]]
 
-    def _make_pass_order(self, turn: int) -> Permutation:
-        return Permutation(self.train_count, self._shuffle_seed, f"pass {turn}")
+    def _make_pass_order(self, pass_number: int) -> Permutation:
+        return Permutation(self.train_count, self._shuffle_seed, f"pass {pass_number}")
 
 
 class TokenSequence(Protocol):
@@ -244,27 +244,27 @@ class Mixing:
     def place(self, index: int) -> tuple[int, int]:
         """Return (part, index within the part); no index of a part is used twice."""
         # A cycle is a shuffled deck of cards, in which each part has `weight` consecutive numbers.
-        turn, position = divmod(index, self.cycle)
-        drawn = self._cycle_order(turn)[position]
+        cycle_number, position = divmod(index, self.cycle)
+        drawn = self._cycle_order(cycle_number)[position]
         part = bisect_right(self._ends, drawn)
         offset = drawn - (self._ends[part] - self._weights[part])
-        return part, turn * self._weights[part] + offset
+        return part, cycle_number * self._weights[part] + offset
 
     def longest_prefix(self, counts: Sequence[int]) -> int:
         """Return how many samples the mixture yields before a part runs out.
 
         `counts` holds the number of samples that each part has.
         """
-        turns = min(count // weight for count, weight in zip(counts, self._weights, strict=True))
-        index = turns * self.cycle
+        cycles = min(count // weight for count, weight in zip(counts, self._weights, strict=True))
+        index = cycles * self.cycle
         while True:
             part, within = self.place(index)
             if within >= counts[part]:
                 return index
             index += 1
 
-    def _make_cycle_order(self, turn: int) -> Permutation:
-        return Permutation(self.cycle, self._shuffle_seed, f"mixture {turn}")
+    def _make_cycle_order(self, cycle_number: int) -> Permutation:
+        return Permutation(self.cycle, self._shuffle_seed, f"mixture {cycle_number}")
 
 
 class Permutation:
@@ -296,13 +296,13 @@ class Permutation:
 
     def _encipher(self, value: int) -> int:
         left, right = value >> self._half_bits, value & self._mask
-        for turn in range(_FEISTEL_ROUNDS):
-            left, right = right, left ^ (self._mix(turn, right) & self._mask)
+        for feistel_round in range(_FEISTEL_ROUNDS):
+            left, right = right, left ^ (self._mix(feistel_round, right) & self._mask)
         return (left << self._half_bits) | right
 
-    def _mix(self, turn: int, value: int) -> int:
+    def _mix(self, feistel_round: int, value: int) -> int:
         digest = hash_parts(
-            "permutation round", self._key, bytes([turn]), value.to_bytes(8, "little")
+            "permutation round", self._key, bytes([feistel_round]), value.to_bytes(8, "little")
         )
         return int.from_bytes(digest[:8], "little")
 

@@ -485,7 +485,7 @@ class RunHistory:
         self.last_closed = closed
         self.rounds.append(
             TimelineRound(
-                closed.round, time_ms, seconds, self._work(closed, arrivals), closed.tokens
+                closed.round, time_ms, seconds, self._list_parts(closed, arrivals), closed.tokens
             )
         )
         self.rounds_closed = closed.round + 1
@@ -496,7 +496,7 @@ class RunHistory:
         if losses:  # the median, so that one false report cannot distort the curve
             self.loss.add(Point(time_ms, self.tokens, closed.round, median(losses)))
 
-    def _work(
+    def _list_parts(
         self, closed: RoundClosed, arrivals: Mapping[PeerId, tuple[int, Trained | Received]]
     ) -> list[TrainerPart]:
         first_ms = min((time_ms for time_ms, _ in arrivals.values()), default=0)

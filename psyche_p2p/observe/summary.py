@@ -127,7 +127,7 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int, *, is_report: bool 
             facts.append(Fact("checkpoint", seen.checkpoint.folder))
     notices = sorted(notices, key=lambda notice: notice.time_ms)[-_MAX_NOTICES:]
     mentioned = {notice.peer for notice in notices}
-    mentioned |= {work.peer for closed in seen.rounds for work in closed.work}
+    mentioned |= {part.peer for closed in seen.rounds for part in closed.work}
     samples = [
         (_name_moment(made.tokens, made.param_round), made.prompt, made.text)
         for made in seen.samples
@@ -316,14 +316,14 @@ def _list_members(seen: RunHistory, local: set[PeerId]) -> Iterator[Row]:
     for peer in sorted(members, key=lambda peer: (peer not in local, -members[peer].points)):
         member = members[peer]
         role = f"tier {member.tier}" if has_tiers else "trainer"
-        work = member.points / (points or 1)
+        share = member.points / (points or 1)
         yield {
             "peer": Cell(seen.name_of(peer), "own" if peer in local else "", peer),
             "role": Cell("witness" if member.tier < 0 else role),
             "device": Cell(member.device),
             ">tokens/s": Cell(show_count(member.tokens_per_s) if member.tokens_per_s else ""),
             ">this round": Cell(f"{member.samples / samples:.0%}" if member.samples else ""),
-            ">all work": Cell(f"{work:.0%}" if work else "", bar=work),
+            ">all work": Cell(f"{share:.0%}" if share else "", bar=share),
         }
 
 

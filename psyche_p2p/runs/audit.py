@@ -127,9 +127,8 @@ def _find_snapshot(
     """Find the newest valid snapshot from which a round can be re-executed."""
     store = BlobStore(StoreFolders(folder.store), max_bytes=0)
     for offer in read_offers(folder.snapshots):
-        # `is_start` checks that a replay of the round can begin at this snapshot.
-        is_early = is_start(history, offer, index, config.optimizer.pipeline_depth)
-        if is_early and not find_parameters_fault(store, config, offer, history.agreed_roots):
+        can_replay = is_start(history, offer, index, config.optimizer.pipeline_depth)
+        if can_replay and not find_parameters_fault(store, config, offer, history.agreed_roots):
             return offer
     raise StorageError(
         f"no weights in {str(folder.root)!r} from which round {index} can be re-executed",

@@ -18,6 +18,7 @@ from psyche_p2p.training.devices.select import DEVICE_HELP
 from psyche_p2p.training.teacher import open_teacher
 
 TEACHER_HELP = "A model directory, or the URL of a vLLM or SGLang server (http://...)."
+_SCORE_BYTES = 4  # one float32 per token
 
 
 @click.command(
@@ -82,7 +83,7 @@ def score(
         longest=longest,
     )
     scorer = open_teacher(place, api, device, VOCAB_SIZE)
-    size_bytes = 4 * int(conversations.starts[scoring.conversations])
+    size_bytes = _SCORE_BYTES * int(conversations.starts[scoring.conversations])
     with show_progress("scoring", size_bytes) as on_done:
         scores = score_conversations(conversations, scorer, scoring, out, on_done)
     if for_megatron and not (out / MEGATRON).exists():
@@ -97,7 +98,7 @@ def score(
 def _copy_for_megatron(scores: Scores, folder: Path) -> None:
     """Export scores for all conversations, so that their indices match the token dataset's."""
     starts = scores.conversations.starts
-    with show_progress("for Megatron", 4 * int(starts[-1])) as on_done:
+    with show_progress("for Megatron", _SCORE_BYTES * int(starts[-1])) as on_done:
         rows = (scores[number] for number in range(len(scores.conversations)))
         write_megatron_scores(rows, folder, on_done)
     click.echo("Megatron's own GPTDataset ignores the scores: weigh the tokens yourself", err=True)

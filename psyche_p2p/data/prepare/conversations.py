@@ -24,6 +24,8 @@ from psyche_p2p.data.tokens import (
     read_dataset_info,
 )
 
+_TOKEN_BYTES = 4
+"""The width of a stored token. Only tokens of 4 bytes have room for the loss-mask bit."""
 _TOKENS_AT_ONCE = 16 << 20
 _PADDING = without_prediction(np.array([PADDING]))[0] | READ_ONLY
 """`PADDING` in the encoding of a file. It precedes a conversation that would otherwise span two
@@ -63,5 +65,5 @@ def open_conversations(
     if read_dataset_info(folder).encoder != HarmonyEncoder().digest.hex():
         cure = "make it with psyche-peer data prepare --format synth"
         raise DataError(f"{str(folder)!r} holds other tokens than SYNTH's conversations", cure)
-    manifest, tokens = open_token_files(folder, ("*.bin",), 4, VOCAB_SIZE, on_progress)
+    manifest, tokens = open_token_files(folder, ("*.bin",), _TOKEN_BYTES, VOCAB_SIZE, on_progress)
     return Conversations(manifest, tokens, gpt_oss_dialect())

@@ -207,7 +207,7 @@ def prepare(
         if again:
             _remove(folder, (MANIFEST, PREPARE_CHECKPOINT, DATASET_INFO, TOKENIZER, *_TOKEN_FILES))
         if (folder / MANIFEST).exists():
-            return _finished(plan, folder)
+            return _read_finished(plan, folder)
         progress = _read_checkpoint(folder, plan.fingerprint)
         entries = [ManifestEntry(name, size, bytes.fromhex(d)) for name, size, d in progress.files]
         _require_intact(folder, Manifest("", tuple(entries)))
@@ -536,7 +536,7 @@ def _finish(
     return manifest
 
 
-def _finished(plan: Preparation, folder: Path) -> Manifest:
+def _read_finished(plan: Preparation, folder: Path) -> Manifest:
     """Return the manifest of an already complete dataset; raise if another plan produced it."""
     if read_dataset_info(folder).fingerprint != plan.fingerprint:
         raise DataError(f"{str(folder)!r} was prepared from other inputs or settings", _START_OVER)
