@@ -15,6 +15,7 @@ from psyche_p2p.net.dht.records import CLOCK_TOLERANCE_S
 from psyche_p2p.node.peer_directory import PeerDirectory
 
 _WATCH_S = 10.0
+"""Seconds between two comparisons, in a small run."""
 _ASKED_PEERS = 4
 _REMEDY = "set the wrong one right, for instance with: timedatectl set-ntp true"
 _log = get_logger(__name__)
@@ -52,7 +53,10 @@ async def watch_clocks(
 
 
 async def _measure_lead_s(client: BulkClient, contact: Contact, clock: Clock) -> float:
-    """Return a peer's clock minus ours, less all that a slow link or a sleep could explain."""
+    """Return the seconds by which a peer's clock is ahead of ours; negative if it is behind.
+
+    Any difference that a slow link or a sleep during the call could explain is left out.
+    """
     asked_ms = clock.time_ms()
     theirs_ms = await client.time_ms(contact)
     answered_ms = clock.time_ms()

@@ -1,6 +1,9 @@
 """First stage of a peer: enter the network, identify the run, and get admission and consent.
 
 Admission comes before the operator's consent, and consent before any file of the run is written.
+
+A follower is a peer that joins its owner's later runs unasked. A ticket is this peer's proof of an
+invitation, and a knock is a request for one, which the owner grants by typing a code.
 """
 
 from __future__ import annotations
@@ -68,6 +71,7 @@ from psyche_p2p.node.succession.search import (
 from psyche_p2p.wire.messages import Ticket
 
 _KEPT_ADDRESSES = 16
+"""The most addresses that a follower remembers for finding its owner's next run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +97,7 @@ class LocalPeer:
 
 @dataclass(frozen=True, slots=True)
 class Admission:
-    """This peer's credentials for a run; `inviter` needs the owner's key."""
+    """This peer's credentials for a run. `inviter` is None unless it has the owner's key."""
 
     rules: Rules
     ticket: Ticket | None
@@ -139,7 +143,7 @@ async def connect(stack: AsyncExitStack, local: LocalPeer, options: PeerOptions)
     trust = MemberTrust(local.clock)
     if config is None:
         network = await local.host.enter_network(stack, options, local.identity, emit)
-        # A recorded successor is not looked for: all may have left it for the next.
+        # A recorded successor is not looked for in the network: all of its peers may have moved on.
         config = recall_successor(local.home, options.run)
         if config is None:
             config = await find_config(
@@ -225,7 +229,11 @@ def _make_lookup(
 
 
 def _load_admission(local: LocalPeer, options: PeerOptions, config: RunConfig) -> Admission:
-    """Find this peer's ticket. A founder has no peers to ask: the rules alone must admit it."""
+    """Find this peer's ticket and, if it is here, the owner's key.
+
+    Raises Superseded if the run has a known successor, and Rejected if it lacks an owner's
+    signature that it needs. A founder has no peers to ask, so the rules alone must admit it.
+    """
     rules = rules_of(config)
     now_ms = local.clock.time_ms()
     if (successor := read_successor(local.home.locate_run(rules.run_id))) is not None:
@@ -289,7 +297,8 @@ def _is_unknown_on_lan(home: Home, options: PeerOptions, config: RunConfig) -> b
 def _must_knock_to_follow(local: LocalPeer, options: PeerOptions, admission: Admission) -> bool:
     """Return True if this peer is about to follow an owner that only a knock can vouch for.
 
-    The operator's own code does so, if it also admits to later runs.
+    No knock is needed if the operator gave an invite code that is for an open run, or that also
+    admits to the owner's later runs.
     """
     following = read_following(local.home)
     code = options.invite_code
@@ -328,7 +337,7 @@ async def _prepare_run(
 
 
 def _record_admission(local: LocalPeer, run: LocalRun, admission: Admission) -> None:
-    """Keep the ticket for a restart. A follower also notes its owner, and how far it has come."""
+    """Keep the ticket for a restart. A follower also records its owner and the run it joined."""
     config = run.config
     options = run.options
     ticket = admission.ticket

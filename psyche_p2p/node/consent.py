@@ -38,10 +38,11 @@ class Consent:
     run: str
     lineage: Lineage
     terms: frozenset[str]
-    """What other options could add within the run; see `list_terms`."""
+    """What was permitted, such as contacting a host; see `list_terms`. Options can change it."""
     file_uses: frozenset[str]
     """The local files that are read, by hash, and what is served to whom."""
     sizes: dict[str, int]
+    """The model's number of parameters, and the bytes of memory, disk and downloads."""
 
     @classmethod
     def of(cls, config: RunConfig, options: PeerOptions, footprint: Footprint) -> Consent:
@@ -57,7 +58,7 @@ class Consent:
         return cls(run_id(config).hex(), Lineage.of(config), terms, file_uses, sizes)
 
     def list_excess(self, needed: Consent) -> list[str]:
-        """List what another run needs beyond this."""
+        """List what the consent `needed` permits beyond this one."""
         larger = [name for name, size in needed.sizes.items() if size > self.sizes.get(name, 0)]
         return [
             *(f"more {name}" for name in larger),
@@ -80,8 +81,9 @@ async def obtain_consent(
     The run's directory is created only then, and records the answer. The operator is asked again
     only if other options add a host, a download or a local directory to the footprint. A run file,
     or a run that this home's owner key has signed, is the operator's own choice, and needs no
-    confirmation unless it contacts a web server. Nor does a run within what a follower agreed to,
-    or on any other machine the owner's successor that takes no more than an accepted run did.
+    confirmation unless it contacts a web server. A follower is not asked about a run within its
+    agreed limits. Any other peer is not asked about the owner's successor of an accepted run, if
+    the successor takes no more than that run did.
 
     Args:
         prompt: None if the peer has no terminal.
@@ -105,7 +107,8 @@ async def obtain_consent(
     is_own = options.run_file is not None or is_signed_here
     must_ask = not is_own or options.follows or bool(footprint.hosts.public)
     other_way = "raise --limits" if options.follows else "add --yes"
-    # The first case that applies decides: a new following, or else an earlier agreement.
+    # The first case that applies decides: an owner that is newly followed, this run's own consent,
+    # a follower's limits, or the consent to a run that this one continues.
     if options.follows and (following is None or following.owner != config.run.owner):
         limits = options.limits or Limits()
         summary.append(f"follows:  this owner into later runs, unasked within {limits} (--limits)")
@@ -210,6 +213,7 @@ def describe_footprint(
 async def _ask(
     summary: Sequence[str], options: PeerOptions, prompt: Prompt | None, other_way: str
 ) -> None:
+    """Show the summary, and raise ConfigError unless the operator accepts it or gave --yes."""
     if prompt is not None and not options.assume_yes:
         with activity("waiting for your consent"):
             is_accepted = await confirm(prompt, "\n".join([*summary, "Join this run?"]))
@@ -243,7 +247,7 @@ def list_terms(options: PeerOptions, footprint: Footprint) -> frozenset[str]:
 
 
 def _list_file_uses(config: RunConfig, options: PeerOptions, footprint: Footprint) -> Iterator[str]:
-    """Yield what a run id fixes about this machine's files, and a successor could change."""
+    """Yield a run's uses of this machine's files, which a successor could change."""
     if footprint.local_patterns:
         for place in list_places(config.data):
             for pattern in place.files:
@@ -277,7 +281,10 @@ def _list_earlier_consents(home: Home, config: RunConfig) -> list[Consent]:
 
 
 def count_missing(size_bytes: int, directory: Path) -> int:
-    """Subtract the allocated blocks of a directory: partly downloaded files are sparse."""
+    """Return how many of `size_bytes` a directory does not hold yet.
+
+    It counts allocated blocks and not file sizes, because partly downloaded files are sparse.
+    """
     blocks = 0
     for path in directory.rglob("*"):
         with suppress(FileNotFoundError):  # the trainer renames the files that it has finished

@@ -68,13 +68,23 @@ from psyche_p2p.node.tasks import TaskTree, forward
 from psyche_p2p.wire import Phase, Withdraw
 
 LINGER_S = 3.0
-"""Time that a peer stays after the run's end, so that others can fetch the last block."""
-_FLUSH_S = 0.2  # for the gossip of this peer's share of the last evaluation
-_RESULT_PATIENCE_S = 15.0  # a holder that is online finds this peer within 10 s
+"""Seconds that a peer stays after the run's end, so that others can fetch the last block."""
+_FLUSH_S = 0.2
+"""The fewest seconds left for gossiping this peer's share of the last evaluation."""
+_RESULT_PATIENCE_S = 15.0
+"""Seconds to wait for the final weights before the operator is told which machines have them.
+
+Such a machine, if it is online, finds this peer within 10 s.
+"""
 _LEAVE_ATTEMPTS = 4
 _LEAVE_INTERVAL_S = 0.5
-_WAL_PRUNE_INTERVAL = 32  # heights
-_CLOCK_STEP_MS = 50  # less may be the time between reading the two clocks
+_WAL_PRUNE_INTERVAL = 32
+"""The number of blocks between two prunings of the WAL, and the number whose records stay."""
+_CLOCK_STEP_MS = 50
+"""Milliseconds by which the wall clock must move against the uptime to count as a step.
+
+A smaller difference may just be the time between reading the two clocks.
+"""
 _log = get_logger(__name__)
 
 
@@ -270,10 +280,12 @@ class Driver:
         if is_new_epoch and (kept := services.run.options.kept_blocks):
             self._synced.log.prune(kept)  # between epochs, where no round waits
         if height % _WAL_PRUNE_INTERVAL == 0:
-            # with the rest, a sole voter can decide again the blocks that its partner lacks
+            # The newest records stay: with them, a sole voter can decide again the blocks that its
+            # partner lacks.
             self._synced.wal.forget_through(Height(height - _WAL_PRUNE_INTERVAL))
         if is_new_epoch or state.rewind_points != step.before.rewind_points:
-            self._synced.log.back_up(state)  # it has the root of a snapshot that peers keep
+            # Such a state has the root of a snapshot that peers keep.
+            self._synced.log.back_up(state)
         for event in report_step(step.before, state, step.decided.block):
             self._dispatch(event)
         self._idle.on_block(step.before, state)
@@ -284,7 +296,7 @@ class Driver:
             self._released.set()
 
     def _renew_invite_code(self, before: State, state: State) -> None:
-        """Publish a new code when an epoch begins to train, or the last admits too few machines."""
+        """Publish a new code when an epoch begins to train, or the old one admits too few."""
         advertiser = self._services.advertiser
         inviter = self._services.admission.inviter
         block = self._get_trusted_block()
@@ -298,7 +310,7 @@ class Driver:
             advertiser.publish_invite_code(block, _count_awaited(state))
 
     def _serve(self, state: State, view: View) -> None:
-        """Show other peers this one's height, and whether they can recover a lost WAL by it."""
+        """Update what this peer tells others: its height, and whether its WAL is recovering."""
         is_recovering = self._member.wal_state.is_recovering_at(Height(state.height + 1))
         self._services.served.follow(state, view, is_recovering=is_recovering)
 
@@ -368,7 +380,10 @@ class Driver:
         return result
 
     async def wait_for_last_work(self) -> None:
-        """Let a finished run's result be saved, unless this peer still lacks its weights."""
+        """Wait until a finished run's last work is done here.
+
+        Returns at once if the run is not finished, or this peer still lacks the final weights.
+        """
         if self._member.is_finished and not self._model.is_behind:
             await self._has_finished.wait()
 
@@ -422,7 +437,9 @@ class Driver:
                 break
         if self._is_active(self._member.state):
             _log.info("left before a block recorded it")
-        elif was_decider:  # it made that block alone, and its successor needs it
+        elif was_decider:
+            # Of two voters, the decider alone signs blocks. It made the block that records its
+            # leaving, and the other peer has yet to fetch that block.
             await asyncio.sleep(LINGER_S)
 
     def _is_active(self, state: State) -> bool:
@@ -434,7 +451,7 @@ class Driver:
 
 
 def _read_offset_ms(clock: Clock) -> int:
-    """Return what turns the uptime into the wall time."""
+    """Return the milliseconds to add to the uptime to get the wall time."""
     return clock.time_ms() - int(clock.monotonic_s() * 1000)
 
 

@@ -19,7 +19,7 @@ from psyche_p2p.wire.messages import Ticket
 
 DOWNLOAD_DATA = "download data"
 DOWNLOAD_BASE = "download base model"
-"""Two of the terms of a consent. A follower agrees to a size of downloads in their place."""
+"""Two terms of a consent that a follower need not have: its download limit replaces them."""
 _HOUR_MS = 3_600_000
 _POLL_S = 60.0
 
@@ -33,17 +33,20 @@ class Following:
     terms: tuple[str, ...]
     """The hosts, local directories and roles that were agreed to."""
     ticket: Ticket | None
-    """The standing invitation."""
+    """The standing invitation, which admits this peer to all of the owner's runs."""
     addresses: tuple[str, ...]
     """Where the owner's runs were found."""
     run: str | None = None
     """The id of the last run that was joined; None if its training was spoiled."""
     number: int = 0
-    """The number of `run`. Only a higher one is joined, so that no run can be replayed."""
+    """The number of `run` among its owner's runs (`founding.get_number`).
+
+    Only a run with a higher number is joined, so that nobody can replay an old announcement.
+    """
     since_ms: int = 0
     """The time at which `run` was joined."""
     is_finished: bool = False
-    """True once `run` is over. It is then served until the next begins, which takes no hours."""
+    """True once `run` is over. Serving it until the next run does not count against the hours."""
 
     @property
     def until_ms(self) -> int:
@@ -51,7 +54,7 @@ class Following:
         return self.since_ms + round(self.limits.hours * _HOUR_MS)
 
     def is_next(self, config: RunConfig) -> bool:
-        """Return True for the run that was joined last, and the owner's later announcements."""
+        """Return True for a run signed by the owner that is the last one joined, or a later one."""
         is_owners = config.run.owner == self.owner and is_announced(config)
         is_last = run_id(config).hex() == self.run
         return is_owners and (is_last or get_number(config) > self.number)
@@ -83,7 +86,10 @@ class LimitReached(ResourceError):
 
 
 async def watch_hours(following: Following, clock: Clock) -> None:
-    """Raise LimitReached in time, by the wall clock: it goes on while the machine sleeps."""
+    """Raise LimitReached once the agreed hours are over.
+
+    It polls the wall clock, which goes on while the machine sleeps.
+    """
     while True:
         if (left_ms := following.until_ms - clock.time_ms()) <= 0:
             raise LimitReached(f"the run has had its {following.limits.hours:g} hours")

@@ -31,11 +31,14 @@ from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_update
 
 _FLOAT_BYTES = 4
 _NODE_BYTES = 200 << 20
-"""The memory of the node and its libp2p daemon, apart from updates."""
+"""The bytes of memory that the node and its libp2p daemon take, apart from updates."""
 _UPDATE_COPIES = 8
-"""The updates that the node validates and serves at one time."""
+"""The number of updates that the node has in memory at one time, to validate and serve them."""
 _FURTHER_COPIES = 3
-"""Of the tokenizer: in a checkpoint that is being written, in the result, and in the best one."""
+"""The number of copies of the tokenizer beyond those in the kept checkpoints.
+
+They are in a checkpoint that is being written, in the result, and in the best checkpoint.
+"""
 _LOCAL_PROVIDERS = ("tokens", "parquet")
 
 
@@ -44,7 +47,7 @@ class Footprint:
     """The effects of taking part in a run. The defaults describe a witness."""
 
     store_bytes: int
-    """The most disk that updates and weights may take."""
+    """The most disk space that updates and weights may take."""
     hosts: HostPolicy
     """Every web server that may be contacted. Peers are not listed."""
     local_patterns: tuple[str, ...] = ()
@@ -61,7 +64,7 @@ class Footprint:
     """The weights and optimizer moments, which a joining peer downloads from other peers."""
     checkpoint_bytes: int = 0
     memory_bytes: int = 0
-    """The peak of all of the peer's processes, if it trains on a CPU."""
+    """The peak memory of all of the peer's processes, if it trains on a CPU."""
     serves_data: bool = False
     serves_base: bool = False
 
@@ -172,9 +175,9 @@ def estimate_peer_bytes(
     """Estimate the peak memory of all processes of a peer that trains on a CPU, between audits.
 
     Args:
-        precision: That of a LoRA run's base model.
-        micro_batch: 0 for the default.
-        recomputes: With activation checkpointing.
+        precision: The precision of a LoRA run's base model.
+        micro_batch: The samples in one forward pass; 0 for the default.
+        recomputes: True if the trainer uses activation checkpointing.
     """
     size = micro_batch or limit_cpu_micro_batch(config, tier, config.rounds.global_batch_size)
     if config.model.lora.rank:

@@ -1,13 +1,14 @@
 """Founding: how a template becomes a run with exactly one genesis, announced by its owner.
 
-The run id covers the founder's key and a nonce. Drawing the nonce leaves a permit in the founder's
-home. A peer signs a genesis only if it finds that permit, and deletes it before any other peer sees
+A template is a run file without a founder and a nonce. The run id covers the founder's key and
+the nonce. Drawing the nonce leaves a permit, which is a small file, in the founder's home. A
+peer signs a genesis only if it finds that permit, and deletes it before any other peer sees
 the genesis. No key and no run file can restore it, so a founder that has lost its log can only
 fetch the log again, or found a run with another id.
 
 Anyone can name an owner in a configuration. The owner's signature in it announces the run as the
-owner's own, and the nonce begins with its number among these announcements. That is the founding
-time, raised if need be above the owner's earlier runs: a clock may have been wrong.
+owner's own, and the nonce begins with a number that orders these announcements. The number is the
+founding time in ms, raised if need be above the owner's earlier numbers: a clock may be wrong.
 """
 
 from __future__ import annotations
@@ -45,8 +46,9 @@ def found_run(
 ) -> RunConfig:
     """Make a run of a template, and permit this home's peer to sign its genesis.
 
-    Without an owner in the template, the run gets this home's, unless it names all its voters. A
-    founding that was interrupted before its genesis is taken up again: joiners may be waiting.
+    A template without an owner gets this home's owner key, unless it names authorities, or its
+    allowlist has the founder and enough members to begin. A founding that was interrupted before
+    its genesis is taken up again: joiners may be waiting.
     """
     founder = home.identity().peer_id
     members = template.members
@@ -83,7 +85,7 @@ def _find_last_number(template: RunConfig, home: Home) -> int:
 
 
 def sign_run(config: RunConfig, owner: Identity | None) -> RunConfig:
-    """Return the run with its owner's signature; without the key, with none."""
+    """Return the run with its owner's signature, or with an empty one if `owner` is None."""
     blank = _with_run(config, signature="")
     if owner is None:
         return blank
@@ -138,7 +140,7 @@ def read_successor(folder: RunFolder) -> RunConfig | None:
 
 
 def get_number(config: RunConfig) -> int:
-    """Return a run's number among its owner's announcements."""
+    """Return the number at the start of a run's nonce, which orders its owner's runs."""
     return int(config.run.nonce[: 2 * _NUMBER_BYTES], 16)
 
 
@@ -156,7 +158,7 @@ def find_owner_key(config: RunConfig, home: Home, run_file: Path | None) -> Iden
 
 
 def copy_founding(founded: RunConfig, config: RunConfig) -> RunConfig:
-    """Return `config` with what the founding of another run has filled in, to compare the two."""
+    """Return `config` with the values that founding filled into `founded`, to compare the two."""
     values = {key: getattr(founded.run, key) for key in _FOUNDING_KEYS}
     values["owner"] = config.run.owner or founded.run.owner
     return _with_run(config, **values)
@@ -177,7 +179,10 @@ def require_can_found(config: RunConfig, options: PeerOptions) -> None:
 
 
 def records_founding(run_file: Path) -> bool:
-    """Return True for the file of a writable run directory. Any other file stays a template."""
+    """Return True if `record_founding` writes to this file: a writable run directory's run file.
+
+    Any other file stays a template.
+    """
     return run_file.name == RUN_FILE and os.access(run_file.parent, os.W_OK)
 
 

@@ -12,7 +12,10 @@ from psyche_p2p.wire import Phase, Role
 from psyche_p2p.wire.records import Member, OpenRound
 
 _BACKOFF = 4
-"""An idle trainer is benchmarked in an epoch's 1st, 4th, 16th, ... idle round."""
+"""The factor by which the intervals between an idle trainer's benchmarks grow.
+
+The trainer is benchmarked in an epoch's 1st, 4th, 16th, ... idle round.
+"""
 
 
 class IdleWatch:
@@ -37,8 +40,8 @@ class IdleWatch:
         self._told: set[events.IdleReason] = set()
         self._idle_epoch: EpochIndex | None = None
         self._has_trained = False
-        self._idle_rounds = 0  # of this epoch
-        self._next_benchmark = 0  # in idle rounds
+        self._idle_rounds = 0  # the idle rounds so far in this epoch
+        self._next_benchmark = 0  # the value of `_idle_rounds` at which one is due
 
     def on_block(self, before: State, after: State) -> None:
         """Check the newest round, if this block opened one that could have had a slot for us."""
@@ -72,6 +75,7 @@ def explain_idleness(state: State, opened: OpenRound, me: Member, config: RunCon
     """Return the reason why an active trainer has no slot in a round, and the remedy if any."""
     sample_ms = 1000 * state.rules.sequence_length // max(1, me.tokens_per_s)
     needed_ms = sample_ms + me.join.capabilities.step_ms
+    # A speed of 0 is how the log says "unknown".
     if me.tokens_per_s and 0 < opened.planned_ms < needed_ms:
         detail = (
             f"one sample and an optimizer step take {needed_ms / 1000:.2f} s here, "
@@ -89,6 +93,7 @@ def explain_idleness(state: State, opened: OpenRound, me: Member, config: RunCon
 
 
 def _list_remedies(me: Member, config: RunConfig, factor: float) -> Iterator[str]:
+    """Yield the remedies for a trainer that needs `factor` times the planned length of a round."""
     if me.join.tier < config.model.max_tier:
         yield f"a smaller sub-model (--tier {me.join.tier + 1})"
     if not config.model.lora.rank and config.model.architecture != "custom":

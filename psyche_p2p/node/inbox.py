@@ -72,7 +72,7 @@ class Inbox:
         while True:
             envelope = await gossip.receive()
             has_room = self._dispatcher.inputs.qsize() < _MAX_QUEUED_INPUTS
-            # the pool itself calls `on_envelope` for each statement that is new to it
+            # The pool itself calls `on_envelope` for each statement that is new to it.
             if has_room and not statements.add(envelope):
                 self.on_envelope(envelope)
 

@@ -42,7 +42,7 @@ class SyncedLog:
     is_returning: bool
     """True if an earlier process with this identity may have signed statements in the run."""
     is_compared: bool
-    """False if the fork check has found no peer, or has left out a silent one."""
+    """False if the check for forks had no peer to ask, or left out one that did not answer."""
 
 
 class ReplayObserver:
@@ -60,9 +60,10 @@ class ReplayObserver:
 
 
 def has_taken_part(peer: PeerId, state: State) -> bool:
-    """Return whether the log knows a peer whose present process has not asked to join yet.
+    """Return whether the log shows that a peer has been in the run before.
 
-    An account is dropped only after everything it could have signed for is long decided.
+    Call it before the peer's present process asks to join. The log drops an account only after
+    everything that its peer could have signed is long decided.
     """
     is_authority = peer in state.rules.authorities and state.height > 0
     return is_authority or state.find_account(peer) is not None
@@ -126,9 +127,10 @@ async def _open_log(services: RunServices, others: OtherPeers) -> BlockLog:
 async def _fetch_lost_blocks(
     services: RunServices, state: State, log: BlockLog, wal: FileWal, replay: ReplayObserver
 ) -> State:
-    """Poll the run's peers until the log reaches its backup, or the votes that the WAL has.
+    """If the log has lost blocks, poll the run's peers until it has the needed ones again.
 
-    A member that began earlier could not vote, and would go back to old weights.
+    It needs the blocks up to its backup, or up to the one before the WAL's oldest record if that is
+    lower. A member that started from an earlier block could not vote, and would load old weights.
     """
     if log.backup is None or state.height >= log.backup.height:
         return state
@@ -159,7 +161,10 @@ def _require_welcome(services: RunServices, state: State) -> None:
 
 
 async def _use_permit(services: RunServices, ready: Ready | None, wal: FileWal) -> None:
-    """Sign and store the genesis. It is served only afterwards, so a crash may repeat any step."""
+    """Sign and store the genesis, and delete the permit that allowed it (`founding.py`).
+
+    The genesis is served only afterwards, so any step may safely be repeated after a crash.
+    """
     run = services.run
     local = services.local
     if not run.folder.log.exists():

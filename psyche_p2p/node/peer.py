@@ -4,6 +4,9 @@
 
 All decisions within a run are made by the sans-IO `member.MemberCore`. The stages begin again for a
 successor, for a followed owner's next run, and when a full disk has room again.
+
+A successor is a run with a new id that goes on from another's state. A follower is a peer that
+joins all later runs of one owner unasked, within limits that its operator has agreed to.
 """
 
 from __future__ import annotations
@@ -82,6 +85,7 @@ _LEAVING_REASONS: dict[type[PsycheError], str] = {
     Superseded: "moves to a later run",
     LimitReached: "its agreed hours are over",
 }
+"""For each error on which a peer leaves in order, the reason that it announces."""
 _SERVING = "serving the result until Ctrl-C"
 _POLL_S = 1.0
 _log = get_logger(__name__)
@@ -125,11 +129,11 @@ class Peer:
         self._run: LocalRun | None = None
         """The run that was last connected to."""
         self._refused: set[str | None] = set()
-        """The runs that a follower does not try again."""
+        """The ids of the runs that a follower has passed over and does not try again."""
         self._driver: Driver | None = None
         """None until the block log is synced."""
         self._is_started_to_serve = False
-        """True if the run was finished already, and this peer has not come only for its result."""
+        """True if the run was finished when this peer started, and the peer stays to serve it."""
 
     async def run(self, stop: asyncio.Event) -> TrainedModel | None:
         """Take part until there is no further run or `stop` is set. Unrecoverable errors propagate.
@@ -143,7 +147,7 @@ class Peer:
             return await self._take_part_in_runs(stop)
 
     async def _take_part_in_runs(self, stop: asyncio.Event) -> TrainedModel | None:
-        """Start the stages again after each change of run, and each fault that a start cures."""
+        """Start the stages again after each change of run, and each fault that a restart cures."""
         while not stop.is_set():
             is_waiting = self._options.follows and self._options.run is None
             if is_waiting and await finish_unless(stop, self._await_next_run()) is None:
@@ -206,7 +210,11 @@ class Peer:
         return read_following(self._home) if self._options.follows else None
 
     def _pass_over(self, error: PsycheError) -> None:
-        """Let a follower wait for another run than one that it cannot or may not take part in."""
+        """Have a follower skip the run that raised `error`, and wait for another.
+
+        Raises `error` on a peer that follows no owner, or has yet to join the run its operator
+        named.
+        """
         following = self._read_following()
         if following is None or self._is_first_join:
             raise error
@@ -225,7 +233,7 @@ class Peer:
 
     @property
     def _is_first_join(self) -> bool:
-        """True while the run that the operator has named is not joined: its errors are theirs."""
+        """True until the run that the operator named is joined. Its errors go to the operator."""
         return self._run is None and self._options.invite_code is not None
 
     async def _await_next_run(self) -> RunConfig | None:
@@ -314,7 +322,10 @@ class Peer:
         return await self._hold_result(services, self._driver, tree, result, stop)
 
     async def _give_up(self, driver: Driver, failure: TrainingSpoiled) -> TrainedModel:
-        """Leave a spoiled run. A follower keeps its result, and passes the run over for good."""
+        """Leave a spoiled run, and return an earlier checkpoint as its result.
+
+        A follower hands that result to `keep` and raises `failure`, so that it passes the run over.
+        """
         result = await driver.give_up(failure)
         following = self._read_following()
         if following is None:
@@ -332,7 +343,10 @@ class Peer:
         result: TrainedModel | None,
         stop: asyncio.Event,
     ) -> TrainedModel | None:
-        """Serve a finished run to the members that missed its end, or say how to."""
+        """Serve a finished run to the members that missed its end, if this peer is meant to.
+
+        If the owner was away at the end, also tell the operator how to get the result to the owner.
+        """
         following = self._read_following()
         will_serve = following is not None or self._is_started_to_serve
         if result is not None and result.is_finished and _is_owner_away(services, driver.state):
@@ -423,7 +437,10 @@ class Peer:
         raise Superseded(config, later)
 
     async def _offer_successor(self, prompt: Prompt) -> None:
-        """Ask once in each stall for lack of a quorum whether to go on; the stall may end first."""
+        """Offer to go on in a successor whenever the run loses its quorum, once in each stall.
+
+        Raises _Abandoned if the operator agrees. The question is withdrawn if the stall ends first.
+        """
         history = self._dispatcher.history
 
         def find_lost_quorum() -> events.Stalled | None:
@@ -463,7 +480,7 @@ def _is_owner_away(services: RunServices, state: State) -> bool:
 
 
 def _is_started_to_serve(services: RunServices, state: State) -> bool:
-    """Return True if a peer that starts at this state stays once it has the result."""
+    """Return True if the run is finished at the peer's start, and the peer stays to serve it."""
     is_wanted = services.run.options.serves_result
     if is_wanted is None:  # without --serve, scripts and the Python API must return
         is_wanted = services.local.prompt is not None

@@ -3,6 +3,10 @@
 Addresses and certificates come from the DHT, membership from the block log. A member's certificate
 is trusted only if its join names that fingerprint. A finished run takes no more joins, so there
 every invited peer is trusted with a certificate that it has signed: it may have missed the end.
+
+Each peer has two endpoints: the members' server, for trusted certificates only, and the join
+endpoint, which answers anyone. A participant is a peer whose join the log holds, also while it
+waits to become a member.
 """
 
 from __future__ import annotations
@@ -28,8 +32,9 @@ _MAX_ATTEMPTS = 5
 MAX_KNOWN = 1024
 """Above this many records, peers that are in neither the run nor the DHT are evicted."""
 MAX_NON_MEMBERS = 128
-"""Non-members queried at a time: a response can take 3 MiB, and Sybil identities are free."""
-_FAST_REFRESH_S = 1.0  # while a trusted peer has not been found
+"""The most non-members that are queried: a response can take 3 MiB, and Sybil keys are free."""
+_FAST_REFRESH_S = 1.0
+"""Seconds between two lookups while a participant's record is missing, in a small run."""
 # A dropped member still follows the run; an ejected one is no longer answered.
 _TRUSTED = frozenset(MemberStatus) - {MemberStatus.EJECTED}
 _log = get_logger(__name__)
@@ -73,7 +78,7 @@ class PeerDirectory:
         self._is_trust_applied = True
         """False until `on_trust` has succeeded since `_trusted` last changed."""
         self._is_stale = asyncio.Event()
-        """Set to refresh at once, because the log has news."""
+        """Set when the log's membership has changed, to make `run` refresh at once."""
         self._has_changed = asyncio.Event()
         """Set by each new or moved record."""
 
@@ -92,7 +97,9 @@ class PeerDirectory:
             return
         is_let_in = self._me in wanted and self._me not in self._wanted
         self._wanted = wanted
-        if is_let_in:  # the calls that they refused before are worth another try
+        # The log has just admitted this peer, so calls that the others refused are worth another
+        # try.
+        if is_let_in:
             for peer in wanted:
                 self.notify_moved(peer)
 
@@ -101,7 +108,7 @@ class PeerDirectory:
         return self._entitled.union(self._wanted)
 
     def established(self) -> frozenset[PeerId]:
-        """Return the participants that are more than guests, which any identity can become."""
+        """Return the participants without the guests, who have only joined, as any key can."""
         return self.participants() - self._trust.guests
 
     def members(self) -> dict[PeerId, Contact]:
@@ -199,7 +206,7 @@ class PeerDirectory:
         self._has_changed.set()
 
     def notify_moved(self, peer: PeerId) -> None:
-        """Call `on_moved`."""
+        """Tell the callbacks in `on_moved` that a peer is worth another try."""
         for callback in self.on_moved:
             callback(peer)
 
@@ -234,7 +241,7 @@ def _list_entitled(state: State) -> frozenset[PeerId]:
 
 
 def _participants(state: State) -> dict[PeerId, Join]:
-    """Return the newest join of each applicant and each member that was not ejected."""
+    """Return the newest join of each applicant, entrant and member that was not ejected."""
     pairs = [(member.peer, member.join) for member in state.members if member.status in _TRUSTED]
     pairs += [(entry.peer, entry.join) for entry in (*state.applicants, *state.entrants)]
     joins: dict[PeerId, Join] = {}

@@ -149,6 +149,7 @@ def members_event(state: State) -> events.MembersListed:
     return events.MembersListed(
         peers=tuple(member.peer for member in members),
         names=tuple(member.join.name for member in members),
+        # -1 marks a witness, which trains no tier.
         tiers=tuple(
             member.join.tier if Role.TRAINER in member.join.roles else -1 for member in members
         ),
@@ -160,7 +161,7 @@ def members_event(state: State) -> events.MembersListed:
 
 
 def report_former(before: State | None, after: State) -> Iterator[events.FormerPoints]:
-    """Yield the points of peers that are no active members, if they are news since `before`."""
+    """Yield the points of peers that are not active members, if they have just left or changed."""
     known = {} if before is None else _count_former(before)
     now = _count_former(after)
     active = {member.peer for member in after.active_members}
@@ -171,7 +172,7 @@ def report_former(before: State | None, after: State) -> Iterator[events.FormerP
 
 
 def _count_former(state: State) -> dict[PeerId, int]:
-    """Return the points of the peers that are no active members, but for the banned ones."""
+    """Return the points of the peers that are neither active members nor banned."""
     hidden = {member.peer for member in state.active_members}
     hidden.update(account.peer for account in state.accounts if account.is_banned)
     return {peer: points for peer, points in count_points(state).items() if peer not in hidden}
@@ -180,6 +181,7 @@ def _count_former(state: State) -> dict[PeerId, int]:
 def report_losses(history: RunHistory) -> tuple[LossReport, ...]:
     """Return the latest training and held-out losses, for light clients."""
     curves = [
+        # The training loss is reported without a tier.
         (None, history.loss),
         *((Tier(tier), curve) for tier, curve in history.heldout.items()),
     ]
@@ -205,7 +207,7 @@ def _changes(before: State, after: State) -> Iterator[events.Event]:
         yield amended_event(after)
     changes = [*_membership(before, after), *_probation(before, after)]
     is_new_phase = after.phase is not before.phase
-    # every n rounds with n members, so that the event log grows at the same rate in any run
+    # A run of n members lists them every n rounds, so the event log grows at one rate in any run.
     is_time = after.closed_count % max(1, len(after.active_members)) == 0
     has_closed = after.closed_count > before.closed_count
     if (has_closed and is_time) or is_new_phase or changes:
@@ -374,7 +376,7 @@ def _log_audit(event: events.Audited, peer: str) -> None:
         _log.info("audit passed", **fields)
     elif event.verdict == "differ":
         _log.info("audit found a small difference", **fields)
-    elif event.limit:  # it abstained after a replay; one that could not replay has said so
+    elif event.limit:  # a replay took place; without one the limit is 0, and the auditor has warned
         remedy = "a lower learning rate (`run amend`), or fewer local steps"
         _log.warning("an audit is blind: rounding would hide a cheat", **fields, remedy=remedy)
 
@@ -383,6 +385,7 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
     match event:
         case events.RoundClosed():
             _progress_log.info("round closed", **_describe_round(event, history))
+        # The lowest tier is the largest model.
         case events.Evaluated() if event.tier == min(history.heldout):
             fields = {"heldout_loss": round(event.loss, 3), "rounds": event.param_round}
             first = history.heldout[event.tier].first

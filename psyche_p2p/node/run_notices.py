@@ -16,12 +16,16 @@ from psyche_p2p.node.services import RunServices
 from psyche_p2p.node.storage.home import DEFAULT_HOME
 
 _VERSION_INTERVAL_S = 3600.0
+"""The fewest seconds between two warnings about runs of another protocol version."""
 _MAX_LINES_PER_MEMBER = 3
 _log = get_logger(__name__)
 
 
 class VersionNotice:
-    """Tells a follower of runs with another protocol version, whose owner it cannot read."""
+    """Warns a follower's operator of runs with another protocol version.
+
+    This peer cannot read who owns such a run, so it may be the followed owner's.
+    """
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
@@ -35,12 +39,12 @@ class VersionNotice:
 
 
 class OwnSuccessorNotice:
-    """Tells of the successors that members have made without the owner's key."""
+    """Logs the successors that members have made on their own, without the owner's key."""
 
     def __init__(self, services: RunServices) -> None:
         self._services = services
         self._told: dict[PeerId, set[str]] = {}
-        """The nonces of the runs that were told of, by founder."""
+        """The nonces of the runs that have been logged, by founder."""
 
     async def examine(self, described: Description) -> bool:
         """Log a run if it is such a successor. Return False if that cannot be decided yet."""
@@ -70,7 +74,10 @@ class OwnSuccessorNotice:
         return True
 
     async def _advise_joining(self, config: RunConfig) -> str | None:
-        """Return the command that joins a successor. It lists the members, who need no voucher."""
+        """Return the command that joins a successor; None if no address is known for it.
+
+        The code needs no invitation, because a successor's allowlist has the earlier run's members.
+        """
         network = self._services.network
         peers = list((await network.discovery.lookup(run_id(config))).values())
         peers.sort(key=lambda found: found.peer != config.run.founder)

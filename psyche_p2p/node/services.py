@@ -64,7 +64,7 @@ class Advertiser:
         self._awaited = 0
         """With `_block`, the arguments of the last invite code, for when an address changes."""
         self._shown: object = None
-        """What the last code said, so that the operator does not get the same one again."""
+        """The last code's voucher and addresses, so that the operator is not shown it twice."""
         self._lan = AsyncExitStack()
         self._advertise_on_lan: Callable[[str], None] | None = None
 
@@ -92,7 +92,7 @@ class Advertiser:
                     self.publish_invite_code(self._block, self._awaited)
 
     def warn_if_unreachable(self) -> None:
-        """Tell a founder that has no hub which port to forward."""
+        """Tell the operator which port to forward, if only the LAN can reach this peer."""
         own = self._network.locate()
         if not (own.is_hub or self._options.bootstrap or self._options.listen.is_loopback):
             _log.warning(
@@ -104,7 +104,7 @@ class Advertiser:
     def publish_invite_code(self, block: TrustedBlock, awaited: int = 0) -> None:
         """Publish the run's invite code. Only the terminal gets one that holds an invitation.
 
-        It admits the `awaited` peers that round 0 still needs, and otherwise one.
+        A new invitation admits the `awaited` peers that round 0 still needs, and at least one.
         """
         self._block = block
         self._awaited = awaited

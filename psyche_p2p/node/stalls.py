@@ -1,4 +1,7 @@
-"""Why a run does not move, which machines it waits for, and how it can go on without them."""
+"""Why a run does not move, which machines it waits for, and how it can go on without them.
+
+A `Stalled` event with an empty remedy is a mere wait. With an empty cause too, it is `MOVING`.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,7 @@ async def watch_stalls(
 ) -> None:
     """Report each change in what the run waits for, until cancelled.
 
-    While no block comes, the voters are called: in a long round no vote would tell of a dead one.
+    While no block comes, the voters are called: a long round has no votes to reveal a dead voter.
     A cause counts once it has been seen twice in a row.
     """
     reported = MOVING
@@ -59,7 +62,10 @@ async def watch_stalls(
 
 
 def _explain_lost_votes(member: MemberCore, others: set[PeerId], home: Path) -> Stalled | None:
-    """Return the stall of a run that needs the vote of this peer, which may not cast it."""
+    """Return the stall of a run that needs this peer's vote, while its WAL forbids it to vote.
+
+    `others` are the other voters that are present. Returns None if there is no such stall.
+    """
     committee = committee_at(member.state)
     may_vote = member.wal_state.may_vote_at(Height(member.state.height + 1))
     is_needed = member.peer in committee and len(others) < compute_quorum(len(committee))
@@ -70,7 +76,7 @@ def _explain_lost_votes(member: MemberCore, others: set[PeerId], home: Path) -> 
 
 
 async def _call_voters(state: State, client: BulkClient, directory: PeerDirectory) -> set[PeerId]:
-    """Return the voters that answer a cheap request: that for the block after our last."""
+    """Return the voters that answer a cheap request, for the block after our last one."""
     contacts = directory.join_endpoints()
     answers = await ask_peers(
         (peer for peer in committee_at(state) if peer in contacts),
@@ -104,7 +110,8 @@ def explain_stall(
         remedy = "only those hold the whole model"
     else:
         remedy = f"{go_on}: {advise_continuing(home)}"
-    if len(away) >= quorum:  # they needed none of those that are here
+    # The absent voters are a quorum by themselves, so they may have gone on without the rest.
+    if len(away) >= quorum:
         absent = [peer for peer in list_whole_holders(state) if peer not in reachable]
         names = name_peers(state, absent or away)
         remedy = f"start {names} again, which may have trained on or hold the result; {remedy}"
@@ -122,7 +129,7 @@ def advise_continuing(home: Path, directory: Path | None = None) -> str:
 
 
 def list_whole_holders(state: State) -> list[PeerId]:
-    """List the members that train tier 0, also those that have left in this epoch."""
+    """List the members that train the full model (tier 0), also those that left in this epoch."""
     return [m.peer for m in state.members if Role.TRAINER in m.join.roles and m.join.tier == 0]
 
 

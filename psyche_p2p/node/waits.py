@@ -24,11 +24,13 @@ from psyche_p2p.net.tasks import cancel_all, report_bug
 from psyche_p2p.node.stalls import name_peers
 from psyche_p2p.wire import Phase
 
-# With the poll's delay, these keep the promise of 30 s or three rounds, whichever is longer.
+# A wait is reported after this many seconds or this many rounds, whichever takes longer. With the
+# poll's delay, that keeps the promise of 30 s or three rounds.
 _PATIENCE_S = 25.0
 _PATIENCE_ROUNDS = 2.5
 _POLL_S = 1.0
 _MEASURED_ROUNDS = 5
+"""The number of recent rounds whose median is taken as the length of a round."""
 
 
 class WaitWatch:
@@ -46,9 +48,9 @@ class WaitWatch:
         self._passed_rounds = 0
         """The rounds that have closed since then."""
         self._has_missed = False
-        """True if one of those has asked for this peer's update in vain."""
+        """True if one of these rounds had a slot for this peer, and closed without its update."""
         self._awake_s = 0.0
-        """The time for which this watch has been polling."""
+        """The seconds for which this watch has been polling, without any that the machine slept."""
         self._closed_s = deque[float](maxlen=_MEASURED_ROUNDS + 1)
         """The values of `_awake_s` at which the last rounds closed."""
 
@@ -109,7 +111,8 @@ class WaitWatch:
     def _compute_patience_s(self) -> float:
         if self._member is None:
             return _PATIENCE_S
-        # Stalls lengthen the rounds that were seen, and timeouts the log's estimate.
+        # Stalls inflate the rounds that were timed here, and timeouts inflate the log's estimate,
+        # so the shorter of the two counts.
         seen_s = [later - earlier for earlier, later in pairwise(self._closed_s)]
         # Rounds that this peer has not timed count as short, or one long round would pass as usual.
         seen_s += [0.0] * (_MEASURED_ROUNDS - len(seen_s))
@@ -159,7 +162,10 @@ def _explain_standstill(state: State, statements: Statements) -> Waiting:
 def _list_needs(
     state: State, statements: Statements
 ) -> Iterator[tuple[WaitReason, str, set[PeerId]]]:
-    """Yield what the phase needs, in order, with a template of words and the peers that owe it."""
+    """Yield the statements that the current phase needs, in the order in which they are due.
+
+    Each item is a reason, a text with `{}` for the peers' names, and the peers that still owe one.
+    """
     if state.phase is Phase.WARMUP:
         warm = _senders(s for s in statements.warm if s.message == warm_statement(state))
         entrants = {entrant.peer for entrant in state.entrants}

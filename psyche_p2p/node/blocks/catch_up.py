@@ -26,9 +26,13 @@ from psyche_p2p.node.tasks import TaskTree
 from psyche_p2p.wire import DecidedBlock
 
 _PULLED_BLOCKS = 64
+"""The most blocks that one request asks for."""
 _WATCH_S = 3.0
+"""Seconds without a new block after which a random peer is asked for blocks, in a small run."""
 _ANCHOR_WATCH_S = 15.0
+"""Seconds without a new block after which peers are asked for anchors, in a small run."""
 _REPLAY_BATCH = 256
+"""The number of blocks that a replay reads from the disk at a time."""
 _log = get_logger(__name__)
 OnState = Callable[[State], None]
 
@@ -116,7 +120,7 @@ async def _skip_old_epochs(
 
 
 async def watch_anchors(log: BlockLog, client: BulkClient, directory: PeerDirectory) -> None:
-    """Raise LeftBehind once the local log is stalled, and anchors prove that the run is not.
+    """Raise LeftBehind once the local log is stalled, and anchors prove that the run has gone on.
 
     Raise DamagedLog once a damaged entry was read. The remedy for both is to start again.
     """
@@ -200,6 +204,7 @@ class BlockPuller:
                 self._dispatch(BlocksReceived(blocks))
                 # The member verifies them. Its height then shows whether they were of any use.
                 await self._until_handled()
+                # Stop if the peer has no more blocks, or if the member has accepted none of them.
                 if len(blocks) < _PULLED_BLOCKS or self._member.state.height < first:
                     return True
         except PsycheError as error:

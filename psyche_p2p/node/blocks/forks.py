@@ -24,7 +24,7 @@ _COMPARED_PEERS = 8
 _COMPARE_S = 10.0
 _VERIFY_S = 60.0
 _FORK_CHECK_DELAY_S = 60.0
-"""Delay of the late fork check, so that peers that restart together have the same blocks."""
+"""Seconds that `compare_later` waits, so that peers that restart together have the same blocks."""
 _TRY_AGAIN = "try again later, through another --bootstrap, or with a newer invite code"
 _log = get_logger(__name__)
 
@@ -48,7 +48,10 @@ class JoinEndpoints(Protocol):
 async def select_sources(
     log: BlockLog, trusted: TrustedBlock, client: BulkClient, contacts: Sequence[Contact]
 ) -> Sequence[Contact]:
-    """Return the peers that have the trusted block; ForkedLog if neither they nor this one do."""
+    """Return the peers that have the trusted block.
+
+    Raises ForkedLog if none has it, and the local log does not reach its height either.
+    """
 
     async def has_it(contact: Contact) -> bool:
         found = await _fetch_hash(client, contact, trusted.height)
@@ -56,7 +59,9 @@ async def select_sources(
             _log.warning("a peer has another log", peer=short_id(contact.peer))
         return found == trusted.block_hash
 
-    if not trusted.height:  # every block and anchor is signed for one genesis
+    # Height 0 is the genesis. Every block and anchor is signed for one genesis, so it is enough to
+    # check our own.
+    if not trusted.height:
         require_trusted_block(log, trusted)
         return contacts
     answers = await ask_peers(contacts, has_it, timeout_s=_COMPARE_S)
@@ -137,7 +142,7 @@ async def _is_prefix(log: BlockLog, client: BulkClient, contact: Contact) -> boo
     last = await _find_last_block(client, contact, head)
     if last is None or log.find_hash(last.height) != compute_block_hash(last):
         return False
-    # Its log may go on by anchors, in place of blocks that it has pruned.
+    # A peer that seems to end earlier may only have pruned its blocks: it then has later anchors.
     return last.height == head or not await client.anchors(contact, Height(last.height + 1), 1)
 
 
@@ -165,7 +170,8 @@ async def _find_last_block(client: BulkClient, contact: Contact, head: int) -> B
 async def _verify_other(log: BlockLog, client: BulkClient, contact: Contact) -> None:
     """Verify a peer's log from the last anchor in common; ForkedLog where it contradicts ours."""
     heights = log.anchor_heights
-    # Bisect for the number of anchors in common. A hash covers all blocks before it.
+    # Bisect for the number of anchors in common: a block's hash covers all blocks before it. The
+    # anchors below index `same` are shared, and those from index `other` on are not.
     same = 0
     other = len(heights)
     while same < other:
@@ -186,7 +192,10 @@ async def _verify_other(log: BlockLog, client: BulkClient, contact: Contact) -> 
 
 
 def _require_same(log: BlockLog, contact: Contact, before: State, theirs: State) -> None:
-    """Compare a peer's verified state with our log, which has the last block of every epoch."""
+    """Raise ForkedLog if a peer's verified state `theirs` contradicts our log.
+
+    `before` is that peer's previous state. Even a pruned log has the last block of every epoch.
+    """
     ours = log.find_hash(theirs.height)
     # A block that we lack proves nothing, unless it ends an epoch that has ended here too.
     must_be_here = before.epoch < theirs.epoch <= log.epoch_start.epoch

@@ -34,11 +34,16 @@ from psyche_p2p.wire import Join
 from psyche_p2p.wire.commands import Admit, Genesis
 
 _MAX_REFUSED = 1024
+"""The most peers whose invalid responses are remembered."""
 _HEDGE_S = 2.0
 _FIRST_ANSWER_S = 8.0
-"""Less than a call's own deadline, after which silence looks like any passing failure."""
+"""Seconds that a roll call waits while no peer has answered.
+
+It is shorter than a call's own deadline, after which a silent peer could not be told from one whose
+call has merely failed.
+"""
 _POLLED = 4
-"""Peers that are asked whether a genesis exists, before all are asked which."""
+"""The number of peers that are asked whether a genesis exists, before all are asked for theirs."""
 
 
 async def make_genesis(config: RunConfig, ready: Ready, founder: Identity, join: Join) -> Genesis:
@@ -87,7 +92,8 @@ async def require_matching_genesis(
     if config.resume.param_root and not ready.first_roots:
         return  # the weights are fetched from peers
     roots = ready.roots
-    if genesis.param_roots[: len(roots)] != roots:  # a sub-model has only the first ones
+    # Roots run from the smallest model to the full one, so a sub-model has only the first ones.
+    if genesis.param_roots[: len(roots)] != roots:
         raise ModelError(
             "this software's initial weights differ from the run's",
             "use the version of psyche-p2p that the run was begun with",
@@ -98,6 +104,7 @@ async def _first_roots(config: RunConfig, ready: Ready) -> tuple[ParamRoot, ...]
     """Return the initial roots of every tier, also if the founder trains only a sub-model."""
     if not config.resume.param_root:
         roots = ready.roots
+        # There is one root for each tier held, so this is the full model.
         if len(roots) > config.model.max_tier:
             return roots
         # the trainer holds only a sub-model
@@ -129,10 +136,10 @@ class OtherPeers:
         self._refused: dict[PeerId, str] = {}
         """The reason for each invalid response, so that polling logs it only once."""
         self.silent: set[PeerId] = set()
-        """The peers that the last roll call has waited for in vain. They are not asked."""
+        """The peers that did not answer the last roll call. `list_contacts` leaves them out."""
 
     async def call_roll(self) -> None:
-        """Wait for sleeping machines once, so that no later step of the sync waits for them."""
+        """Call every peer and note the silent ones, so that no later step waits for them."""
         answers = await ask_peers(
             self._directory.join_endpoints().values(),
             lambda contact: self._client.log(contact, Height(1), 1),
@@ -141,7 +148,7 @@ class OtherPeers:
         self.silent = {contact.peer for contact in answers.pending}
 
     async def fetch_genesis(self, entropy: random.Random) -> LogHead | None:
-        """Return the log head that most peers report; None if a sample of them has none."""
+        """Return the log head that most peers report; None if the peers asked have none."""
         contacts = self.list_contacts()
         if len(contacts) > 2 * _POLLED:  # many joiners may be waiting for the founder
             some = entropy.sample(contacts, _POLLED)
@@ -156,7 +163,10 @@ class OtherPeers:
         return most_common_head(described)
 
     async def describe_schema(self, theirs: SchemaHash) -> str | None:
-        """Name the first field that differs in the schema with this hash, if a peer has that."""
+        """Name the first field in which the schema with hash `theirs` differs from ours.
+
+        Returns None if no peer serves that schema.
+        """
         await self._directory.refresh_with_retries()
         contacts = self.list_contacts()
         schema = await self._first(contacts, self._ask_schema, lambda it: schema_hash(it) == theirs)
@@ -165,7 +175,10 @@ class OtherPeers:
         return describe_schema_difference(self._ours.model_schema, schema)
 
     async def describe_data(self, theirs: bytes) -> str | None:
-        """Name the first file that differs in the manifest with this hash, if a peer has that."""
+        """Name the first file in which the manifest with hash `theirs` differs from ours.
+
+        Returns None if no peer serves that manifest.
+        """
         await self._directory.refresh_with_retries()
 
         def matches(manifest: Manifest) -> bool:
@@ -177,7 +190,7 @@ class OtherPeers:
         return describe_difference(decode_manifest(self._ours.manifest, "our own"), matching)
 
     def list_contacts(self) -> Sequence[Contact]:
-        """List the join endpoints of all peers but the silent ones."""
+        """List the join endpoints of all peers except the silent ones."""
         endpoints = self._directory.join_endpoints()
         return [contact for peer, contact in endpoints.items() if peer not in self.silent]
 

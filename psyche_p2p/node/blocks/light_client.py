@@ -43,7 +43,7 @@ class _Verified:
     """How far a log has been verified."""
 
     epoch_start: State
-    """The state at the start of the last state's epoch, from which its anchor is verified."""
+    """The state at the start of `state`'s epoch, against which that epoch's anchor is verified."""
     state: State
 
     def advance(self, state: State) -> _Verified:
@@ -72,7 +72,11 @@ class LightClient:
         return None if self._verified is None else self._verified.state
 
     async def look(self, on_state: Callable[[State], None] = lambda _: None) -> State | None:
-        """Query all peers, then fetch and verify the log up to its head."""
+        """Query all peers, verify the log up to its head, and return the state there.
+
+        Returns None before genesis. `on_state` receives the state after each block or anchor that
+        is new to this client.
+        """
         await self._directory.look()
         endpoints = list(self._directory.join_endpoints().values())
         described = await describe(self._client, endpoints, self.run_id)

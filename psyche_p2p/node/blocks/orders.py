@@ -31,7 +31,7 @@ from psyche_p2p.wire.messages import OwnerOrder, Revocation, SignedInvitation
 _POLL_S = 0.5
 _RESEND_S = 2.0
 _NO_SIGNATURE = Signature(bytes(64))
-"""For a trial with `trust`, which checks no signature."""
+"""A placeholder for trying a statement out with the verifier `trust`, which accepts anything."""
 _log = get_logger(__name__)
 
 
@@ -65,6 +65,7 @@ def sign_order(state: State, key: Identity, order: OwnerOrder) -> Envelope:
     """Sign an order with a nonce above the last. Raises Rejected if the log would refuse it."""
     order = replace(order, nonce=max(order.nonce, state.owner_nonce + 1))
     envelope = open_envelope(seal(order, state.run_id, key, state.genesis), state.run_id)
+    # A trial, made only to raise Rejected. The resulting state is discarded.
     apply_owner_command(state, OwnerCommand(order, envelope.signature), trust)
     return envelope
 
@@ -83,7 +84,8 @@ async def give_order(
     command = OwnerCommand(envelope.message, envelope.signature)
 
     def is_obeyed(later: State) -> bool:
-        # The log keeps only the nonce of the last order, and takes none below it.
+        """Return whether the log holds the order; raise Rejected if it no longer can."""
+        # The state keeps only the last order's nonce, and the log refuses orders with a lower one.
         if later.owner_nonce > command.order.nonce:
             raise Rejected("a newer order of the owner overtook this one", "look at: run status")
         if later.owner_nonce < command.order.nonce:
@@ -106,6 +108,7 @@ async def revoke_invitation(
     revocation = Revocation(signed)
     # The log's time is that of its last block, which can be long ago.
     at_now = replace(state, time_ms=max(state.time_ms, clock.time_ms()))
+    # A trial, made only to raise Rejected. The resulting state is discarded.
     apply_revoke(at_now, Revoke(key.peer_id, revocation, _NO_SIGNATURE), trust)
 
     def is_revoked(later: State) -> bool:
@@ -121,7 +124,10 @@ async def _submit(
     is_done: Callable[[State], bool],
     wait_s: float,
 ) -> DecidedOrder:
-    """Gossip a signed statement repeatedly, until a decided block has its effect."""
+    """Gossip a signed statement repeatedly, until `is_done` accepts a state of the log.
+
+    `is_done` sees each newly verified state, and may raise Rejected to end the wait.
+    """
     done_at: Height | None = None
 
     def note(state: State) -> None:
@@ -138,6 +144,7 @@ async def _submit(
             if clock() - sent_at >= _RESEND_S and await _ensure_connected(client, gossip):
                 sent_at = clock()
                 await gossip.pass_on(sealed.raw)
+            # `look` calls `note` with each new state, which may set `done_at`.
             state = await client.look(note)
             if done_at is not None and state is not None:
                 return DecidedOrder(done_at, state, sealed)

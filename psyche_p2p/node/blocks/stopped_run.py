@@ -73,8 +73,8 @@ def open_receipt(receipt: bytes, state: State) -> Payout:
 def find_original(config: RunConfig, home: Home) -> RunConfig:
     """Return the configuration with which a run file's run began in this home, else `config`.
 
-    The file may have been edited. Its run is recognized by the nonce, and that of a template by
-    name, predecessor and, if it names one, owner.
+    The file may have been edited. A founded run is recognized by its nonce. A template, which has
+    none, is matched by name, by predecessor and, if it names one, by owner.
     """
 
     def is_original(other: RunConfig) -> bool:
@@ -95,7 +95,7 @@ def find_original(config: RunConfig, home: Home) -> RunConfig:
 
 
 def resolve_run_file(config: RunConfig, run_file: Path, home: Home) -> RunConfig:
-    """Return the run that a file stands for in this home, or the template to found a new one of.
+    """Return the run that a file stands for in this home, or else a template for a new run.
 
     Raises:
         ConfigError: The file was edited, and starting it would abandon trained rounds.
@@ -131,6 +131,7 @@ def advise_lengthening(state: State, home: Home, total_tokens: int | None) -> st
 
 
 def _advise(state: State, edits: dict[str, Any], run_file: Path, home: Home) -> str:
+    """Return the remedy for an edited run file; `edits` maps each changed key to its new value."""
     anew = "to start anew, change run.name too"
     if state.phase is Phase.FINISHED:
         advice = advise_lengthening(state, home, edits.get("run.total_tokens"))

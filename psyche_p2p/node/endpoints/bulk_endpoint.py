@@ -2,7 +2,7 @@
 
 The members' server needs mutual TLS with a certificate that the log names. The joiners' server
 answers anyone with what is public: the run's description, its log and the time. It serves data and
-offered snapshots only against a pass (`admission.py`).
+offered snapshots only against a pass (`joining/admission.py`).
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ from psyche_p2p.wire.requests import RunDescription
 
 FETCH_DEADLINE_S = 60.0
 NO_FRONTIER = Frontier(Height(0), BlockHash(bytes(32)), View(0), (), is_recovering=True)
-"""The frontier before the genesis is known."""
+"""The statement pool's frontier (its position in the log) before the genesis is known."""
 JOINER_LIMITS = CallLimits(calls_per_s=50.0, concurrent_calls=8, total_calls=64)
 JOINER_STREAMS = CallLimits(calls_per_s=50.0, burst_s=5.0, concurrent_calls=128, total_calls=2048)
 

@@ -31,15 +31,17 @@ from psyche_p2p.net.tasks import cancel_all
 
 FindContacts: TypeAlias = Callable[[], Awaitable[Sequence[Contact]]]
 _PEERS = 4
+"""The number of mirror URLs that the trainer gets for the data; each stands for one peer."""
 _RANGE = re.compile(r"bytes=(\d{1,18})-\d{1,18}")
 _MAX_READ_AHEAD = 6
-"""Concurrent requests for a large file: one at a time would leave a high-latency link idle."""
-_QUICK_S = 2.0  # a tenth of the trainer's timeout
+"""The most concurrent requests for a large file. A single one leaves a high-latency link idle."""
+_QUICK_S = 2.0
+"""Seconds within which a response counts as fast: a tenth of the trainer's timeout."""
 _log = get_logger(__name__)
 
 
 class _Part(NamedTuple):
-    """A piece of a file, and the number of the mirror that is to serve it."""
+    """A range of a file from byte `start`, and the number of the mirror that is to serve it."""
 
     number: str
     name: str
@@ -50,7 +52,7 @@ class DataMirror:
     """The proxy, as an async context manager. Requests wait until peers are known."""
 
     def __init__(self, run_id: RunId, sizes: Mapping[str, int]) -> None:
-        """`sizes` lists the large files, which get read-ahead."""
+        """`sizes` has the size in bytes of each large file, by name. Only these get read-ahead."""
         self._run_id = run_id
         self._sizes = sizes
         self._secret = secrets.token_urlsafe(16)
@@ -65,7 +67,7 @@ class DataMirror:
 
     @property
     def address(self) -> str:
-        """The base URL; each number below it is the mirror of one peer."""
+        """The base URL. With a number appended, it is the mirror URL of one peer."""
         assert self._server is not None, "not entered"
         return f"http://127.0.0.1:{self._server.server_address[1]}/{self._secret}/"
 

@@ -1,8 +1,14 @@
 """The auditor: it draws other trainers' work in secret, and replays it beside the peer's own.
 
-Routine audits get a fixed share of the time, in the same rounds on all peers, so that a round waits
-for all of them at once. An urgent one, which is an accusation, a suspicion, a confirmation or a
-trainer's last audit, alternates with the peer's own rounds and gets all idle time.
+A replay runs in turns, between which the peer trains. Routine audits get a fixed share of the time,
+in the same rounds on all peers, so that a round waits for all auditors at once. An urgent audit
+alternates with the peer's own rounds and gets all idle time. An audit is urgent if it checks an
+accusation or a suspect, or if it is a last audit: of one of the final rounds of a trainer that has
+stopped working. A routine audit also runs at that speed while it confirms a bad result.
+
+Two types describe an audited round. A `Verdict` names the trainer and the round, and is what the
+log receives; until the replay has ended, it is the verdict that would pass the work. A `Work` holds
+the inputs that the trainer process needs for the replay. See docs/concepts/audits.md.
 """
 
 from __future__ import annotations
@@ -37,24 +43,35 @@ from psyche_p2p.wire.records import WHOLE_PERMILLE, ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 
 _CONFIRMING_ROUNDS = 16
-"""A failure is of no use to the judges if its round has fewer than these left to be audited."""
+"""The number of rounds that the judges are given to repeat a failed audit.
+
+If the failed round becomes too old to audit sooner than that, a newer round is audited as well.
+That round, like a suspect's, is the trainer's newest among this number of last rounds.
+"""
 _TURN_PERMILLE = 200
-"""The part of a round that a routine audit takes when it is due: at 5%, in every fourth."""
+"""The length of a routine turn, in thousandths of a round.
+
+If the run gives audits 5% of the time, such a turn is due in every fourth round.
+"""
 _LEAST_TURN_S = 0.1
+"""The lower bound, in seconds, on the longest turn, for runs whose rounds are very short."""
 _MOST_OWED = 4
-"""The most that one turn is charged, in longest turns."""
+"""The most time that one turn can take from the credit, as a multiple of the longest turn."""
 _UNABLE = (TrainerFailed, Unavailable, StorageError, BlobError)
 """The failures on which the auditor abstains: they say nothing about the audited work."""
 _log = get_logger(__name__)
 
 
 def find_base_round(history: RoundHistory, index: RoundIndex, pipeline_depth: int) -> RoundIndex:
-    """Return the fewest applied rounds from which a trainer may have begun round `index`."""
+    """Return the fewest rounds that the weights may include when round `index` is trained."""
     return RoundIndex(max(history.find_branch_start(index), index - pipeline_depth))
 
 
 def is_start(history: RoundHistory, offer: ParameterOffer, index: RoundIndex, depth: int) -> bool:
-    """Return True if a round's state follows from a snapshot and the known rounds since."""
+    """Return True if round `index` can be replayed from a snapshot and the known rounds since.
+
+    `depth` is the run's pipeline depth.
+    """
     first = max(history.first_round, history.find_branch_start(index))
     return first <= offer.param_round <= find_base_round(history, index, depth)
 
@@ -128,20 +145,24 @@ class Auditor:
         self._inputs = inputs
         self._dispatch = dispatch
         self.device = asyncio.Lock()
-        """Held by whichever computes: one of the peer's rounds, or a turn of an audit."""
+        """The lock on the trainer's device, held by one of the peer's rounds or an audit's turn."""
         self.suspicion = Suspicion()
         self._unconvicted: Verdict | None = None
-        """A failure that too few judges could confirm. It ends this peer's part in the run."""
+        """A failed verdict that the run has too few judges to turn into a conviction.
+
+        The log would keep the cheat in the weights, so this peer leaves (`Results.give_up`).
+        """
         self._urgent: deque[AuditAtOnce] = deque()
         self._is_confirming = False
         """True while a replay that was too far off is repeated in both precisions."""
         self._turn = asyncio.Event()
+        """Set when routine audits may take a turn, and to wake `run` for an urgent audit."""
         self._credit_s = 0.0
-        """The time that routine audits have earned and not used; negative after a long turn."""
+        """The seconds that routine audits have earned and not used; negative after a long turn."""
         self._credited_s = 0.0
-        """The loop's time up to which credit has been added."""
+        """The event loop's time at which `_credit_s` was last topped up."""
         self._drawn: Verdict | None = None
-        """The routine audit's work, as the verdict that would pass it; kept if it is displaced."""
+        """The work drawn for the routine audit. It is kept if an urgent audit displaces it."""
         self._drawn_until = RoundIndex(0)
         """The first round that no draw has covered."""
 
@@ -185,12 +206,13 @@ class Auditor:
             self._add_newest(suspect)
 
     async def run(self) -> Verdict:
-        """Audit until cancelled, or return a failure that too few peers can confirm."""
+        """Audit until cancelled, or return a failed verdict that has too few judges to convict."""
         self._credited_s = asyncio.get_running_loop().time()
         while self._unconvicted is None:
             if self._urgent:
                 self._turn.clear()  # `add` has set it only to wake this loop
                 request = self._urgent[0]
+                # A request without work is a last audit, for which this peer draws the round.
                 work = request.work or await self._draw_last(request)
                 verdict = None if work is None else await self._audit(work, request)
                 self._dispatch(AuditEnded(verdict, self._urgent.popleft()))
@@ -224,14 +246,17 @@ class Auditor:
     # Choosing
 
     def _draw(self, works: Iterable[tuple[Verdict, int]]) -> Verdict | None:
-        """Draw one piece of work, weighted by its samples."""
+        """Draw one of the (work, number of samples) pairs, weighted by samples; None if empty."""
         samples = dict(works)
         if not samples:
             return None
         return self._inputs.entropy.choices(list(samples), weights=list(samples.values()))[0]
 
     async def _draw_last(self, request: AuditAtOnce) -> Verdict | None:
-        """Draw from a trainer's last rounds. A peer that joined late can replay only the newer."""
+        """Draw the work for a last audit, from the rounds that the request lists.
+
+        A peer that joined late has no snapshot for the older rounds, so it then draws again.
+        """
         closed_count = self._history.closed_count
         works = [
             (work, samples)
@@ -239,7 +264,7 @@ class Auditor:
             if work.peer == request.peer and work.round in request.last_rounds
         ]
         while work := self._draw(works):
-            # No snapshot reaches the rounds before one that has none, so a retry draws later ones.
+            # If the drawn round has no snapshot, no earlier round has one either.
             works = [(later, samples) for later, samples in works if later.round > work.round]
             if not works or await self._find_snapshot(work.round) is not None:
                 _log.info("auditing one of a trainer's last rounds", peer=short_id(work.peer))
@@ -254,7 +279,7 @@ class Auditor:
             self.add(AuditAtOnce(peer, works[-1]))
 
     def _list_work(self, first: int, end: int) -> Iterator[tuple[Verdict, int]]:
-        """Yield the work of these rounds that this peer may audit, with its samples."""
+        """Yield the auditable work of rounds `first` to `end - 1`, with its number of samples."""
         state = self._member.state
         distillation = self._inputs.config.distillation
         # A member and its delegates do not judge each other.
@@ -272,12 +297,15 @@ class Auditor:
                     works.append(Verdict(slot.teacher, index, UNIVERSAL, slot.trainer))
                 for work in works:
                     is_ours = state.principal_of(work.peer) == our_principal
-                    holds_tier = work.tier >= self._tier  # a higher tier is a part of ours
+                    holds_tier = work.tier >= self._tier  # our model contains the smaller ones
                     if holds_tier and not is_ours and not is_convicted(state, work.peer):
                         yield work, slot.batch.size
 
     def _is_needless(self, work: Verdict, request: AuditAtOnce | None) -> bool:
-        """Return True after a conviction, and for a last audit that others have done meanwhile."""
+        """Return True if the trainer is convicted, or the member has given up this last audit.
+
+        A last audit that is already confirming a bad result goes on regardless.
+        """
         is_last = request is not None and request.work is None
         is_given_up = is_last and request != self._member.last_audit and not self._is_confirming
         return is_given_up or is_convicted(self._member.state, work.peer)
@@ -290,7 +318,10 @@ class Auditor:
     # Replaying
 
     async def _audit(self, work: Verdict, request: AuditAtOnce | None) -> Verdict | None:
-        """Audit some work, and return the verdict for the log. A replay is never retried."""
+        """Audit some work, and return the passing or failing verdict for the log, if there is one.
+
+        `request` is None for a routine audit. A replay that cannot be completed is not retried.
+        """
         if all(work != known for known, _ in self._list_work(work.round, work.round + 1)):
             return None
         try:
@@ -307,12 +338,14 @@ class Auditor:
         self._report(work, result)
         if result.outcome == "fail":
             return self._on_failure(replace(work, is_failed=True))
+        # The work is beyond the audit's limit, but within the wider tolerance that invited machines
+        # get. That is reported, and is neither a pass nor an accusation.
         if result.outcome == "differ":
             self._dispatch(DifferenceFound(Difference(work.peer, work.round, result.distance)))
         return work if result.outcome == "pass" else None
 
     def _on_failure(self, verdict: Verdict) -> Verdict | None:
-        """Return an accusation, if the judges can and should act on it."""
+        """Act on a failed verdict, and return it as an accusation unless the peer is harmless."""
         state = self._member.state
         if self._is_harmless(verdict.peer):  # keys are free, so ejecting it would gain nothing
             return None
@@ -325,7 +358,7 @@ class Auditor:
         return verdict
 
     async def _prepare(self, verdict: Verdict) -> Work:
-        """Get a replay's inputs into the store."""
+        """Fetch the inputs for replaying the work that a verdict names, and describe the replay."""
         # A teacher's targets are found through the student's update.
         trainer = verdict.student or verdict.peer
         index = verdict.round
@@ -345,12 +378,16 @@ class Auditor:
     async def _replay(
         self, verdict: Verdict, work: Work, request: AuditAtOnce | None
     ) -> Reexecuted | None:
-        """Replay turn by turn, anew if the trainer restarts; None if it has become needless."""
+        """Replay turn by turn, and return the result; None if the audit has become needless.
+
+        The replay begins anew if the trainer process restarts.
+        """
         slots = self._history.slots_of(work.round)
         own_samples = sum(slot.batch.size for slot in slots if slot.trainer == self._member.peer)
         # About what this machine computes in a turn: a replay is suspended between micro-batches.
         micro_batch = max(1, own_samples * _TURN_PERMILLE // WHOLE_PERMILLE)
-        suspended_in = None  # the life of the trainer process that holds the unfinished replay
+        # The trainer's restart count at the last turn. A new process has lost the suspended replay.
+        suspended_in = None
         seconds = 0.0
         while not self._is_needless(verdict, request):
             is_hurried = request is not None or self._is_confirming
@@ -361,7 +398,9 @@ class Auditor:
                 response = await self._trainer.ask(Reexecute(work, turn_s, micro_batch, is_resumed))
             assert isinstance(response, Reexecuted | Suspended), f"{response} to Reexecute"
             seconds += response.seconds
-            if not is_hurried:  # a process that was stopped in its turn must not owe that time
+            # The charge is capped: a process that was stopped during its turn must not owe that
+            # time.
+            if not is_hurried:
                 self._credit_s -= min(response.seconds, _MOST_OWED * self._find_longest_turn_s())
             if isinstance(response, Reexecuted):
                 return replace(response, seconds=seconds)
@@ -369,7 +408,10 @@ class Auditor:
         return None
 
     async def _wait_for_turn(self) -> float:
-        """Wait until routine audits have a turn and time to their credit, and return that time."""
+        """Wait until routine audits have a turn and some credit, and return the credit in seconds.
+
+        Raises _Displaced if an urgent audit is waiting.
+        """
         while True:
             if self._urgent:
                 raise _Displaced
@@ -384,7 +426,7 @@ class Auditor:
                 return self._credit_s
 
     def _find_longest_turn_s(self) -> float:
-        """Return half a round, which leaves this peer's next update within the grace period."""
+        """Return half a usual round, which keeps this peer's next update in the grace period."""
         return max(_LEAST_TURN_S, self._member.state.usual_round_ms / 2000)
 
     def _report(self, work: Verdict, result: Reexecuted | None) -> None:

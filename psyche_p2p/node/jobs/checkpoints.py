@@ -5,8 +5,9 @@
     checkpoints/.stopped/                   the weights at Ctrl-C, for the peer's result only
 
 A published checkpoint always has the root that the log agreed on. One whose root the log
-contradicts, skips or rewinds is deleted. One is pruned late if it has the lowest held-out loss,
-and last if none is better on the samples that this peer measured itself.
+contradicts, skips or rewinds is deleted. Pruning spares the newest checkpoint, and then prefers to
+keep those that no other beats on the held-out samples that this peer measured itself. Next in rank
+is the one with the lowest held-out loss as all trainers report it.
 """
 
 from __future__ import annotations
@@ -45,24 +46,28 @@ _STOPPED = ".stopped"
 _MAX_EVAL_BYTES = 4096
 _EVAL_FILE = "eval_results.json"
 _EVAL_KEY = "eval_loss"
-"""The held-out loss of a checkpoint, under the names that transformers uses."""
+"""The key of a checkpoint's held-out loss. Key and file have the names that transformers uses."""
 _OWN_KEY = "own_sample_losses"
 _MIN_EVAL_SAMPLES = 4
 _MAX_EVAL_SAMPLES = 64
 _TRAINED_PER_EVAL_SAMPLE = 24
-"""Evaluating takes at most 2% of the time, if a forward pass costs up to half of a gradient."""
+"""The number of samples that the run trains for each held-out sample that it evaluates.
+
+Evaluating then takes about 2% of the time, if a forward pass costs half as much as a gradient.
+"""
 MAX_LAG_ROUNDS = 2
-"""A peer that is further behind the log writes no checkpoint: it catches up first."""
+"""The most rounds that a peer may lag behind the log and still write a checkpoint."""
 _log = get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
 class Decision:
-    """A pending checkpoint and the roots agreed for its round; None if the log skipped it."""
+    """A pending checkpoint whose round the log has reached."""
 
     param_round: RoundIndex
     folder: Path
     agreed: AgreedRoots | None
+    """The roots that the log has agreed on for this round; None if it has skipped the round."""
     optimizer_roots: tuple[BlobHash, ...] = ()
 
 
@@ -76,7 +81,7 @@ class _Losses:
     """The loss over all trainers' shares; None if one is missing."""
 
     def is_beaten_by(self, other: _Losses) -> bool:
-        """Return True if the other is lower on the samples that this peer measured of both."""
+        """Return True if `other` has the lower loss on the samples that both were measured on."""
         common = self.own.keys() & other.own.keys()
         return sum(other.own[sample] - self.own[sample] for sample in common) < 0
 
@@ -91,7 +96,10 @@ class _Rank(NamedTuple):
 
 
 def count_shortest_interval(batch_size: int) -> int:
-    """Return the fewest rounds between evaluations for which the smallest one takes 2%."""
+    """Return the fewest rounds between evaluations at which even the smallest one is affordable.
+
+    `batch_size` is the number of samples in a round. See `_TRAINED_PER_EVAL_SAMPLE`.
+    """
     return math.ceil(_MIN_EVAL_SAMPLES * _TRAINED_PER_EVAL_SAMPLE / batch_size)
 
 
@@ -124,7 +132,7 @@ class TrainedModel:
     unaudited: tuple[PeerId, ...] = ()
     """The trainers of a finished run that too few members have passed."""
     left_out: tuple[PeerId, ...] = ()
-    """The trainers of a finished run of whose last rounds this peer knows no pass."""
+    """The trainers of a finished run for whose last rounds this peer knows of no passed audit."""
     other_trainers: tuple[PeerId, ...] = ()
     """The other peers that have trained in this run."""
     result_dir: Path | None = None
@@ -156,6 +164,7 @@ class Checkpoints:
         self._unproven: dict[RoundIndex, tuple[BlobHash, ...]] = {}
         """The optimizer's roots at each checkpoint that is written, but not published."""
         self._unwritten: dict[RoundIndex, _Losses] = {}
+        """The held-out losses that `write_losses` has yet to store, by checkpoint."""
 
     def open(self) -> None:
         """Create the directory and delete the unverified checkpoints of earlier processes."""
@@ -208,7 +217,10 @@ class Checkpoints:
     def record_losses(
         self, applied: RoundIndex, own: Mapping[int, float], shared: float | None = None
     ) -> None:
-        """Note held-out losses for `write_losses`; the checkpoint may be being renamed just now."""
+        """Keep held-out losses in memory until `write_losses` stores them.
+
+        They are not written at once, because another thread may be renaming the checkpoint.
+        """
         self._unwritten[applied] = _Losses(own, shared)
 
     def write_losses(self) -> None:
@@ -223,7 +235,10 @@ class Checkpoints:
                 _log.warning("a checkpoint has no held-out loss", cause=str(error))
 
     def find_best(self) -> Path | None:
-        """Return the verified checkpoint with the lowest held-out loss, unless it is the last."""
+        """Return the verified checkpoint with the lowest held-out loss; None if it is the newest.
+
+        Only checkpoints whose loss covers all trainers' shares are compared.
+        """
         newest_first = reversed(self._read_losses().items())  # so the newer wins a tie
         losses = {path: found.shared for path, found in newest_first if found.shared is not None}
         best = min(losses, key=losses.__getitem__, default=None)
@@ -231,7 +246,7 @@ class Checkpoints:
         return None if best == last else best
 
     def find_safest(self) -> tuple[RoundIndex, Path] | None:
-        """Return the best verified checkpoint that this peer's own measurements confirm."""
+        """Return the round and path of the verified checkpoint with the highest `_Rank`, if any."""
         losses = self._read_losses()
         ranks = _rank(losses)
         safest = max(reversed(losses), key=ranks.__getitem__, default=None)
@@ -297,11 +312,13 @@ class Checkpoints:
         return sorted(paths, key=_round_of)
 
     def _find_fault(self, decision: Decision) -> str | None:
+        """Return the reason why a checkpoint must not be published, or None."""
         if decision.agreed is None:
             return "the members agreed on a later one instead"
         if self._history.is_undone(decision.param_round):
             return "the run was rewound"
         # A checkpoint holds only weights, but the log's root also covers the optimizer's state.
+        # Lists of roots run from the smallest model to the largest, so our own tier's comes last.
         weights_root = _require_manifest(decision.folder).param_root
         (ours,) = bind_roots([weights_root], decision.optimizer_roots[-1:])
         theirs = decision.agreed.roots[self._config.model.max_tier - self._tier]
@@ -341,7 +358,11 @@ class Checkpoints:
         return place
 
     def _list_surplus(self) -> list[Path]:
-        """List the checkpoints to prune: never the newest, and periodic ones and the best last."""
+        """List the checkpoints to prune: those that a rewind has undone, and those beyond `keep`.
+
+        The newest is never surplus. The others go in the order of their `_Rank`, and within a rank
+        the periodic ones go last.
+        """
         every = self._config.checkpoint.every_rounds or 1
         ranks = _rank(self._read_losses())
 

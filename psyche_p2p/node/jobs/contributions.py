@@ -6,6 +6,9 @@ the member.
 The store may evict any blob that is not pinned. A blob that a commitment merely names is pinned
 only once it has proved valid, and one that the log has accepted before it is fetched. Pins are
 released by round.
+
+In a sharded round, a trainer commits to a small blob, the index. It names one piece for each shard:
+the part of the update that this shard's reducers sum (docs/concepts/sharding.md).
 """
 
 from __future__ import annotations
@@ -112,7 +115,7 @@ class Contributions:
         self.genesis = BlockHash(bytes(DIGEST_BYTES))
         """The hash of the log's genesis, which every member's signature covers."""
         self._kept: set[tuple[BlobHash, RoundIndex]] = set()
-        """The pins that this process has set."""
+        """The pins that this process has set, as pairs of a blob and the round that needs it."""
         self._intact: set[BlobHash] = set()
         """The blobs that were fetched, made or hashed since the last `distrust_disk`."""
         self._reported: set[tuple[BlobHash, RoundIndex]] = set()
@@ -136,7 +139,10 @@ class Contributions:
     def start(
         self, work: Coroutine[None, None, None], index: RoundIndex, blob: BlobHash | None = None
     ) -> None:
-        """Run work on a round until that is forgotten, or for as long as `blob` is wanted."""
+        """Run `work` in a task that `forget_rounds` cancels once round `index` is forgotten.
+
+        The task is spared if it fetches a `blob` that the member still wants.
+        """
         task = asyncio.create_task(work, name="check-contribution")
         self._checks[task] = (index, blob)
         task.add_done_callback(self._checks.pop)
@@ -199,7 +205,11 @@ class Contributions:
         likely: Iterable[PeerId],
         check: Callable[[memoryview], None],
     ) -> None:
-        """Fetch an untrusted blob, and pin it unless `check`, in a thread, raises BlobError."""
+        """Fetch an untrusted blob, run `check` on it in a thread, and then pin it.
+
+        Raises BlobError if `check` does, or if the blob does not have `size_bytes` (None: any
+        size).
+        """
         await self._fetch(blob, likely, size_bytes)
         data = self.store.read(blob)
         if size_bytes not in (None, len(data)):  # already stored, or fetched for another claim
@@ -236,7 +246,10 @@ class Contributions:
         of: OpenRound | ClosedRound,
         holders: Iterable[PeerId],
     ) -> None:
-        """Fetch, validate and pin one piece of an update whose valid index is here."""
+        """Fetch, validate and pin one piece of an update whose valid index is here.
+
+        `index` is the hash of that index blob, and `holders` are the peers to ask first.
+        """
         view = read_layout(self.store.read(index))
         header = view.header
         entry = read_index(view)[shard_index]
@@ -261,7 +274,7 @@ class Contributions:
         await asyncio.gather(*(self.fetch(blob, closed.round, holders[blob]) for blob in holders))
 
     def prefetch_accepted(self, closed: ClosedRound) -> None:
-        """Start `fetch_accepted` early. A failure shows when the round's turn has come."""
+        """Start `fetch_accepted` in the background. A failure is left to the later, real fetch."""
 
         async def fetch() -> None:
             with suppress(Unavailable, StorageError, BlobError):
@@ -355,7 +368,7 @@ class Contributions:
         return is_here
 
     async def keep_in_thread(self, blob: BlobHash, round_index: RoundIndex) -> bool:
-        """Run `keep`'s pin in a thread: the store's lock may be held during an fsync."""
+        """Do as `keep` does, but pin in a thread: the store's lock may be held during an fsync."""
         is_here = await asyncio.to_thread(self.store.pin, blob, round_index)
         self._kept.add((blob, round_index))
         return is_here
@@ -378,7 +391,8 @@ class Contributions:
         commitment = (
             request.commitment if isinstance(request, FetchPiece) else request.signed.message
         )
-        # The log sees only the commitment, and by it omits an update whose predecessor it omitted.
+        # With overlap, an update may build on its trainer's previous one, and the log omits it if
+        # that one was omitted. The log sees only the commitment, so the header must agree with it.
         if commitment is not None and commitment.needs_previous != (header.previous is not None):
             return [Reason(Flaw.UNEXPECTED, "previous: it contradicts the commitment")]
         try:
@@ -473,7 +487,7 @@ class Contributions:
     def _bound_bytes(
         self, request: FetchUpdate | FetchTargets | FetchPiece, expected: Expectation
     ) -> int:
-        """Return the most that an honest blob can take, so that a false size costs no download."""
+        """Return the largest size of an honest blob, so that a false size costs no download."""
         if isinstance(request, FetchTargets):
             return expected.most_bytes
         payload_bytes = bound_payload_bytes(

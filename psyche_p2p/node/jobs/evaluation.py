@@ -4,8 +4,8 @@ Every evaluation covers the same first held-out samples. At each tier they are d
 trusted trainers of the last applied round, in proportion to their batches, so that all finish
 together. Each gossips the loss of its share, and a point of the curve needs every share.
 
-A gossiped loss is a claim. It alone neither stops a peer nor costs it a checkpoint: both also take
-the samples that this peer measured itself, of which it has at least one.
+A gossiped loss is only a claim. The decisions to stop for a divergence and to prune a checkpoint
+therefore also rest on the samples that this peer measured itself, of which it has at least one.
 """
 
 from __future__ import annotations
@@ -31,16 +31,23 @@ from psyche_p2p.wire.records import Slot, Trust
 
 _MAX_LOSS = 1e30  # so that sums stay finite
 _LAST_WAIT_S = 2.0
-"""The wait for the others' shares of the last evaluation, beyond twice the time of our own."""
+"""Seconds to wait for the other shares of the last evaluation, on top of twice our own time."""
 _JUMP = 0.05
 """A rise of the held-out loss, in nats, that is worth an audit."""
 _DIVERGED_STREAK = 2
-"""Evaluations in a row with a loss far above its minimum, or commands with a non-finite one."""
+"""The number of bad results in a row at which training counts as diverged.
+
+Two streaks are counted apart: evaluations whose loss is far above the lowest so far, and trainer
+commands that computed a NaN or an infinity.
+"""
 Measure: TypeAlias = Callable[[messages.Evaluate], Awaitable[messages.Evaluated]]
 
 
 def divide_heldout(slots: Iterable[Slot], tier: Tier, samples: int) -> dict[PeerId, BatchInterval]:
-    """Divide the first held-out samples among the trainers that can run a tier, by batch size."""
+    """Divide the first held-out samples among the trainers that can run a tier, by batch size.
+
+    A trainer can run its own tier and all higher ones, which are smaller models.
+    """
     sizes = sorted((slot.trainer, slot.batch.size) for slot in slots if slot.paid_tier <= tier)
     total = sum(size for _, size in sizes)
     shares = {}
@@ -66,7 +73,7 @@ class _Evaluation:
 
     param_round: RoundIndex
     open_tiers: dict[Tier, dict[PeerId, BatchInterval]]
-    """The division of each tier whose loss is not complete yet."""
+    """For each tier whose loss is not complete yet, the samples assigned to each trainer."""
     measured: dict[tuple[Tier, PeerId], HeldoutLoss] = field(default_factory=dict)
     """The shares that this peer computed, by the trainer that they were assigned to."""
     own_losses: dict[int, float] = field(default_factory=dict)
@@ -97,7 +104,7 @@ class Evaluator:
         self._dispatch = dispatch
         self._latest: _Evaluation | None = None
         self._claims: dict[RoundIndex, dict[tuple[Tier, PeerId], HeldoutLoss]] = {}
-        """The other trainers' shares, by round. They may come before this peer has the weights."""
+        """The losses that other trainers report, by round. They may precede our own weights."""
         self._is_complete = asyncio.Event()
         self.has_jumped = False
         """Set if the loss has risen since the evaluation before; the caller resets it."""
@@ -111,10 +118,11 @@ class Evaluator:
         """The evidence that training has diverged, if there is any."""
 
     async def evaluate(self, measure: Measure, applied: RoundIndex, *, is_last: bool) -> None:
-        """Compute and publish this peer's shares; only the last evaluation waits for the others'.
+        """Compute and publish this peer's shares of an evaluation of the current weights.
 
-        The first and the last cover every tier and the general text, the others only the tiers that
-        are trained.
+        The run's first and last evaluations cover every tier that this peer can run, and the
+        general text. The others cover only the tiers that are being trained. Only the last
+        evaluation waits for the other trainers' shares.
         """
         is_repeated = self._latest is not None and self._latest.param_round == applied
         if not self._samples or (is_repeated and not is_last):
@@ -147,7 +155,7 @@ class Evaluator:
         is_own_tier = tier == self._tier
         if share is None and not is_own_tier:
             return
-        # Without a share it measures one sample, so that it never depends on claims alone.
+        # A peer without a share measures one sample, so that it never depends on claims alone.
         samples = share or BatchInterval(0, 1)
         command = messages.Evaluate(
             samples.size, samples.start, (tier,), has_general_text=is_full and is_own_tier
@@ -166,7 +174,7 @@ class Evaluator:
             self._dispatch(HeldoutMeasured(statement))
 
     async def _complete(self, measure: Measure, evaluation: _Evaluation, wait_s: float) -> None:
-        """Wait for the missing shares, and then compute them here: the weights no longer change."""
+        """Wait for missing shares, then compute the rest here. The weights must be final."""
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self._is_complete.wait(), wait_s)
         for tier, shares in list(evaluation.open_tiers.items()):
@@ -195,7 +203,11 @@ class Evaluator:
             self._tally()
 
     def _list_slots(self, applied: RoundIndex) -> list[Slot]:
-        """List the trusted slots of the last applied round that delivered, or the first round's."""
+        """List the slots of the trusted trainers that share the evaluation after `applied` rounds.
+
+        These are the trainers whose updates the last applied round accepted. Before any round is
+        applied, they are the trainers of the first round.
+        """
         index = RoundIndex(max(self._history.start_round, applied - 1))
         closed = self._history.round(index) if index < applied else None
         delivered = None if closed is None else {blob.trainer for blob in closed.accepted}

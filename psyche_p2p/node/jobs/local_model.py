@@ -56,7 +56,7 @@ ModelWork: TypeAlias = ParameterWork | RecountParameters
 _MB = 1_000_000
 _DOWNLOAD_POLL_S = 0.5
 _LAST_SAVE_S = 60.0
-"""How long a stopping peer waits for its newest weights before it settles for older ones."""
+"""Seconds that a stopping peer waits for its newest weights before it settles for older ones."""
 _MAX_CONFIG_BYTES = 1 << 20
 _log = get_logger(__name__)
 
@@ -326,6 +326,7 @@ class ModelWorker:
             self._scheduler.request_sample()
 
     def _on_checkpoint(self, folder: Path, param_round: RoundIndex) -> None:
+        """Add a model card to a checkpoint that was just published, announce it, and upload it."""
         write_model_card(
             folder, self._model.config, self._member.history, param_round, self._served.history
         )
@@ -343,7 +344,10 @@ class ModelWorker:
         return isinstance(self._scheduler, TrainerScheduler) and self._scheduler.is_behind
 
     async def release_trainer(self) -> None:
-        """Snapshot a finished run for every tier, and free the device: serving needs only files."""
+        """Snapshot a finished run at every tier held here, and end the trainer process.
+
+        Serving the result needs only the files, so this frees the device.
+        """
         if self._model.trainer is None or self._scheduling is None:
             return
         if not self.is_behind:
@@ -419,7 +423,8 @@ def settle_helper(config: RunConfig, options: PeerOptions) -> PeerOptions:
     tier = options.helper.tier
     model = config.model
     distillation = config.distillation
-    tier_width(model, tier)  # raises for a tier that the run lacks
+    # Called only for its check: it raises for a tier that the run lacks.
+    tier_width(model, tier)
     if (
         options.checkpoint is not None
         and options.checkpoint.is_dir()
@@ -450,7 +455,8 @@ def require_checkpoint(config: RunConfig, ready: Ready) -> None:
             f"run {config.run.name} initializes its weights from its seed, not from a checkpoint",
             "create a run that starts from it: psyche-peer run create --from CHECKPOINT",
         )
-    # The run names only the full model's root. A slice is compared with the genesis later.
+    # There is one root for each tier held, from the smallest model to the largest. The run names
+    # only the full model's root, so a slice is compared with the genesis later.
     is_full_model = len(roots) > config.model.max_tier
     if is_full_model and roots[-1].hex() != wanted:
         raise ModelError(

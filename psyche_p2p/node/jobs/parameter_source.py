@@ -75,6 +75,7 @@ class ParameterSource:
         reporter = ProgressReporter(rounds, self._emit)
 
         def on_progress(progress: FetchProgress) -> None:
+            # `download` is bound by the `with` below, before the first call. A chunk is 1 MiB.
             download.done = progress.chunks_here
             download.total = progress.chunks_total
             reporter.on_progress(progress)
@@ -99,10 +100,12 @@ class ParameterSource:
         return fetched.offer
 
     def _find_wanted(self) -> Wanted:
+        """Describe the snapshots that are of use now: their tier, rounds and largest size."""
         history = self._history
         # Older weights cannot be brought up to date: their next rounds are pruned or rewound.
         first = max(history.first_round, history.find_branch_start(history.closed_count))
         agreed = frozenset(index for index in history.agreed_roots if index >= first)
+        # Only `most_bytes` is read. It follows from the tier's tensors, whatever `size_bytes` is.
         expected = expect_parameters(self._config, self._tier, param_round=None, size_bytes=0)
         return Wanted(self._tier, agreed, expected.most_bytes)
 

@@ -1,4 +1,4 @@
-"""Recomputation of an epoch's weights when the peers that hold them disagree.
+"""The recount: recomputing an epoch's weights when the peers that hold them disagree.
 
 The weights follow from public data: the last agreed snapshot and every update accepted since. Any
 peer can therefore recompute them, in a separate trainer process.

@@ -58,7 +58,7 @@ class _Training:
 
     job: Job
     task: asyncio.Task[bool]
-    """Its result is that of `JobQueue._try_job`."""
+    """The task that runs `JobQueue._try_job`. Its result is False if the job must be retried."""
 
 
 class JobQueue:
@@ -118,9 +118,11 @@ class JobQueue:
         # Without this, an interrupted job would be retried only when the next training begins.
         task.add_done_callback(lambda _: self.add(self._settle_training))
         self._training = _Training(job, task)
-        await asyncio.sleep(0)  # so that the trainer gets this before what comes next
+        # Let the task start, so that the trainer gets its command before those of later jobs.
+        await asyncio.sleep(0)
 
     async def _settle_training(self) -> None:
+        """Collect the training job if it has ended, without waiting for one that still runs."""
         if self._training is not None and self._training.task.done():
             await self._finish_training()
 
@@ -202,7 +204,7 @@ class TrainerScheduler:
 
     def perform(self, effect: ParameterWork) -> None:
         """Queue the jobs for an effect."""
-        # No effect announces that the log has agreed on a checkpoint's root, so each one looks.
+        # No effect announces that the log has agreed on a checkpoint's root, so check at every one.
         if self.results.checkpoints.has_work:
             self._jobs.add(self.results.checkpoints.settle)
         match effect:
@@ -253,7 +255,8 @@ class TrainerScheduler:
 
         async def work() -> None:
             async with self._auditor.device:
-                self._auditor.on_round(round_index)  # it queues for the device meanwhile
+                # A due audit then waits for the device lock, and so runs right after this job.
+                self._auditor.on_round(round_index)
                 await job()
 
         self._jobs.add_training(work)
@@ -296,12 +299,12 @@ class TrainerScheduler:
         self._jobs.add(partial(self.results.give_up, unconvicted))
 
     async def _queue_audit(self, request: AuditAtOnce) -> None:
-        """Queue an audit once its round is applied, because then its inputs are here."""
+        """Apply the settled rounds, which fetches an audit's inputs, and then queue the audit."""
         await self._sync.apply_settled()
         self._auditor.add(request)
 
     def _offer_idle_turn(self) -> None:
-        """Let a peer without samples audit too; the others do so after their own rounds."""
+        """Give audits a turn on a peer without samples, which has no own round to follow."""
         if self._member.is_behind:  # catching up needs the link and the device
             return
         me = self._member.peer

@@ -2,6 +2,10 @@
 
 Each of the member's effects runs in its own task and gets one answer. The arithmetic runs in a
 thread of this process, so it neither waits for the trainer nor needs one.
+
+The model's parameters are cut into stripes, which are dealt to the shards in turn. A piece is the
+part of one update that falls into one shard, and a shard's reducers sum its pieces. A stripe's
+place is its position within its shard. See docs/concepts/sharding.md.
 """
 
 from __future__ import annotations
@@ -45,8 +49,9 @@ from psyche_p2p.wire.records import ClosedRound, OpenRound
 
 ShardWork: TypeAlias = FetchPiece | ReduceShard | FetchSum | CheckSums
 _CHECK_S = 30.0
-"""The time to gather one stripe of every update."""
-_EXCERPTS_AT_ONCE = 8  # a server takes 16 calls of one caller
+"""Seconds allowed for fetching one stripe of every accepted update, to check a sum."""
+_EXCERPTS_AT_ONCE = 8
+"""The most concurrent requests for single stripes. A server takes 16 calls from one caller."""
 _MAX_FAULT_CHARACTERS = 400
 _log = get_logger(__name__)
 
@@ -55,7 +60,7 @@ class ExcerptClient(Protocol):
     """The subset of `BulkClient` that fetches one stripe of a piece."""
 
     async def excerpt(self, contact: Contact, blob_hash: BlobHash, place: int) -> bytes:
-        """Fetch a piece's table and one stripe, unverified."""
+        """Fetch a piece's table of stripe hashes, and its stripe at `place`; both unverified."""
 
 
 class ShardWorker:
@@ -80,7 +85,7 @@ class ShardWorker:
         self._dispatch = dispatch
         self._excerpt_calls = asyncio.Semaphore(_EXCERPTS_AT_ONCE)
         self._secret = contributions.entropy
-        """Draws the stripes to check. A reducer that foresaw them could falsify the others."""
+        """Draws the stripes to check. A reducer that foresaw them could falsify all the rest."""
 
     def perform(self, effect: ShardWork) -> None:
         """Start the work for an effect; it is cancelled when its round is forgotten."""
@@ -113,7 +118,7 @@ class ShardWorker:
         named = request.sum
         shard = self._find_shard(closed, named.shard)
         bits = choose_sum_bits(closed.bits)
-        # A mean of valid updates is no longer than their bound, but for its own rounding.
+        # A mean of valid updates keeps their norm bound, except for the error of its own rounding.
         max_norm = SUM_ROUNDING * compute_norm_bound(self._config, closed.local_steps)
 
         def check(data: memoryview) -> None:
@@ -184,7 +189,12 @@ class ShardWorker:
     def _choose_place(
         self, stripe: int | None, shard: Shard, tables: Sequence[Sequence[BlobHash]]
     ) -> int | None:
-        """Return the place in its shard of the given stripe, a disputed one or a random one."""
+        """Choose the place of the stripe to check; None if the shard has no such stripe.
+
+        That is the place of `stripe`, an index among all stripes of the model, if one is given.
+        Otherwise it is the first place at which the sums' `tables` of hashes differ, or a random
+        one.
+        """
         places = range(len(shard.stripes))
         if stripe is not None:
             # Stripes are dealt to the shards in turn.
@@ -209,6 +219,7 @@ class ShardWorker:
         def compute() -> bytes:
             updates = [
                 replace(update, stripes={stripe.index: data})
+                # No piece is opened: each update gets only the stripe that was fetched.
                 for update, data in zip(self._open(closed, ()), parts, strict=True)
             ]
             return hash_bytes(_reduce(WeightedMean(self._config.model, updates), stripe, closed))
@@ -236,6 +247,7 @@ class ShardWorker:
         raise Unavailable(f"no peer serves piece {short_id(entry.blob_hash)}")
 
     def _open(self, closed: ClosedRound, shards: Sequence[int]) -> list[PeerUpdate]:
+        """Open a round's accepted updates from the store, with their pieces of these shards."""
         return open_contributions(self._config, self._store, closed, shards)
 
     def _find_shard(self, of: OpenRound | ClosedRound, index: int) -> Shard:

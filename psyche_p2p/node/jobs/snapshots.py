@@ -1,8 +1,12 @@
 """Weight snapshots in the blob store, from which this peer restarts and others sync.
 
-The newest of the peer's own tier are listed on disk and pinned together with every later update, so
-after a crash it replays those rounds instead of downloading the model. Those of the log's
-rewind points are kept too, for audits and rewinds.
+The newest snapshots of the peer's own tier are listed on disk and pinned together with every later
+update, so after a crash it replays those rounds instead of downloading the model. The snapshots at
+the log's rewind points ("points") are kept too, for audits and rewinds. On request, the peer also
+takes snapshots of higher tiers, which are smaller models.
+
+There are two kinds of pin. Every snapshot is pinned to its round, and is released with that round.
+A lasting snapshot is also pinned to `ALWAYS`, which the store never evicts.
 """
 
 from __future__ import annotations
@@ -37,13 +41,16 @@ from psyche_p2p.training.ipc import messages
 from psyche_p2p.training.ipc.formats import expect_parameters
 from psyche_p2p.wire.requests import ParameterOffer
 
-MAX_REPLAYED_ROUNDS = 2 * SNAPSHOT_ROUNDS  # from genesis, by a peer without a snapshot
+MAX_REPLAYED_ROUNDS = 2 * SNAPSHOT_ROUNDS
+"""The most rounds to catch up on from the initial weights, or from an offered snapshot."""
 _DEMAND_ROUNDS = 4
-"""Requested snapshots are taken at multiples of this round number."""
-_SNAPSHOT_SHARE = 50  # at most 1/N of the time goes into periodic snapshots
-_DEMAND_SHARE = 20  # at most 1/N into requested ones, however many peers ask
+"""The number of rounds between two snapshots that are taken on other peers' request."""
+_SNAPSHOT_SHARE = 50
+"""After any snapshot, periodic ones pause for this multiple of the time that it took."""
+_DEMAND_SHARE = 20
+"""Requested snapshots pause for this multiple of the time that they took, however many ask."""
 _POINTS_SHARE = 2
-"""Up to 1/N of the store holds the snapshots of rewind points."""
+"""The store's budget, divided by this, is the room for lasting snapshots."""
 _log = get_logger(__name__)
 
 
@@ -58,7 +65,7 @@ class SnapshotSource(Protocol):
 
 
 class Snapshots:
-    """Index of this peer's snapshots, and of the smaller tiers' that it offers."""
+    """Index of the snapshots of this peer's tier, and of the smaller models that it offers."""
 
     def __init__(
         self,
@@ -86,7 +93,7 @@ class Snapshots:
 
     @property
     def oldest_round(self) -> RoundIndex | None:
-        """The round of the oldest snapshot from which this peer may restart."""
+        """The round of the oldest snapshot kept for restarts. Older rewind points do not count."""
         return self._own[:KEPT_SNAPSHOTS][-1].param_round if self._own else None
 
     def wanted_tiers(self) -> frozenset[Tier]:
@@ -104,11 +111,15 @@ class Snapshots:
         )
 
     def add(self, offer: ParameterOffer, points: Container[RoundIndex]) -> None:
-        """Offer a new snapshot. Of this peer's tier, keep the newest and those of these rounds."""
+        """Offer a new snapshot, and unpin the ones that it replaces.
+
+        Of this peer's own tier, the `KEPT_SNAPSHOTS` newest stay, and so do the snapshots at the
+        rounds in `points`, as far as there is room.
+        """
         self._store.pin(offer.blob_hash, offer.param_round)
         replaced = list(self._offers.offer(offer))
         if offer.tier == self.tier:
-            # Newest first, and of two for one round the new one.
+            # Highest round first. If two are of the same round, the one being added comes first.
             known = sorted({offer, *self._own}, key=lambda own: (-own.param_round, own != offer))
             lasting = self._choose_lasting(known, points)
             self._own = [old for old in known if old in lasting or old in known[:KEPT_SNAPSHOTS]]
@@ -127,18 +138,20 @@ class Snapshots:
     def _choose_lasting(
         self, newest_first: list[ParameterOffer], points: Container[RoundIndex]
     ) -> list[ParameterOffer]:
-        """Select the snapshots that are never evicted: the newest, and the points that fit.
+        """Select the snapshots that are never evicted: the newest, and the rewind points that fit.
 
-        The oldest point comes first, because every rewind can end there.
+        The oldest point has priority, because every rewind can end there. The other points follow
+        from the newest to the oldest.
         """
         newest, *older = newest_first
         at_points = [old for old in older if old.param_round in points]
         by_priority = at_points[-1:] + at_points[:-1]
         room = self._store.max_bytes // _POINTS_SHARE // newest.size_bytes
+        # `room` counts snapshots, and the newest takes one of these places.
         return [newest, *by_priority[: max(0, room - 1)]]
 
     def check(self, offer: ParameterOffer) -> bool:
-        """Hash a snapshot, and return whether it is still stored and intact."""
+        """Hash a snapshot, and return whether it is intact. A damaged one leaves the store."""
         return check_blob(self._store, offer.blob_hash)
 
     def forget_lost(self) -> None:
@@ -176,7 +189,7 @@ class SnapshotPolicy:
         self._next_demand_at = 0.0
 
     async def find_own(self, fits: Callable[[ParameterOffer], bool]) -> ParameterOffer | None:
-        """Return the newest local snapshot that fits and matches the log."""
+        """Return the newest intact local snapshot that `fits` accepts and that matches the log."""
         for offer in filter(fits, self._snapshots.own):
             if not await asyncio.to_thread(self._snapshots.check, offer):
                 continue
@@ -191,13 +204,13 @@ class SnapshotPolicy:
         self._snapshots.add(offer, self._list_points())
 
     async def take_for(self, applied: RoundIndex, tiers: frozenset[Tier]) -> None:
-        """Snapshot this peer's tier and the requested smaller ones, while no round is open."""
+        """Snapshot this peer's tier and the smaller models in `tiers`, while no round is open."""
         own = self._snapshots.tier
         for tier in {own, *(wanted for wanted in tiers if wanted > own)}:
             await self._take(applied, tier)
 
     async def take_if_point(self, applied: RoundIndex) -> None:
-        """Snapshot a rewind point, however long that takes."""
+        """Take a snapshot if `applied` is a rewind point, whatever share of the time that costs."""
         if applied in self._list_points():
             await self._take(applied, self._snapshots.tier)
 
@@ -206,7 +219,8 @@ class SnapshotPolicy:
         now = asyncio.get_running_loop().time()
         own = self._snapshots.tier
         if now >= self._next_demand_at:
-            # at the same rounds all peers offer one blob, but a tier's first offer cannot wait
+            # Peers that snapshot the same round offer the same blob. But a tier without a recent
+            # offer does not wait for such a round.
             is_turn = applied % _DEMAND_ROUNDS == 0
             seconds = 0.0
             for tier in self._snapshots.wanted_tiers():
@@ -217,7 +231,7 @@ class SnapshotPolicy:
             await self._take(applied, own)
 
     async def _take(self, applied: RoundIndex, tier: Tier) -> float:
-        """Take a snapshot if one is needed, and return the seconds that it took."""
+        """Take a snapshot if one is needed, and return the seconds that it took, or else 0."""
         points = self._list_points()
         self._snapshots.forget_lost()
         if self._snapshots.has(applied, tier):
@@ -242,9 +256,10 @@ class SnapshotPolicy:
         return last is not None and applied - last.param_round <= MAX_REPLAYED_ROUNDS
 
     def _may_replace_last(self, applied: RoundIndex, tier: Tier) -> bool:
-        """Return whether the log has agreed on the root of the last snapshot or of a new one.
+        """Return whether a new snapshot may replace a tier's last; delete a last that is useless.
 
-        Until then the previous snapshot is needed: a recount starts from it if holders disagree.
+        It may once the log has agreed on the root of either. Until then it would displace the
+        snapshot before the last, from which a recount starts if the tier's holders disagree.
         """
         last = self._snapshots.find_last(tier)
         history = self._history
@@ -288,7 +303,8 @@ def find_parameters_fault(
         return str(reasons[0])
     if describe_tokenizer_files(tokenizer_files) != bundled_files(config.model):
         return "the tokenizer's files in it are not those of the run"
-    # The log's root covers the optimizer's state too, and lists the smallest tier's first.
+    # The log's root covers the optimizer's state too. Lists of roots run from the smallest model to
+    # the largest, so the snapshot's own tier is the last in its list.
     optimizer_roots = compute_optimizer_roots(config.model, offer.tier, optimizer_state)
     root = bind_roots(tree.list_roots(), optimizer_roots)[-1]
     expected = roots[config.model.max_tier - offer.tier]

@@ -16,9 +16,9 @@ from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerFailed, Tr
 from psyche_p2p.training.ipc.messages import Measure, Measured, Ready, Setup
 
 _WINDOW = 3
-"""The speed is a median of this many rounds, so that one disturbed round costs no samples."""
+"""The number of rounds whose median is the speed, so that one slow round costs no samples."""
 _LARGEST = (1 << 32) - 1
-"""A join states the step time in 32 bits."""
+"""The largest speed or step time that a join can state, in its fields of 32 bits."""
 _log = get_logger(__name__)
 
 
@@ -94,7 +94,7 @@ def _describe_setup(setup: Setup, ready: Ready) -> str:
 
 
 def _read_speeds(path: Path) -> dict[str, Speed]:
-    """Read the file, less what is damaged: a missing speed is only measured again."""
+    """Read the stored speeds, skipping damaged ones: a missing speed is simply measured again."""
     try:
         speeds = {key: Speed(*entry) for key, entry in json.loads(path.read_bytes()).items()}
     except (OSError, ValueError, TypeError, AttributeError):

@@ -1,8 +1,8 @@
 """Suspicion: whom to audit next, and at full speed. It excludes no trainer.
 
-A false alarm costs one replay, and doubles the time until the next alarm is heeded. So the signals
-need no calibration: an update that keeps pointing against the others', or a held-out loss that has
-jumped, which makes the least agreeing trainer the suspect.
+A false alarm costs one replay, and doubles the time until the next alarm is heeded. So the two
+signals need no calibration. One is a trainer whose updates keep pointing against the sum of the
+others. The other is a jump of the held-out loss, which makes the least agreeing trainer suspect.
 
 Shape suffixes: p update, n parameter.
 """
@@ -24,20 +24,25 @@ from psyche_p2p.training.ipc.rounds import open_contributions
 from psyche_p2p.wire.records import ClosedRound
 
 _STREAK = 5
-"""Rounds in a row in which an update must point against the others'."""
+"""The number of rounds in a row with a negative cosine that makes a trainer a suspect."""
 _FIRST_REST_ROUNDS = 8
 _MAX_REST_ROUNDS = 256
 _MAX_VALUES = 1 << 16
-"""Of each update, about so many evenly spaced values are compared at most."""
+"""The most values of each update that are compared; they are evenly spaced over one stripe."""
 
 
 def measure_cosines(
     config: RunConfig, store: BlobStore, closed: ClosedRound, me: PeerId
 ) -> dict[PeerId, float]:
-    """Return each accepted update's cosine with the sum of the others, on one of our stripes."""
+    """Return each accepted update's cosine with the sum of the others, all scaled to length 1.
+
+    Only one stripe (a slice of the model) is compared, and which one changes with the round. The
+    result is empty if there are fewer than two updates, or this peer holds no stripe of them.
+    """
     if closed.groups:  # a reducer has only its own shard's pieces
         ours = [shard for shard, group in enumerate(closed.groups) if me in group.seats]
     else:
+        # A round without groups has a single shard, which every peer holds.
         ours = [0]
     stripes = list_stripes(config.model, closed.shard_count)
     # Stripes are dealt to the shards in turn.
@@ -45,7 +50,8 @@ def measure_cosines(
     if len(closed.accepted) < 2 or not held:
         return {}
     stripe = held[closed.round % len(held)]
-    blocks = stripe.count_blocks(Tier(config.model.max_tier))  # which every update has
+    # Only the blocks of the smallest model are compared, because every update has those.
+    blocks = stripe.count_blocks(Tier(config.model.max_tier))
     rows = []
     for update in open_contributions(config, store, closed, ours):
         values_n = update.decode(stripe).expand()[:blocks].ravel()
@@ -71,8 +77,9 @@ class Suspicion:
         self._cosines: dict[PeerId, deque[float]] = {}
         self._has_loss_jumped = False
         self._rest_rounds = _FIRST_REST_ROUNDS
-        """For how long alarms are ignored after the next one."""
+        """The number of rounds for which alarms will be ignored after the next one."""
         self._rests_until = 0
+        """The first round in which an alarm is heeded again."""
 
     def on_loss_jump(self) -> None:
         self._has_loss_jumped = True
@@ -96,5 +103,5 @@ class Suspicion:
         return min(suspects, key=lambda peer: fmean(self._cosines[peer]))
 
     def on_confirmed(self) -> None:
-        """Record that an audit has failed: a cheater may have company."""
+        """Shorten the next rest after a failed audit, because there may be other cheaters."""
         self._rest_rounds = _FIRST_REST_ROUNDS

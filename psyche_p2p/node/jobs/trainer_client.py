@@ -37,10 +37,14 @@ from psyche_p2p.training.ipc.pipe import MAX_LINE_BYTES, decode_message, encode_
 
 TRAINER = module_command("psyche_p2p.training")
 """The trainer's command line; its input and output file descriptors are appended."""
-_GRACE_S = 1.5  # for the trainer to notice that its pipe is closed
+_GRACE_S = 1.5
+"""Seconds that a trainer gets to notice that its pipe is closed, before it is killed."""
 _MAX_DEATHS = 5
-_WAIT_S = 60.0  # for memory to become free, before another attempt to restart
-_STEADY_S = 300.0  # a death after this much uptime resets the crash count
+"""The number of crashes in close succession at which the peer gives up."""
+_WAIT_S = 60.0
+"""Seconds to wait for memory to become free, before another attempt to restart the trainer."""
+_STEADY_S = 300.0
+"""Seconds of uptime after which a crash counts as the first one again."""
 _ACTIVITIES = {
     "Train": "training",
     "MakeTargets": "computing a student's targets",
@@ -71,7 +75,7 @@ class TrainerFailed(PsycheError):
 
 
 class TrainerLink(Protocol):
-    """One life of a trainer, as the node sees it. `TrainerProcess` has the details."""
+    """One trainer process, from its start to its exit. `TrainerProcess` documents the methods."""
 
     @property
     def pid(self) -> int: ...
@@ -383,7 +387,10 @@ class TrainerClient:
                 cause = str(error)
 
     async def _spawn_or_wait(self) -> bool:
-        """Start a trainer, or wait and return False if memory is short: it sufficed before."""
+        """Start a trainer and return True; if memory is short, wait a while and return False.
+
+        The memory sufficed for the earlier process, so it may become free again.
+        """
         try:
             await self._spawn()
         except ResourceError as error:
@@ -393,6 +400,7 @@ class TrainerClient:
         return True
 
     def _count_death(self, cause: str) -> None:
+        """Count a crash, and raise ResourceError if there have been too many in a row."""
         now_s = asyncio.get_running_loop().time()
         self._deaths = 1 if now_s - self._started_at > _STEADY_S else self._deaths + 1
         self._started_at = now_s  # of the next process, which may die before it is ready

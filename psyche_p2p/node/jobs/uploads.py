@@ -22,9 +22,12 @@ from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 FIRST_BACKOFF_S = 5.0
 LAST_BACKOFF_S = 600.0
 DRAIN_TIMEOUT_S = 600.0
-"""Time that a peer waits for the last upload after its run has finished."""
+"""Seconds that a peer waits for the last upload after its run has finished."""
 UPLOAD_TIMEOUT_S = 24 * 3600.0
-"""huggingface_hub hangs on a dead connection. A retry skips the files already uploaded."""
+"""Seconds after which an upload is killed: huggingface_hub hangs on a dead connection.
+
+A retry skips the files that are uploaded already.
+"""
 _QUIET = {"HF_HUB_DISABLE_PROGRESS_BARS": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
 _MAX_REASON_CHARACTERS = 300
 _log = get_logger(__name__)

@@ -29,9 +29,13 @@ from psyche_p2p.wire.requests import ParameterOffer
 RECOVERABLE = (Unavailable, StorageError, BlobError)
 """The failures after which the weights are restored."""
 _KEPT_ROOTS = 64
+"""The number of recent rounds whose roots are remembered."""
 _RETRY_S = 1.0
 _READ_AHEAD_ROUNDS = 2
-"""Enough to keep the link busy while a round is applied. More would delay the one needed next."""
+"""The number of later rounds whose updates are downloaded while one round is applied.
+
+This keeps the link busy. More would delay the round that is needed next.
+"""
 
 EventT = TypeVar("EventT")
 Dispatch: TypeAlias = Callable[[Input | events.Event], None]
@@ -83,11 +87,12 @@ class Weights:
         self.roots = {first: roots}
         self.applied = first
         agreed = self._history.agreed_roots.get(first)
-        # Roots begin with the smallest tier's, so a sub-model's are a prefix of the log's.
+        # Roots run from the smallest model to the largest, so a sub-model's are a prefix of the
+        # log's.
         return agreed is None or agreed[: len(roots)] == roots
 
     async def load(self, offer: ParameterOffer, rounds: RoundIndex | None) -> None:
-        """Load a snapshot; after a rewind it counts as so many `rounds`."""
+        """Load a snapshot. After a rewind, `rounds` replaces the round count that it states."""
         self._is_fresh = False
         loaded = await self.ask(messages.Load(offer.blob_hash, rounds), messages.Loaded)
         self.applied = loaded.param_round
@@ -121,7 +126,7 @@ class Weights:
         self.report_roots()
 
     def on_failure(self, error: Exception) -> None:
-        """Lose the weights, and report the cause once."""
+        """Mark the weights as out of sync, and report each cause only once."""
         self.lose()
         if isinstance(error, TrainerLost):
             self._is_fresh = True
@@ -197,7 +202,8 @@ class WeightSync:
     async def _restore_locally(self) -> bool:
         """Load the newest valid snapshot or keep the initial weights; False if neither works."""
         first = self._history.find_branch_start(self._history.closed_count)
-        # Of the snapshots from before the last rewind, only that of its target is of use.
+        # Of the snapshots from before the last rewind, only the one at the rewind's target is
+        # usable.
         rewound_to = [rewind.to_round for rewind in self._history.rewinds[-1:]]
         offer = await self._snapshots.find_own(
             lambda offer: offer.param_round >= first or offer.param_round in rewound_to
@@ -218,10 +224,12 @@ class WeightSync:
         await self._wait_while_resting()
         offer = await self._snapshots.source.fetch()
         await self._load(offer)
-        self._snapshots.keep(offer)  # the others may not be back
+        # Kept for a later restart, when the peers that served it may be gone.
+        self._snapshots.keep(offer)
         return True
 
     async def _load(self, offer: ParameterOffer, rounds: RoundIndex | None = None) -> None:
+        """Load a snapshot, after announcing it if a rewind has undone the present weights."""
         if self._history.is_undone(self._weights.applied):
             self._on_rewound()
         await self._weights.load(offer, rounds)
@@ -252,12 +260,15 @@ class WeightSync:
                 self._contributions.prefetch_accepted(closed)
 
     async def _wait_while_resting(self) -> None:
-        """Hold back all downloads of a joiner that has given up catching up, for this epoch."""
+        """Wait while this peer rests: it could not catch up, and downloads nothing this epoch."""
         while self._member.is_resting:  # noqa: ASYNC110 (the sans-IO member has no event)
             await asyncio.sleep(_RETRY_S)
 
     def find_rewind(self) -> RewindRound | None:
-        """Return the last rewind, unless the weights have it; it skips all rounds before it."""
+        """Return the log's last rewind if the weights have yet to follow it, else None.
+
+        Rounds before that rewind need not be applied, because it replaces the weights.
+        """
         rewinds = self._history.rewinds
         if rewinds and rewinds[-1].round >= self._weights.applied:
             return rewinds[-1]
@@ -268,7 +279,7 @@ class WeightSync:
         offer = await self._snapshots.find_own(lambda offer: offer.param_round == rewind.to_round)
         if offer is None:
             raise Unavailable(f"the run is rewound to round {rewind.to_round}, which is not here")
-        # Round numbers go on, so the old weights count as those after the rewind's own round.
+        # A rewind uses up a round number, so the old weights count as the result of that round.
         await self._load(offer, RoundIndex(rewind.round + 1))
         self._weights.report_applied(seconds=0.0)
         tiers = frozenset(member.join.tier for member in self._member.state.active_members)

@@ -30,6 +30,7 @@ from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire import Commitment, Verdict
 
 _GENERATE_S = 3.0
+"""Seconds that the trainer may spend on generating a text sample."""
 _log = get_logger(__name__)
 
 
@@ -155,10 +156,11 @@ class Results:
     async def on_applied(self) -> None:
         """Save and evaluate the weights, if a periodic checkpoint is due."""
         applied = self._weights.applied
-        # The last weights are saved and evaluated by the epoch's end, more fully.
         is_last = is_spent(self._member.state) and applied == self._member.history.closed_count
+        # The run's final weights are left to the epoch's end, which evaluates them more fully.
         if self.checkpoints.is_scheduled(applied) and not is_last:
-            await self.save_checkpoint()  # first: evaluating waits for the round in training
+            # Saving comes first, because evaluating has to wait for the round that is in training.
+            await self.save_checkpoint()
             await self.evaluate()
 
     async def evaluate_initial(self) -> None:
@@ -208,7 +210,8 @@ class Results:
         except (TrainerFailed, *RECOVERABLE) as error:
             _log.warning("the newest weights were not saved", cause=str(error))
             return None
-        # a round may have been applied meanwhile
+        # A round may have been applied meanwhile, so the saved root tells which round this is. The
+        # last root of a list belongs to the largest model held.
         rounds = [index for index, roots in weights.roots.items() if roots[-1] == saved.root]
         return (max(rounds), place) if rounds else None
 

@@ -86,7 +86,7 @@ class Joiner:
     knocker: Knocker | None
     """None if this peer does not knock."""
     must_knock: bool = False
-    """True if only the owner's proof of the code will do, and no peer's yes."""
+    """True if the owner must prove that it knows the knock's code; a peer's yes is not enough."""
 
     async def seek_admission(
         self, client: BulkClient, contacts: Sequence[Contact], now_ms: int
@@ -137,7 +137,11 @@ class Joiner:
         return await client.admission(contact, AdmissionRequest(run_id, shown, knock))
 
     def _wait_for_yes(self, answers: Answers[Contact, AdmissionReply]) -> float:
-        """Stop at a yes, and soon after a "wait", so that a peer that hangs delays no admission."""
+        """Return the seconds to wait for further replies, given the replies so far.
+
+        The wait ends at a yes, and soon after a reply that says "pending", so that a peer that
+        hangs delays no admission.
+        """
         replies = answers.results.values()
         if not self.must_knock and any(map(_is_yes, replies)):
             return 0
@@ -147,7 +151,8 @@ class Joiner:
         """Advance the knock, and return the invitation of an owner that has proven the code."""
         if (knocker := self.knocker) is None:
             return None
-        if knocker.knock.proof and not knocker.is_confirmed:  # the owner has been told by now
+        # The owner's proof was wrong. Ours went out with the last request, so the owner knows too.
+        if knocker.knock.proof and not knocker.is_confirmed:
             _log.warning("a wrong code was typed")
             knocker.draw_code()
         for reply in replies:
@@ -161,7 +166,7 @@ class Joiner:
         return None
 
     def _explain(self, denials: Sequence[Denial | None], now_ms: int) -> Rejected:
-        """Return the error for the reason that most peers give, or else for that of the rules."""
+        """Return the error for the denial that most peers give, or else for the rules' denial."""
         me = self.identity.peer_id
         if common := Counter(filter(None, denials)).most_common(1):
             denial: Denial | None = common[0][0]
@@ -178,6 +183,7 @@ class Joiner:
 
 
 def _is_yes(reply: AdmissionReply) -> bool:
+    """Return True if a peer would accept the join as it is, without a newly granted invitation."""
     return reply.denial is None and reply.granted is None
 
 
@@ -190,9 +196,9 @@ class Gatekeeper:
     def __init__(self, rules: Rules, me: PeerId, clock: Clock, doorman: Doorman | None) -> None:
         self.roster = Roster(rules)
         self.is_synced = False
-        """Until this peer has caught up with the log, its roster may lack revocations and bans."""
+        """True once this peer has caught up. Until then it may not know of revocations and bans."""
         self._signed = rules.run_id + public_key_from_peer_id(me)
-        """What a pass for this peer signs; see `make_pass`."""
+        """The bytes that a joiner signs in a pass for this peer; see `make_pass`."""
         self._clock = clock
         self._doorman = doorman
 

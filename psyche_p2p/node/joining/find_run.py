@@ -20,8 +20,10 @@ from psyche_p2p.net.network import Registry
 from psyche_p2p.node.peer_directory import PeerDirectory
 
 TIMEOUT_S = 30.0
+"""Seconds for which a run, or its configuration, is looked for."""
 _RETRY_S = 0.5
 STRAGGLER_S = 2.0
+"""Seconds to wait for the next description once half of the peers have responded."""
 FoundT = TypeVar("FoundT")
 _log = get_logger(__name__)
 
@@ -78,6 +80,8 @@ async def describe(
     warns: bool = True,
 ) -> list[Description]:
     """Fetch run descriptions from peers, omitting failed and invalid responses.
+
+    `wanted` also asks each peer to offer a snapshot of that tier.
 
     With `straggler_s`, wait only that long for the next response once half have responded, so that
     a hung peer cannot block the caller. A caller that takes a majority (`most_common_head`) must

@@ -36,10 +36,14 @@ DEFAULT_LIFE_MS = 7 * _DAY_MS
 STANDING_LIFE_MS = 365 * _DAY_MS
 _SECRET_BYTES = 16
 _CHECK_BYTES = 4
-_MAX_CHARACTERS = 1500  # of a message of 1 KiB
+_MAX_CHARACTERS = 1500
+"""The longest base58 text that is decoded: enough for a message of 1 KiB."""
 _MAX_ADDRESSES = 3
+"""The most addresses that a code lists for one peer."""
 _MAX_ENDPOINTS = 4
-_HUB_BYTES = 300  # of all addresses but the first peer's; a DNS name can take 256
+"""The most peers that a code lists."""
+_HUB_BYTES = 300
+"""The most bytes for the addresses of all peers after the first. One DNS name can take 256."""
 _log = get_logger(__name__)
 _CURE = "copy the whole invite code that a peer of the run prints"
 
@@ -47,7 +51,7 @@ _CURE = "copy the whole invite code that a peer of the run prints"
 def make_invite_code(
     run_id: RunId, addresses: Iterable[Multiaddr], block: TrustedBlock | None
 ) -> InviteCode | None:
-    """Describe where a run is. Addresses name their peers; without any there is no code."""
+    """Describe where a run is; None if none of the addresses names its peer."""
     by_peer: dict[PeerId, list[Multiaddr]] = {}
     for address in addresses:
         if address.peer is not None:

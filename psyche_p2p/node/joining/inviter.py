@@ -36,7 +36,7 @@ class Inviter:
         self._printed: IssuedInvitation | None = None
         """The invitation in the code that this peer has printed last."""
         self._verdicts: tuple[set[str], set[PeerId]] | None = None
-        """The revocations and bans that are recorded, so that not every block reads the files."""
+        """The revocations and bans last recorded, so that the files are not read at every block."""
         self.doorman = Doorman(owner, rules.run_id, home, clock, entropy, self._invite)
 
     def is_voucher_spent(self, roster: Roster) -> bool:
@@ -44,7 +44,10 @@ class Inviter:
         return self._printed is not None and not self._is_usable(self._printed, roster)
 
     def find_voucher(self, roster: Roster, uses: int) -> Voucher:
-        """Return the voucher to print: the last one, also after a restart, or a new one."""
+        """Return the voucher to print: a stored one that is still usable, or else a new one.
+
+        A new voucher admits `uses` machines, and is stored so that it outlasts a restart.
+        """
         known = (e for e in self._issued if e.secret and self._is_usable(e, roster))
         if (printed := next(known, None)) is None:
             run_id = self._rules.run_id

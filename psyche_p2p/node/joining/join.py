@@ -33,6 +33,7 @@ from psyche_p2p.wire import Capabilities, Join, PeerRecord
 from psyche_p2p.wire.messages import Role, Ticket
 
 _RECORD_LIFE_S = 300.0
+"""Seconds for which this peer's record in the DHT is valid."""
 _CURE = "join it with --run and without --run-file, or give yours another name (run.name)"
 _log = get_logger(__name__)
 
@@ -141,7 +142,7 @@ def require_asked_for(config: RunConfig, wanted: str | None) -> None:
 async def require_no_namesake(
     network: Network, directory_of: Callable[[RunId], PeerDirectory], config: RunConfig
 ) -> None:
-    """Raise an error that names the difference if only another run has this one's name."""
+    """Raise an error if the network lacks this run, but has another of the same name."""
     ours = run_id(config)
     runs = await network.discovery.find_runs()
     if any(run.run_id == ours for run in runs):

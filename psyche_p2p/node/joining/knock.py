@@ -40,13 +40,16 @@ from psyche_p2p.wire.requests import AdmissionReply, Knock, KnockAnswer
 
 _ALPHABET = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"  # Crockford's base 32
 _LOOK_ALIKES = str.maketrans("OIL", "011")
-_HALF = 4  # characters of 5 bits each, in the tag and in the password
+_HALF = 4
+"""The number of characters, of 5 bits each, in a code's tag and again in its password."""
 FOLLOW = "-FOLLOW"
+"""The ending of a code that also asks for an invitation to the owner's later runs."""
 _CODE = re.compile(rf"([{_ALPHABET}]{{{_HALF}}})[- ]?([{_ALPHABET}]{{{_HALF}}})")
 _ANSWER_CONTEXT = "knock-answer"
 _MAX_CODES = 3
-"""Codes that a joiner tries: each gives a false owner one guess."""
+"""The most codes that a joiner tries: each one gives a false owner one guess."""
 _CODE_LIFE_S = 30.0
+"""Seconds for which a typed code waits for its knock."""
 _POLL_S = 0.2
 _PROMPT_S = 120.0
 _FIRST_PAUSE_S = 15.0
@@ -109,7 +112,7 @@ async def admit(home: Home, code: TypedCode, clock: Clock) -> str:
 
 
 class Knocker:
-    """The joiner's side."""
+    """The joiner's side of a knock."""
 
     def __init__(
         self, me: Identity, rules: Rules, name: str, entropy: Random, *, follows: bool = False
@@ -174,7 +177,7 @@ class _Invite(Protocol):
 
 
 class Doorman:
-    """The owner's side. It keeps nothing of a knock until the owner has typed its code."""
+    """The owner's side of a knock. It keeps no exchange until the owner has typed its code."""
 
     def __init__(
         self,
@@ -198,6 +201,7 @@ class Doorman:
         self._told: str | None = None
         """The tag of the last knock that the operator was told of."""
         self._has_code = asyncio.Event()
+        """Set when the operator reacts: a typed code has met its knock, or has failed."""
 
     def on_knock(self, peer: PeerId, knock: Knock) -> AdmissionReply:
         """Answer a knock of a peer that has proven its key."""
@@ -239,7 +243,8 @@ class Doorman:
                 await asyncio.wait_for(self._has_code.wait(), pause_s)
             is_heeded = self._has_code.is_set()
             pause_s = _FIRST_PAUSE_S if is_heeded else min(2 * pause_s, _LONGEST_PAUSE_S)
-            while not self._news.empty():  # it may have stopped knocking meanwhile
+            # Drop the queued knock: its machine may have given up meanwhile.
+            while not self._news.empty():
                 self._news.get_nowait()
 
     async def _use_typed(self, text: str) -> None:
@@ -292,7 +297,7 @@ def _begin(side: Any, password: str, joiner: PeerId, run_id: RunId, entropy: Ran
 
 
 def _finish(pake: Any, theirs: bytes, entropy: Random) -> bytes:
-    """Return the shared key; for a malformed message, one that no other party has."""
+    """Return the shared key; for a malformed message, a random key that no other party has."""
     try:
         return bytes(pake.finish(theirs))
     except Exception:  # noqa: BLE001 - the library raises four unrelated kinds for a bad point
@@ -307,8 +312,9 @@ def _prove(key: bytes, side: str) -> bytes:
 def _compute_tag(own: Identity, other: PeerId, knock: Knock) -> str | None:
     """Return a knock's tag, on either side; None if the other side's key is no proper one.
 
-    Every peer that is asked hears the knock. One that could compute the tag would find a knock of
-    its own with the same 20 bits in seconds, and spend each code as the owner types it.
+    The tag depends on a secret that only the joiner and the owner share, because every peer that is
+    asked hears the knock. A peer that could compute the tag would find a knock of its own with the
+    same 20 bits in seconds, and spend each code as the owner types it.
     """
     secret = own.derive_shared_secret("knock-secret", other)
     if secret is None:

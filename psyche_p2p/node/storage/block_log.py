@@ -4,6 +4,10 @@ Opening a log cuts it at the first entry that is torn or damaged, and moves the 
 are fetched again, and anchors are rebuilt from them. That cannot lead to a second vote, because the
 WAL alone decides where a peer may vote (`consensus.wal`).
 Pruning writes a new file and renames it, so a crash leaves the old log or the new one.
+
+The log's head is its first frame, with the run's configuration and genesis. An anchor is a
+certified copy of the state at an epoch's end. A gap is an epoch of which the file has only the
+anchor, because its blocks were pruned or never fetched.
 """
 
 from __future__ import annotations
@@ -74,12 +78,12 @@ class _Index:
     end: int
     """The offset after the last entry."""
     height: int = 0
-    """The highest that a block or an anchor has reached."""
+    """The greatest height that a block or an anchor has reached."""
     heights: array[int] = field(default_factory=partial(array, "Q"))
     offsets: array[int] = field(default_factory=partial(array, "Q"))
     anchors: list[_AnchorEntry] = field(default_factory=list)
     gap_anchors: int = 0
-    """The number of anchors up to the last gap."""
+    """The number of anchors up to and including the last one that spans a gap."""
 
     def add(self, size: int, span: tuple[int, int] | None) -> None:
         """Record a frame of this size: a block, or the anchor that spans these heights."""
@@ -161,13 +165,17 @@ class BlockLog:
             self.backup = state
 
     def require_intact(self) -> None:
-        """Raise DamagedLog if any reader has met a damaged entry, such as a peer's request."""
+        """Raise DamagedLog if any read has met a damaged entry, even one made for another peer."""
         if self._is_damaged:
             raise DamagedLog(self.path)
 
     def begin_replay(self) -> State:
-        """Return the newest state from which the blocks give a member all that it needs."""
-        # Blocks cannot be replayed across a gap, and need not be before the rounds still needed.
+        """Start a replay, and return the state from which it begins; `on_state` follows from there.
+
+        That is the newest anchor's state after which the blocks hold every round that a member
+        still needs, or the genesis.
+        """
+        # A replay cannot cross a gap, and may skip the epochs before the first round still needed.
         count = max(self._index.gap_anchors, self._count_old_anchors())
         start = self.read_state(self.anchor_heights[count - 1]) if count else begin_log(self.head)
         self._builder = AnchorBuilder(start)
@@ -209,7 +217,8 @@ class BlockLog:
         if not height:
             return genesis_hash(self.head.genesis)
         has_anchor = self._count_anchors(height) < self._count_anchors(height + 1)
-        if has_anchor:  # it holds its last block, which may be pruned otherwise
+        # An anchor holds its epoch's last block, even after the blocks themselves are pruned.
+        if has_anchor:
             return compute_block_hash(decode(Anchor, next(self.anchors(height))).block)
         return next((compute_block_hash(ours.block) for ours in self.blocks(height, 1)), None)
 
@@ -225,7 +234,8 @@ class BlockLog:
     def prune(self, kept_blocks: int) -> None:
         """Drop the blocks that anchors replace, except the newest and those that a replay needs.
 
-        Nothing happens before `kept_blocks` can go at once, because the file is rewritten.
+        At least the `kept_blocks` newest blocks stay. Pruning rewrites the file, so it also waits
+        until that many blocks can be dropped at once.
         """
         index = self._index
         dropped: set[int] = set()  # places in the index
@@ -244,7 +254,7 @@ class BlockLog:
         )
         frames = (encode_frame(_read_frame(self._descriptor, offset)) for _, offset in kept)
         try:
-            for leftover in self.path.parent.glob(f".{self.path.name}.*"):  # of a crash
+            for leftover in self.path.parent.glob(f".{self.path.name}.*"):  # left by a crash
                 leftover.unlink()
             write_atomically(self.path, chain([encode_log_head(self.head)], frames), mode=0o600)
         except (OSError, StorageError) as error:
@@ -356,7 +366,7 @@ def _list_frames(descriptor: int, at: int, end: int) -> Iterator[tuple[int, byte
 
 
 def _read_frame(descriptor: int, at: int) -> bytes:
-    """Read the content of a frame that was whole at the scan; empty if it no longer is."""
+    """Read the content of a frame that was whole at the scan. The caller checks its checksum."""
     size, used = _read_prefix(descriptor, at) or (0, 0)
     return os.pread(descriptor, min(size, MAX_LOG_FRAME_BYTES), at + used)
 

@@ -20,12 +20,13 @@ from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 
 SNAPSHOT_ROUNDS = 16
-"""Rounds between two snapshots of the replicated state."""
+"""The number of rounds between two periodic snapshots of the weights and optimizer state."""
 KEPT_SNAPSHOTS = 2
+"""The number of newest snapshots that a peer keeps for restarts, beside the rewind points."""
 _USUAL_BYTES = 16 << 30
-"""The smallest default budget of a store, however small the model."""
+"""The smallest default budget of a store, in bytes, however small the model."""
 _PEERS = 16
-"""The store is sized for this many peers.
+"""The most updates per round that the store is sized for.
 
 That also holds a sharded round of any size: a peer's own update, its group's pieces and the sums.
 """
@@ -33,17 +34,21 @@ _SPARE_BYTES = 16 << 20
 _DISK_POLL_S = 2.0
 _FINEST_BITS = 4
 _COARSEST_SUM_BITS = 2
-_SCALE_BITS = 0.15  # per parameter: a block's scale, and what zstd leaves above the entropy
+_SCALE_BITS = 0.15
+"""An update's overhead in bits per parameter: block scales, and zstd's excess over the entropy."""
 
 
 def estimate_update_bytes(config: RunConfig, bits: int = 0) -> int:
-    """Estimate a tier 0 trainer's update; by default at the finest grid that the run may use."""
+    """Estimate the size of an update of the full model, at `bits` per parameter.
+
+    With 0, it takes the finest quantization that the run may use.
+    """
     bits = bits or config.optimizer.bits or _FINEST_BITS
     return round(count_parameters(config.model) * (bits + _SCALE_BITS) / 8)
 
 
 def estimate_round_bytes(config: RunConfig, members: int, bits: int = 0) -> int:
-    """Estimate what each of so many trainers sends in a round; it receives as much."""
+    """Estimate the bytes that each of `members` trainers sends in a round; it receives as many."""
     group_size = rules_of(config).group_size
     update_bytes = estimate_update_bytes(config, bits)
     if members < 2 * group_size:  # too few for shards, so each update goes to all others
@@ -55,9 +60,10 @@ def estimate_round_bytes(config: RunConfig, members: int, bits: int = 0) -> int:
 def choose_store_bytes(config: RunConfig) -> int:
     """Size the store for the kept snapshots, two in transfer, and the updates that a peer keeps.
 
-    With groups of r, a round takes at most 2r + 1 updates' worth, however many peers train: below
-    two groups all updates, and else the peer's own, fewer than 1.5r in pieces, and the sums. With
-    larger groups, or snapshots further apart, the store evicts the earliest rounds.
+    With groups of r reducers, a round takes at most the size of 2r + 1 updates, however many peers
+    train. A run with too few peers for two groups stores all updates. In a larger run a peer stores
+    its own update, pieces worth fewer than 1.5r updates, and the sums. With larger groups, or
+    snapshots further apart, the store evicts the earliest rounds.
     """
     per_round = min(_PEERS, config.members.max_members, 2 * rules_of(config).group_size + 1)
     updates_bytes = KEPT_ROUNDS * per_round * estimate_update_bytes(config)
@@ -111,7 +117,7 @@ async def wait_for_room(folder: Path, spare_bytes: int) -> None:
 def _require_free(folder: Path, size_bytes: int) -> None:
     try:
         with tempfile.TemporaryFile(dir=folder, buffering=0) as probe:
-            probe.write(bytes(1 << 12))  # only a write meets a quota
+            probe.write(bytes(1 << 12))  # a quota shows only in a failed write
     except OSError as error:
         if isinstance(failure := storage_error("cannot write in", folder, error), DiskFull):
             raise failure from error

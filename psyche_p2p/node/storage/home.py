@@ -209,7 +209,7 @@ class Home:
         return self._root / OWNER_KEY
 
     def owner_key(self, entropy: Random) -> Identity:
-        """Load the key that owns this home's runs, generating it for the first."""
+        """Load the key that owns the runs founded here, generating it if there is none yet."""
         if not self.owner_path.exists():
             save_key(Identity.generate(entropy), self.owner_path)
         return load_key(self.owner_path)
@@ -284,7 +284,11 @@ class Home:
         return f"{self._root.stat().st_ino}-{machine}"
 
     def read_peer_cache(self, network: str | None) -> tuple[Multiaddr, ...]:
-        """Return the peer addresses that were cached for a `network`; with None, for any."""
+        """Return the cached peer addresses if they were stored under the key `network`.
+
+        The cache holds one network at a time. With None, its addresses are returned whatever the
+        key.
+        """
         cached_for, *lines = _read_text(self._root / "met-peers").splitlines() or [""]
         if network is not None and network != cached_for:
             return ()
@@ -299,7 +303,7 @@ class Home:
         write_atomically(self._root / "met-peers", text.encode())
 
     def pass_on_peer_cache(self, network: str, more: Sequence[Multiaddr] = ()) -> None:
-        """Let a later run of the same group begin with the peers of the last one."""
+        """Store the cached addresses and `more` under a later run's key, for its start."""
         self.write_peer_cache(network, tuple(dict.fromkeys((*self.read_peer_cache(None), *more))))
 
     def knows(self, run_id: RunId) -> bool:

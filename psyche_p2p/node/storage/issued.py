@@ -24,7 +24,7 @@ class IssuedInvitation:
     note: str
     """How it was issued, or to which machine."""
     secret: bytes = field(default=b"", repr=False)
-    """Kept only of the code that the peer prints whenever it starts."""
+    """The voucher's secret, kept only for the code that the peer prints whenever it starts."""
     is_revoked: bool = False
 
     @property
@@ -33,7 +33,7 @@ class IssuedInvitation:
 
 
 class Issued:
-    """The directory of a home's invitations."""
+    """The directory of a home's invitations. A standing one admits to all runs of its owner."""
 
     def __init__(self, home: Home) -> None:
         self._folder = home.invitations

@@ -1,4 +1,4 @@
-"""A second copy of the block log's head, with a recent state.
+"""A second copy of the block log's head (the run's config and genesis), with a recent state.
 
 Blocks can be fetched again, but only by a peer that still knows its run, and only while another
 peer has them. With the backup, a damaged head is restored, and `run continue` needs no blocks.

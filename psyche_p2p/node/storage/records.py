@@ -17,7 +17,7 @@ _adapters: dict[Any, TypeAdapter[Any]] = {}
 
 
 def write_record(path: Path, record: object, omitted: Collection[str] = ()) -> None:
-    """Write a dataclass, less some fields that have defaults; create the directory if need be."""
+    """Write a dataclass without the `omitted` fields, which need defaults; make the directory."""
     make_folder(path.parent, mode=0o700)
     text = _adapt(type(record)).dump_json(record, indent=2, exclude=set(omitted))
     write_atomically(path, text + b"\n", mode=0o600)

@@ -7,9 +7,9 @@ The write-ahead log holds checksummed records after a header that names the run:
     record  = prefix body 0xffffffff
     prefix  = u32le length of the body, BLAKE3(length) cut to 4 bytes, BLAKE3(body) cut to 16 bytes
 
-The body is a StoredStatement. The file may end within its last record, or have zeros from some byte
-of it on: that is a torn write, whose statement was never sent, and it is dropped. The four bytes at
-a record's end tell this from damage to a body that ends in zeros. Any other checksum failure is
+The body is a StoredStatement. A torn write leaves the last record cut short, or filled up with
+zeros. Its statement was never sent, so the record is dropped. The end mark, 0xffffffff, tells a
+torn write from a damaged body that happens to end in zeros. Any other checksum failure is
 corruption, and the peer must not vote as if its WAL were complete (`consensus.wal`).
 """
 
@@ -101,7 +101,7 @@ class FileWal:
                 if records and not data.endswith(_END_MARK, 0, end):
                     # The write was torn within the end mark. The body is whole, so it is kept.
                     os.pwrite(file.fileno(), _END_MARK, end - len(_END_MARK))
-                # a killed process may have left its last record unsynced, and that is sent now
+                # A killed process may have left its last record unsynced, and this one may send it.
                 sync_data(file.fileno())
         except OSError as error:
             raise storage_error("cannot write", self._path, error) from error
@@ -199,7 +199,10 @@ class CommitmentFile:
         self._path = path
 
     def load(self, *, may_be_lost: bool) -> tuple[Commitment, ...] | None:
-        """Read the stored commitments; None if they are damaged, or missing and `may_be_lost`."""
+        """Read the stored commitments; None if they are damaged, or missing and `may_be_lost`.
+
+        Without `may_be_lost`, a missing file is created empty.
+        """
         if not may_be_lost and not self._path.exists():
             self.write(())  # so that the next start knows that nothing was lost
         decoder = FrameDecoder(_MAX_FRAME_BYTES)

@@ -19,7 +19,7 @@ _log = get_logger(__name__)
 
 
 async def retire_predecessors(home: Home, config: RunConfig, host: Host) -> None:
-    """Never start this home's runs again that the owner has replaced by this one."""
+    """Mark this home's runs that the owner has replaced by `config`, so that none starts again."""
     for folder in home.known_runs():
         try:
             newest = read_successor(folder) or read_log_head(folder.log).config

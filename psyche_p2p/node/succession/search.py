@@ -33,8 +33,12 @@ from psyche_p2p.node.storage.home import Home, RunFolder
 Wanted = Callable[[RunConfig], bool]
 _LOOK_S = 5.0
 _VISIT_S = 60.0
+"""Seconds for which one visit to the network searches for the followed owner's next run."""
 _EXAMINED_AT_ONCE = 8
-"""Runs in one look, and peers of one run. It is bounded because listings are free to forge."""
+"""The most runs that one look examines, and the most peers that it asks about each run.
+
+These are bounded because anyone can list a run at no cost.
+"""
 _log = get_logger(__name__)
 
 
@@ -57,10 +61,12 @@ async def _dismiss(_described: Description) -> bool:
 
 
 class RunSearch:
-    """A search of the network's runs, which reads the configuration of each once.
+    """A search of the network's runs, which remembers the runs that it has dismissed.
 
     Args:
-        on_unwanted: Receives every other run, and returns False to see it again.
+        wants: Returns True for the configuration of a run that is looked for.
+        on_unwanted: Receives each run that `wants` refuses. It returns True to dismiss the run,
+            and False to receive it again in a later look.
         on_unreadable: Receives the error of each run with another protocol version.
     """
 
@@ -167,7 +173,7 @@ def recall_successor(home: Home, run: str | None) -> RunConfig | None:
 
 
 def move_options(options: PeerOptions, earlier: RunConfig | None, later: RunConfig) -> PeerOptions:
-    """Return the options for a later run, which also gets the peers that were met so far."""
+    """Return `choose_options` for a later run, and pass the home's cached peers on to that run."""
     Home(options.home).pass_on_peer_cache(run_id(later).hex(), options.bootstrap)
     return choose_options(options, earlier, later)
 

@@ -165,7 +165,10 @@ async def make_successor(
 
 
 def find_successors_key(earlier: Predecessor, home: Home, given: Path | None) -> Path | None:
-    """Return the file with the key of a run's owner, if any; Rejected if `given` is another."""
+    """Return the file with the key of the earlier run's owner, if there is one.
+
+    Raises Rejected if the file `given` holds another key.
+    """
     if given is not None:
         require_owner(earlier.config, load_key(given))
         return given
@@ -175,7 +178,7 @@ def find_successors_key(earlier: Predecessor, home: Home, given: Path | None) ->
 
 @dataclass(frozen=True, slots=True)
 class _Recovered:
-    """A replicated state, and its place in the data and the budget."""
+    """Rebuilt weights: their rounds and root, the next sample to train, and the tokens trained."""
 
     rounds: RoundIndex
     root: ParamRoot
@@ -205,7 +208,7 @@ async def _recover_state(
     make_trainer: Callable[[], TrainerLink],
     at_most: int | None,
 ) -> _Recovered:
-    """Write the newest state that can be rebuilt, of at most so many rounds, into a directory."""
+    """Write the newest state that can be rebuilt, of `at_most` rounds, as a snapshot into `out`."""
     async with _rebuild(earlier, make_trainer, at_most) as rebuilt:
         made = await rebuilt.trainer.ask(messages.Snapshot(rebuilt.rounds, Tier(0)))
     assert isinstance(made, messages.Snapshotted), f"{made} is no snapshot"
@@ -221,7 +224,7 @@ async def _recover_state(
 async def _rebuild(
     earlier: Predecessor, make_trainer: Callable[[], TrainerLink], at_most: int | None
 ) -> AsyncIterator[_Rebuilt]:
-    """Load a snapshot into a new trainer, and apply the stored updates, up to so many rounds.
+    """Load a snapshot into a new trainer, and apply the stored updates, up to `at_most` rounds.
 
     Raises:
         ModelError: This machine has no such state, or its weights differ from the log's.
@@ -258,6 +261,7 @@ async def _rebuild(
                 cause = f"after {index + 1} rounds the weights here differ from the log's"
                 raise ModelError(cause, "run this command on another machine")
         assert isinstance(done, messages.Loaded | messages.Applied), f"{done} has no roots"
+        # The last root is the full model's.
         yield _Rebuilt(trainer, store, rounds, done.roots[-1])
 
 
@@ -280,7 +284,7 @@ def _find_snapshot(earlier: Predecessor, store: BlobStore, last: RoundIndex) -> 
 def _find_reach(
     history: RoundHistory, store: BlobStore, first: RoundIndex, last: RoundIndex
 ) -> RoundIndex:
-    """Return the rounds that the stored updates lead to from a snapshot, up to `last`."""
+    """Return the round count, at most `last`, to which the stored updates lead from `first`."""
     for index in map(RoundIndex, range(first, last)):
         closed = history.round(index)
         if closed is None or history.is_undone(RoundIndex(index + 1)):
@@ -294,8 +298,8 @@ def _find_reach(
 def _plan(earlier: Predecessor, recovered: _Recovered, me: PeerId, owner: PeerId) -> RunConfig:
     """Return the template of a successor that this machine can begin alone.
 
-    It has the earlier run's amendments, members, bans and points. Its budget is what was left,
-    or as much again as a finished run had.
+    It has the earlier run's amendments, members, bans and points. Its token budget is what the
+    earlier run had left or, if that was spent, the earlier run's whole budget once more.
     """
     config = earlier.config
     state = earlier.state
@@ -329,7 +333,8 @@ def _plan(earlier: Predecessor, recovered: _Recovered, me: PeerId, owner: PeerId
         "tokens": recovered.tokens,
         "credits": earlier.credits,
     }
-    # A run that this key has not signed could name any line, and have the key replace its own runs.
+    # Only a run that this owner has signed passes on its line of successors. An unsigned one could
+    # claim any line, and so trick the owner into replacing the runs of that line.
     if owner == config.run.owner and is_announced(config):
         values["resume"]["first_run"] = Lineage.of(config).first_run
         values["resume"]["number"] = get_number(config)
