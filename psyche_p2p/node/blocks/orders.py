@@ -83,7 +83,7 @@ async def give_order(
     envelope = sign_order(await require_begun(client), key, order)
     command = OwnerCommand(envelope.message, envelope.signature)
 
-    def is_obeyed(later: State) -> bool:
+    def check_obeyed(later: State) -> bool:
         """Return whether the log holds the order; raise Rejected if it no longer can."""
         # The state keeps only the last order's nonce, and the log refuses orders with a lower one.
         if later.owner_nonce > command.order.nonce:
@@ -92,7 +92,7 @@ async def give_order(
             apply_owner_command(later, command, trust)  # raises if it has come too late
         return later.owner_nonce == command.order.nonce
 
-    return await _submit(client, envelope, is_obeyed, wait_s)
+    return await _submit(client, envelope, check_obeyed, wait_s)
 
 
 async def revoke_invitation(
@@ -130,7 +130,7 @@ async def _submit(
     """
     done_at: Height | None = None
 
-    def note(state: State) -> None:
+    def note_if_done(state: State) -> None:
         nonlocal done_at
         if done_at is None and is_done(state):
             done_at = state.height
@@ -144,8 +144,8 @@ async def _submit(
             if clock() - sent_at >= _RESEND_S and await _ensure_connected(client, gossip):
                 sent_at = clock()
                 await gossip.pass_on(sealed.raw)
-            # `look` calls `note` with each new state, which may set `done_at`.
-            state = await client.look(note)
+            # `look` calls `note_if_done` with each new state, which may set `done_at`.
+            state = await client.look(note_if_done)
             if done_at is not None and state is not None:
                 return DecidedOrder(done_at, state, sealed)
             if clock() >= give_up_at:

@@ -7,8 +7,9 @@ accusation or a suspect, or if it is a last audit: of one of the final rounds of
 stopped working. A routine audit also runs at that speed while it confirms a bad result.
 
 Two types describe an audited round. A `Verdict` names the trainer and the round, and is what the
-log receives; until the replay has ended, it is the verdict that would pass the work. A `Work` holds
-the inputs that the trainer process needs for the replay. See docs/concepts/audits.md.
+log receives; until the replay has ended, it is the verdict that would pass the work, and before it
+is chosen it is called a candidate. A `Work` holds the inputs that the trainer process needs for the
+replay. See docs/concepts/audits.md.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ If the run gives audits 5% of the time, such a turn is due in every fourth round
 """
 _LEAST_TURN_S = 0.1
 """The lower bound, in seconds, on the longest turn, for runs whose rounds are very short."""
-_MOST_OWED = 4
+_MAX_CHARGED_TURNS = 4
 """The most time that one turn can take from the credit, as a multiple of the longest turn."""
 _UNABLE = (TrainerFailed, Unavailable, StorageError, BlobError)
 """The failures on which the auditor abstains: they say nothing about the audited work."""
@@ -159,7 +160,7 @@ class Auditor:
         """Set when routine audits may take a turn, and to wake `run` for an urgent audit."""
         self._credit_s = 0.0
         """The seconds that routine audits have earned and not used; negative after a long turn."""
-        self._credited_s = 0.0
+        self._topped_up_at = 0.0
         """The event loop's time at which `_credit_s` was last topped up."""
         self._drawn: Verdict | None = None
         """The work drawn for the routine audit. It is kept if an urgent audit displaces it."""
@@ -198,7 +199,7 @@ class Auditor:
             )
         except (StorageError, BlobError):  # a reducer may lack a piece
             return
-        able = {work.peer for work, _ in self._list_work(closed.round, closed.round + 1)}
+        able = {candidate.peer for candidate, _ in self._list_work(closed.round, closed.round + 1)}
         auditable = {peer: cosine for peer, cosine in cosines.items() if peer in able}
         suspect = self.suspicion.on_round(closed.round, auditable)
         if suspect is not None and not self.is_hurried:
@@ -207,14 +208,14 @@ class Auditor:
 
     async def run(self) -> Verdict:
         """Audit until cancelled, or return a failed verdict that has too few judges to convict."""
-        self._credited_s = asyncio.get_running_loop().time()
+        self._topped_up_at = asyncio.get_running_loop().time()
         while self._unconvicted is None:
             if self._urgent:
                 self._turn.clear()  # `add` has set it only to wake this loop
                 request = self._urgent[0]
                 # A request without work is a last audit, for which this peer draws the round.
-                work = request.work or await self._draw_last(request)
-                verdict = None if work is None else await self._audit(work, request)
+                candidate = request.work or await self._draw_last(request)
+                verdict = None if candidate is None else await self._audit(candidate, request)
                 self._dispatch(AuditEnded(verdict, self._urgent.popleft()))
             else:
                 await self._audit_routinely()
@@ -245,9 +246,9 @@ class Auditor:
 
     # Choosing
 
-    def _draw(self, works: Iterable[tuple[Verdict, int]]) -> Verdict | None:
+    def _draw(self, candidates: Iterable[tuple[Verdict, int]]) -> Verdict | None:
         """Draw one of the (work, number of samples) pairs, weighted by samples; None if empty."""
-        samples = dict(works)
+        samples = dict(candidates)
         if not samples:
             return None
         return self._inputs.entropy.choices(list(samples), weights=list(samples.values()))[0]
@@ -258,25 +259,27 @@ class Auditor:
         A peer that joined late has no snapshot for the older rounds, so it then draws again.
         """
         closed_count = self._history.closed_count
-        works = [
-            (work, samples)
-            for work, samples in self._list_work(closed_count - DRAWN_ROUNDS, closed_count)
-            if work.peer == request.peer and work.round in request.last_rounds
+        candidates = [
+            (candidate, samples)
+            for candidate, samples in self._list_work(closed_count - DRAWN_ROUNDS, closed_count)
+            if candidate.peer == request.peer and candidate.round in request.last_rounds
         ]
-        while work := self._draw(works):
+        while candidate := self._draw(candidates):
             # If the drawn round has no snapshot, no earlier round has one either.
-            works = [(later, samples) for later, samples in works if later.round > work.round]
-            if not works or await self._find_snapshot(work.round) is not None:
-                _log.info("auditing one of a trainer's last rounds", peer=short_id(work.peer))
-                return work
+            candidates = [
+                (later, samples) for later, samples in candidates if later.round > candidate.round
+            ]
+            if not candidates or await self._find_snapshot(candidate.round) is not None:
+                _log.info("auditing one of a trainer's last rounds", peer=short_id(candidate.peer))
+                return candidate
         return None
 
     def _add_newest(self, peer: PeerId) -> None:
         """Queue an urgent audit of a trainer's newest update, if it has a recent one."""
         closed_count = self._history.closed_count
         recent = self._list_work(closed_count - _CONFIRMING_ROUNDS, closed_count)
-        if works := [work for work, _ in recent if work.peer == peer and work.student is None]:
-            self.add(AuditAtOnce(peer, works[-1]))
+        if updates := [each for each, _ in recent if each.peer == peer and each.student is None]:
+            self.add(AuditAtOnce(peer, updates[-1]))
 
     def _list_work(self, first: int, end: int) -> Iterator[tuple[Verdict, int]]:
         """Yield the auditable work of rounds `first` to `end - 1`, with its number of samples."""
@@ -292,23 +295,23 @@ class Auditor:
             for slot in self._history.slots_of(index):
                 if slot.trainer not in delivered:
                     continue
-                works = [Verdict(slot.trainer, index, slot.tier)]
+                candidates = [Verdict(slot.trainer, index, slot.tier)]
                 if slot.teacher and has_own_targets:
-                    works.append(Verdict(slot.teacher, index, UNIVERSAL, slot.trainer))
-                for work in works:
-                    is_ours = state.principal_of(work.peer) == our_principal
-                    holds_tier = work.tier >= self._tier  # our model contains the smaller ones
-                    if holds_tier and not is_ours and not is_convicted(state, work.peer):
-                        yield work, slot.batch.size
+                    candidates.append(Verdict(slot.teacher, index, UNIVERSAL, slot.trainer))
+                for candidate in candidates:
+                    is_ours = state.principal_of(candidate.peer) == our_principal
+                    holds_tier = candidate.tier >= self._tier  # our model contains the smaller ones
+                    if holds_tier and not is_ours and not is_convicted(state, candidate.peer):
+                        yield candidate, slot.batch.size
 
-    def _is_needless(self, work: Verdict, request: AuditAtOnce | None) -> bool:
+    def _is_needless(self, verdict: Verdict, request: AuditAtOnce | None) -> bool:
         """Return True if the trainer is convicted, or the member has given up this last audit.
 
         A last audit that is already confirming a bad result goes on regardless.
         """
         is_last = request is not None and request.work is None
         is_given_up = is_last and request != self._member.last_audit and not self._is_confirming
-        return is_given_up or is_convicted(self._member.state, work.peer)
+        return is_given_up or is_convicted(self._member.state, verdict.peer)
 
     def _is_harmless(self, peer: PeerId) -> bool:
         """Return True if none of a peer's work is in the weights, as on probation."""
@@ -317,32 +320,34 @@ class Auditor:
 
     # Replaying
 
-    async def _audit(self, work: Verdict, request: AuditAtOnce | None) -> Verdict | None:
+    async def _audit(self, verdict: Verdict, request: AuditAtOnce | None) -> Verdict | None:
         """Audit some work, and return the passing or failing verdict for the log, if there is one.
 
         `request` is None for a routine audit. A replay that cannot be completed is not retried.
         """
-        if all(work != known for known, _ in self._list_work(work.round, work.round + 1)):
+        if all(verdict != known for known, _ in self._list_work(verdict.round, verdict.round + 1)):
             return None
         try:
-            result = await self._replay(work, await self._prepare(work), request)
+            result = await self._replay(verdict, await self._prepare(verdict), request)
         except _UNABLE as error:
-            _log.warning("could not audit", peer=short_id(work.peer), cause=str(error))
-            self._report(work, result=None)
+            _log.warning("could not audit", peer=short_id(verdict.peer), cause=str(error))
+            self._report(verdict, result=None)
             self._turn.clear()
             return None
         finally:
             self._is_confirming = False
         if result is None:
             return None
-        self._report(work, result)
+        self._report(verdict, result)
         if result.outcome == "fail":
-            return self._on_failure(replace(work, is_failed=True))
+            return self._on_failure(replace(verdict, is_failed=True))
         # The work is beyond the audit's limit, but within the wider tolerance that invited machines
         # get. That is reported, and is neither a pass nor an accusation.
         if result.outcome == "differ":
-            self._dispatch(DifferenceFound(Difference(work.peer, work.round, result.distance)))
-        return work if result.outcome == "pass" else None
+            self._dispatch(
+                DifferenceFound(Difference(verdict.peer, verdict.round, result.distance))
+            )
+        return verdict if result.outcome == "pass" else None
 
     def _on_failure(self, verdict: Verdict) -> Verdict | None:
         """Act on a failed verdict, and return it as an accusation unless the peer is harmless."""
@@ -387,21 +392,23 @@ class Auditor:
         # About what this machine computes in a turn: a replay is suspended between micro-batches.
         micro_batch = max(1, own_samples * _TURN_PERMILLE // WHOLE_PERMILLE)
         # The trainer's restart count at the last turn. A new process has lost the suspended replay.
-        suspended_in = None
+        last_restarts = None
         seconds = 0.0
         while not self._is_needless(verdict, request):
             is_hurried = request is not None or self._is_confirming
             turn_s = self._find_longest_turn_s() if is_hurried else await self._wait_for_turn()
             async with self.device:
-                is_resumed = suspended_in == self._trainer.restarts
-                suspended_in = self._trainer.restarts
+                is_resumed = last_restarts == self._trainer.restarts
+                last_restarts = self._trainer.restarts
                 response = await self._trainer.ask(Reexecute(work, turn_s, micro_batch, is_resumed))
             assert isinstance(response, Reexecuted | Suspended), f"{response} to Reexecute"
             seconds += response.seconds
             # The charge is capped: a process that was stopped during its turn must not owe that
             # time.
             if not is_hurried:
-                self._credit_s -= min(response.seconds, _MOST_OWED * self._find_longest_turn_s())
+                self._credit_s -= min(
+                    response.seconds, _MAX_CHARGED_TURNS * self._find_longest_turn_s()
+                )
             if isinstance(response, Reexecuted):
                 return replace(response, seconds=seconds)
             self._is_confirming = response.is_confirming and not self._is_harmless(verdict.peer)
@@ -419,25 +426,25 @@ class Auditor:
             self._turn.clear()
             now_s = asyncio.get_running_loop().time()
             permille = self._member.state.rules.audit_permille
-            earned_s = (now_s - self._credited_s) * permille / WHOLE_PERMILLE
+            earned_s = (now_s - self._topped_up_at) * permille / WHOLE_PERMILLE
             self._credit_s = min(self._credit_s + earned_s, self._find_longest_turn_s())
-            self._credited_s = now_s
+            self._topped_up_at = now_s
             if self._credit_s > 0 and not self._urgent:
                 return self._credit_s
 
     def _find_longest_turn_s(self) -> float:
         """Return half a usual round, which keeps this peer's next update in the grace period."""
-        return max(_LEAST_TURN_S, self._member.state.usual_round_ms / 2000)
+        return max(_LEAST_TURN_S, self._member.state.usual_round_ms / 1000 / 2)
 
-    def _report(self, work: Verdict, result: Reexecuted | None) -> None:
+    def _report(self, verdict: Verdict, result: Reexecuted | None) -> None:
         """Emit an audit's event. Without a result, the work could not be replayed."""
         outcome = "abstain" if result is None else result.outcome
-        result = result or Reexecuted(work.round, distance=0.0, limit=0.0)
+        result = result or Reexecuted(verdict.round, distance=0.0, limit=0.0)
         self._dispatch(
             events.Audited(
-                peer=work.peer,
-                round=work.round,
-                work="update" if work.student is None else "targets",
+                peer=verdict.peer,
+                round=verdict.round,
+                work="update" if verdict.student is None else "targets",
                 distance=round(result.distance, 6),
                 limit=round(result.limit, 6),
                 verdict=outcome,

@@ -236,7 +236,7 @@ class SnapshotPolicy:
         self._snapshots.forget_lost()
         if self._snapshots.has(applied, tier):
             return 0.0
-        if applied not in points and not self._may_replace_last(applied, tier):
+        if applied not in points and not self._try_to_retire_last(applied, tier):
             return 0.0
         made = await self._ask(messages.Snapshot(applied, tier))
         self._snapshots.add(made.offer, points)
@@ -255,7 +255,7 @@ class SnapshotPolicy:
         last = self._snapshots.find_last(tier)
         return last is not None and applied - last.param_round <= MAX_REPLAYED_ROUNDS
 
-    def _may_replace_last(self, applied: RoundIndex, tier: Tier) -> bool:
+    def _try_to_retire_last(self, applied: RoundIndex, tier: Tier) -> bool:
         """Return whether a new snapshot may replace a tier's last; delete a last that is useless.
 
         It may once the log has agreed on the root of either. Until then it would displace the

@@ -35,7 +35,7 @@ class Inviter:
         self._entropy = entropy
         self._printed: IssuedInvitation | None = None
         """The invitation in the code that this peer has printed last."""
-        self._verdicts: tuple[set[str], set[PeerId]] | None = None
+        self._recorded: tuple[set[str], set[PeerId]] | None = None
         """The revocations and bans last recorded, so that the files are not read at every block."""
         self.doorman = Doorman(owner, rules.run_id, home, clock, entropy, self._invite)
 
@@ -63,9 +63,9 @@ class Inviter:
         """Record the log's revocations and bans, so that they outlast this run."""
         revoked = {record.id.hex() for record in roster.invitations if record.is_revoked}
         banned = {account.peer for account in roster.accounts if account.is_banned}
-        if (revoked, banned) == self._verdicts:
+        if (revoked, banned) == self._recorded:
             return
-        self._verdicts = revoked, banned
+        self._recorded = revoked, banned
         for entry in self._issued:
             is_void = entry.id in revoked or entry.signed.invitation.key in banned
             if is_void and not entry.is_revoked:
