@@ -4,6 +4,9 @@ The driver feeds in messages, timer events and the signal that a block is due, a
 effects in order. The algorithm, and the line numbers cited here, are those of arXiv 1807.04938. The
 additions (blocks on demand, retransmission, view skipping, memory bounds) are described in
 docs/reference/protocol.md.
+
+A *view* is the paper's round. The *valid block* is its validValue: the latest block for which this
+peer saw a quorum of prevotes. That block's *proof* is its proposal with those prevotes.
 """
 
 from __future__ import annotations
@@ -65,6 +68,7 @@ class ConsensusCore:
         self._effects: list[Effect] = []
         self._early = EarlyMessages()
         self._hinted: set[PeerId] = set()
+        """The peers that were asked for missing blocks at this height."""
         self._is_halted = False
         self._state = HeightState(app.height, app.committee())
 
@@ -165,7 +169,10 @@ class ConsensusCore:
     # The algorithm
 
     def _advance(self, now_ms: int) -> None:
-        """Apply rules until none applies."""
+        """Apply rules until none applies.
+
+        Each `_try_` method performs its rule if it can, and returns True if it did.
+        """
         while not self._is_halted and (
             self._try_decide(now_ms)
             or self._try_skip_view(now_ms)
@@ -228,7 +235,7 @@ class ConsensusCore:
     def _is_timely(self, held: HeldProposal, now_ms: int) -> bool:
         """Return True if a block's time is plausible, f + 1 prevoted it, or it is re-proposed."""
         state = self._state
-        # One of f + 1 is honest, so a peer whose own clock is off can follow them.
+        # Of f + 1 prevoters one is honest, so a peer whose own clock is off can follow them.
         prevotes = state.votes.tally(state.view, VoteStep.PREVOTE)
         if prevotes.count(held.block_hash) >= state.committee.weak_quorum:
             return True
@@ -390,7 +397,7 @@ class ConsensusCore:
         self._rebroadcast(each for each in envelopes if is_our_turn or each.sender == me)
 
     def _hint(self, peer: PeerId, height: Height) -> None:
-        """Ask a peer for the missing blocks, at most once at each height."""
+        """Ask a peer for the missing blocks, at most once per peer and height."""
         if peer not in self._hinted:
             self._hinted.add(peer)
             self._effects.append(FellBehind(peer, height))
@@ -427,8 +434,9 @@ def take_in(state: HeightState, envelope: Envelope, app: Application) -> Validat
 def take_vote(state: HeightState, envelope: Envelope, vote: Vote) -> Validation:
     """Tally a committee member's vote, once per value.
 
-    A voter's second value is evidence of equivocation. It is still tallied if a quorum may back it:
-    if it is nil, or for a block that is known here or arrives later.
+    A *value* is a block's hash, or nil. A voter's second value is evidence of equivocation. It is
+    still tallied if a quorum may back it: if it is nil, or for a block that is known here or
+    arrives later.
     """
     tally = state.votes.tally(vote.view, vote.step)
     if tally.has_counted(envelope.sender, vote.block_hash):

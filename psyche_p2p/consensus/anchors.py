@@ -39,6 +39,7 @@ from psyche_p2p.wire.commands import CloseEpoch
 from psyche_p2p.wire.messages import Anchor
 
 MAX_CONFIRMATIONS = 64
+"""The maximum number of later blocks that an anchor carries as confirmations."""
 
 
 def list_signers(start: State) -> frozenset[PeerId]:
@@ -48,7 +49,9 @@ def list_signers(start: State) -> frozenset[PeerId]:
 
 
 def count_needed(start: State) -> int:
-    """Return how many of them must: a committee's quorum, and more than a third of all.
+    """Return how many signers an anchor needs: a committee's quorum, and over a third of all.
+
+    The possible signers are those of `list_signers`.
 
     Where committees are sampled, a quorum's worth of any voters could all be Byzantine.
     """
@@ -127,7 +130,7 @@ def verify_entries(genesis: State, entries: Iterable[DecidedBlock | Anchor]) -> 
     """
     follower = make_follower(genesis)
     checker = SignatureChecker(genesis.genesis)
-    starts = deque([genesis])  # of the epochs after the last anchor
+    starts = deque([genesis])  # the first state of each epoch after the last anchor
     for entry in entries:
         before = follower.state
         if isinstance(entry, DecidedBlock):
@@ -150,7 +153,8 @@ def verify_entries(genesis: State, entries: Iterable[DecidedBlock | Anchor]) -> 
 class AnchorBuilder:
     """Builds each epoch's anchor from the blocks that follow it.
 
-    An epoch gets none if too many of its first voters have left by then; its blocks are kept.
+    An epoch gets none if too many of the voters that it began with have left by then; its blocks
+    are kept.
     """
 
     def __init__(self, start: State) -> None:
@@ -159,9 +163,9 @@ class AnchorBuilder:
         self._pending: Anchor | None = None
         """The last epoch's anchor, while it collects confirmations."""
         self._unused: set[PeerId] = set()
-        """Its signers that have not confirmed it yet."""
+        """The possible signers that have not confirmed the pending anchor yet."""
         self._missing = 0
-        """The signatures that it still needs."""
+        """The number of signatures that the pending anchor still needs."""
 
     def on_state(self, state: State, read_block: Callable[[], DecidedBlock]) -> Anchor | None:
         """Follow the state after the next block, and return the anchor that it completes."""

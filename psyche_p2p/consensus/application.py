@@ -41,17 +41,18 @@ class Committee:
 
     @cached_property
     def recovery_quorum(self) -> int:
-        """The height reports that a peer needs before it votes again after losing its WAL.
+        """The number of height reports that a peer needs to vote again after losing its WAL.
 
-        Any set of this many other members shares more than f with any quorum less the asking peer,
-        so it includes an honest voter of every decided block.
+        Any set of this many other members shares more than f members with any quorum, not counting
+        the asking peer. So it includes an honest voter of every decided block.
         """
         return len(self.members) - self.quorum + self.fault_bound + 1
 
     def is_relay(self, peer: PeerId, turn: int) -> bool:
         """Return True if this peer retransmits the others' votes in this turn.
 
-        In a run of up to 19 all do. Of 32, two do: otherwise each turn would be 1,000 broadcasts.
+        With up to 19 voters, all do. In a committee of 32, two do: otherwise each turn would cause
+        about 1,000 broadcasts.
         """
         period = min(int(self.slowdown**2), len(self.members))
         if period == 1:

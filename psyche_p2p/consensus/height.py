@@ -16,18 +16,18 @@ from psyche_p2p.coordinator.blocks import compute_block_hash
 from psyche_p2p.wire import Block, Envelope, Proposal, Vote, VoteStep
 
 MAX_VIEWS_AHEAD = 4
-"""Future views for which one voter's votes are kept; the highest win."""
+"""The number of future views in which one voter's votes are kept; the highest views stay."""
 MAX_VIEWS_BEHIND = 64
-"""Current and past views for which one voter's votes are kept; the highest win."""
+"""The number of current and past views in which one voter's votes are kept; the highest stay."""
 MAX_VIEWS_JUMPED = 1 << 20
-"""Largest single view jump: one vote must not exhaust the range of view numbers."""
+"""How many views a message may be ahead: one vote must not exhaust the range of view numbers."""
 MAX_PROPOSAL_VIEWS_AHEAD = 8
-"""Future views whose proposals are kept: few, since blocks are large."""
+"""How many views ahead a proposal may be and still be kept: few, since blocks are large."""
 MAX_PROPOSAL_VIEWS_BEHIND = 16
-"""Past views whose proposals are kept, apart from that of the valid block."""
+"""For how many past views proposals are kept. The valid block's proposal is kept regardless."""
 MAX_UNPLACED_VOTES = 64
-"""Votes for unknown blocks that are kept per equivocating voter; the latest win."""
-# For the next height, of each sender: the votes of three views, and one proposal.
+"""The number of votes for unknown blocks that are kept per equivocating voter; the latest stay."""
+# The messages kept per sender for the next height: the votes of three views, and one proposal.
 MAX_EARLY_VOTES = 6
 MAX_EARLY_PROPOSALS = 1
 _FIRST_VIEW = View(0)
@@ -38,7 +38,8 @@ class Tally:
     """The votes of one step of one view, by voter and by value.
 
     An equivocating voter counts once under each value: another peer may have seen only one of them,
-    and its quorum must be a quorum here too. Two quorums still share an honest voter.
+    and a quorum that it has seen must be a quorum here too. Two quorums still share an honest
+    voter.
     """
 
     voters: dict[PeerId, Envelope] = field(default_factory=dict)
@@ -212,7 +213,7 @@ class HeightState:
     faults: dict[BlockHash, str | None] = field(default_factory=dict)
     """Cached results of the application's block validation."""
     unplaced: dict[PeerId, list[Envelope]] = field(default_factory=dict)
-    """Equivocating voters' extra votes for unknown blocks: others may be locked by them."""
+    """Equivocators' extra votes for blocks unknown here. Other peers' locks may rest on them."""
     deadlines: dict[TimerKind, int] = field(default_factory=dict)
     resends: int = 0
     """The number of retransmissions at this height."""

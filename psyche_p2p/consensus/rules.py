@@ -14,7 +14,9 @@ from psyche_p2p.wire import Block, Proposal, VoteStep
 def is_lock_satisfied(state: HeightState, held: HeldProposal) -> bool:
     """Return True if the lock permits a prevote for this proposal (lines 23 and 29).
 
-    A lock is released only for a block that gained a quorum of prevotes in a view after the lock's.
+    A peer that is locked on another block may prevote for this one only if the proposal's
+    `valid_view`, in which a quorum prevoted it, is the lock's view or a later one. That quorum
+    itself is checked by `is_proof_complete`.
     """
     if state.locked_view is None or state.locked_hash == held.block_hash:
         return True
@@ -48,7 +50,10 @@ def find_proposal_fault(proposal: Proposal, sender: PeerId, app: Application) ->
 
 
 def find_block_fault(block: Block, app: Application) -> str | None:
-    """Return why a block's header cannot extend the log, or None if it can."""
+    """Return why a block's header cannot extend the log, or None if it can.
+
+    This checks only height, parent and proposer. `get_block_fault` runs the block's commands.
+    """
     if block.height != app.height:
         return f"a block of height {block.height}, not {app.height}"
     if block.prev_hash != app.head:
@@ -59,7 +64,11 @@ def find_block_fault(block: Block, app: Application) -> str | None:
 
 
 def get_block_fault(state: HeightState, held: HeldProposal, app: Application) -> str | None:
-    """Return the application's validation error for a block, computed once per block."""
+    """Return why the application rejects a block, or None if the block is valid.
+
+    Unlike `find_block_fault` this runs the block's commands, which is costly. So the result is
+    cached in `state.faults`.
+    """
     if held.block_hash not in state.faults:
         state.faults[held.block_hash] = app.find_fault(held.block)
     return state.faults[held.block_hash]

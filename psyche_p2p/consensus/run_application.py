@@ -29,7 +29,7 @@ from psyche_p2p.wire import Block
 MAX_CLOCK_AHEAD_MS = 500
 """A block dated further ahead of the local clock gets no vote until the clock catches up."""
 MAX_CLOCK_BEHIND_MS = 5000
-"""A new block older than this gets no vote: back-dating would shorten the next round.
+"""A new block older than this many ms gets no vote: back-dating would shorten the next round.
 
 The limit grows by this much per view, because views lengthen on a slow network.
 """
@@ -52,15 +52,15 @@ class RunApplication:
     ) -> None:
         self._state = state
         self._me = me
-        """None for a follower, which proposes no blocks."""
+        """None if this application only validates and applies blocks (`make_follower`)."""
         self._sign = sign
         self._get_statements = get_statements
         self.clock_offset_ms = clock_offset_ms
-        """This machine's wall clock minus the driver's monotonic time. It changes both ways."""
+        """This machine's wall clock minus the driver's monotonic time. It may rise or fall."""
         self._log_offset_ms: int | None = None
         """The log's time minus the monotonic time, once `follow_log` was called."""
         self._last_due_ms = state.time_ms
-        """The date of the state's last timeout, beyond which the log's time does not run on."""
+        """The time of the state's latest timeout. `wall_ms` extrapolates the log only up to it."""
         self._apply_to = apply_to or partial(apply, verify=verify)
         # These three are computed on demand, and reset by every block.
         self._committee: Committee | None = None
@@ -105,8 +105,9 @@ class RunApplication:
     def wall_ms(self, now_ms: int) -> int:
         """Return the date for blocks and joins: the wall clock, unless the log is ahead of it.
 
-        The log's time never goes back, so it then runs on by the monotonic clock. It stops at the
-        state's last timeout, where peers meet that have slept or restarted since the last block.
+        The log's time never goes back. So while it is ahead of the wall clock, it is extrapolated
+        by the monotonic clock, but only up to the state's latest timeout. Peers that have slept or
+        restarted since the last block arrive at that same time.
         """
         own_ms = now_ms + self.clock_offset_ms
         if self._log_offset_ms is None:
@@ -116,7 +117,8 @@ class RunApplication:
     def follow_log(self, now_ms: int) -> None:
         """Take the time of the newest block, which a quorum has checked, as the log's present.
 
-        It may be ahead by the allowed skew. Adopting that too would let proposers add it up.
+        A block's time may be ahead by `MAX_CLOCK_AHEAD_MS`. So the estimate of the log's time is
+        raised only to that much before the block's. Otherwise each proposer could push it further.
         """
         most_ms = self._state.time_ms - now_ms
         least_ms = most_ms - MAX_CLOCK_AHEAD_MS
@@ -156,7 +158,8 @@ class RunApplication:
         ahead_ms = block.time_ms - self.wall_ms(now_ms)
         if ahead_ms > MAX_CLOCK_AHEAD_MS:
             return f"its time is {ahead_ms} ms ahead of our clock"
-        # by the wall clock alone: peers differ on how far the log's time has run on
+        # Lateness is judged by the wall clock alone: peers differ in their estimate of the log's
+        # time.
         behind_ms = now_ms + self.clock_offset_ms - block.time_ms
         if behind_ms > (1 + block.view) * MAX_CLOCK_BEHIND_MS:
             return f"its time is {behind_ms} ms behind our clock"

@@ -51,7 +51,7 @@ class SignatureChecker:
     """Checks the signatures that certificates carry without their envelopes."""
 
     scope: RunId | BlockHash
-    """The hash that the signatures are bound to: in a run, that of its genesis."""
+    """The hash that the signatures are bound to: in a run, the hash of its genesis."""
     verify: Verify = verify_signature
 
     def is_signed(self, vote: Vote, voter: PeerId, signature: bytes) -> bool:

@@ -8,8 +8,10 @@ from enum import Enum
 from psyche_p2p.common.ids import View
 
 DUPLICATE_MS = 500
-"""Gossip's deduplication window. It is below `resend_ms`, so that a retransmission reaches a
-peer that could not use the message before.
+"""Gossip's deduplication window, in milliseconds.
+
+It is below `resend_ms`, so that a retransmission reaches a peer that could not use the message
+before.
 """
 
 
@@ -17,7 +19,8 @@ def compute_slowdown(peers: int) -> float:
     """Return the factor on timeouts and periodic traffic: 1 up to 16 peers, and 4 from 32 on.
 
     Every peer receives every broadcast, so at fixed periods its load would grow with the peers.
-    Longer timeouts also make every turn of a Byzantine proposer cost more, so they begin late.
+    Longer timeouts also make every turn of a Byzantine proposer cost more, so the factor stays 1 in
+    small runs.
     """
     return min(max(1.0, (peers / 16) ** 2), 4.0)
 
@@ -43,7 +46,7 @@ class Timeouts:
 
     For liveness a view must outlast a few message delays (docs/reference/protocol.md, "Bounds");
     the growth reaches that length if the base is too low. Retransmissions back off alike: where
-    congestion makes the views fail, a fixed rate would keep it up for ever.
+    congestion makes the views fail, a fixed rate would sustain the congestion for ever.
     """
 
     propose_ms: int = 1000

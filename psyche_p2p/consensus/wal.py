@@ -3,17 +3,18 @@
 A record is persisted before its statement is sent. Storage is up to the driver (a file in the node,
 a list in the simulator); the core emits the records and replays them after a restart.
 
-The WAL relies on no other file. It is pruned from the oldest height on and never of its newest, so
-it has all that the peer has signed since its first record. A peer whose block log has lost blocks
-signs nothing below that record, and replays the records of each later height as it gets there.
+The WAL relies on no other file. Pruning removes the oldest heights first and never the newest, so
+the WAL has everything that the peer has signed since its first record. A peer whose block log has
+lost blocks signs nothing below that record's height, and replays the records of each later height
+as it gets there.
 
 A peer that lost its WAL must not vote yet: it may have voted at the height being decided when it
 stopped. It asks the committee members for their heights, each over an authenticated channel to rule
-out replays. Any `recovery_quorum` of a block's committee includes an honest voter of it. So if
-that many respond with a lower height, the block was not decided when this peer stopped: the peer
-voted at most at its height, and resumes at the next. Higher responses are not waited for, since
-they may be false. A member that is recovering itself gives none, as it may have voted above its
-log.
+out replays. Any `recovery_quorum` of a decided block's committee includes an honest peer that voted
+for the block. So if that many respond with a height below a block's, the block was not decided when
+this peer stopped. The peer then voted at most at that block's height, and resumes at the next.
+Higher responses are not waited for, since they may be false. A member that is itself recovering
+does not respond, as it may have voted above the height of its log.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ def prune_records(records: Sequence[WalRecord], through: int) -> list[WalRecord]
 
 
 class HeightBound:
-    """Learns from the committee a height above which no block was decided before this start."""
+    """Learns from the committee an upper bound on the height decided before this peer started."""
 
     def __init__(self) -> None:
         self.height: Height | None = None
@@ -65,15 +66,15 @@ class HeightBound:
         self._reported: dict[PeerId, Height] = {}
 
     def record(self, peer: PeerId, height: Height) -> None:
-        """Record the height that a peer is deciding; `settle` keeps only committee members'."""
+        """Record the height that a peer is deciding; `settle` ignores non-committee peers."""
         if self.height is None:
             self._reported.setdefault(peer, height)  # the first since this start is the tightest
 
     def settle(self, height: Height, committee: Committee) -> None:
         """Fix the bound once enough of this height's committee have reported lower heights.
 
-        Only a block's own committee can show that it was undecided. An earlier or a later one may
-        lag by any number of blocks.
+        Only a block's own committee can show that it was undecided. The members of an earlier or a
+        later committee may lag by any number of blocks.
         """
         if self.height is not None:
             return
@@ -119,5 +120,6 @@ class WalState:
             return
         self._decided.settle(height, committee)
         if self._decided.height is not None:
-            # It may have voted on the block after the last decided one, so it skips that too.
+            # This peer may have voted at the height after the last decided one (+ 1), so it resumes
+            # one height later (+ 2).
             self._votes_from = Height(self._decided.height + 2)

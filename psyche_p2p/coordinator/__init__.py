@@ -1,4 +1,7 @@
-"""The run's replicated state machine: pure, deterministic, the same on every peer."""
+"""The run's replicated state machine: pure, deterministic, the same on every peer.
+
+`transition.apply` is the entry point. docs/concepts/glossary.md explains the terms.
+"""
 
 from psyche_p2p.coordinator.blocks import (
     compute_block_hash,

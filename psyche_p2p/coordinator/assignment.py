@@ -1,9 +1,10 @@
 """Opening rounds: their size, and the assignment of batches, teachers and witnesses.
 
 Every choice is a function of the round's seed and the members at the time it opens
-(docs/reference/protocol.md, "Assignment"). Slots are planned in rendezvous order, and `budget` then
-deals them their samples. Untrusted trainers take turns in a few extra slots with additional
-samples, so Sybil keys take no work from trusted trainers.
+(docs/reference/protocol.md, "Assignment"). Slots are planned in the order of a seeded hash
+(`committee.rank`), and `budget` then deals them their samples. Untrusted trainers, the *guests*,
+take turns in a few extra slots with additional samples, so Sybil keys take no work from trusted
+trainers.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from psyche_p2p.wire.messages import Role
 from psyche_p2p.wire.records import Member, OpenRound, Slot, Trust
 
 TURN_ROUNDS = 16
-"""The length of an untrusted trainer's turn."""
+"""The length of an untrusted trainer's turn, in rounds."""
 
 
 def open_rounds(state: State) -> State:
@@ -112,8 +113,9 @@ def _plan_round(state: State, trainers: Sequence[Member]) -> SharePlan:
 def _take_turns(state: State, plan: SharePlan, seed: bytes) -> list[Member]:
     """Select the untrusted trainers of the next round, each with the end of its turn.
 
-    They get fewer than a third of all slots, but at least one, so that probation is possible. After
-    a turn the key that has waited longest is next, so no key can keep a slot.
+    Their number is below half of the trusted members that train, which is under a third of all. But
+    one is always allowed, so that probation is possible. After a turn the key that has waited
+    longest is next, so no key can keep a slot.
     """
     round_index = state.next_round
     waiting = {
@@ -134,11 +136,12 @@ def _take_turns(state: State, plan: SharePlan, seed: bytes) -> list[Member]:
 
 
 def _make_slots(state: State, shares: Sequence[Share], seed: bytes) -> Iterator[Slot]:
-    """Plan a slot for each share. Of a trusted member's machines, one speaks for it.
+    """Plan a slot for each share. Only one slot per trusted member is `Trust.TRUSTED`.
 
     Untrusted slots come last, so a copy of a trusted trainer's update never displaces the original.
     """
-    # The speaker is the principal itself if it has a share, and else its largest delegate.
+    # That slot goes to the member's *speaker*: the principal itself if it has a share, and else its
+    # delegate with the most samples. The other machines' slots are `Trust.DELEGATED`.
     speakers: dict[PeerId, PeerId] = {}
     for share in sorted(shares, key=lambda share: (state.is_delegate(share.peer), -share.samples)):
         speakers.setdefault(state.principal_of(share.peer), share.peer)
@@ -172,7 +175,7 @@ def trainers_of(members: Sequence[Member]) -> tuple[Member, ...]:
 
 
 def list_teachers(state: State) -> list[PeerId]:
-    """Return the trainers that may compute targets: the named teachers, or else those of tier 0."""
+    """Return the trainers that may compute targets: the named teachers, or else full-model ones."""
     rules = state.rules
     if not rules.has_teachers:
         return []

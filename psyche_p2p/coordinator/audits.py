@@ -9,6 +9,10 @@ Peers choose in secret which rounds to replay, so the log holds only their signe
   the owner's peer decides alone.
 
 Signatures count by principal, since a member can make many keys.
+
+The *judges* are the voters that hold the accused work's tier. A *principal* is a member together
+with its delegates. A peer holds its own tier and every higher one, since a higher tier is a smaller
+model.
 """
 
 from __future__ import annotations
@@ -30,16 +34,26 @@ from psyche_p2p.wire.messages import Phase, Role, Verdict
 from psyche_p2p.wire.records import Account, Accusation, Member
 
 ACCUSER_WAIT_ROUNDS = 256
-"""A member is heard once in so many rounds, unless it was right or is the owner's peer."""
+"""The number of rounds that a member must wait between opening two accusations.
+
+A conviction ends the wait, and the owner's peer has none.
+"""
 REWOUND_ROUNDS = 64
-"""A rewind goes at least so far back from a failed round: audits rarely find the first."""
+"""How many rounds before a failed round a rewind aims, at least.
+
+Audits rarely find a cheater's first false round. No rewind aims before the cheater's first work.
+"""
 DRAWN_ROUNDS = 64
-"""An audit draws work of at most this age: the judges must still have it afterwards."""
+"""The maximum age, in rounds, of work drawn for an audit. The judges must still have it later."""
 INVITED_TOLERANCE = 0.5
-"""An invited machine fails only beyond this distance. Zeros lie at 0.7, and other data above 1."""
+"""The distance between an update and its replay beyond which an invited machine fails.
+
+For scale: an update of zeros has a distance of 0.7, and one trained on other data more than 1.
+"""
 _PASS_ROUNDS = 16
+"""The minimum number of rounds between two passes of one trainer that the log keeps."""
 _KEPT_PASSES = 8
-"""The log keeps a trainer's last passes, so many rounds apart that they span `AUDIT_ROUNDS`."""
+"""The number of passes that the log keeps per trainer: enough to span `AUDIT_ROUNDS`."""
 
 
 # Who audits whom
@@ -52,7 +66,7 @@ def can_audit(state: State, auditor: Member, peer: PeerId, tier: Tier) -> bool:
 
 
 def is_heard(state: State, auditor: PeerId, peer: PeerId, tier: Tier) -> bool:
-    """Return True if an auditor's word on a peer's work counts: it is trusted, and can audit it."""
+    """Return True if an auditor's verdict on a peer counts: it is trusted and `can_audit`."""
     member = state.find_member(auditor)
     return member is not None and state.is_trusted(auditor) and can_audit(state, member, peer, tier)
 
@@ -76,7 +90,9 @@ def count_needed_passes(state: State, peer: PeerId, tier: Tier) -> int:
 
 
 def find_tolerance(state: State, peer: PeerId) -> float:
-    """Return the distance up to which a peer's work is reported, where it would otherwise fail.
+    """Return the distance up to which a peer's work is only reported, instead of failing.
+
+    It is 0 for a peer that gets no such tolerance.
 
     Among invited machines a faulty library or device is likelier than fraud. Delegates count as
     invited, since their conviction would ban their member.
@@ -126,7 +142,7 @@ def list_unaudited(state: State) -> list[PeerId]:
 
 
 def is_closing(state: State) -> bool:
-    """Return True in the run's last cooldown, in which every trainer gets its last audit."""
+    """Return True in the run's last cooldown, during which every trainer is audited."""
     return state.phase is Phase.COOLDOWN and is_spent(state) and state.rewind_target is None
 
 
@@ -204,7 +220,10 @@ def _accuse(state: State, signer: Account, verdict: Verdict) -> State:
 
 
 def _make_room(state: State, accuser: Account, verdict: Verdict) -> State:
-    """Admit a new accusation. They are rationed, since each costs every judge an urgent replay."""
+    """Charge a new accusation to its accuser's ration. Raises Rejected if that is used up.
+
+    Accusations are rationed, since each costs every judge an urgent replay.
+    """
     name = short_id(accuser.peer)
     if not _is_owners(state, accuser.peer):
         if state.closed_count < accuser.next_accusation_round:
@@ -229,7 +248,7 @@ def _convict(state: State, verdict: Verdict) -> State:
     keys = list_keys(state, principal)
     for key in keys:  # a convict that stayed would never be audited again
         require_other_voter(state, key)
-    # a trainer that got itself banned first must not keep its updates
+    # The work is undone even if the trainer is banned already, or getting banned would save it.
     return undo_work(ban_keys(state, keys), principal, verdict.round)
 
 
@@ -244,7 +263,10 @@ def forget_accusations(state: State) -> State:
 
 
 def find_clean_round(state: State, peer: PeerId, failed_round: RoundIndex) -> RoundIndex | None:
-    """Return the rounds that can stay if a peer and its delegates cheated; None if all can."""
+    """Return the round to rewind to if a peer and its delegates cheated in `failed_round`.
+
+    The result is None if none of their work is in the weights.
+    """
     clean = []
     for key in list_keys(state, peer):
         account = state.find_account(key)
@@ -267,7 +289,10 @@ def undo_work(state: State, peer: PeerId, failed_round: RoundIndex) -> State:
 
 
 def _record_conviction(state: State, peer: PeerId, failed_round: RoundIndex) -> State:
-    """Mark a peer and its delegates, close their accusations, and hear those accusers again."""
+    """Mark a peer and its delegates as convicted, and close the accusations against them.
+
+    The members that opened those accusations may accuse again at once.
+    """
     keys = list_keys(state, peer)
     settled = [old for old in state.accusations if old.verdict.peer in keys]
     convicts = filter(None, map(state.find_account, keys))

@@ -1,8 +1,11 @@
 """Membership epochs: selecting entrants, beginning training, and closing the epoch.
 
-An entrant trains once it has warmed up. Voting rights come after probation, and to a few members at
-a time. Peers may also enter mid-epoch. Their voting rights wait for the next one, which begins
-early for an invitee.
+A peer whose join is logged is an *applicant*. OpenEpoch chooses the *entrants* among them. An
+entrant is *warm* once it has signed that it holds the epoch's weights, and BeginTraining makes the
+warm entrants members. A *keeper* is a trainer of the largest model whose root is still known.
+
+Voting rights come after probation, and to a few members at a time. Peers may also enter mid-epoch
+("late"). Their voting rights wait for the next epoch, which begins early for an invitee.
 """
 
 from __future__ import annotations
@@ -54,9 +57,15 @@ _WIDTH = attrgetter("tier", "helper")
 _MAX_LATE_PER_BLOCK = 8
 """Maximum number of peers that enter mid-epoch in one block."""
 VOTE_WAIT_ROUNDS = 8
-"""The least rounds between the first two epochs that end for one key's vote; then it doubles."""
+"""The minimum number of rounds before a second epoch may end early to give one key its vote.
+
+The wait doubles with every further epoch that ends for that key.
+"""
 _ALLOWANCE_SHARE = 8
-"""A trainer that keeps entering in vain costs the run at most 1/N of its time."""
+"""If a repeated allowance is wasted too, the next is due only after this many times its length.
+
+So a trainer that keeps entering without delivering costs the run at most an eighth of its time.
+"""
 
 
 def apply_open_epoch(state: State, command: OpenEpoch, _verify: Verify) -> State:
@@ -129,9 +138,9 @@ def compute_warmup_ms(state: State) -> int:
 def apply_enter(state: State, command: Enter, verify: Verify) -> State:
     """TRAIN: give peers that joined mid-epoch work from the next round on.
 
-    Keys are free, so until they deliver an update no round waits for them, and they get one
-    sample. A returning trainer is waited for, once per stay in which it delivered, and so is a
-    granted one that gets an allowance.
+    Keys are free, so until they deliver an update no round waits for them, and they get one sample.
+    Rounds do wait for a returning trainer that delivered during its previous stay, and for the
+    founder or an invitee that gets an `Allowance`.
     """
     require_phase(state, Phase.TRAIN)
     require_epoch(state, command.epoch)
@@ -151,7 +160,7 @@ def apply_enter(state: State, command: Enter, verify: Verify) -> State:
         require_signed(verify, state.genesis, ready.peer, statement, ready.signature)
         entering[ready.peer] = _make_late(state, able[ready.peer])
     members = {member.peer: member for member in _list_retained(state)} | entering
-    # an invitee shows in its first round that it keeps up, before an epoch ends for its vote
+    # An invitee must show in its first round that it keeps up, before an epoch ends for its vote.
     invitees = [
         replace(account, next_vote_round=max(account.next_vote_round, state.next_round + 1))
         for account in _list_voteless(state, entering)
@@ -168,8 +177,8 @@ def apply_enter(state: State, command: Enter, verify: Verify) -> State:
 def end_for_votes(state: State) -> State:
     """End the epoch if the next would give an invitee its vote.
 
-    Until then the run depends on the earlier voters, as a rule on the founder alone. The wait
-    doubles for each key, since one that misses every warm-up would end epoch after epoch.
+    Until the invitee votes, the run depends on the earlier voters, usually on the founder alone.
+    The wait doubles for each key, since one that misses every warm-up would end epoch after epoch.
     """
     keeping_up = (member.peer for member in state.active_members if not member.missed_rounds)
     due = [
@@ -231,10 +240,11 @@ def list_late(state: State) -> dict[PeerId, Applicant]:
 
 
 def count_late_places(state: State, entering: Iterable[PeerId]) -> int:
-    """Return how many of these peers may enter before earlier ones have delivered something.
+    """Return how many peers may enter now, given the earlier ones that have not been heard yet.
 
-    If all of them are trusted, untrusted members do not count: Sybil keys cannot keep them out.
-    Nor can an invited trainer that is too slow to get any work.
+    If all peers in `entering` are trusted, untrusted members take up no places, so Sybil keys
+    cannot keep them out. Nor does an invited trainer that is too slow to get any work count as
+    unheard.
     """
     active = state.select_representatives(state.active_members)
     if all(map(state.is_trusted, entering)):
@@ -258,8 +268,9 @@ def count_late_places(state: State, entering: Iterable[PeerId]) -> int:
 def ready_statement(state: State, join: Join) -> WarmupDone:
     """Return the statement that a mid-epoch entrant signs once it follows the weights.
 
-    It contains no root, because the weights change with every round. It names the join, or it would
-    let its signer in again after a drop, however far behind that is by then.
+    It contains no root, because the weights change with every round. It names the join's nonce.
+    Otherwise it could be replayed after its signer was dropped, and let that peer in again however
+    far behind it is by then.
     """
     return WarmupDone(state.epoch, RoundIndex(0), ParamRoot(bytes(DIGEST_BYTES)), join.nonce)
 
@@ -342,7 +353,10 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
 
 
 def _drop_absent_partner(state: State, command: CloseEpoch) -> State:
-    """Drop the voter for which a decider has waited in vain, or the warm-up would wait again."""
+    """Of two voters, drop the one that the decider waited for in vain at the epoch's end.
+
+    Otherwise the next warm-up would wait for that voter again.
+    """
     if find_decider(state) is None or command.is_recounted or is_spent(state):
         return state
     signers = {signer.peer for signer in command.signatures}
@@ -382,7 +396,7 @@ def _select_entrants(state: State) -> tuple[Applicant, ...]:
         applicant.peer in voters or applicant.peer in earned for applicant in state.applicants
     )
     room = min(state.rules.max_members - idle, _count_places(state, proven))
-    # False sorts before True, so each test names those that come later.
+    # False sorts before True, so each condition describes the applicants that rank later.
     ranked = sorted(
         state.applicants,
         key=lambda applicant: (
@@ -426,8 +440,8 @@ def _require_warm(state: State, command: BeginTraining, verify: Verify) -> tuple
 def _members_of(state: State, warm: tuple[Applicant, ...]) -> tuple[Member, ...]:
     """Return the new epoch's members: warm entrants, at their measured throughput if known.
 
-    Voters that are not warm keep their voting rights, or the Byzantine share of the rest would
-    grow.
+    Voters that are not warm keep their voting rights, or the Byzantine fraction of the remaining
+    voters would grow.
     """
     known = {member.peer: member for member in state.members}
     voters = _select_voters(state, warm)
@@ -457,8 +471,9 @@ def _members_of(state: State, warm: tuple[Applicant, ...]) -> tuple[Member, ...]
 def _select_voters(state: State, warm: tuple[Applicant, ...]) -> frozenset[PeerId]:
     """Select the new epoch's voters: all previous ones, and a few that have passed probation.
 
-    Warming up takes only a key, not a machine. So few are added that the previous voters still form
-    a quorum without them, but at least one, so that a run can grow. A returning voter is not new.
+    Warming up takes only a key, not a machine. Therefore only so few are added that the previous
+    voters still form a quorum without them, but at least one, so that a run can grow. A returning
+    voter is not new.
 
     Invited members vote at once: the owner trusts them as a whole, and the fewer of them vote, the
     more a Byzantine one counts. A member and its delegates share one vote.

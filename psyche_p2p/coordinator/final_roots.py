@@ -1,11 +1,14 @@
 """Agreement on an epoch's final param roots, and the recount that settles a dispute.
 
-Closing needs a quorum of the closing committee, and each tier's root needs a quorum of its holders:
-those on the committee, else all voters that hold it, else the holders with accepted work.
+Closing needs a quorum of the closing committee (the *closers*), and each tier's root needs a quorum
+of its *holders*: the trainers of that tier's model or a larger one. These are taken from the
+committee, else from all voters, else from the members with accepted work. Root vectors run from the
+smallest model to the full one, and a *place* is an index into them.
 
 If holders disagree or fall silent, the voters recount: they reapply the last rounds to the last
 agreed weights, which is deterministic. Of f + 1 matching recounts one is honest, so they override
-the holders. Of two voters, the decider waits for the other only for a while.
+the holders. In a run of two voters, the *decider* (the one that signs blocks) waits for the other
+only for `State.patience_ms`.
 """
 
 from __future__ import annotations
@@ -182,12 +185,13 @@ def _count_needed_recounts(state: State) -> int:
 def list_closers(state: State) -> frozenset[PeerId]:
     """Return the closing committee's remaining members, or all vouchers if none remains."""
     closers = get_present(state, state.closing_committee) or _list_vouchers(state)
+    # The last of these times is the one from which a decider may close the epoch alone.
     is_late = state.time_ms >= list_closing_times_ms(state)[-1]
     return select_deciding(state, closers) if is_late else closers
 
 
 def list_closing_times_ms(state: State) -> tuple[int, ...]:
-    """Return the time from which a cooldown may end, and that from which a decider suffices."""
+    """Return when a cooldown may end and, if there is a decider, when it may end it alone."""
     earliest_ms = state.phase_since_ms + state.rules.cooldown_ms
     return (earliest_ms, earliest_ms + state.patience_ms) if find_decider(state) else (earliest_ms,)
 
@@ -196,7 +200,7 @@ def list_holders(state: State) -> list[frozenset[PeerId]]:
     """For each index of the root vector, return the peers that may attest it.
 
     Members without voting rights may keep alive a tier that no voter holds, if they have accepted
-    work. Only a voter can restore a tier that was lost.
+    work. Only a voter can restore a tier whose root is UNHELD.
     """
     seated = state.holders_among(list_closers(state))
     vouchers = state.holders_among(_list_vouchers(state))

@@ -6,7 +6,7 @@ frame 3   Genesis
 frame 4   the founder's signature over the genesis hash
 frame 5.. a DecidedBlock, or "A", two heights and an Anchor; then a checksum
 
-Blocks follow each other from height 1 on. An anchor of a later height skips there.
+Blocks follow each other from height 1 on. After an anchor of a later height, they go on from there.
 """
 
 from __future__ import annotations

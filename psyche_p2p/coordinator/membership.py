@@ -39,14 +39,15 @@ from psyche_p2p.wire.records import Account, Applicant, Member, MemberStatus
 MAX_APPLICANTS = 512
 MAX_ACCOUNTS = 1 << 16
 POINTS_PER_ATTESTED_BATCH = 1
-_WORK_PER_POINT = 1_000_000  # tokens times active parameters
+_WORK_PER_POINT = 1_000_000  # one point per this much of tokens * active parameters
 _LIVING = tuple(phase for phase in Phase if phase is not Phase.FINISHED)
 
 
 def apply_admit(state: State, command: Admit, verify: Verify) -> State:
     """Add a peer to the applicants, or replace its join with a newer one.
 
-    A member whose new join differs only in its capabilities restates its speed, at once.
+    If an active member's new join differs only in its capabilities, it takes effect at once: that
+    is how a member reports a new speed.
     """
     require_may_join(state, command, verify)
     if (restated := _restate(state, command)) is not None:
@@ -78,8 +79,8 @@ def _restate(state: State, command: Admit) -> Member | None:
 def _make_room(state: State, command: Admit) -> tuple[Applicant, ...]:
     """Return the applicants that stay when this peer joins; a full queue evicts an unknown key.
 
-    The oldest goes first. So Sybil keys that join once cannot block the queue, and never against a
-    peer with accepted work.
+    The unknown key with the oldest join is evicted. So Sybil keys that join once cannot block the
+    queue, and no Sybil key can keep out a peer with accepted work.
     """
     waiting = state.applicants
     is_waiting = any(applicant.peer == command.peer for applicant in waiting)
@@ -164,6 +165,7 @@ def eject(state: State, peer: PeerId) -> State:
     A member answers for its delegates, or it could misbehave with one key after another. Unknown
     keys are not banned: their statements count for nothing, and their bans would fill the ledger.
     """
+    # Called only to raise Rejected for a peer that has no account or is banned already.
     require_account(state, peer)
     if state.is_unknown_key(peer):
         raise Rejected(f"{short_id(peer)} has never been a member")
@@ -174,7 +176,7 @@ def eject(state: State, peer: PeerId) -> State:
 def ban(state: State, peer: PeerId) -> State:
     """Ban a peer and its delegates on the owner's order, also a peer that was never here."""
     opened, _ = _open_account(state, peer)
-    require_account(opened, peer)
+    require_account(opened, peer)  # raises if it is banned already
     require_other_voter(opened, peer)
     return ban_keys(opened, list_keys(opened, peer))
 
@@ -206,7 +208,7 @@ def list_keys(state: State, peer: PeerId) -> list[PeerId]:
 
 
 def ban_keys(state: State, peers: Iterable[PeerId]) -> State:
-    """Ban these keys, but for the run's last voter, and revoke the invitations that admitted them.
+    """Ban these keys, except the run's last voter, and revoke the invitations that admitted them.
 
     Otherwise a banned peer would return under a new key with the same invite code.
     """
@@ -342,7 +344,7 @@ def list_earned(state: State) -> dict[PeerId, int]:
 def vest_points(state: State, held: Container[PeerId] = ()) -> State:
     """As an epoch closes, vest the points that have waited long enough; all if the run is over.
 
-    Those of the `held` members wait for another epoch.
+    Unless the run is over, the points of the members in `held` wait for another epoch.
     """
     is_over = state.phase is Phase.FINISHED
     waiting_epochs = 0 if is_over else state.rules.vesting_epochs

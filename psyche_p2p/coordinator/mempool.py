@@ -71,7 +71,10 @@ def _list_held_blobs(attestation: Attestation) -> frozenset[HeldBlob] | None:
 
 
 list_held_blobs = cached_by_identity(maxsize=512)(_list_held_blobs)
-"""Cached for block building, which repeats. A cache of received ones would keep a flood alive."""
+"""Cached for block building, which repeats.
+
+Arriving attestations use the uncached function: a cache would keep a flood of them in memory.
+"""
 
 
 @cached_by_identity(maxsize=1)
@@ -198,7 +201,8 @@ class Mempool:
         self._evidence = {
             peer: proof for peer, proof in self._evidence.items() if peer not in self._banned
         }
-        # `accuse` drops proofs against unknown keys, and such a key may be a member by now.
+        # Look again: `accuse` drops proofs against unknown keys, and such a key may be a member by
+        # now.
         for kept in self._tables[Commitment].values():
             self._detect_equivocation(kept)
         self._holder_counts = {}
@@ -325,12 +329,15 @@ def _is_postdated(pool: Mempool, signed: Signed) -> bool:
 
 
 def _has_better_date(pool: Mempool, new: Signed, known: Signed) -> bool:
-    """Keep a sender's latest join, unless that was taken while our clock was ahead."""
+    """Prefer the later join, or any join to one that we accepted while our clock was ahead."""
     return new.message.nonce >= known.message.nonce or _is_postdated(pool, known)
 
 
 def _may_join(pool: Mempool, signed: Signed) -> bool:
-    """Return True if a block could admit this peer now, ignoring the limit on applicants."""
+    """Return True if a block could admit this peer now, ignoring the limit on applicants.
+
+    A refusal by the run's rules is also recorded in `pool.refused_joins`.
+    """
     if not _is_newer(pool, signed):
         return False  # the log has it, or something newer
     admit = Admit(signed.sender, signed.message, signed.signature)
@@ -481,7 +488,7 @@ class _Kind:
     """The rules for one kind of statement, which is kept under its sender and its subject."""
 
     name: str
-    """Its field in `Statements`."""
+    """The field of `Statements` that holds this kind."""
     admits: Callable[[Mempool, Signed], bool]
     """Checked on arrival."""
     is_live: Callable[[Mempool, Signed], bool]
@@ -492,7 +499,7 @@ class _Kind:
     replaces: Callable[[Mempool, Signed, Signed], bool] = lambda _, new, known: new != known
     """Decides between a new statement and the kept one, if there is no room for both."""
     evicts: bool = False
-    """True if the oldest sender makes room beyond `_MAX_SENDERS`."""
+    """True if the oldest sender is evicted once the table has more than `_MAX_SENDERS`."""
     list_urgent: Callable[[State, Statements], Iterable[AnyCommand]] | None = None
     """Turns the kept statements into the commands that get a block at once."""
 
@@ -503,7 +510,8 @@ _KINDS: dict[type[Any], _Kind] = {
         admits=_may_commit,
         is_live=_has_place,
         subject=attrgetter("epoch", "round", "batch"),
-        # conflicting ones prove equivocation, and a block needs each to count its witnesses
+        # Conflicting commitments are all kept: they prove equivocation, and a block must list each
+        # one to include the attestations that name it.
         capacity=_MAX_CONTRADICTIONS,
         replaces=lambda *_: False,
     ),
@@ -540,7 +548,8 @@ _KINDS: dict[type[Any], _Kind] = {
         name="verdicts",
         admits=_may_log_verdict,
         is_live=_may_log_verdict,
-        subject=attrgetter("is_failed"),  # its last pass and last failure; it repeats the others
+        # One pass and one failure are kept per auditor, which repeats any other verdicts.
+        subject=attrgetter("is_failed"),
         replaces=lambda _, new, known: new.message != known.message,
         list_urgent=_list_awaited_verdicts,
     ),

@@ -83,8 +83,8 @@ def apply_eject_for_commitments(
 def find_misconduct(before: State, after: State, block: Block) -> Iterator[PeerFaulted]:
     """Yield the faults that a decided block proves; every reader of the log gets the same.
 
-    An omission from a block proves nothing: an invalid update is reported by the peers that checked
-    it.
+    An update that a block leaves out proves no fault, so it is not reported here. An invalid update
+    is reported by the peers that fetched and checked it.
     """
     accused = []
     for data in block.commands:
@@ -106,6 +106,7 @@ def find_misconduct(before: State, after: State, block: Block) -> Iterator[PeerF
 
 
 def _find_round_faults(before: State, after: State, command: CloseRound) -> Iterator[PeerFaulted]:
+    # Rounds close in order, so a valid CloseRound is always about the oldest open round.
     opened = before.open_rounds[0]
     by_slot = Counter(contribution.slot for contribution in command.contributions)
     for slot, count in sorted(by_slot.items()):
@@ -113,7 +114,8 @@ def _find_round_faults(before: State, after: State, command: CloseRound) -> Iter
             trainer = opened.slots[slot].trainer
             yield PeerFaulted(trainer, f"round {opened.round}: two contributions for one batch")
     for witnessing in command.witnessings:
-        # A witness of a smaller tier has fewer roots, and a lost tier has none to differ from.
+        # Roots run from the smallest model up, so a witness of a smaller model has only the first
+        # few. A tier that no member holds any more has the root UNHELD, which contradicts nothing.
         pairs = zip(witnessing.param_roots, after.param_roots, strict=False)
         differs = any(agreed not in (theirs, UNHELD) for theirs, agreed in pairs)
         if witnessing.param_round == after.param_round and differs:

@@ -31,6 +31,8 @@ def apply_owner_command(state: State, command: OwnerCommand, verify: Verify) -> 
 
 
 def _execute(state: State, order: OwnerOrder) -> State:
+    # An order has an amendment exactly if it is an AMEND, and a payout exactly if it is a
+    # MARK_PAID.
     is_amendment_wrong = (order.action is OwnerAction.AMEND) != (order.amendment is not None)
     is_payout_wrong = (order.action is OwnerAction.MARK_PAID) != (order.payout is not None)
     if is_amendment_wrong or is_payout_wrong:
@@ -74,7 +76,11 @@ def _rewind(state: State, order: OwnerOrder, index: RoundIndex) -> State:
 
 
 def _pause(state: State) -> State:
-    """Pause at once between epochs. During one, let it end first, so that its roots are agreed."""
+    """Pause at once between epochs. During one, let it end first, so that its roots are agreed.
+
+    Entrants are the applicants that were chosen for the epoch that is warming up. A pause cancels
+    that epoch, so they become applicants again.
+    """
     match state.phase:
         case Phase.WAITING_FOR_MEMBERS | Phase.WARMUP:
             return replace(

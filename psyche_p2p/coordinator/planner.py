@@ -2,6 +2,11 @@
 
     busy = planned training time * open rounds / turnaround
 
+*Bits* is the size of an update per parameter, *growth* the multiplier on a round's samples, and the
+*turnaround* the time from a round's opening to its close. `busy` is in permille throughout. A *step
+up* means fewer bits or more growth, and a *step down* undoes one. The *head round* is the oldest
+open one, `open_rounds[0]`.
+
 If trainers wait in three rounds in a row, updates get fewer bits, provided that it helps. If they
 are still not busy enough, rounds grow: in samples, and with MuLoCo in local steps too. Where there
 is room, these steps are undone in reverse order (docs/concepts/round.md, "The size of a round").
@@ -27,23 +32,35 @@ from psyche_p2p.wire.messages import Role
 from psyche_p2p.wire.records import WHOLE_PERMILLE, SealedRound, Sizing
 
 MIN_ROUNDS = 64
-"""Growth leaves a run this many rounds: with fewer, it would lose more than the time saved."""
+"""The minimum number of rounds that growth must leave a run.
+
+With fewer rounds, the run would lose more than the time that it saves.
+"""
 PROBE_INTERVAL_ROUNDS = 64
-"""A step down that may fail is tried only so long after a step up or a change of bits."""
+"""The number of rounds after a step up or a change of bits until a risky step down is tried."""
 _MEASURED_ROUNDS = 3
-"""With overlap, one slow round prolongs the turnaround of two."""
+"""The number of rounds that are measured before each decision.
+
+Two would be too few: with overlap, one slow round prolongs the turnaround of two.
+"""
 _RARE_AUDITS_PERMILLE = 66
-"""Up to this share, audits take a turn in at most every third round, which the rule ignores."""
+"""The audit fraction, in permille, up to which `busy` is not corrected for audits.
+
+Up to this fraction, audits delay at most every third round, and the rule ignores one slow round.
+"""
 _MIN_GAIN_PERCENT = 4
-"""Fewer bits cost quality, so they are kept only if trainers get this much busier."""
+"""The gain in `busy`, in percent, that fewer bits must bring to be kept: they cost quality."""
 MAX_HELPED_ROUNDS = 128
-"""The rounds that are sized for one member's machines to catch up. Training earns them back."""
+"""The maximum number of rounds that are sized for one member's machines to catch up.
+
+Each round that the member trains earns one back.
+"""
 _UNHELPED_ROUNDS = 4
-"""On a fast link a joiner is in after so many rounds."""
+"""The number of rounds before help with catching up begins. On a fast link they suffice."""
 _HELP_STEP_ROUNDS = 12
-"""Each step of the help gets so many rounds to work, since it costs quality."""
+"""The number of rounds between two doublings of the growth for a joiner: each costs quality."""
 _MISSED_RENEWALS = 3
-"""A trainer renews its join while it catches up. After missing so many, it counts as gone."""
+"""The number of join renewals that a catching-up trainer may miss before it counts as gone."""
 
 
 def resize(state: State, sealed: SealedRound) -> State:
@@ -104,12 +121,14 @@ def _may_be_helped(state: State, peer: PeerId) -> bool:
 def _account_for_help(state: State, joiners: list[PeerId], sealed: SealedRound) -> State:
     """Charge a round to the members that catch up, and refund one to those that trained in it.
 
-    In a short run a round counts as several, so that a member's help covers half of it at most.
+    In a short run a round counts as several, so that a member's help covers at most half of the
+    run.
     """
     samples = state.rules.batch_size * state.sizing.growth
     cost = ceil_div(2 * MAX_HELPED_ROUNDS * samples, state.rules.total_samples)
     changes = {state.principal_of(blob.trainer): -1 for blob in sealed.closed.accepted}
-    # No refund while a machine waits, or a stuck delegate would live on its principal's work.
+    # No refund while a machine waits, or the principal's work would buy a stuck delegate endless
+    # help.
     for applicant in state.applicants:
         changes[state.principal_of(applicant.peer)] = 0
     for peer in joiners:
@@ -171,11 +190,13 @@ def _choose(state: State, sizing: Sizing) -> Sizing:
     rules = state.rules
     # A step up goes by the busiest round, so trainers must have waited in all of them.
     best = max(sizing.busy_permilles)
-    # A script's evaluation holds up two rounds. Their end would pass for a gain of fewer bits.
+    # A script's evaluation holds up two rounds. With the median, the end of that pause would be
+    # mistaken for a gain from fewer bits.
     busy = best if rules.is_scripted else median_low(sizing.busy_permilles)
     most = _find_fitting_growth(state, busy)
 
-    # If the last step lowered the bits and trainers got no busier, it is taken back.
+    # If the last step lowered the bits and trainers got no busier, it is taken back. After any
+    # other step `before` is 0, which always counts as a gain.
     before = sizing.before_permille
     sizing = replace(sizing, before_permille=0)
     if not _is_gain(before, busy):
@@ -187,7 +208,8 @@ def _choose(state: State, sizing: Sizing) -> Sizing:
     is_futile = sizing.futile_permille > 0 and 10 * best > 9 * sizing.futile_permille
     is_busy_under_two_thirds = 3 * busy < 2 * WHOLE_PERMILLE
     bits = rules.min_bits if is_busy_under_two_thirds else sizing.bits // 2
-    # A machine that slows down looks like short waits, which are not worth the loss of plain signs.
+    # A machine that slows down looks like short waits. Those are not worth the quality that updates
+    # of 1 bit (signs only) lose, so that step needs trainers to be below the aim.
     is_waiting = (best < rules.min_busy_permille) if bits == 1 else _is_gain(best, WHOLE_PERMILLE)
     if sizing.bits > rules.min_bits and is_waiting and not is_futile:
         tried = replace(sizing, bits=bits, before_bits=sizing.bits, before_permille=busy)
@@ -212,8 +234,8 @@ def _step_down(state: State, sizing: Sizing, busy: int) -> Sizing:
     aim = state.rules.min_busy_permille
     may_probe = busy >= aim and state.next_round >= sizing.probe_round
     if sizing.growth > 1:
-        # Half the growth doubles the ratio of waiting to training. For a margin, even 2.5 times
-        # that ratio must be within the aim's.
+        # Half the growth doubles the ratio of waiting to training. For a margin, even 2.5 times the
+        # present ratio must not exceed the ratio at the aim.
         has_room = 5 * (WHOLE_PERMILLE - busy) * aim <= 2 * (WHOLE_PERMILLE - aim) * busy
         is_due = may_probe if state.rules.pipeline_depth else has_room
         return replace(sizing, growth=_halve(sizing.growth)) if is_due else sizing

@@ -4,8 +4,8 @@ The due commands depend on the state, the local mempool and the local clock, so 
 and consensus decides. Every command returned here is valid against the state.
 
 A block has at most one *phase command*, such as the CloseRound that ends a round. Before it come
-the *side commands*: urgent ones (evidence, accusations, orders, withdrawals), and then passes and
-joins.
+the *side commands*: urgent ones (evidence, accusations, orders, withdrawals), and then passed
+audits and joins.
 """
 
 from __future__ import annotations
@@ -61,7 +61,10 @@ from psyche_p2p.wire.messages import Attestation, Block, Commitment, Phase
 from psyche_p2p.wire.records import Applicant, OpenRound
 
 JOIN_BLOCK_AFTER_MS = 2000
-"""Age of a round at which joins may get their own block; shorter rounds end too soon to gain."""
+"""The age of a round, in milliseconds, from which joins may get a block of their own.
+
+A shorter round ends so soon that the joins can wait for its closing block.
+"""
 _MAX_SIDE_COMMANDS = 64
 _MAX_SIDE_BYTES = 4 * 1024  # once for urgent commands, once for joins
 _MIN_COMMAND_BYTES = PUBLIC_KEY_BYTES + SIGNATURE_BYTES  # every such command has both
@@ -90,14 +93,17 @@ def is_block_due(state: State, statements: Statements, now_ms: int) -> bool:
 def _find_due(
     state: State, statements: Statements, now_ms: int
 ) -> tuple[State, list[AnyCommand], AnyCommand | None]:
-    """Return the state after a due block's side commands, those, and its phase command."""
+    """Return (state after the side commands, side commands, phase command) of the due block.
+
+    If no block is due, the list is empty and the phase command is None.
+    """
     at_now = replace(state, time_ms=max(now_ms, state.time_ms))
     working, urgent = _take(at_now, list_urgent(at_now, statements))
     main = _phase_command(working, statements)
     room = _MAX_SIDE_COMMANDS - len(urgent)
     joined, joins = _take(working, _unhurried(working, statements), room)
     if isinstance(main, wire.OpenEpoch) and not _applies(joined, main):
-        # Unknown keys would evict the applicants that were enough.
+        # These joins would evict applicants that the epoch needs to open, so they are left out.
         joined = working
         joins = []
     is_enough_now = working.enough_since_ms is None and joined.enough_since_ms is not None
@@ -128,8 +134,9 @@ def due_times_ms(state: State) -> tuple[int, ...]:
 def is_join_block_allowed(state: State, now_ms: int) -> bool:
     """Return True if joins may get their own block, which must be the first during a round.
 
-    Keys are free, and this way they can at most double the length of the log.
+    Keys are free, and with this limit their joins can at most double the length of the log.
     """
+    # The newest block is still the one with which the oldest open round's waits began.
     is_first = state.time_ms == state.head_since_ms
     return state.phase is Phase.TRAIN and is_first and now_ms >= state.time_ms + JOIN_BLOCK_AFTER_MS
 
@@ -201,7 +208,8 @@ def _close_round(state: State, opened: OpenRound, statements: Statements) -> wir
 def _lacks_partner(state: State, opened: OpenRound, command: wire.CloseRound) -> bool:
     """Return True if one of two voters is responsive, but has not attested an update yet.
 
-    The decider's word suffices for the block. But should it leave, its partner needs the updates.
+    The attestation of the decider (the one that signs blocks) suffices to close the round. But if
+    the decider leaves, its partner needs the updates.
     """
     if find_decider(state) is None:
         return False

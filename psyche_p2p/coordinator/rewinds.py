@@ -5,6 +5,8 @@ in its cooldown `Rewind` appends one round without updates, whose result is the 
 round numbers go on, each has one root, and a peer without the snapshot resyncs as it always does.
 The epoch closes once a quorum has reached that root. If most holders cannot get it from any peer,
 another `Rewind` goes to the point before.
+
+A tier's *holders* are the trainers of that tier's model or a larger one (`final_roots.py`).
 """
 
 from __future__ import annotations
@@ -25,12 +27,14 @@ from psyche_p2p.wire.messages import Phase
 from psyche_p2p.wire.records import ClosedRound, RewindPoint, RewindRound
 
 POINT_ROUNDS = 32
-"""Rounds between two new rewind points."""
+"""The number of rounds between two new rewind points."""
 AUDIT_ROUNDS = 96
-"""The age up to which a round can be audited: no point since then is thinned out."""
+"""The age, in rounds, up to which a round can be audited. No point that recent is dropped."""
 KEPT_ROUNDS = AUDIT_ROUNDS + POINT_ROUNDS
-"""The past rounds whose updates a peer keeps, for audits, recounts and returning peers."""
+"""The number of past rounds whose updates a peer keeps, for audits, recounts and returning peers.
+"""
 MAX_POINTS = 8
+"""The maximum number of rewind points that the state keeps."""
 _NEWEST_POINTS = KEPT_ROUNDS // POINT_ROUNDS
 _KEPT_REWINDS = 32
 
@@ -38,7 +42,8 @@ _KEPT_REWINDS = 32
 def note_points(state: State) -> State:
     """Add a rewind point if one is due, and give it its roots once they are agreed.
 
-    A point that the agreed roots have passed by can never be verified, so a new one replaces it.
+    A point that still lacks roots when those of a later round are agreed can never be verified. It
+    is dropped, and a new one replaces it.
     """
     points = [
         point
@@ -75,7 +80,7 @@ def list_overdue_points(state: State) -> list[RoundIndex]:
 
 
 def _thin(points: list[RewindPoint]) -> tuple[RewindPoint, ...]:
-    """Drop the point that leaves the shortest gap for its age, if there are too many."""
+    """If there are too many points, drop the one whose loss leaves the shortest gap for its age."""
 
     def measure_gap(index: int) -> Fraction:
         older = points[index - 1].round
@@ -158,7 +163,7 @@ def make_rewind(state: State, attestations: Iterable[Signed]) -> Rewind:
 
 
 def _require_lacking(state: State, command: Rewind, verify: Verify) -> RoundIndex:
-    """Return the target of a further rewind; Rejected unless most holders lack the last one's."""
+    """Return the target of a further rewind; Rejected unless most holders lack the snapshot."""
     if not is_rewinding(state) or state.rewinds[-1].to_round == state.rewind_points[0].round:
         raise Rejected("no rewind is due")
     signers = [signer.peer for signer in command.lacking]
@@ -169,6 +174,7 @@ def _require_lacking(state: State, command: Rewind, verify: Verify) -> RoundInde
     statement = final_attestation(state, ())
     for signer in command.lacking:
         require_signed(verify, state.genesis, signer.peer, statement, signer.signature)
+    # A target just before the last rewind's point selects the next older point.
     return RoundIndex(state.rewinds[-1].to_round - 1)
 
 

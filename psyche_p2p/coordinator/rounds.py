@@ -4,7 +4,9 @@
 members, updates the usual duration of a round, and opens the next one. Only trusted trainers decide
 when a round may close.
 
-A round with groups is only sealed here, and closes once its sums are settled (`shards/`).
+The *head round* is the oldest open round, `open_rounds[0]`, and is the one that closes. A round
+with groups of reducers and accepted updates is only *sealed* here: its updates are fixed, and it
+closes once its sums are settled (`shards/`).
 """
 
 from __future__ import annotations
@@ -55,9 +57,12 @@ from psyche_p2p.wire.records import (
 
 WITNESS_SILENCE_FACTOR = 4  # a silent witness is dropped after this * max_missed_rounds
 MAX_CLOSED_ROUNDS = 4
-"""The newest closed rounds that the state keeps; older ones are only in the log."""
+"""The number of closed rounds that the state keeps; older ones are only in the log."""
 MAX_UNSETTLED_ROUNDS = 64
-"""Rounds without agreed roots that end an epoch: later, a recount might lack the updates."""
+"""The number of rounds without agreed roots after which the epoch ends.
+
+If it went on, a recount might lack the updates that it must reapply.
+"""
 _GRACE = 2  # stragglers are waited for this many times the usual duration of a round
 _MIN_PATIENCE_MS = 10_000  # a pause of a reducer's process must not cost it the seat
 
@@ -132,11 +137,13 @@ def why_not_yet(state: State, opened: OpenRound, result: RoundResult, now_ms: in
 
 
 def list_expected(state: State, opened: OpenRound) -> tuple[list[int], list[int]]:
-    """Return the slots of which half are needed before the deadline, and those that are awaited.
+    """Return two lists of slot indices: the needed slots, and the expected ones.
 
-    The first are the trusted slots; those of students only if there are no others, since a teacher
-    can hold them up. An untrusted trainer is awaited, within the grace period, only if it was
-    responsive last round.
+    Before the deadline, a round closes only with half of the needed slots. They are the trusted
+    slots, without students' slots unless there are no others, since a teacher can hold students up.
+
+    During the grace period a round waits for all expected slots. They belong to the trainers that
+    were responsive last round, and to all trusted trainers if most of them were not.
     """
     members = {member.peer: member for member in state.active_members}
     possible = [index for index, slot in enumerate(opened.slots) if slot.trainer in members]
@@ -173,9 +180,9 @@ def grace_ms(state: State, pace_ms: int | None = None) -> int:
 
 
 def _find_allowances_ms(state: State) -> dict[PeerId, int]:
-    """Return the least grace period of each trainer for which the head round is the first.
+    """Return the minimum grace period owed to each trainer whose first round is the head round.
 
-    A round that tolerates faulty trainers has none: its pace is not meant to be the slowest one's.
+    A round that tolerates faulty trainers owes none: its slowest trainer must not set its pace.
     """
     opened = state.head_round
     if opened is None or opened.fault_bound:
@@ -248,7 +255,10 @@ def _note_presence(state: State, opened: OpenRound, result: RoundResult) -> Stat
 
 
 def _compute_ceiling(state: State, slot: Slot) -> int:
-    """Return the share that an overdue trainer would have done in time: half its own or less."""
+    """Return the permille of the round that an overdue trainer would have done in time.
+
+    That is at most half of the trainer's slot, but at least one sample.
+    """
     opened = state.open_rounds[0]
     took_ms = max(state.time_ms - state.head_since_ms, 2 * opened.planned_ms)
     in_time = max(1, slot.batch.size * opened.planned_ms // took_ms)
@@ -258,9 +268,10 @@ def _compute_ceiling(state: State, slot: Slot) -> int:
 def _is_slower_than_claimed(
     state: State, index: int, result: RoundResult, *, had_time: bool
 ) -> bool:
-    """Return True if the head round waited for a trainer that claims to need at most half of it.
+    """Return True if the head round had to wait for a trainer that claims to be much faster.
 
-    That margin spares an honest trainer with one disturbed round. Granted trainers are believed.
+    Its claim must be half of the round's planned time or less. That margin spares an honest trainer
+    with one disturbed round. The founder and invitees are always believed.
     """
     opened = state.open_rounds[0]
     slot = opened.slots[index]
@@ -276,10 +287,13 @@ def _is_slower_than_claimed(
 
 
 def _after_round(state: State, member: Member, result: RoundResult, *, had_time: bool) -> Member:
-    """Update a member after a round. A responsive one misses it only after the grace period.
+    """Update a member's speed and its counts of missed and silent rounds.
 
-    A student may have lacked its targets, so it misses none, and is dropped only for silence.
-    A named teacher misses a round in which none of its students delivers.
+    `had_time` is True if the round lasted beyond its grace period. Without that, a member that
+    attested the round has not missed it.
+
+    A student may have lacked its targets, so it misses no round, and is dropped only for silence. A
+    named teacher misses a round in which none of its students delivers.
     """
     opened = state.open_rounds[0]
     mine = [i for i, slot in enumerate(opened.slots) if slot.trainer == member.peer]
@@ -296,7 +310,7 @@ def _after_round(state: State, member: Member, result: RoundResult, *, had_time:
     elif owed and (had_time or not is_responsive):
         member = replace(member, missed_rounds=member.missed_rounds + 1)
     # `missed_rounds` counts work that was owed; `silent_rounds` counts rounds without any sign of
-    # life, in which the member had a slot or a seat.
+    # life, in which the member had a slot or was on the committee.
     if is_responsive:
         return replace(member, silent_rounds=0, is_late=False)
     if mine or member.peer in opened.committee:
@@ -308,6 +322,8 @@ def _update_speed(known: int, reported: int) -> int:
     """Average a trainer's throughput with its latest report; it at most doubles or halves."""
     if not known or not reported:  # a speed of 0 means unknown
         return known or reported
+    # A report counts as three times the known speed at most, so the mean is at most twice that
+    # speed.
     return ceil_div(known + min(reported, 3 * known), 2)
 
 

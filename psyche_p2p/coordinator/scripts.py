@@ -20,8 +20,8 @@ from psyche_p2p.wire.records import Member, Slot
 def split_trainers(state: State, trainers: Sequence[Member]) -> tuple[list[Member], list[Member]]:
     """Return the trainers that divide the next round's samples, and those that add their own.
 
-    One that has missed a round is left out until its open slot shows whether it is gone. Each
-    interval that a dead machine is dealt makes the run a step longer.
+    A trainer that has missed a round is left out until its open slot shows whether it is gone,
+    because every batch that is dealt to a dead machine makes the run a step longer.
     """
     working = {slot.trainer for opened in state.open_rounds for slot in opened.slots}
     reliable = [m for m in trainers if not (m.missed_rounds and m.peer in working)] or [*trainers]
@@ -46,7 +46,8 @@ def deal_rows(
 ) -> tuple[State, tuple[Slot, ...]]:
     """Give a round's planned slots their samples."""
     state, dealt = deal_samples(state, sharing)
-    # When too few samples are left, other runs give spare ones. Here they would be another epoch's.
+    # When too few samples are left, other runs give trainers spare ones from beyond the budget. In
+    # a script's run those would begin another pass over the data, so such slots are dropped.
     slots = [slot for slot in dealt if not slot.is_spare]
     start = state.data_index
     for slot in private:

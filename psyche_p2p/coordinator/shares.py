@@ -6,8 +6,10 @@ machine that is too slow for a single sample gets none. No trainer gets more tha
 before the deadline, even if the round then has fewer samples.
 
 Speeds are claims, and samples are weight in the aggregate. The founder and invited members are
-believed. Any other trainer's share is capped, and each logged pass raises the cap. Unproven samples
-come on top of the round's own, and together stay below a third of the whole.
+*granted*: their claims are believed. Any other trainer's share is capped, and each passed audit in
+the log raises the cap. Samples within the caps are *proven*. *Unproven* samples come on top of
+them, and together stay below a third of the whole. A *guest* is an untrusted trainer that has its
+turn.
 """
 
 from __future__ import annotations
@@ -26,15 +28,18 @@ from psyche_p2p.wire.records import WHOLE_PERMILLE, Member
 _US_PER_S = 1_000_000
 _US_PER_MS = 1000
 _MAX_STEP_MS = 3_600_000
-"""The time of a step is a trainer's own claim, and counts as an hour at most."""
+"""The cap, in milliseconds, on the time per optimizer step that a trainer claims: one hour."""
 _MAX_UNPROVEN_MACHINES = 4
-"""Machines of one member with unproven samples in a round: every peer downloads each update."""
+"""The maximum number of one member's machines that get unproven samples in a round.
+
+It is limited because every peer downloads each update.
+"""
 _PROVING_PASSES = 4
-"""The passes that lift the cap on a trainer's share, in equal steps."""
+"""The number of passed audits that remove the cap on a trainer's share, in equal steps."""
 _SLACK = 8
-"""A round may get longer by one part in this many, so that a slow trainer has one sample."""
+"""A round may get longer by 1/_SLACK of its time, so that a slow trainer gets one sample."""
 _ROUNDING = 16
-"""A batch is rounded up if that raises the throughput by more than one part in this many."""
+"""A batch is rounded up if that raises the throughput by more than 1/_ROUNDING."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +143,7 @@ class SharePlan:
 
     @property
     def proven_samples(self) -> int:
-        """The round's own samples: fewer than `samples` if limits or the deadline cut them."""
+        """The number of proven samples: fewer than `samples` if limits or the deadline cut them."""
         return sum(self._sizes)
 
     def round_up(self, most: int) -> SharePlan:
@@ -189,7 +194,7 @@ class SharePlan:
         return [share for share in shares if share.samples]
 
     def _fit_deadline(self, limits: list[int]) -> list[int]:
-        """Lower the limits to the samples that are done in time, but leave the round one."""
+        """Lower the limits to what is done in time, but leave the round at least one sample."""
         if self._usual_speed is None:
             return limits
         pairs = list(zip(self._costs, limits, strict=True))
@@ -198,7 +203,10 @@ class SharePlan:
         return [min(limit, cost.count_samples(time_us)) for cost, limit in pairs]
 
     def _list_limits(self) -> list[int]:
-        """Return each trainer's proven samples. Without a granted one, members share equally."""
+        """Return each trainer's cap on proven samples.
+
+        If no trainer is granted, each member may take at least an equal part of the round.
+        """
         state = self._state
         trainers = self._trainers
         limits = [self._count_proven(trainer) for trainer in trainers]
@@ -247,7 +255,7 @@ class SharePlan:
         return self._state.is_trusted(member.peer), self._count_proven(member)
 
     def _count_proven(self, member: Member) -> int:
-        """Return the most samples of the round's own that a trainer is trusted with."""
+        """Return the maximum number of proven samples that a trainer may get."""
         if self._state.is_granted(member.peer):
             return self.samples
         account = self._state.find_account(member.peer)

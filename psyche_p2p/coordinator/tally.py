@@ -2,9 +2,9 @@
 
 A contribution is delivered when a quorum of the round's committee holds it; an equivocating trainer
 delivers nothing. Of two identical payloads, the later slot's is neither aggregated nor paid, but
-both count as delivered, or a free rider could get the author dropped. An update that builds on work
-missing from the log is excluded too, because it could not be audited. Work on probation is kept
-only for its audit.
+both count as delivered, or a free rider could get the original's author dropped. An update that
+builds on work missing from the log is excluded too, because it could not be audited. Work on
+probation is kept only for its audit.
 """
 
 from __future__ import annotations
@@ -113,7 +113,11 @@ def check_close_round(
 def _count_needed_holders(
     state: State, opened: OpenRound, command: CloseRound, present: frozenset[PeerId]
 ) -> int:
-    """Return the round's quorum. A decider's partner is part of it only if it holds an update."""
+    """Return how many witnesses must hold an update for it to be delivered.
+
+    In a run of two voters the decider, which signs the blocks, suffices. Its partner counts towards
+    the quorum's size only if it attests some update.
+    """
     holding = [
         opened.committee[witnessing.witness]
         for witnessing in command.witnessings
@@ -286,7 +290,7 @@ def _without_copies(delivered: dict[int, Contribution]) -> dict[int, Contributio
 def _count_attested(
     opened: OpenRound, command: CloseRound, accepted: dict[int, Contribution]
 ) -> Counter[PeerId]:
-    """Return how many accepted contributions each included witness holds; 0 has an entry too."""
+    """Return how many accepted contributions each included witness holds, even if that is 0."""
     counted = {
         index
         for index, contribution in enumerate(command.contributions)
@@ -327,7 +331,8 @@ def _agreed_roots(
 def _find_median(measured: Iterable[int]) -> int | None:
     """Return the lower median of the witnesses' measurements, which is in the honest range.
 
-    Of two it is the longer: an update needs both, and its author does not see its own slow uplink.
+    Of two measurements the longer is returned: an update needs both witnesses, and its author does
+    not see its own slow uplink. The result is None if the median witness could not measure.
     """
     # A witness states 0 while it lacks too many updates to measure. That counts as the longest.
     known = sorted(value or math.inf for value in measured)
@@ -337,6 +342,6 @@ def _find_median(measured: Iterable[int]) -> int | None:
 
 
 def _find_overdue(witnessings: Sequence[Witnessing]) -> int | None:
-    """Return the slot that most witnesses, so at least one honest, name as overdue."""
+    """Return the slot that a majority of the witnesses, so an honest one too, names as overdue."""
     named = Counter(witnessing.overdue_slot for witnessing in witnessings)
     return next((slot for slot, count in named.items() if 2 * count > len(witnessings)), None)

@@ -119,7 +119,8 @@ def _require_root(state: State) -> StateRoot:
 def _note_passed_over(state: State, order: tuple[PeerId, ...], block: Block) -> State:
     """Mark the proposers of the failed views as late, and this block's proposer as not late.
 
-    This runs after the commands, so an attestation from before a peer fell silent cannot clear it.
+    This runs after the commands, so an attestation from before a peer fell silent cannot clear the
+    mark.
     """
     passed_over = set(order[: min(block.view, len(order))]) - {block.proposer}
     updated = {

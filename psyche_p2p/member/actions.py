@@ -27,7 +27,7 @@ class Actions:
         self.now_ms = 0
         """The driver's monotonic clock at the input being handled."""
         self.wall_ms = 0
-        """The date at that input. Unlike `now_ms` it can jump, so no timer uses it."""
+        """The wall-clock time at that input. Unlike `now_ms` it can jump, so no timer uses it."""
         self.has_published = False
         """True if a new statement was published since the last `take_effects`."""
 

@@ -1,6 +1,9 @@
 """A member's audit duties: its verdicts, others' accusations, and the last audit of a trainer.
 
 Routine audits are drawn in secret by the driver, since a member has no randomness.
+
+Here a piece of *work* is named by the Verdict that would pass it. The *last audit* checks one of a
+trainer's final rounds once the trainer has stopped (`last_audits.py`).
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from psyche_p2p.member.last_audits import HEARTBEAT_MS, LastAudits
 from psyche_p2p.wire import Verdict
 
 _SILENCE_MS = 2 * HEARTBEAT_MS
-"""An auditor that is not heard for so long is taken to be gone."""
+"""The time without a heartbeat, in milliseconds, after which an auditor counts as gone."""
 
 
 class AuditDuties:
@@ -41,7 +44,8 @@ class AuditDuties:
         self._requested: set[Verdict] = set()
         """The accused work whose replay this peer has begun."""
         self._judging: dict[PeerId, Verdict] = {}
-        """One replay for each accused at a time: replaced accusations must not pile them up."""
+        """The work being replayed, by accused peer: replaced accusations must not pile up replays.
+        """
 
     def on_state(self, state: State) -> None:
         """Judge the accusations, and audit one trainer after another that has stopped."""
@@ -98,7 +102,8 @@ class AuditDuties:
         accused = []
         for accusation in state.accusations:
             verdict = accusation.verdict
-            # One that we have signed is replayed once more if our word alone would now convict.
+            # An accusation that we have signed is replayed once more if our verdict alone would now
+            # convict.
             is_awaited = me not in accusation.signers or is_of_use(state, self._me, verdict)
             is_judge = me in list_judges(state, verdict.peer, verdict.tier)
             if is_awaited and is_judge and verdict not in self._verdicts:

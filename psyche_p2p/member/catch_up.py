@@ -22,12 +22,18 @@ from psyche_p2p.member.parameters import OwnParameters
 from psyche_p2p.wire import Phase
 
 _REPORT_MS = 10_000
+"""The minimum time between two reports of the backlog, in milliseconds."""
 _TREND_ROUNDS = 16
+"""The number of recent rounds from which the reported trend is computed."""
 _TRIAL_ROUNDS = 32
+"""The minimum length, in rounds, of a *trial*: a period in which the backlog must shrink."""
 _TRIAL_MS = 60_000
-"""A trainer rests if it has not gained in so many rounds and so much time."""
+"""The minimum length of a trial, in milliseconds. A non-voter that fails a trial rests."""
 _STUCK_MS = 600_000
-"""One that applies nothing may be downloading a snapshot. It gets this long, and `KEPT_ROUNDS`."""
+"""The minimum length of a trial, in milliseconds, for a trainer that applies no rounds.
+
+Such a trainer may be downloading a snapshot. Its trial also lasts at least `KEPT_ROUNDS` rounds.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +150,7 @@ class _Attempt:
         return "gaining" if _has_gained(list(self._recent)) else "not gaining"
 
     def _judge_trial(self) -> None:
-        """Compare the two halves of the trial once it is long enough, and keep the later one."""
+        """Compare the two halves of the trial once it is long enough, and keep the later half."""
         trial = self._trial
         later = trial[len(trial) // 2 :]
         is_moving = later[-1].applied > later[0].applied

@@ -17,7 +17,10 @@ from psyche_p2p.member.effects import Report
 from psyche_p2p.wire.messages import Difference
 
 MAX_REPORTS = 3
-"""The reports shown by one member, and about one: enough to tell which machine is the odd one."""
+"""The maximum number of reports shown from one auditor, and also about one trainer.
+
+That is enough to tell which machine is the odd one.
+"""
 
 
 class Differences:
@@ -31,7 +34,7 @@ class Differences:
         self._about: Counter[PeerId] = Counter()
 
     def on_report(self, auditor: PeerId, report: Difference, state: State) -> None:
-        """Show a report, ours or another member's, if it is plausible and news."""
+        """Show a report, ours or another member's, if it is plausible and its pair is new."""
         by = state.principal_of(auditor)
         about = state.principal_of(report.peer)
         pair = frozenset((by, about))

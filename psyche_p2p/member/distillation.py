@@ -23,7 +23,10 @@ from psyche_p2p.wire import Commitment, SignedCommitment
 from psyche_p2p.wire.records import OpenRound, Slot
 
 MAX_UNTAUGHT_ROUNDS = 6
-"""A student stops after so many rounds in a row without targets, once each teacher had a turn."""
+"""The number of consecutive rounds without targets after which a student stops.
+
+It stops only once every teacher has failed it in one of those rounds.
+"""
 
 
 def is_student(config: DistillationConfig, opened: OpenRound, slot: Slot) -> bool:
@@ -121,7 +124,7 @@ class DistillationDuties:
         self._train_in_order()
 
     def _train_in_order(self) -> None:
-        """Start ready batches in round order: an update may look ahead by the one before."""
+        """Start ready batches in round order: a look-ahead needs the previous update."""
         for index in sorted(self._ready):
             if all(index < waiting for waiting in self._waiting):
                 self._actions.do(self._ready.pop(index))

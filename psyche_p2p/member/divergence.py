@@ -10,6 +10,7 @@ from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import Roots
 
 MAX_CONSECUTIVE = 3
+"""The number of divergences in a row at which this peer stops with an error."""
 RECOVERY_ROUNDS = 8
 """A peer that applies this many rounds correctly after a reload has recovered."""
 
@@ -30,10 +31,10 @@ class DivergenceStreak:
         self._reloaded_round = history.start_round
 
     def on_diverged(self, own: Mapping[RoundIndex, Roots]) -> None:
-        """Count the parameters that are about to be discarded; call once before each reload.
+        """Count a divergence of the local parameters; call once before each reload.
 
         Args:
-            own: Their roots by round. If the log contradicts none, the request was stale.
+            own: The local roots by round. If the log contradicts none, nothing is counted.
 
         Raises:
             DivergenceError: This is the third divergence in a row.

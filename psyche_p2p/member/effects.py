@@ -3,6 +3,9 @@
 Safety depends on that order: whatever binds this peer is persisted (`Persist`,
 `PersistCommitments`, `AppendBlock`) before the `Send` that publishes it. A driver that crashes
 between two effects has never sent more than it persisted.
+
+Where a docstring ends in the name of an input (`inputs.py`), the driver answers with that input.
+For shards, pieces, stripes and sums, see docs/concepts/sharding.md.
 """
 
 from __future__ import annotations
@@ -104,7 +107,10 @@ class CheckSums:
     shard: int
     sums: tuple[ShardSum, ...]
     stripe: int | None
-    """Untrusted. None selects the first in which two sums differ, or a random one of a lone sum."""
+    """The stripe to recompute, which may come from another peer and is not validated.
+
+    None selects the first stripe in which two sums differ or, for a single sum, a random stripe.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +149,10 @@ class AuditAtOnce:
 
     peer: PeerId
     work: Verdict | None = None
-    """The work to replay, as the verdict that would pass it; None in a last audit."""
+    """The work to replay, named by the verdict that would pass it.
+
+    None requests a *last audit*: the driver then draws the work from `last_rounds`.
+    """
     last_rounds: tuple[RoundIndex, ...] = ()
     """The rounds from which a last audit draws, ascending."""
 

@@ -17,7 +17,7 @@ from psyche_p2p.wire import Commitment
 from psyche_p2p.wire.records import ClosedRound, RewindPoint, RewindRound, Slot
 
 _KEPT_ROOTS = 512
-"""The newest rounds whose roots, position and epoch are kept."""
+"""The number of recent rounds whose roots, data position and epoch are kept."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -106,7 +106,7 @@ class RoundHistory:
         return self._progress.get(param_round)
 
     def is_certified(self, param_round: RoundIndex, place: int) -> bool:
-        """Return True if an honest voter signed this place of the roots after so many rounds."""
+        """Return True if an honest voter signed root number `place` after `param_round` rounds."""
         agreed = self._agreed.get(param_round)
         return agreed is not None and place < agreed.certified
 
@@ -123,7 +123,7 @@ class RoundHistory:
             agreed = self._agreed.get(param_round)
             if agreed is None:
                 continue
-            for mine, theirs in zip(own, agreed.roots, strict=False):  # a smaller tier has fewer
+            for mine, theirs in zip(own, agreed.roots, strict=False):  # a smaller model has fewer
                 if theirs not in (mine, UNHELD):
                     return param_round, mine, theirs
         return None
@@ -142,7 +142,7 @@ class RoundHistory:
         return max(starts, default=self.start_round)
 
     def is_undone(self, param_round: RoundIndex) -> bool:
-        """Return True if a rewind has discarded the weights after so many rounds."""
+        """Return True if a rewind has discarded the weights after `param_round` rounds."""
         return any(rewind.to_round < param_round <= rewind.round for rewind in self.rewinds)
 
     def round(self, index: RoundIndex) -> ClosedRound | None:
@@ -150,7 +150,7 @@ class RoundHistory:
         return self._rounds.get(index)
 
     def may_hold(self, commitment: Commitment, trainer: PeerId) -> bool:
-        """Return False if the log has omitted an update, or the one that it builds on."""
+        """Return False if a closed round lacks this update, or the one that it builds on."""
         first = commitment.round - 1 if commitment.needs_previous else commitment.round
         for index in range(first, min(commitment.round + 1, self.closed_count)):
             closed = self.round(RoundIndex(index))

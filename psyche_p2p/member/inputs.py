@@ -15,7 +15,9 @@ from psyche_p2p.wire.messages import AttestedBlob, Difference, HeldoutLoss, Shar
 Roots: TypeAlias = tuple[ParamRoot, ...]
 """One param root per tier, smallest model first."""
 _NEAR_PERCENT = 25
+"""Two throughputs or step times that differ by at most this percentage count as equal."""
 _NEAR_MS = 100
+"""Two step times may differ by this many milliseconds more, and still count as equal."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +131,7 @@ class AuditEnded:
     verdict: Verdict | None
     """None if this peer abstains, or has nothing for the log."""
     request: AuditAtOnce | None = None
+    """The effect that asked for this audit; None for an audit that the driver chose itself."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,7 +143,7 @@ class DifferenceFound:
 
 @dataclass(frozen=True, slots=True)
 class ParametersMissing:
-    """Neither this peer nor another has served it the weights after so many rounds."""
+    """This peer lacks the weights after `rounds` rounds, and no other peer has served them."""
 
     rounds: RoundIndex
 

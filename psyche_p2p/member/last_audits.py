@@ -1,8 +1,10 @@
 """The last audit of a trainer that has stopped, or whose run ends (docs/concepts/audits.md).
 
-No routine pass excuses it: those are public, so a cheater could begin right after one. Members go
-through the stopped trainers, each from another start, and skip those that enough others have passed
-meanwhile. So they share the work, and none waits for an auditor that is slow, unable or gone.
+A last audit replays one of the trainer's final rounds. Passing a routine audit excuses no trainer
+from it: passes are public, so a trainer could begin to cheat right after one. Members go through
+the stopped trainers, each beginning with a different one, and skip the trainers that enough other
+members have passed meanwhile. So they share the work, and none waits for an auditor that is slow,
+unable or gone.
 
 Passes are gossiped once and not stored. A member that misses one only does the audit itself.
 """
@@ -28,11 +30,17 @@ from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import LastAudit
 
 LAST_ROUNDS = 16
-"""A last audit draws from so many of the trainer's own rounds."""
+"""The number of a trainer's final rounds from which its last audit draws one."""
 IDLE_ROUNDS = DRAWN_ROUNDS // 2
-"""A member without work for so long has stopped too, or it could outwait every audit."""
+"""The number of rounds without work after which a member counts as stopped.
+
+Otherwise it could stay idle until its work is too old for any audit.
+"""
 HEARTBEAT_MS = 4000
-"""At the run's end an auditor says this often that it is at work, so that no recount ends it."""
+"""The interval, in milliseconds, at which an auditor at the run's end says that it is at work.
+
+The other members then postpone their recount, which would end the run before the audit does.
+"""
 
 
 @dataclass(slots=True)
@@ -57,7 +65,7 @@ class LastAudits:
         self._actions = actions
         self._trainers: dict[PeerId, _LastWork] = {}
         self._read_rounds = 0
-        """The closed rounds whose work is noted in `_trainers`."""
+        """The number of closed rounds whose work is noted in `_trainers`."""
         self._beats_for: AuditAtOnce | None = None
         """The audit for which heartbeats were last started."""
         self.running: AuditAtOnce | None = None
@@ -102,7 +110,7 @@ class LastAudits:
                 work.is_cleared = True
 
     def list_left_out(self, state: State) -> list[PeerId]:
-        """Return the trainers, but for convicts, of whose last rounds this peer knows no pass."""
+        """Return the unconvicted trainers for which this peer knows of no passed last audit."""
         unpassed = (peer for peer, work in self._trainers.items() if not work.passed_by)
         return sorted(peer for peer in unpassed if not is_convicted(state, peer))
 
@@ -125,6 +133,7 @@ class LastAudits:
         self._read_rounds = history.closed_count
 
     def _is_undone(self, index: RoundIndex) -> bool:
+        # Round `index` is first contained in the weights after `index + 1` rounds.
         return self._history.is_undone(RoundIndex(index + 1))
 
     def _list_workers(self, state: State, index: RoundIndex) -> dict[PeerId, Tier]:
@@ -135,7 +144,7 @@ class LastAudits:
         accepted = {blob.trainer for blob in closed.accepted}
         slots = [slot for slot in self._history.slots_of(index) if slot.trainer in accepted]
         workers = {slot.trainer: slot.tier for slot in slots}
-        if not state.rules.teachers:  # those with a model of their own are trusted
+        if not state.rules.teachers:  # named teachers are trusted, and not audited
             workers.update((slot.teacher, Tier(0)) for slot in slots if slot.teacher is not None)
         return workers
 

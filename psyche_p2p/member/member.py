@@ -85,7 +85,7 @@ from psyche_p2p.wire.messages import Difference, HeldoutLoss, LastAudit, Receipt
 from psyche_p2p.wire.records import Applicant
 
 REPEAT_MS = 2000
-"""Least time without progress after which this peer's statements are retransmitted."""
+"""The minimum time without progress, in ms, after which this peer retransmits its statements."""
 _Notice: TypeAlias = HeldoutLoss | Difference | LastAudit
 """The messages that are only gossiped: no block depends on one."""
 _TrainerInput: TypeAlias = (
@@ -180,7 +180,7 @@ class MemberCore:
             actions,
         )
         self._seen_before = HeightBound()
-        """The last block that can have opened the round of a lost commitment."""
+        """A bound on the height of any block that opened the round of a commitment that we lost."""
         self._shards = Shards(self.peer, keys.sign, self._own, self.mempool, actions)
         self._audits = AuditDuties(self.peer, LastAudits(self.peer, history, actions), actions)
         self._membership = Membership(self.peer, join, self._own, self._audits, actions)
@@ -221,7 +221,7 @@ class MemberCore:
         return self._audits.last.running
 
     def list_left_out(self) -> list[PeerId]:
-        """Return the trainers of whose last rounds this peer knows no pass."""
+        """Return the unconvicted trainers for which this peer knows of no passed last audit."""
         return self._audits.last.list_left_out(self.state)
 
     @property
@@ -231,12 +231,12 @@ class MemberCore:
 
     @property
     def is_resting(self) -> bool:
-        """True while this peer is to download no weights or updates: it could not catch up."""
+        """True while this peer must download no weights or updates, having failed to catch up."""
         return self._catch_up.is_resting
 
     @property
     def lacks_weights(self) -> bool:
-        """True if this trainer lacks weights, or more than the round that has just closed."""
+        """True if this trainer has no weights, or has more than one closed round left to apply."""
         applied = self._own.applied
         return self._own.roots_at(applied) is None or applied + 1 < self.state.closed_count
 

@@ -1,4 +1,8 @@
-"""A member's lifecycle statements: join, warmup, final attestation, recount and withdrawal."""
+"""A member's lifecycle statements: join, warmup, final attestation, recount and withdrawal.
+
+A *recount* recomputes the epoch's final param roots from the accepted updates. It is the fallback
+if the trainers that hold a tier disagree or are gone (`coordinator/final_roots.py`).
+"""
 
 from __future__ import annotations
 
@@ -27,9 +31,9 @@ from psyche_p2p.wire.messages import Recount, WarmupDone, Withdraw
 from psyche_p2p.wire.records import MemberStatus
 
 ASK_AGAIN_MS = 10_000
-"""Time after which a statement that is in no block yet is published anew."""
+"""The time, in milliseconds, after which a statement that is in no block yet is published anew."""
 RECOUNT_AFTER_MS = 20_000
-"""Delay after cooldown, and retry interval, for the recount of an epoch that has not closed."""
+"""How long, in ms, an epoch may outlast its cooldown before a recount; also the retry interval."""
 
 
 class Membership:
@@ -54,9 +58,10 @@ class Membership:
         self._recount_end: tuple[EpochIndex, RoundIndex] | None = None
         """The epoch and the number of closed rounds of the last cooldown."""
         self._recount_ms = 0
-        """The time at which to recount that, unless its epoch closes before."""
+        """The time at which to recount that epoch's roots, unless the epoch closes before."""
         self._missing_since_ms: dict[RoundIndex, int] = {}
-        """The time since which the rewound weights after so many rounds cannot be had."""
+        """The time since which no peer has served the rewound weights, by their number of rounds.
+        """
         self._speed: Speed | None = None
         """The trainer's latest speed; None if it is still the one in the first join."""
         self.is_leaving = False
@@ -192,7 +197,10 @@ class Membership:
                 self._publish(statement)
 
     def on_missing(self, state: State, rounds: RoundIndex) -> None:
-        """Attest no roots if no peer has served the rewound weights for a round's deadline."""
+        """Attest an empty root vector once the rewound weights were unavailable for `max_round_ms`.
+
+        If most holders do so, the run rewinds to an older point (`coordinator/rewinds.py`).
+        """
         if rounds != state.closed_count or not is_rewinding(state):
             return
         now_ms = self._actions.now_ms

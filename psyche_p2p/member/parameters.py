@@ -12,7 +12,10 @@ from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import ParametersChanged, Roots
 
 _MAX_LAG_ROUNDS = 2
-"""Rounds that a ready peer may lag: one on its way to the trainer process, one just closed."""
+"""The number of closed rounds that a peer may have yet to apply without counting as behind.
+
+One may be on its way to the trainer process, and another may have just closed.
+"""
 
 
 class OwnParameters:
@@ -39,7 +42,11 @@ class OwnParameters:
         return self._roots.get(param_round) if self._is_trainer else ()
 
     def vouched_at(self, param_round: RoundIndex, count: int) -> Roots | None:
-        """Return the `count` roots that the log expects; none from a non-member authority."""
+        """Return the first `count` local roots after `param_round` rounds, or None if unknown.
+
+        `count` is the number that the log expects of this peer: 0 for an authority that is no
+        member.
+        """
         roots = self.roots_at(param_round) if count else ()
         return None if roots is None else roots[:count]
 

@@ -1,8 +1,11 @@
 """The pieces of one sharded round: fetch those of our shard, give receipts, and count the others'.
 
-A witness attests an update once every piece of it is vouched for: by the receipts of half of its
-group, or because the witness holds it. So a group that is dead or censors a trainer only makes the
-witnesses fetch its pieces themselves.
+A *piece* is the part of an update that falls into one shard, and each shard has a *group* of
+reducers, its *seats* (docs/concepts/sharding.md). A *weak* trainer has stated a slow uplink.
+
+A witness attests an update once every piece of it is vouched for: by the receipts of half of that
+piece's group, or because the witness holds it. So a group that is dead or censors a trainer only
+makes the witnesses fetch its pieces themselves.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ from psyche_p2p.wire.messages import Receipt
 from psyche_p2p.wire.records import OpenRound
 
 _MAX_MARGIN_MS = 2000
-"""Allowance for late receipts beyond the poll interval, in rounds that are long enough for it."""
+"""The maximum time, in ms, that a witness allows late receipts on top of the poll interval."""
 
 
 class Fetch(Enum):
@@ -80,6 +83,7 @@ class Pieces:
             self._related[principal] = self._related.get(principal, 0) | (1 << place)
         self._updates: dict[int, _Update] = {}
         self._hashes = [b""] * len(opened.slots)
+        """By slot, the blob hash of its update; valid only for the slots in `_known`."""
         self._known = 0
         """The slots whose commitment has arrived."""
         self._fetches: dict[tuple[int, AttestedBlob], Fetch] = {}
@@ -92,7 +96,7 @@ class Pieces:
         self._receipted: dict[PeerId, int] = {}
         """The slots in each reducer's receipts."""
         self._counted: dict[PeerId, int] = {}
-        """The slots in each reducer's receipts that are not related to it."""
+        """The slots in each reducer's receipts, without the slots of its own principal."""
         self._unverified: set[PeerId] = set()
         """Reducers whose latest receipt covers commitments that have not arrived here."""
         self._deferred: set[int] = set()
@@ -142,7 +146,7 @@ class Pieces:
     def on_receipt(self, reducer: PeerId) -> None:
         """Count a reducer's latest receipt, if it is for the same updates that we know.
 
-        Only a witness needs that certainty; to other peers receipts are hints.
+        Only a witness checks that by the receipt's digest; to other peers receipts are hints.
         """
         receipt = self._statements.receipts[reducer]
         held = int.from_bytes(receipt.held, "little")
@@ -202,7 +206,8 @@ class Pieces:
     def _give_receipt(self, shard: int) -> None:
         """Publish the pieces that we hold, if they have changed.
 
-        An equivocator's is left out, or witnesses that know its other update could count none.
+        An equivocator's piece is left out. Otherwise the witnesses that know its other update would
+        compute another digest, and could count nothing of this receipt.
         """
         slots = self._opened.slots
         places = [
@@ -291,7 +296,10 @@ class Pieces:
     # Once it is sealed
 
     def seal(self) -> None:
-        """Stop giving receipts. A piece that failed only a check of its commitment counts now."""
+        """Stop giving receipts, and allow the pieces that were found invalid to be fetched again.
+
+        A piece that failed only a check against its commitment counts once the log has accepted it.
+        """
         self.is_sealed = True
         self._fetches = {
             key: fetch for key, fetch in self._fetches.items() if fetch is not Fetch.INVALID

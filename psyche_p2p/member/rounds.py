@@ -32,14 +32,15 @@ from psyche_p2p.wire import Attestation, AttestedBlob, Commitment, Envelope
 from psyche_p2p.wire.records import OpenRound, Slot, Trust
 
 ATTEST_TIMEOUT_MS = 2000
-"""Least timeout after which a witness that still lacks updates attests those it holds."""
+"""The minimum time, in ms, after which a witness that lacks updates attests those it holds."""
 _RETRIES_A_ROUND = 8
+"""The number of retransmissions and partial attestations per usual round duration."""
 _SCRIPT_PATIENCE_MS = 600_000
-"""The longest wait for a script that hangs while its node lives."""
+"""The longest wait, in milliseconds, for a script that hangs while its node still answers."""
 _SILENCE_MS = 5000
-"""For each other member, the time without an answer after which a script's machine is gone."""
+"""The silence, in ms per other active member, after which a script's machine counts as gone."""
 KEPT_COMMITMENT_ROUNDS = 16
-"""Rounds for which own commitments are kept: far more than are ever open at once."""
+"""For how many rounds this peer keeps its commitments: far more than are ever open at once."""
 _Contribution: TypeAlias = tuple[PeerId, BatchInterval]
 _Batch: TypeAlias = tuple[EpochIndex, RoundIndex, BatchInterval]
 
@@ -73,7 +74,7 @@ class _Round:
     delivered_ms: int | None = None
     """The age of the round when all but f of its trusted updates had arrived."""
     slowest_granted_ms: int = 0
-    """The longest time in which a trainer with granted weight has delivered so far."""
+    """The longest time that an update of the founder or an invitee has taken so far."""
     slowest_ungranted: tuple[int, Slot] | None = None
     """The longest such time of the other trainers, and its slot."""
     awaited: set[BatchInterval] | None = None
@@ -81,6 +82,7 @@ class _Round:
     slots: dict[tuple[BatchInterval, PeerId], Slot] = field(init=False)
     """The round's slots, by batch and trainer."""
     awaited_count: int = field(init=False)
+    """The number of trusted updates that arrive even if f trainers withhold theirs."""
 
     def __post_init__(self) -> None:
         self.slots = {(slot.batch, slot.trainer): slot for slot in self.opened.slots}
@@ -149,7 +151,7 @@ class _RoundTimeEstimator:
         if len(tracked.needed_ms) < awaited:
             return 0
         needed_ms = sorted(tracked.needed_ms)[awaited - 1]
-        # Until consensus has been measured, it is taken to last as long again.
+        # Until consensus has been measured, it is assumed to take as long as the updates did.
         return max(1, needed_ms + min(self._consensus_ms, default=needed_ms))
 
     def measure_turnaround_ms(self, tracked: _Round) -> int:
@@ -164,7 +166,10 @@ class _RoundTimeEstimator:
 
 
 def _find_overdue(tracked: _Round) -> int | None:
-    """Return the slowest slot without granted weight, if it took a quarter longer than the rest."""
+    """Return the slowest ungranted trainer's slot index, if that trainer was a quarter too slow.
+
+    It is compared with the planned time and with the granted trainers: the founder and invitees.
+    """
     if tracked.slowest_ungranted is None:
         return None
     needed_ms, slot = tracked.slowest_ungranted
@@ -197,9 +202,12 @@ class Rounds:
         self._distillation = distillation
         self._committed = {_batch_of(commitment): commitment for commitment in committed or ()}
         self._first_kept = min((kept.round for kept in self._committed.values()), default=0)
-        """Earlier commitments are pruned, and their rounds look open if the log has lost blocks."""
+        """The round of our oldest stored commitment.
+
+        Earlier commitments are pruned, but their rounds look open if the block log has lost blocks.
+        """
         self.may_have_committed = committed is None
-        """True while a round that the log opens may be one of a lost commitment."""
+        """True while we may have committed to a newly opened round, and lost that commitment."""
         self._forgotten_before = RoundIndex(0)
         """No new commitment may be made while a round before this one is open."""
         self._mempool = mempool
@@ -517,7 +525,8 @@ class Rounds:
         """Return the roots from which this round was trained, which all peers can have by now.
 
         A peer that lags returns its latest roots, and one without known roots returns None. A
-        rewind point that still lacks its roots comes first: agreeing on later ones erases it.
+        rewind point that still lacks its roots comes first: once later roots are agreed, the log
+        drops such a point.
         """
         begun = RoundIndex(
             max(self._state.rules.first_round, opened.round - self._state.rules.pipeline_depth)

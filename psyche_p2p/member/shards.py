@@ -1,4 +1,8 @@
-"""A member's duties in the rounds with groups: routes their inputs, and keeps their timers."""
+"""A member's duties in the rounds with groups: routes their inputs, and keeps their timers.
+
+Such a round has two phases: pieces are gathered until the log *seals* it by fixing its updates, and
+then they are summed (docs/concepts/sharding.md).
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from psyche_p2p.wire.messages import Dispute, Receipt, Reduction
 
 _MIN_POLL_MS = 200
 _POLL_DIVISOR = 16
-"""A phase is polled after this part of its age, so that long rounds need few receipts."""
+"""The poll interval is a phase's age divided by this, so that long rounds need few receipts."""
 
 
 class Shards:

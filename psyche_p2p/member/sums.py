@@ -1,8 +1,13 @@
 """The sums of a sealed round: reduce our shard, fetch the others', and judge them as a witness.
 
-A witness believes a sum that half of its group signed and no seat contradicts, once all live seats
-have spoken or its patience is over. Of two sums, recomputing one stripe refutes one. In every other
-case, such as an abstention or a dead group, the witness reduces the shard itself.
+A round is *sealed* once the log has fixed its updates. Each shard is then summed by a group of
+reducers, its *seats*, and consists of *stripes* that can be recomputed one by one
+(docs/concepts/sharding.md).
+
+A witness believes a sum that half of the group signed and no seat contradicts, once all live seats
+have signed or the witness's patience is over. If two sums differ, recomputing a stripe in which
+they differ refutes one of them. In every other case, such as an abstention or a dead group, the
+witness reduces the shard itself.
 """
 
 from __future__ import annotations
@@ -37,7 +42,7 @@ class _Shard:
     index: int
     seats: tuple[PeerId, ...]
     needed: int
-    """The signatures that a sum needs to be believed."""
+    """The number of signatures that a sum needs to be believed."""
     own: ShardSum | None = None
     """The sum that this peer computed."""
     own_ms: int = 0
@@ -180,7 +185,8 @@ class Sums:
         """Take the next step for a shard, and attest once every shard has a believed sum."""
         is_over = self._is_impatient or self._have_all_spoken(shard)
         if shard.own is not None:
-            # attackers may have starved a reducer: it gets time to fetch the pieces from us
+            # A reducer may have abstained because attackers withheld its pieces. It gets time to
+            # fetch them from us.
             is_early = self._actions.now_ms < shard.own_ms + self._patience_ms
             is_awaited = is_early and self._has_abstention(shard)
             shard.believed = shard.own if is_over and not is_awaited else None
@@ -212,8 +218,9 @@ class Sums:
     def _list_sources(self, shard: _Shard, shard_sum: ShardSum) -> tuple[PeerId, ...]:
         """Return the seats to ask for a sum, in an order that spreads the uploads evenly.
 
-        Peers take the seats in turns, and ask theirs first even if its signature is not here yet:
-        otherwise the first signers would upload every copy of a single-chunk sum.
+        The fetching peers are dealt to the seats in turn. Each asks its own seat first, even if
+        that seat's signature is not here yet: otherwise the first signers would upload every copy
+        of a single-chunk sum.
         """
         said = self._statements.sums
         seats = [seat for seat in shard.seats if said.get(seat, shard_sum) == shard_sum]

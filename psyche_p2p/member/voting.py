@@ -33,14 +33,14 @@ from psyche_p2p.wire.messages import Join, WarmupDone
 from psyche_p2p.wire.records import OpenRound
 
 POLL_INTERVAL_MS = 1000
-"""The longest time between two checks whether a block is due."""
+"""The longest time, in milliseconds, between two checks whether a block is due."""
 PROPOSER_POLL_MS = 5
-"""The proposer checks this soon after a change; statements that arrive together share a check."""
+"""The delay, in ms, from a change to the proposer's check; simultaneous statements share one."""
 FOLLOWER_POLL_MS = 600
-"""Other voters check only after this time, by which a live proposer has made that needless."""
+"""The delay, in ms, of the other voters' check. By then a live proposer has made it needless."""
 _SLACK_DIVISOR = 4  # slow witnesses get 1/4 of a usual round after a quorum has attested
 MAX_BACK_DATED_MS = 1000
-"""How far a block may be back-dated, or a quarter of a usual round if that is more.
+"""How far a block may be back-dated, in ms. A quarter of a usual round applies if that is more.
 
 A block dated long before it was due would leave slow trainers no time in the next round.
 """
@@ -62,7 +62,7 @@ class FollowedRun(RunApplication):
         self.steps: dict[Height, tuple[State, State]] = {}
         """The states before and after each decided block, until its `AppendBlock` is emitted."""
         self.witnessed_round: RoundIndex | None = None
-        """The last round of which a quorum has attested all."""
+        """The last round for which this peer has seen enough attestations to close it."""
         self.witnessed_ms = 0
         """The monotonic time at which this peer saw that."""
 
@@ -97,7 +97,7 @@ class Voting:
         self._due_height = Height(0)
         """The last height for which the core was told that a block is due."""
         self._may_be_due_since = (Height(0), 0)
-        """A height, and the time from which a follower waits before its next costly check."""
+        """A height, and the time from which a non-proposer waits before its next costly check."""
         self._not_due_until_ms: int | None = 0
         """Without new statements no block is due before this time; None: at no time."""
 
@@ -187,7 +187,10 @@ class Voting:
             self._poll_at(now_ms + FOLLOWER_POLL_MS)
 
     def _is_due(self, now_ms: int) -> bool:
-        """Return True if a block is due. The check is costly, so a negative result is cached."""
+        """Return True if a block is due. The check is costly, so a negative result is cached.
+
+        It also restarts the wait of `_is_our_turn_to_poll`.
+        """
         if self._not_due_until_ms is None or now_ms < self._not_due_until_ms:
             return False
         is_due = self._run.is_due(now_ms)
@@ -203,7 +206,8 @@ class Voting:
     def _is_our_turn_to_poll(self, now_ms: int) -> bool:
         """Return True at once on the proposer, and after a delay on the other peers.
 
-        The check costs as much as proposing, and the others need it only to start their timers.
+        On those, the first call at a height starts the delay. The check costs as much as proposing,
+        and they need it only to start their timers.
         """
         if self._run.proposer(View(0)) == self._me:
             return True
@@ -238,6 +242,9 @@ class Voting:
 
         Closing at the bare quorum would always omit the slowest witnesses, which would appear
         silent. A round that lacks a contribution is not due before its grace period ends.
+
+        This also records when the quorum was first seen, and schedules a poll for the end of the
+        extra time.
         """
         state = self._run.state
         count = self._mempool.count_witnesses(opened.round)
@@ -303,8 +310,9 @@ def _halted(height: Height, reason: str) -> StorageError:
 def _select_expected_witnesses(state: State) -> set[PeerId]:
     """Return the voters whose attestations are worth a short wait after the quorum's.
 
-    A silent voter is not, until a dead trainer would have been dropped. One that is still active
-    then may only be slow, and would be dropped if no proposer ever waited for it again.
+    A silent voter is not awaited during its first `max_missed_rounds` silent rounds, in which a
+    dead trainer would be dropped. A voter that is still active after them may only be slow, and
+    would be dropped if no proposer ever waited for it again.
     """
     limit = state.rules.max_missed_rounds
     overdue = {voter.peer for voter in state.active_voters if voter.silent_rounds >= limit}

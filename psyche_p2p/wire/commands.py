@@ -1,7 +1,8 @@
 """Block commands and the genesis (proto/psyche/v1/coordinator.proto).
 
-The signatures here are those of the envelopes that carried the statements. The codec can rebuild
-each statement byte for byte, so the log proves authorship without repeating the statement.
+A command often stands for statements that peers have gossiped, and carries the signatures of their
+envelopes. Every peer can rebuild each statement byte for byte from the command and the state, so
+the log proves authorship without repeating the statement.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ class Command:
 
 @dataclass(frozen=True, slots=True)
 class Admit:
-    """Admit a peer, to the next epoch at the latest."""
+    """Log a peer's join. The peer is then an applicant, and waits to enter an epoch."""
 
     peer: PeerId
     join: Join
@@ -111,7 +112,7 @@ class Revoke:
 
 @dataclass(frozen=True, slots=True)
 class OpenEpoch:
-    """Freeze the set of peers that will be the epoch's members."""
+    """Choose the epoch's entrants from the applicants, and begin the warm-up."""
 
     epoch: EpochIndex
 
@@ -126,7 +127,7 @@ class PeerSignature:
 
 @dataclass(frozen=True, slots=True)
 class BeginTraining:
-    """Make the warm peers the members, and open the first rounds."""
+    """Make the *warm* entrants, which hold the epoch's weights, members; open the first rounds."""
 
     epoch: EpochIndex
     warm: tuple[PeerSignature, ...]
@@ -170,7 +171,11 @@ class Witnessing:
 
 @dataclass(frozen=True, slots=True)
 class CloseRound:
-    """Close the oldest open round or, if it has groups, seal it."""
+    """Close the oldest open round.
+
+    A sharded round with accepted updates is only *sealed*: its updates are fixed, and a SettleRound
+    closes it.
+    """
 
     epoch: EpochIndex
     round: RoundIndex
@@ -180,7 +185,7 @@ class CloseRound:
 
 @dataclass(frozen=True, slots=True)
 class SumWitnessing:
-    """A compacted SumAttestation: its sums are a bitmap over the command's."""
+    """A compacted SumAttestation: `held` is a bitmap over the sums of the SettleRound."""
 
     witness: int
     held: bytes
@@ -233,11 +238,14 @@ class EjectForCommitments:
 
 @dataclass(frozen=True, slots=True)
 class Rewind:
-    """Return to a rewind point, or to an older one if the last rewind found no snapshot."""
+    """Return the run to a rewind point (`coordinator/rewinds.py`)."""
 
     epoch: EpochIndex
     lacking: tuple[PeerSignature, ...] = ()
-    """For an older one: the holders that cannot get the snapshot."""
+    """Empty, or the signatures of holders that cannot get the last rewind's snapshot.
+
+    With a majority of them, the run goes back to an older point.
+    """
 
 
 @dataclass(frozen=True, slots=True)

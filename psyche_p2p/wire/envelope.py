@@ -70,9 +70,9 @@ def seal(
 ) -> bytes:
     """Sign a message and return the bytes of its envelope.
 
-    The signature is bound to `genesis`: a Byzantine founder may sign two for one run id, and an
-    honest peer's statement under the first must prove nothing under the second. A join is bound
-    only to the run id, since a joining peer may not know the genesis yet.
+    The signature is bound to `genesis`: a Byzantine founder may sign two geneses for one run id,
+    and an honest peer's statement under the first must prove nothing under the second. A join is
+    bound only to the run id, since a joining peer may not know the genesis yet.
     """
     kind = KINDS[type(message)]
     body = encode(message)
@@ -159,7 +159,7 @@ def _require_known(proto: envelope_pb2.SignedEnvelope) -> Kind:
 
 
 def _require_canonical(proto: envelope_pb2.SignedEnvelope, data: bytes) -> None:
-    """Require the canonical encoding, since the signature does not cover the envelope's own."""
+    """Require the canonical encoding: the signature does not cover how the envelope is encoded."""
     again = envelope_pb2.SignedEnvelope(
         version=proto.version,
         run_id=proto.run_id,

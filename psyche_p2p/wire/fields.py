@@ -38,7 +38,7 @@ _FIXED_LENGTHS: dict[Any, int] = {
     ids.SeedSignature: vrf.PROOF_BYTES,
 }
 _MAX_COUNTS: dict[Any, int] = {ids.ParamRoot: ids.MAX_TIER + 1}
-"""The most items in a repeated field, by their type. Other lists are bounded by size alone."""
+"""The maximum length of a repeated field, by item type. Other lists are bounded by size alone."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,6 +2,10 @@
 
 Field names are those of the .proto files, and field types constrain the bytes (a BlobHash has 32, a
 PeerId is sent as its public key). The codec converts between the two.
+
+The project's terms are in docs/concepts/glossary.md. A higher tier is a smaller model, and every
+`param_roots` list runs from the smallest model to the full one. `param_round` is the number of
+rounds applied to the weights in question.
 """
 
 from __future__ import annotations
@@ -111,7 +115,7 @@ class Commitment:
     tokens_per_s: int
     """The trainer's claim of its speed in this round; 0 if it makes none."""
     needs_previous: bool = False
-    """True if it builds on its trainer's previous round, and is void if the log lacks that."""
+    """True if the update builds on this trainer's previous one, and is void if the log lacks it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,7 +130,8 @@ class SignedCommitment:
 class AttestedBlob:
     """A blob that a witness holds and has validated.
 
-    The payload hash is included, or the trainer could commit to the blob again with another's.
+    The payload hash is included. Otherwise the trainer could commit to the same blob again, with
+    the payload hash of another trainer's update.
     """
 
     batch: BatchInterval
@@ -163,7 +168,7 @@ class Attestation:
 
 @dataclass(frozen=True, slots=True, order=True)
 class ShardSum:
-    """The blob that holds the aggregate of one shard of a round."""
+    """The blob that holds the aggregate of the updates' pieces of one shard, in one round."""
 
     shard: int
     blob_hash: BlobHash
@@ -172,7 +177,7 @@ class ShardSum:
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """A reducer's statement of the updates whose pieces of its shard it holds and found valid."""
+    """A reducer's list of the updates for which it holds a valid piece of its own shard."""
 
     epoch: EpochIndex
     round: RoundIndex
@@ -212,7 +217,7 @@ class SumAttestation:
     round: RoundIndex
     sums: tuple[ShardSum, ...]
     faulty: bytes
-    """A bitmap over the seats: they gave a false receipt, or did not sign their shard's sum."""
+    """A bitmap over the reducers: set for one that gave a false receipt or did not sign the sum."""
     time_ms: int
     """A later attestation replaces an earlier one."""
 
@@ -242,7 +247,11 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class Difference:
-    """An auditor's report of work beyond the audit's limit, but within its trainer's tolerance."""
+    """An auditor's report of work that neither passes nor fails its audit.
+
+    Its distance from the replay is beyond the audit's limit, but within the tolerance that an
+    invited trainer gets (docs/concepts/audits.md, "Small differences").
+    """
 
     peer: PeerId
     round: RoundIndex
@@ -251,10 +260,11 @@ class Difference:
 
 @dataclass(frozen=True, slots=True)
 class LastAudit:
-    """An auditor's word on one of the last rounds of a trainer that has stopped."""
+    """An auditor's notice about its audit of one of the last rounds of a trainer that stopped."""
 
     peer: PeerId
     last_round: RoundIndex
+    """The trainer's last round, which need not be the round that was replayed."""
     has_passed: bool
     """False while the audit is under way."""
 
@@ -272,9 +282,9 @@ class Capabilities:
     uplink_mbps: int = 0
     """The upload bandwidth in Mbit/s; 0 if unknown."""
     environment: str = ""
-    """The model of its device, and its library versions. It is shown, and decides nothing."""
+    """The model of the device, and the library versions. This text is only displayed."""
     own_samples: int | None = None
-    """For a script with private data: the samples of it that it wants to train in a round."""
+    """For a script with private data: how many of its own samples it wants to train per round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,7 +308,10 @@ class SignedInvitation:
 
 @dataclass(frozen=True, slots=True)
 class Ticket:
-    """An invitation, bound by a signature of its key to the one peer that presents it."""
+    """An invitation, bound to the one peer that presents it.
+
+    `proof` is a signature over that peer's id, made with the key that the invitation names.
+    """
 
     signed: SignedInvitation
     proof: Signature
@@ -322,7 +335,7 @@ class Join:
     tls_fingerprint: BlobHash
     schema_hash: SchemaHash
     nonce: int
-    """Its date in Unix milliseconds, raised if need be above the peer's last join or withdrawal."""
+    """The join's time in Unix ms, raised if necessary above the peer's last join or withdrawal."""
     name: str = ""
     """A display name, neither unique nor authenticated."""
     protocol_version: int = PROTOCOL_VERSION
@@ -342,13 +355,13 @@ class Withdraw:
 
 @dataclass(frozen=True, slots=True)
 class WarmupDone:
-    """A peer's statement that it holds the epoch's initial weights, or mid-epoch the newest."""
+    """A peer's statement that it holds the epoch's initial weights (mid-epoch: current ones)."""
 
     epoch: EpochIndex
     param_round: RoundIndex
     param_root: ParamRoot
     join_nonce: int = 0
-    """Mid-epoch, the nonce of the join with which it waits; round and root are then zero."""
+    """Mid-epoch: the nonce of the peer's logged join. `param_round` and `param_root` are then 0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -372,7 +385,7 @@ class Amendment:
 
 @dataclass(frozen=True, slots=True)
 class Payout:
-    """The owner's word that it paid for the points that vested between the starts of two epochs."""
+    """The owner's statement that it paid for the points vested between the starts of two epochs."""
 
     since_epoch: EpochIndex
     until_epoch: EpochIndex
@@ -423,7 +436,7 @@ class Endpoint:
 
 @dataclass(frozen=True, slots=True)
 class Voucher:
-    """A signed invitation with its secret, less the fields that its invite code implies."""
+    """A signed invitation with its secret, without the fields that its invite code implies."""
 
     inviter: PeerId
     secret: bytes = field(repr=False)
@@ -579,13 +592,14 @@ class BlobHeader:
     param_round: int = 0
     """The number of rounds applied to the weights that an update or targets were made from."""
     previous: BlobHash | None = None
-    """The trainer's update of the round before, if it looked ahead from those weights with it."""
+    """The trainer's update of the previous round, if its look-ahead weights were derived from it.
+    """
     shard_count: int = 0
-    """The round's shards, for a piece, a sum, or an update that only lists its pieces."""
+    """The round's number of shards; set in a piece, a sum, or an update that lists its pieces."""
     shard: int = 0
     helper: Helper | None = None
     max_tier: int = 0
-    """The run's smallest tier, for an update: its blocks end at every tier's width."""
+    """In an update: the tier of the run's smallest model. Codec blocks end at each tier's width."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,9 @@
-"""The records of the replicated state, as they are hashed, stored and sent to joining peers."""
+"""The records of the replicated state, as they are hashed, stored and sent to joining peers.
+
+Terms are explained in docs/concepts/glossary.md. A peer whose join is logged is an *applicant*. It
+is an *entrant* while it warms up for an epoch that it was chosen for, and then a *member*. A higher
+tier is a smaller model, and `param_roots` run from the smallest model to the full one.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +57,7 @@ class Trust(IntEnum):
     PROBATION = 3
     """Its updates are only audited."""
     DELEGATED = 4
-    """A further machine of a trusted member: aggregated, but the member keeps one voice."""
+    """A further machine of a trusted member: its updates count, but only one slot is TRUSTED."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,13 +70,13 @@ class Applicant:
 
 @dataclass(frozen=True, slots=True)
 class Allowance:
-    """The extra time that a granted trainer gets for its first update after it enters."""
+    """The extra time that the founder or an invitee gets for its first update after it enters."""
 
     round: RoundIndex
     grace_ms: int
-    """The least grace period of that round."""
+    """The minimum grace period of that round."""
     renewal_ms: int
-    """If it delivers nothing, it gets no other allowance before this time."""
+    """If the trainer delivers nothing, it gets no other allowance before this time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,23 +87,23 @@ class Member:
     join: Join
     status: MemberStatus
     missed_rounds: int
-    """The rounds in a row in which it owed work and delivered none."""
+    """The number of consecutive rounds in which the member owed work and delivered none."""
     silent_rounds: int
-    """The rounds in a row in which it had a slot or a seat, and neither delivered nor attested."""
+    """The number of consecutive rounds in which it was trainer or witness, and was not heard."""
     is_late: bool
     """True if it failed as a proposer and has not been heard of since: it then proposes last."""
     tokens_per_s: int
     """Its throughput, averaged over its reports; 0 if unknown."""
     has_voting_rights: bool
-    """Earned by work first. With `committee.authorities`, every member's roots count at once."""
+    """True if the member may vote. `epochs._select_voters` decides that when an epoch begins."""
     turn_end_round: int = 0
     """For an untrusted trainer: the round before which it keeps its slot; 0 if it never had one."""
     max_permille: int | None = None
-    """Its largest share of a round in this epoch, set once it was slower than it claimed."""
+    """The cap on its share of a round, for this epoch; set once it was slower than it claimed."""
     strikes: int = 0
-    """The rounds of this epoch in which it failed as a reducer."""
+    """The number of this epoch's rounds in which it failed as a reducer."""
     allowance: Allowance | None = None
-    """Its latest in this epoch."""
+    """The member's latest allowance in this epoch."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +121,7 @@ class Account:
     failed_round: RoundIndex | None = None
     """The round for which it, or another key of its principal, was convicted."""
     next_accusation_round: int = 0
-    """Its accusations are not heard until so many rounds have closed."""
+    """It may open a new accusation only once the run has closed this number of rounds."""
     is_invited: bool = False
     """True for a full member that the owner invited, by an invitation or by an order."""
     pardon_height: int = 0
@@ -124,7 +129,7 @@ class Account:
     pardon_round: int = 0
     """Its commitments before this round are no longer evidence."""
     principal: PeerId | None = None
-    """Of a delegate, the full member whose vote, slot, points and faults it shares."""
+    """For a delegate: the full member whose vote, slot, points and faults it shares."""
     delegate_count: int = 0
     is_proven: bool = False
     """True once enough members have passed its work; that ends a stranger's probation."""
@@ -132,21 +137,27 @@ class Account:
     passed_by: tuple[PeerId, ...] = ()
     """The members that have passed its work, until it is proven."""
     passed_rounds: tuple[RoundIndex, ...] = ()
-    """The last of its rounds that passed an audit, ascending."""
+    """Its most recent rounds that passed an audit, in ascending order."""
     first_round: RoundIndex | None = None
     """The first round in which its work entered the weights."""
     lowest_tier: Tier | None = None
-    """The lowest tier of its work. An accuser that named a lower one could choose the judges."""
+    """The lowest tier (the largest model) at which it has worked.
+
+    A verdict may name no lower tier, or the accuser could choose the judges.
+    """
     vesting: tuple[int, ...] = ()
     """The points of closed epochs that have not vested yet, oldest first."""
     name: str = ""
     """The display name in its newest join, which outlasts its membership."""
     ended_epochs: int = 0
-    """The epochs that ended early to give it a vote."""
+    """The number of epochs that ended early to give this peer a vote."""
     next_vote_round: int = 0
-    """No epoch ends for its vote until so many rounds have closed."""
+    """No epoch ends early for this peer's vote until the run has closed this number of rounds."""
     helped_rounds: int = 0
-    """The rounds that were sized for its machines to catch up, less those that it trained since."""
+    """How much help in catching up this member has used, in rounds (`coordinator/planner.py`).
+
+    It rises while one of its machines catches up, and falls with each round that it trains.
+    """
 
     @property
     def unvested_points(self) -> int:
@@ -178,12 +189,13 @@ class Slot:
     teacher: PeerId | None
     trust: Trust = Trust.TRUSTED
     is_spare: bool = False
-    """True if its samples are outside the token budget: they are neither counted nor returned."""
+    """True if its samples are outside the token budget: neither counted, nor dealt again if lost.
+    """
     helper: Helper | None = None
 
     @property
     def paid_tier(self) -> Tier:
-        """The tier whose points the work earns: a helper's is that of its prefix."""
+        """The tier by which the work is paid; for a helper, the tier of its FFN prefix."""
         return self.tier if self.helper is None else self.helper.tier
 
 
@@ -196,13 +208,13 @@ class Group:
 
 @dataclass(frozen=True, slots=True)
 class OpenRound:
-    """A round whose contributions are not settled yet."""
+    """A round that has opened and not yet closed."""
 
     round: RoundIndex
     seed: BlobHash
     learning_rate_bits: int
     local_steps: int
-    """The steps into which each trainer divides its samples; a gradient counts as one."""
+    """The number of steps into which each trainer divides its samples; a gradient counts as one."""
     bits: int
     """The approximate size of its updates, in bits per parameter."""
     slots: tuple[Slot, ...]
@@ -212,7 +224,7 @@ class OpenRound:
     planned_ms: int = 0
     """The round's training time at its trainers' stated speeds; 0 if they are unknown."""
     samples: int = 1
-    """The round's size without unproven samples: the whole of which slots have their shares."""
+    """The round's size in samples, without unproven ones. Shares in permille refer to this."""
     groups: tuple[Group, ...] = ()
     """One for each shard; none if every peer sums the whole model."""
 
@@ -246,7 +258,7 @@ class ClosedRound:
     """Updates delivered on probation: audited, but neither aggregated nor paid."""
     delegations: tuple[Delegation, ...] = ()
     groups: tuple[Group, ...] = ()
-    """As when the round opened. With any, the round's step is in `sums`."""
+    """The groups with which the round opened. If there are any, its step is in `sums`."""
     sums: tuple[ShardSum, ...] = ()
     """Sorted by shard. A void shard has none, and takes no step."""
 
@@ -281,27 +293,29 @@ class Sizing:
     since_round: int = 0
     """The first round of this size."""
     busy_permilles: tuple[int, ...] = ()
-    """The part of each of the last rounds of this size that trainers spent training."""
+    """For each of the last rounds of this size, the permille of its time that trainers trained."""
     before_bits: int = 0
+    """The bits before the planner last lowered them because trainers were waiting."""
     before_permille: int = 0
-    """That part with `before_bits`, until it is known whether fewer bits have helped; else 0."""
+    """The busy permille with `before_bits`, until it is known if fewer bits have helped; else 0."""
     futile_permille: int = 0
-    """That part when fewer bits last failed to help; 0 if it never did."""
+    """The busy permille when fewer bits last failed to help; 0 if no such failure is on record."""
     probe_round: int = 0
     """The round from which more bits, or with overlap less growth, are tried."""
     catch_up_rounds: int = 0
-    """The rounds in a row in which a trainer was catching up."""
+    """The number of consecutive rounds in which some trainer was catching up."""
     bits_to_restore: int | None = None
     """The bits before they were lowered for such a trainer, until they are back."""
 
 
 @dataclass(frozen=True, slots=True)
 class SealedRound:
-    """The head round, once its accepted updates are fixed and while its sums are not."""
+    """The oldest open round, once its accepted updates are fixed and while its sums are not."""
 
     closed: ClosedRound
     pace_ms: int
-    """The witnesses' median, like `turnaround_ms`; 0 if unknown."""
+    """The median of the witnesses' `Attestation.pace_ms`; 0 if unknown. Likewise `turnaround_ms`.
+    """
     turnaround_ms: int
     patience_ms: int
     """How long witnesses wait for a silent reducer."""
@@ -392,7 +406,7 @@ class StateRecord:
     accusations: tuple[Accusation, ...]
     invitations: tuple[InvitationRecord, ...]
     trained_samples: int
-    """The samples of the token budget whose updates were accepted."""
+    """The number of samples of the token budget whose updates were accepted."""
     returned_batches: tuple[BatchInterval, ...]
     """The samples of missing updates, which are dealt again; sorted, and not adjacent."""
     amendments: tuple[Amendment, ...]

@@ -1,6 +1,9 @@
 """Point-to-point requests and responses: the bulk plane, hubs, and the streams of gossip.
 
 One dataclass for each message in proto/psyche/v1/bulk.proto, hub.proto and gossip.proto.
+
+The *bulk plane* is the set of gRPC services that carry blobs and the block log. For hubs, pieces,
+knocks and anti-entropy, see docs/concepts/glossary.md.
 """
 
 from __future__ import annotations
@@ -24,7 +27,7 @@ from psyche_p2p.wire.messages import Denial, SignedInvitation, Ticket
 
 
 class Topic(IntEnum):
-    """The kind of statements in a StatementSet."""
+    """The kind of statements in a StatementSet. The number 3 is unused: its topic was removed."""
 
     COMMITMENTS = 1
     ATTESTATIONS = 2
@@ -33,22 +36,27 @@ class Topic(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class BlobRequest:
-    """A request for one blob's manifest."""
+    """A request for one blob's manifest: its size and the hashes of its chunks."""
 
     blob_hash: BlobHash
 
 
 @dataclass(frozen=True, slots=True)
 class ExcerptRequest:
-    """A request for a piece's table and the stripe at one place in it."""
+    """A request for one stripe of a piece, and for the table by which that stripe is verified.
+
+    A piece is one shard's part of an update. It holds stripes (runs of parameters) and a table with
+    the size and hash of each stripe (`blobs/shards.py`).
+    """
 
     blob_hash: BlobHash
     place: int
+    """The position of the wanted stripe within the piece."""
 
 
 @dataclass(frozen=True, slots=True)
 class HaveRequest:
-    """A request for the chunks that a peer holds of these blobs."""
+    """A question to a peer: which chunks of these blobs does it hold?"""
 
     blob_hashes: tuple[BlobHash, ...]
 
@@ -94,7 +102,10 @@ class LogRequest:
 
 @dataclass(frozen=True, slots=True)
 class JoinerPass:
-    """A joining peer's proof of its key and its invitation, valid at one called peer."""
+    """A joining peer's credentials: its signature with its own key, and its invitation if any.
+
+    The signature covers the key of the peer that is being called, so no other peer accepts it.
+    """
 
     peer: PeerId
     ticket: Ticket | None
@@ -103,19 +114,30 @@ class JoinerPass:
 
 @dataclass(frozen=True, slots=True)
 class Knock:
-    """A request for an invitation: a SPAKE2 message and, once it is answered, proof of the key."""
+    """A joining peer's request for an invitation (docs/reference/protocol.md, "Knocking").
+
+    The joiner shows a short code, which the owner types. Both derive a session key from the
+    password in that code by SPAKE2, a password-authenticated key exchange (PAKE).
+    """
 
     name: str
     pake: bytes
+    """The joiner's SPAKE2 message."""
     proof: bytes
+    """A hash that shows knowledge of the session key; empty until the owner has answered."""
     is_follower: bool
+    """True if the joiner asks for a standing invitation, valid in all of the owner's runs."""
     needs_proof: bool = False
-    """True if the joiner wants the owner's proof of the code, even if it is welcome without."""
+    """True if the owner must prove that it knows the code even to a joiner that is welcome."""
 
 
 @dataclass(frozen=True, slots=True)
 class KnockAnswer:
-    """The owner's SPAKE2 message, its proof of the key, and its signature of the exchange."""
+    """The owner's answer to a Knock, once the owner has typed the joiner's code.
+
+    It holds the owner's SPAKE2 message, a hash that shows knowledge of the session key, and the
+    owner's signature over both SPAKE2 messages and that hash.
+    """
 
     pake: bytes
     proof: bytes
@@ -137,13 +159,15 @@ class AdmissionReply:
 
     denial: Denial | None = None
     is_pending: bool = False
+    """True if the answering peer has the owner's key, so the joiner should keep knocking."""
     granted: SignedInvitation | None = None
+    """The invitation that a successful knock has earned."""
     answer: KnockAnswer | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class DataRequest:
-    """A request for part of a run's token file or base model, or for a whole index of them."""
+    """A request for part of a run's token file or base model, or for an index of such files."""
 
     run_id: RunId
     name: str
@@ -152,11 +176,12 @@ class DataRequest:
 
 @dataclass(frozen=True, slots=True)
 class StatementSet:
-    """The ids of the statements a peer holds about one round, or (votes) one height."""
+    """The ids of the statements that a peer holds on one topic."""
 
     topic: Topic
     epoch: EpochIndex
     index: int
+    """The round that the statements are about; for votes, the height."""
     ids: tuple[BlobHash, ...]
 
 
@@ -242,7 +267,12 @@ class HubRequest:
 
 @dataclass(frozen=True, slots=True)
 class HubReply:
-    """A hub's answer, with the address at which it sees the peer, or for a dial-back the caller."""
+    """A hub's answer to a HubRequest.
+
+    `address` is the binary multiaddr at which the hub sees the requested peer or, for a dial-back,
+    the caller. `is_granted` is True if that peer was introduced or, for a dial-back, if the port
+    answered.
+    """
 
     address: bytes
     is_granted: bool
@@ -264,15 +294,19 @@ GOSSIP_PROTOCOL = "/psyche/gossip/1"
 
 @dataclass(frozen=True, slots=True)
 class Subscription:
-    """A request for a run's gossip, but for that of the authors which the sender hears directly."""
+    """A request for a run's gossip."""
 
     run_id: RunId
     heard: tuple[PeerId, ...]
+    """Authors whose messages the subscriber gets directly, and so does not want relayed."""
 
 
 @dataclass(frozen=True, slots=True)
 class GossipFrame:
-    """An envelope, signed by the peer that first broadcast it, whose rate limit it counts for."""
+    """An envelope as gossip carries it, signed by its `author`: the peer that first broadcast it.
+
+    The frame counts against the author's rate limit, whichever peer relays it.
+    """
 
     author: PeerId
     time_ms: int

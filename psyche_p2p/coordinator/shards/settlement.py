@@ -1,6 +1,8 @@
 """Settling a sealed round: name the sums that a quorum holds, give strikes, and close it.
 
-The log does not judge sums. Witnesses do (`member/sums.py`), and it counts their attestations.
+A round is *sealed* once its updates are fixed. The log does not judge their sums. Witnesses do
+(`member/sums.py`), and the log counts their attestations. A *strike* is a mark against a reducer
+that failed (docs/concepts/sharding.md).
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from psyche_p2p.wire.commands import SettleRound, SumWitnessing
 from psyche_p2p.wire.messages import ShardSum, SumAttestation
 
 _MAX_SUMS = 512
-"""Sums that fit in a block: Byzantine witnesses may attest any."""
+"""The maximum number of sums that fit in a block: Byzantine witnesses may attest any sums."""
 
 
 def apply_settle_round(state: State, command: SettleRound, verify: Verify) -> State:

@@ -83,7 +83,8 @@ def tally_sums(
 ) -> tuple[tuple[ShardSum, ...], set[int]]:
     """Return the sums that a quorum holds, and the shards that are still undecided.
 
-    A witness has given a shard up if it holds no sum of it, and faults a seat for a false receipt.
+    A shard is decided once a quorum holds one sum of it, or has given it up. A witness has given a
+    shard up if it holds no sum of it and marks one of its reducers as faulty.
     """
     holders = Counter(held for attestation in attestations for held in attestation.sums)
     sums = tuple(sorted(held for held, count in holders.items() if count >= quorum))

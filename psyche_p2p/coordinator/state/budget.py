@@ -25,17 +25,17 @@ def is_spent(state: State) -> bool:
 
 
 def count_committed(state: State) -> int:
-    """Return the samples that are accepted or in flight: the position in the schedule."""
+    """Return the number of samples that are accepted or in flight: the position in the schedule."""
     return state.trained_samples + sum(count_budgeted(opened.slots) for opened in state.open_rounds)
 
 
 def count_budgeted(slots: Iterable[Slot]) -> int:
-    """Return the samples of these slots that count towards the budget."""
+    """Return the number of samples in these slots that count towards the budget."""
     return sum(slot.batch.size for slot in slots if not slot.is_spare)
 
 
 def count_unassigned(state: State) -> int:
-    """Return the samples of the budget that still need a slot."""
+    """Return the number of the budget's samples that still need a slot."""
     return max(0, state.rules.total_samples - count_committed(state))
 
 
@@ -86,7 +86,10 @@ def deal_samples(state: State, planned: Sequence[Slot]) -> tuple[State, tuple[Sl
 def _fill_slots(
     planned: Sequence[Slot], batches: Mapping[int, BatchInterval | None], spare_start: int
 ) -> Iterator[Slot]:
-    """Yield the slots with their batches; trusted and probation slots without one get spares."""
+    """Yield the slots with their batches; trusted and probation slots without one get spares.
+
+    Spare samples lie beyond those dealt so far, and do not count towards the budget.
+    """
     for index, slot in enumerate(planned):
         if batch := batches.get(index):
             yield replace(slot, batch=batch)
@@ -97,10 +100,11 @@ def _fill_slots(
 
 
 def settle_samples(state: State, opened: OpenRound, accepted: Collection[int]) -> State:
-    """Count the samples of a closing round's accepted slots, and return those of the others.
+    """Count the samples of a closing round's accepted slots, and queue the others for redealing.
 
-    While many intervals are waiting, those of untrusted slots are skipped, and fresh samples
-    replace them. Otherwise Sybil keys could fill the queue with fragments for trusted trainers.
+    While many intervals are waiting, the samples of untrusted slots are not queued, and fresh
+    samples replace them. Otherwise Sybil keys could fill the queue with fragments for trusted
+    trainers.
     """
     max_waiting = sum(slot.trust is Trust.TRUSTED for slot in opened.slots)
     returned = list(state.returned_batches)

@@ -43,10 +43,11 @@ def committee_at(state: State) -> tuple[PeerId, ...]:
 
 
 def find_decider(state: State) -> PeerId | None:
-    """Return the one that decides if the run has exactly two voters, and otherwise None.
+    """Return the *decider*, which alone signs blocks in a run of two voters; else None.
 
-    A quorum of two tolerates no Byzantine voter either, and stops whenever one of them sleeps.
-    Being dropped does not unseat a decider that still attests, since its partner can cause that.
+    A quorum of both would tolerate no Byzantine voter either, and would stop whenever one of them
+    sleeps. Being dropped does not unseat a decider that still attests, since its partner can get it
+    dropped.
     """
     if state.rules.authorities or len(state.voters) != 2:
         return None
@@ -62,7 +63,7 @@ def find_decider(state: State) -> PeerId | None:
 
 
 def select_deciding(state: State, peers: frozenset[PeerId]) -> frozenset[PeerId]:
-    """Return those of these peers of which a quorum is needed: all, or only the decider."""
+    """Return the peers whose quorum is needed: only the decider if it is among them, else all."""
     decider = find_decider(state)
     return frozenset({decider}) if decider is not None and decider in peers else peers
 
@@ -92,8 +93,9 @@ def proposer_at(state: State, view: View) -> PeerId:
 def select_committee(rules: Rules, members: Iterable[Member], seed: bytes) -> tuple[PeerId, ...]:
     """Select a committee: members with the witness role first, then by rendezvous hash.
 
-    If not all members fit, max(1, f) seats are reserved for the trainers of the lowest tiers. So
-    some member knows every tier's root, while those with the witness role still form a quorum.
+    If not all members fit, max(1, f) seats are reserved for the trainers of the lowest tiers, which
+    are the largest models. So some member knows every tier's root, while those with the witness
+    role still form a quorum.
     """
     if rules.authorities:
         return rules.authorities

@@ -10,16 +10,16 @@ from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.wire.records import Group
 
 MAX_STRIKES = 2
-"""A voter with so many strikes has no seat for the rest of the epoch."""
+"""The number of failures as a reducer after which a voter has no seat until the epoch ends."""
 _USUAL_UPLINK_MBPS = 20
-"""The uplink assumed for a voter that states none."""
+"""The uplink, in Mbit/s, assumed for a voter that states none."""
 
 
 def draw_groups(state: State, seed: bytes) -> tuple[Group, ...]:
     """Return the groups of the round that opens next; none if the voters fill fewer than two.
 
-    Every draw is a chance for attackers to get a whole group. So an epoch's groups stay while their
-    number does, and a spare voter takes a vacated seat.
+    Every draw is a chance for attackers to get a whole group. So within an epoch the groups stay
+    the same unless their number changes, and a spare voter takes a vacated seat.
     """
     size = state.rules.group_size
     weak = list_weak(state)
@@ -48,7 +48,7 @@ def list_weak(state: State) -> frozenset[PeerId]:
     return frozenset(
         member.peer
         for member in state.active_members
-        # An uplink of 0 is not stated, and keeps its seat.
+        # An uplink of 0 means that none was stated, and such a member is never weak.
         if 0 < 2 * member.join.capabilities.uplink_mbps < median
     )
 
@@ -59,5 +59,5 @@ def list_seats(groups: tuple[Group, ...]) -> list[PeerId]:
 
 
 def count_needed(group: Group) -> int:
-    """Return the receipts that vouch for a piece, and the signatures that a sum needs."""
+    """Return how many of a group's seats must give a receipt for a piece, or sign a sum: half."""
     return (len(group.seats) + 1) // 2

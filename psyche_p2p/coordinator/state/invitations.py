@@ -156,7 +156,7 @@ class Roster:
         return replace(used, accounts=self.accounts.updated(changed))
 
     def admit_at_genesis(self, peer: PeerId, ticket: Ticket | None, time_ms: int) -> Roster:
-        """Admit a peer at genesis. It gets a vote, so a delegate is Rejected."""
+        """Admit a peer at genesis. Such a peer gets a vote, so a delegate raises Rejected."""
         self.require_welcome(peer, ticket, time_ms)
         admitted = self.redeem(peer, ticket, time_ms)
         account = admitted.accounts.find(peer)

@@ -44,7 +44,8 @@ class _Group:
 class Ledger(Collection[Account]):
     """An immutable collection of accounts, sorted by public key."""
 
-    # One group for each first byte of a key. Peer ids sort as their keys do, so the order is whole.
+    # One group for each first byte of a key. Peer ids sort as their keys do, so the groups in turn
+    # give all accounts in order.
     _groups: tuple[_Group, ...] = (_Group(),) * 256
 
     @classmethod

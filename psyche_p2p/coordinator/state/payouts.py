@@ -95,7 +95,10 @@ class VestingHistory:
         self._starts.setdefault(state.epoch, (state.height, state.block_hash, state.accounts))
 
     def count_vested(self, state: State, epoch: EpochIndex) -> Counter[PeerId]:
-        """Return the points that a statement up to this epoch leaves paid, in all runs so far."""
+        """Return each member's points that are paid once a statement up to this epoch is paid.
+
+        They include the runs that this one continues. For epoch 0 they are the points paid there.
+        """
         carried = state.rules.carried_credits
         if not epoch:
             return Counter(

@@ -4,9 +4,10 @@ A State is an immutable StateRecord (the part that is hashed, stored and sent) p
 which every peer derives from the configuration and the record's amendments.
 
 The weights are identified by a vector of param roots, one per tier, smallest model first: index 0
-is root(max_tier) and the last is root(0), the full model (docs/reference/protocol.md,
-"Param root"). Each root covers the previous one, so a member of tier t can compute only a prefix
-of the vector.
+is root(max_tier) and the last is root(0), the full model (docs/reference/protocol.md, "Param
+root"). A higher tier is a smaller model. Each root covers the previous one, so a member of tier t
+can compute only a prefix of the vector, and is a *holder* of the tiers in that prefix. A *place* is
+an index into the vector.
 """
 
 from __future__ import annotations
@@ -54,12 +55,13 @@ from psyche_p2p.wire.records import (
 UNHELD = ParamRoot(bytes(DIGEST_BYTES))
 """Placeholder root of a tier whose weights no member holds any more."""
 _VOTER_SILENCE_FACTOR = 2
-"""A dropped member votes until silent for this many times `members.max_missed_rounds`.
+"""A dropped member votes until its silent rounds are this multiple of `max_missed_rounds`.
 
 With a larger value, members that shut down one after another would halt the run. With a smaller
 one, a few consecutive Byzantine proposers could strip a member of its voting rights.
 """
 _PATIENCE_ROUNDS = 4
+"""`State.patience_ms` is this many usual round durations, and at least `_MIN_PATIENCE_MS`."""
 _MIN_PATIENCE_MS = 10_000
 _NO_BLOCK = BlockHash(bytes(DIGEST_BYTES))
 MemberT = TypeVar("MemberT", Member, Applicant)
@@ -113,7 +115,7 @@ class State(StateRecord):
 
     @property
     def vouchers(self) -> tuple[Member, ...]:
-        """The voters whose param roots count: all but those that are dropped and silent.
+        """The voters whose param roots count: all except those that are both dropped and silent.
 
         If a tier has two holders and one dies, the other must still be able to settle its root.
         """
@@ -160,7 +162,7 @@ class State(StateRecord):
 
     @property
     def fewest_applicants(self) -> int:
-        """The applicants needed to open an epoch; the first epoch has its own minimum."""
+        """The number of applicants needed to open an epoch; the first epoch has its own minimum."""
         return self.rules.min_members if self.epoch else self.rules.init_min_members
 
     @property
@@ -172,8 +174,8 @@ class State(StateRecord):
     def count_ready(self, peers: Sequence[MemberT]) -> int:
         """Return how many of these peers count towards `fewest_applicants`.
 
-        A run that waits for n trainers is to begin with n voters. Keys are free, so strangers and
-        a member's further machines neither get those votes nor end the wait.
+        A run that waits for n trainers must begin with n voters. Keys are free, so strangers and a
+        member's delegates neither get those votes nor end the wait.
         """
         if not self.is_gathering_voters:
             return len(peers)
@@ -183,6 +185,7 @@ class State(StateRecord):
     @property
     def largest_known_tier(self) -> Tier:
         """The tier of the largest model whose root is still known."""
+        # The first known root is that of `max_tier`, and each further one is a tier lower.
         return Tier(self.rules.max_tier + 1 - max(1, count_known(self.param_roots)))
 
     def is_keeper(self, join: Join) -> bool:
@@ -190,7 +193,7 @@ class State(StateRecord):
         return Role.TRAINER in join.roles and join.tier <= self.largest_known_tier
 
     def has_teacher(self, peers: Iterable[Member | Applicant]) -> bool:
-        """Return True unless the run names teachers, and none of these peers is one at tier 0."""
+        """Return True if these peers include a named teacher of tier 0, or the run names none."""
         joins = (entry.join for entry in peers if entry.peer in self.rules.teachers)
         is_present = any(join.tier == 0 and Role.TRAINER in join.roles for join in joins)
         return is_present or not self.rules.teachers

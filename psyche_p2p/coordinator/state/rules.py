@@ -31,15 +31,15 @@ MAX_DEVICE_CHARACTERS = 128
 MAX_ENVIRONMENT_CHARACTERS = 160
 MAX_NAME_CHARACTERS = 32
 JOIN_LIFE_MS = 600_000
-"""Maximum age of a join in a block. A waiting peer renews its join every few seconds."""
+"""The maximum age of a join in a block, in ms. A waiting peer renews its join often."""
 JOIN_AHEAD_MS = 10_000
 """Clock skew allowance: how far a join or withdrawal may be ahead of the block's time."""
 MAX_ADMIT_BYTES = 4096
 """Upper bound on the encoded size of one member in a genesis."""
 MAX_CONTRIBUTIONS = 264
-"""Contributions per round that fit in a block with the largest committee's attestations."""
+"""The number of contributions that fit in a block beside the largest committee's attestations."""
 _MAX_CHOSEN_BITS = 4
-"""More bits do not improve training."""
+"""The most bits per parameter that the planner chooses: more do not improve training."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class Rules:
     revoked: frozenset[bytes]
     """The ids of standing invitations that were revoked before this run."""
     pipeline_depth: int
-    """The rounds that may be open beside the oldest: 1 with overlap, else 0."""
+    """The number of rounds that may be open beside the oldest: 1 with overlap, else 0."""
     epoch_ms: int
     warmup_ms: int
     cooldown_ms: int
@@ -99,7 +99,7 @@ class Rules:
     teachers: frozenset[PeerId]
     """Peers that teach with a model of their own; they train only if no other peer does."""
     active_parameters: tuple[int, ...]
-    """By tier, the weights that a token passes through, which the points of an update go by."""
+    """By tier, the number of weights that a token passes through. Points are proportional to it."""
     max_blob_bytes: int
     schedule: ScheduleConfig
 
@@ -114,7 +114,7 @@ class Rules:
 
     @property
     def min_busy_permille(self) -> int:
-        """Rounds grow if trainers train less than this part of the time."""
+        """Rounds grow if trainers train less than this permille of the time."""
         return 750 if self.has_local_steps else 850
 
     @property
@@ -224,8 +224,8 @@ def _active_parameters(model: ModelConfig) -> tuple[int, ...]:
     key_value_width = width // model.num_attention_heads * model.num_key_value_heads
     attention = 2 * width * (width + key_value_width)  # query and output; key and value
     used = model.experts_per_token + 1 if model.num_experts else 1  # with the shared expert
-    # An FFN has three matrices, and each tier halves their width.
     embedding = model.vocab_size * width * (1 if model.tie_word_embeddings else 2)
+    # An FFN has three matrices, and each tier halves their width.
     return tuple(
         embedding
         + model.num_layers * (attention + 3 * used * width * (model.intermediate_size >> tier))

@@ -89,7 +89,7 @@ def is_on_policy_round(config: DistillationConfig, round_index: int) -> bool:
 
 
 def has_begun_on_policy(config: DistillationConfig, round_index: int) -> bool:
-    """Return True once on-policy distillation has started, also in its anchor rounds."""
+    """Return True once on-policy distillation has started, also in its rounds on the dataset."""
     return config.on_policy.enabled and round_index >= config.on_policy.start_round
 
 

@@ -36,7 +36,10 @@ def as_signed(envelope: Envelope) -> Signed:
 
 
 def latest_by_sender(statements: Iterable[Signed]) -> dict[PeerId, Signed]:
-    """Keep one statement per sender, independent of arrival order: the highest signature."""
+    """Keep one statement per sender: the one with the highest signature, not the latest in time.
+
+    So the choice does not depend on the order of arrival.
+    """
     chosen: dict[PeerId, Signed] = {}
     for signed in sorted(statements, key=lambda statement: statement.signature):
         chosen[signed.sender] = signed
