@@ -107,12 +107,12 @@ class ConsensusCore:
             return self._handle_other_height(envelope)
         if message.view > self._state.view + MAX_VIEWS_JUMPED:
             return ignore("a view too far ahead")
-        verdict = take_in(self._state, envelope, self._app)
-        if verdict.evidence is not None:
-            self._effects.append(verdict.evidence)
-        if verdict.outcome is Outcome.ACCEPT and is_turning_point(self._state, message):
+        validation = take_in(self._state, envelope, self._app)
+        if validation.evidence is not None:
+            self._effects.append(validation.evidence)
+        if validation.outcome is Outcome.ACCEPT and is_turning_point(self._state, message):
             self._advance(now_ms)
-        return verdict
+        return validation
 
     def on_due(self, now_ms: int) -> None:
         """Start the height because a block is due: propose it, or await it with a timeout."""
@@ -442,15 +442,15 @@ def take_vote(state: HeightState, envelope: Envelope, vote: Vote) -> Validation:
     if tally.has_counted(envelope.sender, vote.block_hash):
         return ignore("known")
     known = tally.voters.get(envelope.sender)
-    verdict = ACCEPTED if known is None else _accuse(state, known, envelope)
+    validation = ACCEPTED if known is None else _accuse(state, known, envelope)
     is_plausible = vote.block_hash is None or state.find_block(vote.block_hash) is not None
     if known is not None and not is_plausible:
         state.keep_unplaced(envelope)
-        return verdict
+        return validation
     if not state.votes.has_room(envelope.sender, vote.view, state.view):
         return ignore("too many views of this voter are kept already")
     _count(state, envelope, vote)
-    return ACCEPTED if verdict.evidence is None else replace(verdict, outcome=Outcome.ACCEPT)
+    return ACCEPTED if validation.evidence is None else replace(validation, outcome=Outcome.ACCEPT)
 
 
 def _count(state: HeightState, envelope: Envelope, vote: Vote) -> None:

@@ -241,10 +241,10 @@ def _unhurried(state: State, statements: Statements) -> Iterator[AnyCommand]:
     for signed in statements.verdicts:
         yield wire.RecordVerdict(signed.sender, signed.message, signed.signature)
 
-    def rank(signed: Signed) -> tuple[bool, int, PeerId]:
+    def join_order(signed: Signed) -> tuple[bool, int, PeerId]:
         return state.is_unknown_key(signed.sender), signed.message.nonce, signed.sender
 
-    for signed in sorted(statements.joins, key=rank):
+    for signed in sorted(statements.joins, key=join_order):
         yield wire.Admit(signed.sender, signed.message, signed.signature)
 
 

@@ -65,6 +65,7 @@ If it went on, a recount might lack the updates that it must reapply.
 """
 _GRACE = 2  # stragglers are waited for this many times the usual duration of a round
 _MIN_PATIENCE_MS = 10_000  # a pause of a reducer's process must not cost it the seat
+_US_PER_MS = 1000
 
 
 def apply_close_round(state: State, command: CloseRound, verify: Verify) -> State:
@@ -281,7 +282,7 @@ def _is_slower_than_claimed(
     if member is None or is_excused or state.is_granted(slot.trainer):
         return False
     cost = estimate_cost(state.rules, member, opened.local_steps)
-    claims_half = 2 * cost.compute_time_us(slot.batch.size) <= 1000 * opened.planned_ms
+    claims_half = 2 * cost.compute_time_us(slot.batch.size) <= _US_PER_MS * opened.planned_ms
     was_awaited = (index == result.overdue_slot) if index in result.delivered else had_time
     return claims_half and was_awaited
 

@@ -98,13 +98,13 @@ def apply_command(state: State, command: AnyCommand, verify: Verify) -> State:
 def run_block(state: State, block: Block, commands: Iterable[AnyCommand], verify: Verify) -> State:
     """Apply these commands at the block's height, time and seed."""
     working = replace(state, height=block.height, time_ms=block.time_ms, seed=block.seed)
-    steps = 0
+    phase_count = 0
     for command in commands:
         working = apply_command(working, command, verify)
         if isinstance(command, _PHASE_COMMANDS):
-            steps += 1
-    if steps > 1:
-        raise Rejected(f"{steps} phase commands, a block may have at most one")
+            phase_count += 1
+    if phase_count > 1:
+        raise Rejected(f"{phase_count} phase commands, a block may have at most one")
     return _note_passed_over(working, proposer_order(state), block)
 
 

@@ -111,9 +111,9 @@ class Sums:
         for shard in self._shards:
             if self._may_need_poll(shard):
                 self._advance(shard, is_retry=True)
-        own = None if self._pieces.shard is None else self._shards[self._pieces.shard]
+        ours = None if self._pieces.shard is None else self._shards[self._pieces.shard]
         # A reducer that still lacks a piece abstains, which makes the witnesses reduce its shard.
-        is_starved = own is not None and own.own is None and not own.is_reducing
+        is_starved = ours is not None and ours.own is None and not ours.is_reducing
         if is_starved and self._actions.now_ms >= self._abstain_ms and not self._has(Reduction):
             self._publish(Reduction(self._state.epoch, self._closed.round, None))
         if self._is_witness and self._is_impatient:

@@ -135,8 +135,8 @@ class Voting:
 
     def take(self, envelope: Envelope) -> bool:
         """Pass another peer's proposal or vote to the core. Return True if there may be effects."""
-        verdict = self._core.on_message(envelope, self._actions.now_ms)
-        return verdict.outcome is Outcome.ACCEPT or self._core.has_effects
+        validation = self._core.on_message(envelope, self._actions.now_ms)
+        return validation.outcome is Outcome.ACCEPT or self._core.has_effects
 
     def on_block(self, decided: DecidedBlock) -> list[AppendBlock]:
         """Pass a decided block fetched from another peer to the core."""
