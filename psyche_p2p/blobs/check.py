@@ -1,7 +1,7 @@
 """Verify a stored blob, and turn a corrupted one into a partial blob, which a fetch completes.
 
 A corrupted blob keeps its good chunks, so a flipped bit costs 1 MiB of traffic, not the whole blob.
-If its manifest is lost too, nothing can be verified and it is deleted.
+If the blob's manifest is lost too, no chunk can be verified, and the blob is deleted.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ _WRITABLE = 0o644
 
 
 def check_blob(store: BlobStore, blob_hash: BlobHash) -> bool:
-    """Return whether a blob is stored and intact. A corrupted one is set aside."""
+    """Return whether a blob is stored and intact, and take it out of the store if it is corrupted.
+
+    A corrupted blob becomes a partial blob or, if its manifest is lost too, is deleted.
+    """
     if not store.has(blob_hash):
         return False
     if _is_intact(store, blob_hash):

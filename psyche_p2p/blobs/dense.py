@@ -18,7 +18,8 @@ from psyche_p2p.wire import BlobHeader, BlobKind, TensorEntry
 
 Tensor = NDArray[np.generic]
 
-_STEP_ELEMENTS = 1 << 18  # scanned at a time, so that no temporary is as large as a tensor
+_STEP_ELEMENTS = 1 << 18
+"""The elements that are scanned at a time, so that no temporary array is as large as a tensor."""
 _MAX_AXES = 8
 _DTYPES: dict[str, np.dtype[Any]] = {
     "float32": np.dtype("<f4"),
@@ -50,6 +51,7 @@ def seal_dense(
 
 def read_dense(view: BlobView) -> dict[str, Tensor]:
     """Return views of an untrusted blob's tensors; raise BlobError if the layout is invalid."""
+    # Raise for the first problem, if there is any.
     for problem in check_dense_layout(view.header):
         raise BlobError(problem)
     return {

@@ -8,6 +8,8 @@
 
 Names are the hexadecimal digits of 32-byte hashes and the decimal digits of rounds: nothing that
 came from outside ever becomes part of a path.
+
+A *pin* marks a blob as needed by a round, which delays or prevents its eviction (`store.py`).
 """
 
 from __future__ import annotations
@@ -22,7 +24,8 @@ from psyche_p2p.common.files import storage_error
 from psyche_p2p.common.ids import BlobHash, RoundIndex
 from psyche_p2p.crypto.hashing import DIGEST_BYTES
 
-_ROUND_DIGITS = 20  # a fixed width, so that the order of names is that of rounds
+# A fixed width, so that sorting the directories by name sorts them by round.
+_ROUND_DIGITS = 20
 _MANIFEST_SUFFIX = ".manifest"
 
 

@@ -1,8 +1,10 @@
 """The blob format: a length-prefixed header, followed by contiguous sections.
 
-Sealing needs the sections first, because the header carries their sizes and hash. Reading trusts
-nothing: the header must be canonical and the sections must fill the rest exactly. The header's
-content is constrained by its kind (`check_kind`) and by the block log (`Expectation`).
+To *seal* a blob is to complete its header and compute its manifest, which fixes the blob's hash.
+The sections must exist first, because the header carries their sizes and hash.
+
+Reading trusts nothing: the header must be canonical and the sections must fill the rest exactly.
+The header's content is constrained by its kind (`check_kind`) and by the block log (`Expectation`).
 """
 
 from __future__ import annotations
@@ -47,17 +49,19 @@ from psyche_p2p.wire.framing import MAX_VARINT_BYTES, decode_varint
 
 _HASH_STEP_BYTES = 1 << 20
 _HEADER_BYTES = 16 << 10
-"""The size limit of a header, apart from the tensors that its reader expects it to list."""
+"""The bytes that a header may take in addition to the entries of its expected tensors."""
 _ENTRY_BYTES = 64
-"""The most bytes of one tensor and its section in a header, apart from their names."""
+"""The most header bytes that describe one tensor and its section, not counting their names."""
 _VALUE_BITS = 32
 """The most bits that any codec spends on one element of a tensor."""
 _CACHED_HEADER_BYTES = 16 << 10
-"""Larger headers are not cached, which bounds the cache's memory."""
+"""The size of the largest header whose decoding is cached, which bounds the cache's memory."""
 _BASE_PRECISIONS = ("", "float32", "bfloat16", "int8", "nf4")
 _UNSEALED = BlobHash(bytes(32))
+"""The placeholder for a draft header's payload hash, which `seal_blob` replaces."""
 _FROM_A_BATCH = (BlobKind.UPDATE, BlobKind.TEACHER_TARGETS)
 STRIPED = (BlobKind.PIECE, BlobKind.SUM)
+"""The kinds of blob that hold the stripes of a single shard (`shards.py`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,15 +102,16 @@ class Expectation:
     tokens: int | None
     payload_hash: BlobHash | None
     shard_count: int | None = 0
+    """The header's number of shards. 0 requires a blob that is not sharded."""
     helper: Helper | None = None
-    """Checked whenever `tier` is, so None then means that the blob is no helper's."""
+    """Checked whenever `tier` is set. None then requires a blob not made in helper mode."""
 
     @property
     def most_header_bytes(self) -> int:
-        """The size limit of a header that lists these tensors.
+        """The size limit, in bytes, of a header that lists the expected tensors.
 
-        A header is parsed before it can be compared, and many entries cost seconds, so a malicious
-        one may not be much longer than an honest one.
+        A header must be parsed before it can be compared, and parsing many entries takes seconds.
+        So a malicious header may not be much longer than an honest one.
         """
         if self.kind is None:
             return max_encoded_bytes(BlobHeader)
@@ -114,7 +119,11 @@ class Expectation:
 
     @property
     def most_bytes(self) -> int:
-        """The size limit of a blob of these tensors, for any codec."""
+        """The most bytes that any codec needs for the expected tensors and their header.
+
+        This bound is computed, whereas `max_bytes` is the limit that the caller has set. If
+        `tensors` is None, both are the same.
+        """
         if self.tensors is None:
             return self.max_bytes
         elements = sum(math.prod(entry.shape) for entry in self.tensors)
@@ -129,19 +138,19 @@ class Expectation:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SealedBlob:
-    """A blob ready to be stored, in pieces so that large tensors are never concatenated."""
+    """A blob ready to be stored, in several buffers so that large tensors are never joined."""
 
     header: BlobHeader
     manifest: ChunkManifest
     pieces: tuple[Buffer, ...]
-    """The framed header, and then each section."""
+    """The buffers: the length-prefixed header, then each section. Unrelated to a shard's pieces."""
 
     @property
     def blob_hash(self) -> BlobHash:
         return compute_blob_hash(self.manifest)
 
     def to_bytes(self) -> bytes:
-        """Concatenate the pieces."""
+        """Return the whole blob as one byte string."""
         return b"".join(self.pieces)
 
 
@@ -275,7 +284,7 @@ def check_kind(header: BlobHeader) -> Iterator[str]:
         yield "a piece or a sum lists no tensors"
     if not is_striped and not header.tensors:
         yield "no tensors"
-    if header.shard >= (header.shard_count if is_striped else 1):  # other kinds must state 0
+    if header.shard >= (header.shard_count if is_striped else 1):  # any other kind has shard 0
         yield f"shard {header.shard} of {header.shard_count}"
     if header.max_tier > (MAX_TIER if header.kind is BlobKind.UPDATE else 0):
         yield f"max_tier {header.max_tier} is not possible"

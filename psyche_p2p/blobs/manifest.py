@@ -15,11 +15,12 @@ from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.wire import ChunkManifest, decode, encode, max_encoded_bytes
 
 CHUNK_BYTES = 1 << 20
-# The sizes of a manifest's fields, including the tag and length that protobuf puts before them.
+# The encoded size of one chunk's hash, and of the blob's size, in a manifest. Both include the
+# bytes that protobuf puts before a value.
 _HASH_BYTES = 34
 _SIZE_BYTES = 10
 MAX_BLOB_BYTES = (max_encoded_bytes(ChunkManifest) - _SIZE_BYTES) // _HASH_BYTES * CHUNK_BYTES
-"""The largest blob that a manifest can describe."""
+"""The size in bytes of the largest blob that a manifest can describe."""
 Buffer = bytes | bytearray | memoryview
 
 
@@ -49,7 +50,7 @@ def is_chunk(manifest: ChunkManifest, index: int, data: Buffer) -> bool:
 
 
 def compute_manifest(pieces: Iterable[Buffer]) -> ChunkManifest:
-    """Compute the manifest of a blob in pieces of any size, holding one chunk at a time."""
+    """Compute the manifest of a blob that is given as buffers of any size, a chunk at a time."""
     hashes = []
     size_bytes = 0
     for chunk in split_chunks(pieces):
@@ -66,7 +67,7 @@ def compute_blob_hash(manifest: ChunkManifest) -> BlobHash:
 def decode_manifest(data: bytes, blob_hash: BlobHash, max_bytes: int) -> ChunkManifest:
     """Decode untrusted bytes as the manifest of `blob_hash`, or raise BlobError.
 
-    A manifest of more than `max_bytes` is rejected before any chunk is fetched.
+    The manifest of a blob larger than `max_bytes` is rejected, so that no chunk of it is fetched.
     """
     if hash_bytes(data) != blob_hash:
         raise BlobError(f"these bytes are not the manifest of blob {short_id(blob_hash)}")
@@ -85,12 +86,12 @@ def decode_manifest(data: bytes, blob_hash: BlobHash, max_bytes: int) -> ChunkMa
 
 
 def split_chunks(pieces: Iterable[Buffer]) -> Iterator[Buffer]:
-    """Regroup pieces of any size into 1 MiB chunks. A chunk within one piece is not copied."""
+    """Regroup buffers of any size into 1 MiB chunks. A chunk within one buffer is not copied."""
     pending = bytearray()
     for piece in pieces:
         view = memoryview(piece).cast("B")
         begin = 0
-        if pending:  # first complete the chunk that earlier pieces began
+        if pending:  # first complete the chunk that earlier buffers began
             begin = min(CHUNK_BYTES - len(pending), len(view))
             pending += view[:begin]
             if len(pending) == CHUNK_BYTES:

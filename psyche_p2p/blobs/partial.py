@@ -29,7 +29,7 @@ from psyche_p2p.wire import ChunkManifest, encode
 
 _OPEN_FLAGS = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW
 _CLOSED = -1
-"""In place of a file descriptor. Any use raises OSError, as a write after `close` must."""
+"""The descriptor of a file that is not open. Using it raises OSError, so a late write fails."""
 _WRITABLE = 0o644
 
 
@@ -70,7 +70,7 @@ class PartialBlob:
             raise storage_error("cannot write", self.data_path, error) from error
 
     def reserve(self) -> None:
-        """Open or create the data file at full size, which then counts against the budget."""
+        """Open or create the data file at full size, which counts against the store's budget."""
         try:
             self._data = os.open(self.data_path, _OPEN_FLAGS, _WRITABLE)
             if os.fstat(self._data).st_size != self.manifest.size_bytes:
@@ -79,7 +79,10 @@ class PartialBlob:
             raise storage_error("cannot make", self.data_path, error) from error
 
     def resume(self) -> None:
-        """Verify every chunk that is marked as present; call after `reserve`."""
+        """Write the manifest, load the bitmap, and unmark every chunk that fails verification.
+
+        Call this after `reserve`, also for a blob that has no chunks yet.
+        """
         try:
             self._write_manifest()
             self._bits = os.open(self.folder / "have", _OPEN_FLAGS, _WRITABLE)
@@ -96,7 +99,7 @@ class PartialBlob:
             raise storage_error("cannot resume", self.folder, error) from error
 
     def seal(self) -> None:
-        """Fsync the complete data, ready to be published."""
+        """Fsync the data before it is published; raise StorageError if a chunk is still missing."""
         if self.missing():
             raise StorageError(
                 f"blob {short_id(self.blob_hash)} still lacks {len(self.missing())} chunks",
@@ -136,7 +139,10 @@ class PartialBlob:
         self.close()
 
     def _write_manifest(self) -> None:
-        """Write it without fsync: readers verify it, and a complete blob's can be rebuilt."""
+        """Write the manifest file, without fsync.
+
+        Readers verify the file, and the manifest of a complete blob can be rebuilt from its data.
+        """
         encoded = encode(self.manifest)
         descriptor = os.open(self.folder / "manifest", _OPEN_FLAGS, _WRITABLE)
         try:

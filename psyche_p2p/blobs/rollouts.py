@@ -4,6 +4,10 @@ uint64                    the batch's first sample, which serves as the salt
 float32 [samples, group]  the rewards; NaN in a group that was skipped
 uint32  [samples, group]  the lengths; 0 if the sample is no usable prompt
 uint32  [sum of lengths]  the tokens
+
+A *group* is the rollouts that were sampled for one prompt. `update.py` explains the salt.
+
+Shape suffixes: b sample of the batch, g rollout of its group.
 """
 
 from __future__ import annotations
@@ -24,7 +28,7 @@ _SALT_BYTES = 8
 
 
 class Rollouts(NamedTuple):
-    """The rollouts of each sample in turn, and their rewards by sample."""
+    """A batch's rollouts in one flat list, ordered by sample, and their rewards."""
 
     tokens: list[NDArray[np.int64]]
     rewards_bg: NDArray[np.float32]
@@ -38,11 +42,11 @@ class Rollouts(NamedTuple):
 
 
 def bound_rollouts_bytes(config: RunConfig, samples: int) -> int:
-    """Return the size limit of a batch's rollouts; 0 if the run's updates have none."""
+    """Return the most bytes of a batch's rollouts; 0 if the run's updates have no rollouts."""
     objective = config.objective
     if objective.name != "grpo":
         return 0
-    words_each = 2 + objective.max_completion_length  # a reward, a length and the tokens
+    words_each = 2 + objective.max_completion_length  # 2: the reward and the length
     return _SALT_BYTES + _WORD_BYTES * samples * objective.num_generations * words_each
 
 

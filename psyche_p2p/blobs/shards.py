@@ -1,8 +1,16 @@
 """Stripes in blobs, and the blobs of a sharded round: an update's pieces, and each shard's sum.
 
-Stripes take two sections: a table with the size and hash of each, and then the stripes. An index
-has the header of an update, and lists one piece for each shard. It pins each piece's table, so one
-stripe of a piece can be fetched and verified alone, and states each piece's norm.
+A *stripe* is a slice of the model's parameters (`codec/stripes.py`), and a *shard* is the set of
+stripes that one group of reducers sums. A *piece* is a blob with one update's stripes of one shard.
+A *sum* is a blob with the mean of a shard's pieces (docs/concepts/sharding.md).
+
+In a blob, stripes take two sections: a *table* with the size and hash of each stripe, and then the
+stripes themselves. A stripe's *place* is its position in that table, whereas `Stripe.index` is its
+number in the whole model.
+
+In a sharded round, an update's own blob is an *index*: it has the header of an update, and lists
+one piece for each shard. The index states each piece's norm and the hash of its table. So an
+*excerpt*, which is a table and a single stripe, can be verified without the rest of the piece.
 
 No piece or sum names its producer. So all reducers seal the same sum, and equal updates give equal
 indexes, whose payload hashes reveal copies.
@@ -41,10 +49,11 @@ _TABLE = "table"
 _STRIPES = "stripes"
 SALT = "salt"
 ROLLOUTS = "rollouts"
-"""In a run that has rollouts, they are an update's last section, in place of its salt."""
-_MAX_SQUARED_NORM = 1e30  # so that sums of them stay finite
+"""The name of an update's last section in a run with rollouts, which replace the salt section."""
+_MAX_SQUARED_NORM = 1e30
+"""The largest squared norm that an index may state for a piece, so that their sum stays finite."""
 HEADER_BYTES = 1 << 10
-"""The size limit of a piece's or a sum's header."""
+"""The size limit, in bytes, of the header of a piece or a sum."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +76,7 @@ class Shard:
 
     def bound_bytes(self, bits: int) -> int:
         """Return the size limit of a piece or sum of this shard, at `bits` bits a parameter."""
+        # Tier 0 is the full model, which has the most blocks.
         sizes = (max_encoded_bytes(stripe.count_blocks(0), bits) for stripe in self.stripes)
         return HEADER_BYTES + sum(sizes) + len(self.stripes) * _TABLE_ENTRY.size
 
@@ -81,6 +91,7 @@ def encode_index(pieces: Sequence[SealedBlob], squared_norms: Sequence[float]) -
     """Return the section that lists an update's pieces."""
     entries = []
     for piece, squared_norm in zip(pieces, squared_norms, strict=True):
+        # `SealedBlob.pieces` are the blob's buffers: its header, and then its sections.
         _header, table, *_ = piece.pieces
         size_bytes = piece.manifest.size_bytes
         entries.append(
@@ -90,12 +101,12 @@ def encode_index(pieces: Sequence[SealedBlob], squared_norms: Sequence[float]) -
 
 
 def seal_piece(origin: Origin, shard: Shard, stripes: Sequence[bytes]) -> SealedBlob:
-    """Seal an update's encoded stripes in a shard."""
+    """Seal a piece: those encoded stripes of an update that belong to this shard."""
     return seal_blob(_draft(BlobKind.PIECE, origin, shard), encode_stripes(stripes))
 
 
 def seal_sum(origin: Origin, shard: Shard, stripes: Sequence[bytes]) -> SealedBlob:
-    """Seal the encoded mean on each of a shard's stripes."""
+    """Seal a sum: for each stripe of this shard, the encoded mean of the updates."""
     return seal_blob(_draft(BlobKind.SUM, origin, shard), encode_stripes(stripes))
 
 
@@ -146,7 +157,7 @@ def check_piece(view: BlobView, origin: Origin, shard: Shard, entry: PieceEntry,
 
 
 def check_sum(view: BlobView, origin: Origin, shard: Shard, bits: int, max_norm: float) -> None:
-    """Raise BlobError unless this is a well-formed sum, which valid updates could have."""
+    """Raise BlobError unless this is a well-formed sum whose norm is at most `max_norm`."""
     _require_canonical(view, _draft(BlobKind.SUM, origin, shard))
     norm = math.sqrt(measure_stripes(view, shard, bits))
     if norm > max_norm:
@@ -167,7 +178,7 @@ def measure_stripes(view: BlobView, shard: Shard, bits: int) -> float:
 
 
 def map_stripes(view: BlobView, shard: Shard) -> dict[int, memoryview]:
-    """Return the bytes of each of a shard's stripes, by index; BlobError if they are damaged."""
+    """Return each stripe's bytes by its index in the model; raise BlobError if one is damaged."""
     listed = split_stripes(view)
     if len(listed) != len(shard.stripes):
         raise BlobError(f"{len(listed)} stripes, shard {shard.index} has {len(shard.stripes)}")
@@ -176,7 +187,7 @@ def map_stripes(view: BlobView, shard: Shard) -> dict[int, memoryview]:
 
 
 def make_excerpt(view: BlobView, place: int) -> bytes:
-    """Return a piece's table, followed by one of its stripes; BlobError if there is none."""
+    """Return a piece's table, followed by its stripe at `place`; BlobError if that is absent."""
     listed = split_stripes(view)
     if place >= len(listed):
         raise BlobError(f"there is no stripe {place}, the blob has {len(listed)}")
@@ -203,6 +214,7 @@ def _list_names(view: BlobView) -> list[str]:
 
 
 def _draft(kind: BlobKind, origin: Origin, shard: Shard) -> BlobHeader:
+    """Build the draft header of a piece or a sum, which names neither a batch nor a producer."""
     header = draft_header(kind, replace(origin, batch=None, producer=None, param_round=0), ())
     return replace(header, shard_count=shard.count, shard=shard.index)
 

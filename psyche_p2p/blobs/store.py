@@ -1,10 +1,14 @@
 """A content-addressed blob store on disk, with atomic publication, shared by processes.
 
-Complete blobs are immutable. They appear by a rename once every chunk is verified, and are evicted
-only for space: unpinned blobs first, oldest first, then those of the earliest rounds, which can
-then no longer be audited. Blobs of the latest rounds and the newest snapshot stay. If eviction
-cannot free enough space, nothing is evicted. See `folders.py` for the files and
-docs/internals/decisions.md, "Blobs", for what each crash leaves behind.
+Complete blobs are immutable. They appear by a rename once every chunk is verified.
+
+A round *pins* the blobs that it needs. Blobs are evicted only when space is needed: first the
+unpinned ones, oldest first, and then the blobs of the earliest rounds, which can then no longer be
+audited. The blobs of the latest rounds stay, and so do the snapshots that are pinned for `ALWAYS`.
+If eviction cannot free enough space, nothing is evicted.
+
+See `folders.py` for the files, and docs/internals/decisions.md, "Blobs", for what each crash leaves
+behind.
 """
 
 from __future__ import annotations
@@ -35,13 +39,18 @@ from psyche_p2p.wire import ChunkManifest, encode
 _READ_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW
 _READ_ONLY = 0o444
 _NO_LIMIT = 2**63 - 1
-_RESERVE = 8  # 1/8 of the budget is reserved for local blobs
-_SPARE = 64  # an eviction frees 1/64 of the budget more than needed
-_OTHERS = 8  # all processes together are assumed to add at most 8 times what this one does
-_LAST_ROUNDS = 4  # the newest rounds with pins are in progress, and never evicted
-_NO_ROUND = -1  # of a blob without pins, which thus comes first in the order of eviction
+_RESERVE = 8
+"""The budget divided by this is kept for blobs made on this machine; downloads cannot use it."""
+_SPARE = 64
+"""An eviction tries to free the budget divided by this, in addition to the space that is needed."""
+_OTHERS = 8
+"""All processes together are assumed to add at most this many bytes for each that this one adds."""
+_LAST_ROUNDS = 4
+"""The number of latest rounds whose blobs are never evicted, because they may be in progress."""
+_NO_ROUND = -1
+"""The `last_round` of a blob without pins, which thus comes first in the order of eviction."""
 ALWAYS = RoundIndex(10**18)
-"""A pseudo-round whose pins are never evicted."""
+"""A pseudo-round later than any real one. A blob that is pinned for it is never evicted."""
 _log = get_logger(__name__)
 
 
@@ -52,7 +61,7 @@ class BlobStore:
         self._folders = folders
         self.max_bytes = max_bytes
         self._counted_bytes = max_bytes
-        """The usage at the last scan. The store counts as full at first, which forces a scan."""
+        """The store's size at the last scan. It starts at the budget, to force a first scan."""
         self._added_bytes = 0
         """The bytes that this process has added since that scan."""
 
@@ -131,7 +140,11 @@ class BlobStore:
             raise storage_error("cannot read", path, error) from error
 
     def manifest(self, blob_hash: BlobHash) -> ChunkManifest:
-        """Return the manifest of a complete or partial blob, rebuilding a corrupted one."""
+        """Return the manifest of a complete or partial blob.
+
+        A missing or corrupted manifest file is rebuilt from the complete blob. If that blob turns
+        out to be damaged too, it is deleted, and StorageError is raised.
+        """
         for path in (
             self._folders.manifest(blob_hash),
             self._folders.partial(blob_hash) / "manifest",
@@ -196,6 +209,7 @@ class BlobStore:
     def _reserve(
         self, partial: PartialBlob, blob_hash: BlobHash, max_bytes: int
     ) -> PartialBlob | None:
+        """Make room for a locked partial blob and open its files; None if the blob is complete."""
         with hold_lock(self._folders.lock_file):
             if self.has(blob_hash):  # it arrived while we waited
                 partial.remove()
@@ -207,7 +221,10 @@ class BlobStore:
         return partial
 
     def _find_room(self, wanted: int, max_bytes: int, keep: BlobHash) -> None:
-        """Evict if the budget may be exceeded; scanning a large store is too slow to do always."""
+        """Make room for `wanted` bytes of the blob `keep`, if an estimate says that it is needed.
+
+        `_make_room` scans the whole store, which is too slow to do for every blob.
+        """
         self._added_bytes += wanted
         if self._counted_bytes + _OTHERS * self._added_bytes > max_bytes:
             self._counted_bytes = wanted + _make_room(self._folders, wanted, max_bytes, keep)
@@ -251,10 +268,10 @@ def remove_blob(folders: StoreFolders, blob_hash: BlobHash) -> None:
 
 @dataclass(frozen=True, slots=True, order=True)
 class _Holding:
-    """One complete or partial blob; the order is that of eviction."""
+    """One complete or partial blob on disk. Instances sort in the order of eviction."""
 
     last_round: int
-    """The last round that pins the blob."""
+    """The last round that pins the blob, or `_NO_ROUND`."""
     modified_ns: int
     blob_hash: BlobHash
     size_bytes: int
@@ -272,7 +289,7 @@ def _make_room(folders: StoreFolders, wanted: int, max_bytes: int, keep: BlobHas
     excess = held_bytes + wanted - max_bytes
     if excess <= 0:
         return held_bytes
-    # `ALWAYS` is no round: as the newest, it would make the open rounds look old.
+    # `ALWAYS` is left out: if it counted as the newest round, the open rounds would look old.
     rounds = (holding.last_round for holding in holdings if holding.last_round != ALWAYS)
     newest = max(rounds, default=_NO_ROUND)
     first_kept = max(0, newest + 1 - _LAST_ROUNDS)
@@ -281,7 +298,7 @@ def _make_room(folders: StoreFolders, wanted: int, max_bytes: int, keep: BlobHas
     )
     if excess > sum(holding.size_bytes for holding in candidates):
         raise _no_room(wanted, max_bytes)
-    # Freeing more than is needed saves the next blobs a scan each.
+    # Free more than is needed, so that each of the next blobs does not cause another eviction.
     goal_bytes = max_bytes - wanted - max_bytes // _SPARE
     for holding in candidates:
         if held_bytes <= goal_bytes:
@@ -308,6 +325,7 @@ def _no_room(wanted: int, max_bytes: int) -> StorageError:
 
 
 def _evict(folders: StoreFolders, holding: _Holding) -> bool:
+    """Delete a blob; return False if it is partial and another process has locked it."""
     if holding.is_partial:
         if not try_remove_partial(folders.partial(holding.blob_hash)):
             return False

@@ -19,7 +19,7 @@ from psyche_p2p.codec import take_corner
 _BITS_PER_BYTE = 8
 _STEP_ELEMENTS = 1 << 20
 Strips = Iterable[tuple[str, Tensor]]
-"""A decoded update: some rows of a tensor at a time, with its name."""
+"""A decoded update, as pairs of a tensor's name and some consecutive rows of that tensor."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,9 +38,9 @@ class Overlap:
     """The overlap of two updates."""
 
     common: int = 0
-    """Parameters that both update."""
+    """The number of parameters that are nonzero in both updates."""
     same: int = 0
-    """Common parameters with equal signs."""
+    """The number of those common parameters that have the same sign in both updates."""
     only_first: int = 0
     only_second: int = 0
 
@@ -89,6 +89,7 @@ def summarise_targets(view: BlobView) -> TargetsSummary:
         samples=samples,
         positions=positions,
         top_k=top_k,
+        # In the codec of teacher targets, `chunk_size` holds the vocabulary's size.
         vocab_size=codec.chunk_size,
         bytes_per_token=sum(sizes.values()) / (samples * positions),
         bits_per_index=_BITS_PER_BYTE * sizes["indices"] / top.indices.size,

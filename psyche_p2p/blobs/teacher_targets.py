@@ -4,8 +4,8 @@
     logits     [samples, tokens, k] relative to each token's largest
     logsumexp  [samples, tokens]    of all logits, relative to the same
 
-They are encoded by `codec/top_logits.py`. What the k logits leave of the probability is one tail
-bucket, so they may not claim more than all of it.
+They are encoded by `codec/top_logits.py`. The probability of all other tokens forms one tail
+bucket, which cannot be negative: the probabilities of the k logits may sum to at most 1.
 
 For on-policy distillation the teacher samples rollouts from the run's model, and adds them:
 
@@ -38,11 +38,17 @@ from psyche_p2p.wire import BlobHeader, BlobKind, CodecParameters, TensorEntry
 _ANSWERS = "answers"
 _LOGITS = "logits"
 _TOKEN_ID = np.dtype("<u4")
-# The header's `CodecParameters`: these two names, the vocabulary's size as `chunk_size`, and k.
+# The header's `CodecParameters` are these two names, the vocabulary's size (in the field
+# `chunk_size`), and k.
 _TRANSFORM = "top_k"
 _PAYLOAD = "compact"
-_MASS_TOLERANCE = 1e-3  # the encoding keeps the mass, apart from half a step of its logsumexp
-_STEP_TOKENS = 1 << 12  # checked at a time, which bounds the size of the float64 copies
+_MASS_TOLERANCE = 1e-3
+"""The amount by which a token's top-k probabilities may exceed 1 in total.
+
+The encoding preserves their sum, except for the rounding of the logsumexp by half a step.
+"""
+_STEP_TOKENS = 1 << 12
+"""The tokens that are checked at a time, which bounds the size of the float64 copies."""
 
 
 def seal_teacher_targets(
@@ -104,6 +110,7 @@ def read_teacher_targets(view: BlobView) -> TopLogits:
     Shapes are [samples, tokens, k] and [samples, tokens].
     """
     vocab_size = _require_codec(view.header).chunk_size
+    # The first tensor is `indices`.
     shape = view.header.tensors[0].shape
     samples, positions, top_k = shape
     names = [section.name for section in view.header.sections]
@@ -120,6 +127,7 @@ def read_teacher_targets(view: BlobView) -> TopLogits:
 
 def read_rollouts(view: BlobView) -> NDArray[np.int64]:
     """Return the rollouts in a validated blob of on-policy targets."""
+    # `answers` is both the last section and the last tensor.
     *_, answers = view.sections()
     return np.frombuffer(answers, _TOKEN_ID).reshape(view.header.tensors[-1].shape).astype(np.int64)
 
@@ -159,7 +167,10 @@ def _has_answers(header: BlobHeader) -> bool:
 
 
 def _require_codec(header: BlobHeader) -> CodecParameters:
-    """Return the codec, whose `chunk_size` is the vocabulary, if shapes and sections fit it."""
+    """Return the header's codec; raise BlobError unless the tensors and sections fit it.
+
+    The codec's `chunk_size` is the size of the vocabulary.
+    """
     codec = header.codec
     if codec is None or (codec.name, codec.payload) != (_TRANSFORM, _PAYLOAD):
         name = "nothing" if codec is None else f"{codec.name} {codec.payload}"
@@ -174,7 +185,8 @@ def _require_codec(header: BlobHeader) -> CodecParameters:
         raise BlobError(f"targets of shape {shape!r:.100} with {codec.top_k} logits a token")
     sizes = {section.name: section.size_bytes for section in header.sections}
     tokens = samples * positions
-    # Decoding allocates in proportion to the shape, so the shape must be paid for in bytes.
+    # Decoding allocates memory in proportion to the shape. Requiring a byte for each logit keeps a
+    # small blob from claiming a huge shape.
     if sizes.get(_LOGITS) != tokens * top_k:
         raise BlobError(f"{tokens} tokens need {tokens * top_k} bytes of logits")
     if _has_answers(header):

@@ -1,11 +1,12 @@
 """Update blobs: a trainer's quantized gradient or local steps for one batch.
 
-With one shard an update holds its stripes. With more it is an index, which lists a piece for each
-shard (`shards.py`).
+In a round with one shard, an update's blob holds all of its stripes. With more shards the blob is
+only an index, which lists a piece for each shard. `shards.py` explains these terms.
 
 Equal payloads reveal a copied update, but two honest updates that are all zeros would be equal too.
-So the payload ends with a salt: a zero update has its batch's first sample there. In any other
-update the salt must be empty, or a copier could hide behind a salt of its own.
+So the payload ends with a *salt* section. In an update of zeros, the salt is the index of the
+batch's first sample. In any other update it must be empty, or a copier could disguise a copy by a
+salt of its own.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ from psyche_p2p.common.threads import map_in_threads
 from psyche_p2p.wire import BlobHeader, TensorEntry
 
 _PARAMETER_DTYPE = "float32"
-_MAX_DIMENSIONS = 5  # of a convolution
+_MAX_DIMENSIONS = 5  # the weight of a 3D convolution has five
 _MAX_PARAMETERS = 1 << 40
 
 
@@ -43,7 +44,10 @@ def seal_update(
     threads: int = 1,
     rollouts: bytes = b"",
 ) -> tuple[SealedBlob, list[SealedBlob]]:
-    """Seal all stripes of an update, in the model's order; return its blob and its pieces."""
+    """Seal all stripes of an update, in the model's order; return its blob and its pieces.
+
+    With one shard there are no pieces, and the blob itself holds the stripes.
+    """
     frames = list(map_in_threads(Quantized.encode, stripes, threads))
     squares = list(map_in_threads(Quantized.compute_squared_norm, stripes, threads))
     encoded = []
@@ -62,9 +66,10 @@ def seal_update(
 
 
 def check_update_layout(view: BlobView) -> None:
-    """Raise BlobError unless the header lists parameters, and the sections an index or stripes."""
+    """Raise BlobError unless the tensors are parameters and the sections an index or stripes."""
+    # Both `read_` functions are called only for the BlobError that they raise.
     read_update_layout(view.header)
-    if view.header.shard_count:
+    if view.header.shard_count:  # 0 unless the update is an index
         read_index(view)
     else:
         check_table(view)
@@ -73,8 +78,8 @@ def check_update_layout(view: BlobView) -> None:
 def check_update_values(view: BlobView, whole: Shard, bits: int, max_norm: float) -> None:
     """Raise BlobError unless an update of valid layout has these bits and at most this norm.
 
-    `whole` has the stripes of a round with one shard. An index is believed about its pieces' norms,
-    which their reducers verify.
+    `whole` is the single shard of a round that is not sharded: it has all of the model's stripes.
+    The norms that an index states for its pieces are trusted here; the reducers verify them.
     """
     if view.header.shard_count:
         squared_norm = math.fsum(entry.squared_norm for entry in read_index(view))
@@ -107,5 +112,6 @@ def read_update_layout(header: BlobHeader) -> VectorLayout:
 
 
 def _make_salt(header: BlobHeader, squared_norm: float) -> bytes:
+    """Return the batch's first sample index for an update of zeros, and otherwise no bytes."""
     assert header.batch is not None, "every update has one"
     return b"" if squared_norm else header.batch.start.to_bytes(8, "little")

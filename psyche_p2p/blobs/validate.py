@@ -87,7 +87,10 @@ def validate_blob(
 
 
 def _read_payload(view: BlobView, on_tensor: OnTensor) -> tuple[BlobHash, list[str]]:
-    """Return the payload hash, and a problem for each dense tensor with non-finite values."""
+    """Hash the payload and, in the same pass, scan each dense tensor and give it to `on_tensor`.
+
+    Returns the payload hash, and a problem for each dense tensor with non-finite values.
+    """
     is_dense = not any(check_dense_layout(view.header))
     if not is_dense:  # another kind of blob, or a broken one: `_check_content` tells which
         return hash_payload(view.payload), []

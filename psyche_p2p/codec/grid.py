@@ -1,19 +1,20 @@
 """The codec of updates and sums: integers on a grid that follows each block's RMS, then zstd.
 
-For a block x of up to 256 values and a size of b bits:
+For a block x of up to 256 values and a nominal size of b bits per value:
 
     b = 1     step = mean |x|                                        q = sign(x)
     b > 1     step = max(2^(2 - b) * rms(x), max |x| / largest)      q = round(x / step)
 
-The step is rounded to a quarter of an octave, and sent as one byte. No value is clipped, which
-would cost local steps much of their gain, and none is dithered. Encoded, some blocks are
+Here `largest` is the largest integer that can be sent. The step is rounded to a quarter of an
+octave (a power of 2^(1/4)), and sent as a one-byte *code*. No value is clipped, because clipping
+would cost local steps much of their gain, and none is dithered. A sequence of blocks is encoded as
 
     b (1 byte) | the steps' codes (1 byte a block) | one zstd frame of the packed integers
 
 Reducers must produce equal bytes. So `quantize` uses only correctly rounded operations in a fixed
 order, and the version of zstd is part of the protocol.
 
-Shape suffixes: b block, k value in a block.
+Shape suffixes, which are unrelated to the b above: b block, k value in a block.
 """
 
 from __future__ import annotations
@@ -32,16 +33,27 @@ from psyche_p2p.codec.compression import decompress_exactly
 from psyche_p2p.common.errors import WireCode, WireError
 
 BLOCK = 256
+"""The number of values in a block, which share one step."""
 MAX_BITS = 8
 _QUARTER_OCTAVES = (1.0, 1.1892071, 1.4142135, 1.6817929)
 STEPS = np.array([math.ldexp(_QUARTER_OCTAVES[i % 4], i // 4 - 44) for i in range(256)], np.float32)
-"""The step of each code. All are finite, positive and normal, so no byte is an invalid code."""
+"""The step that each one-byte code stands for, from 2^-44 up in quarters of an octave.
+
+All are finite, positive and normal floats, so no byte is an invalid code.
+"""
 _HALF_A_CODE = 0.91700404
-"""2^(-1/8). `quantize` takes the next step above a value; this factor makes that the nearest."""
+"""2^(-1/8), which is half the distance between two steps on a logarithmic scale.
+
+`quantize` takes the first step at or above a value. Scaling the value by this factor beforehand
+turns that rounding up into rounding to the nearest step.
+"""
 _FRAME_BYTES = 64
-"""Room for the byte of the bit width, and for zstd's frame header."""
+"""The bytes that an encoding may spend on its bit width and on zstd's frame header."""
 _ZSTD = zstandard.ZstdCompressionParameters.from_level(1, min_match=7, hash_log=6)
-"""Almost only Huffman coding: the integers are noise, in which matches cost more than they save."""
+"""Settings under which zstd does little more than Huffman coding.
+
+The integers are noise, in which encoding a repeated sequence costs more than it saves.
+"""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -56,6 +68,7 @@ class Quantized:
     @staticmethod
     def decode(data: bytes | memoryview, blocks: int) -> Quantized:
         """Invert `encode` for untrusted data that must hold `blocks` blocks, or raise WireError."""
+        # Byte 0 is the bit width, then comes one code for each block, and the rest is zstd's.
         if len(data) <= 1 + blocks or not 1 <= data[0] <= MAX_BITS:
             cause = f"not a bit width of 1 to {MAX_BITS} and the scales of {blocks} blocks"
             raise WireError(WireCode.MALFORMED, cause)
@@ -73,7 +86,11 @@ class Quantized:
         return Quantized(bits, codes_b, packed_b1k.reshape(blocks, BLOCK))
 
     def encode(self) -> bytes:
-        """Serialize. Narrow integers share a byte, since Huffman codes have whole bits."""
+        """Return the encoded blocks.
+
+        Narrow integers are packed several to a byte before they are compressed: Huffman coding
+        spends at least one whole bit on each byte.
+        """
         width = _choose_width(self.bits)
         per_byte = 8 // width
         blocks = len(self.codes_b)
@@ -108,7 +125,7 @@ def quantize(
     xp: ModuleType = np,
     to_host: Callable[[Any], Any] = np.asarray,
 ) -> Quantized:
-    """Round blocks that have `counts_b` values each, followed by zeros.
+    """Quantize blocks. Block b holds `counts_b[b]` values, and is padded with zeros after them.
 
     The values are float32, in an array of the library `xp`: numpy, or torch on any device.
     """
@@ -132,11 +149,15 @@ def quantize(
 
 def max_encoded_bytes(blocks: int, bits: int) -> int:
     """Return the size limit of an encoding of `blocks` blocks, if zstd saves nothing."""
+    # Each block gets 2 bytes beyond its integers: its code, and one to spare.
     return _FRAME_BYTES + blocks * (2 + BLOCK * _choose_width(bits) // 8)
 
 
 def _choose_width(bits: int) -> int:
-    """Return the bits of one integer before compression: 2 at one bit, 4 at two, and else 8."""
+    """Return the bits that one integer takes before compression.
+
+    That is 2 if `bits` is 1, 4 if `bits` is 2, and otherwise 8.
+    """
     return min(1 << bits, 8)
 
 

@@ -5,7 +5,8 @@ tensor, and a *stripe* is one or more consecutive strips, each of another tensor
 stripe i belongs to shard i mod G.
 
 For the codec a stripe is cut into blocks, none of which spans two tensors or a tier's boundary.
-The blocks of the smallest tier come first, so each tier's blocks are a prefix of the next one's.
+A higher tier is a smaller model, nested in the lower ones; tier 0 is the full model. The blocks of
+the smallest model come first, so each model's blocks are a prefix of the next larger model's.
 
 Shape suffixes: b block, k value in a block, n parameter.
 """
@@ -25,7 +26,10 @@ from psyche_p2p.codec.grid import BLOCK
 from psyche_p2p.codec.vector import VectorLayout
 
 _STRIP = 1 << 19
-"""The most elements of a strip or stripe, unless a row has more (docs/reference/protocol.md)."""
+"""The most elements in a strip or a stripe (docs/reference/protocol.md).
+
+A single row that is longer than this still forms one strip.
+"""
 _MOST_ROWS = 1 << 12
 """The most rows of a strip."""
 _STRIPES_A_SHARD = 4
@@ -34,7 +38,11 @@ _STRIPES_A_SHARD = 4
 
 @dataclass(frozen=True, slots=True)
 class _Segment:
-    """The rows and columns that a tier adds to a strip, which fill whole blocks from `begin` on."""
+    """The rows and columns that a tier adds to a strip of the next smaller model.
+
+    `begin` and `end` count values in the stripe's flattened blocks. A segment begins at the start
+    of a block, and its last block is padded with zeros.
+    """
 
     name: str
     rows: range
@@ -47,7 +55,7 @@ class _Segment:
 
     @property
     def padding(self) -> int:
-        """The zeros that fill the segment's last block."""
+        """The number of zeros that fill up the segment's last block."""
         return -self.end % BLOCK
 
     def pair(self, strip: Any, blocks_bk: Any) -> tuple[Any, Any]:
@@ -64,6 +72,7 @@ class Stripe:
 
     index: int
     layouts: Mapping[int, VectorLayout]
+    """For each tier, the shapes of this stripe's strips."""
     parts: Mapping[int, slice]
     """The stripe's slice of each tier's vector."""
     rows: Mapping[str, slice]
@@ -85,7 +94,7 @@ class Stripe:
         return counts_b
 
     def take_strips(self, tensors: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the stripe's rows of those of its tensors that are given."""
+        """Return a view of this stripe's rows in each tensor, skipping names not in `tensors`."""
         strips = {}
         for name, rows in self.rows.items():
             if name in tensors:
@@ -94,14 +103,14 @@ class Stripe:
         return strips
 
     def pack(self, strips: Mapping[str, Any], tier: int, blocks_bk: Any) -> None:
-        """Copy a tier's strips into its blocks, which are zero and stay so for a missing strip."""
+        """Copy a tier's strips into zeroed blocks. The blocks of a missing strip stay zero."""
         for segment in self._segments[tier]:
             if segment.name in strips:
                 source, target = segment.pair(strips[segment.name], blocks_bk)
                 target[...] = source
 
     def unpack(self, blocks_bk: NDArray[np.float32], tier: int) -> NDArray[np.float32]:
-        """Return a tier's slice of the vector, from its blocks or those of a larger tier."""
+        """Return a tier's slice of the vector, from the blocks of that tier or a larger model."""
         values_n = np.empty(self.layouts[tier].size, np.float32)
         strips = self.layouts[tier].split(values_n)
         for segment in self._segments[tier]:
@@ -111,11 +120,11 @@ class Stripe:
 
     @cached_property
     def _segments(self) -> dict[int, list[_Segment]]:
-        """Each tier's segments: those of the next smaller tier, followed by what it adds."""
+        """Each tier's segments: first the next smaller model's, then the ones that it adds."""
         by_tier = {}
         segments: list[_Segment] = []
         begin = 0
-        smaller = dict.fromkeys(self.rows, (0, 0))  # each strip's shape in the previous tier
+        smaller = dict.fromkeys(self.rows, (0, 0))  # strip shapes in the next smaller model
         for tier in sorted(self.layouts, reverse=True):  # the highest tier is the smallest model
             for name, shape in self.layouts[tier].shapes.items():
                 rows, columns = _as_matrix(shape)
@@ -156,7 +165,11 @@ def _as_matrix(shape: tuple[int, ...]) -> tuple[int, int]:
 
 
 def _group_strips(shapes: Mapping[str, tuple[int, ...]], enough: int) -> Iterator[dict[str, slice]]:
-    """Yield the rows that each stripe takes from each tensor; it ends at `enough` elements."""
+    """Yield, for each stripe, the rows that it takes from each tensor.
+
+    A stripe ends once it has `enough` elements, before it would exceed `_STRIP` elements, and
+    before it would get a second strip of the same tensor.
+    """
     rows: dict[str, slice] = {}
     elements = 0
     for name, shape in shapes.items():
@@ -176,7 +189,7 @@ def _group_strips(shapes: Mapping[str, tuple[int, ...]], enough: int) -> Iterato
 
 
 def _take_rows(shape: tuple[int, ...], part: slice) -> tuple[int, ...]:
-    """Return the shape of these rows of a tensor; a smaller tier may have none of them."""
+    """Return the shape of these rows of a tensor; a smaller model may have none of them."""
     if not shape:
         return ()
     rows = max(0, min(shape[0], part.stop) - part.start)

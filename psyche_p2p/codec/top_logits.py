@@ -1,13 +1,14 @@
 """Compact encoding of a teacher's top-k logits: indices, 8-bit logits and the logsumexp.
 
     indices     the gaps between a token's sorted indices, as one zstd frame
-    logits      one byte each: sixteenths below the token's largest logit, 255 for all that is lower
-    logsumexp   two bytes each: 2048ths above the token's largest logit
+    logits      one byte each: the distance below the token's largest, in sixteenths, up to 255
+    logsumexp   two bytes each: the distance above the token's largest logit, in 2048ths
 
-A logit is off by at most 1/32, one that is more than 15.94 below the largest (a ten-millionth of
-its probability) by more. The logsumexp is chosen after the logits were rounded, such that their
-share of the probability stays what it was: rounding moves probability between the tokens that are
-sent, not between them and all others.
+A logit's rounding error is at most 1/32. The exception is a logit more than 15.94 below the largest
+(a ten-millionth of the largest probability), which is raised to that floor.
+
+The logsumexp is chosen after the logits are rounded, so that the top k keep their total
+probability. Rounding thus moves probability among the top k, but not to or from other token ids.
 """
 
 from __future__ import annotations
@@ -28,9 +29,10 @@ LOGIT_STEP = 1 / 16
 LOGSUMEXP_STEP = 1 / 2048
 SECTIONS = ("indices", "logits", "logsumexp")
 _LOWEST = 255
+"""The code of the lowest logit that can be sent; all lower logits get it too."""
 _GAP = np.dtype("<u4")
 _ZSTD_LEVEL = 3
-"""A real teacher's top 64 of 49,152 ids take 9 to 10 bits an index."""
+"""The zstd level. With it, a real teacher's top 64 of 49,152 ids take 9 to 10 bits per index."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,8 +66,8 @@ def decode_top_logits(
     if tuple(sections) != SECTIONS:
         cause = f"sections {', '.join(sections)} where {', '.join(SECTIONS)} must be"
         raise WireError(WireCode.MALFORMED, cause)
-    # The uncompressed sections come first. They prove that `tokens` and `top_k` fit the bytes that
-    # were sent, so the indices cannot expand to more than four times as many.
+    # The uncompressed sections are checked first. They prove that `tokens` and `top_k` fit the
+    # bytes that were sent, so the indices cannot expand to more than four times those bytes.
     _require_length("logits", sections["logits"], tokens * top_k)
     _require_length("logsumexp", sections["logsumexp"], 2 * tokens)
     indices = _decode_indices(sections["indices"], tokens, top_k)
@@ -102,7 +104,8 @@ def _decode_indices(frame: Buffer, tokens: int, top_k: int) -> NDArray[np.int64]
     planes = np.frombuffer(data, np.uint8).reshape(_GAP.itemsize, -1)
     gaps = np.ascontiguousarray(planes.T).view(_GAP).reshape(tokens, top_k)
     indices: NDArray[np.int64] = np.cumsum(gaps, axis=1, dtype=np.int64)
-    indices += np.arange(top_k)  # the earlier indices take one id each, beside the skipped ones
+    # The gaps count only skipped ids. Index j also has the j earlier indices below it.
+    indices += np.arange(top_k)
     return indices
 
 

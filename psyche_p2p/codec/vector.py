@@ -57,7 +57,7 @@ class VectorLayout:
 
 
 def take_corner(tensor: NDArray[_ValueT], shape: Iterable[int]) -> NDArray[_ValueT]:
-    """Return a view of the leading rows and columns: the part that a smaller tier holds."""
+    """Return a view of the leading rows and columns: the part that a smaller model holds."""
     # The ellipsis keeps the result an array for a scalar too.
     corner: tuple[slice | EllipsisType, ...] = (*map(slice, shape), ...)
     return tensor[corner]

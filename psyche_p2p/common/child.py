@@ -22,7 +22,7 @@ def module_command(module: str) -> tuple[str, ...]:
 
 def _run_module() -> None:
     if not getattr(sys.flags, "safe_path", False):
-        del sys.path[0]  # this directory, whose `log` and `errors` are no top-level modules
+        del sys.path[0]  # this directory, or `import log` would find our `log.py`
     os.environ["PYTHONSAFEPATH"] = "1"  # for the interpreters that libraries start
     runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
 
@@ -32,7 +32,7 @@ if __name__ == "__main__":
 
 
 def limit_memory(further_bytes: int) -> None:
-    """Let the address space grow by `further_bytes`; only Linux enforces such a limit."""
+    """Limit the address space to its present size plus `further_bytes`; only on Linux."""
     try:
         # The first field is the size of the address space, in pages.
         pages = int(Path("/proc/self/statm").read_text().split()[0])

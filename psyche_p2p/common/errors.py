@@ -6,7 +6,7 @@
     |   |   `-- VersionError   a run of another protocol version
     |   |-- IdentityError      a key file that cannot be used
     |   |-- StorageError       the disk is read-only, or holds damaged data
-    |   |   `-- DiskFull       which a running peer waits out
+    |   |   `-- DiskFull       no room on the disk; a running peer waits until there is
     |   |-- ModelError         a checkpoint, schema or tensor that does not fit
     |   |   `-- TrainingSpoiled
     |   |       |-- LossDiverged   a loss that is not finite, or far too high
@@ -84,7 +84,7 @@ class IdentityError(LocalError):
 
 
 class StorageError(LocalError):
-    """The disk refused, or holds something other than what was written."""
+    """A disk operation failed, or a file does not hold what was written to it."""
 
     exit_code = ExitCode.STORAGE
 
@@ -112,7 +112,7 @@ class DivergenceError(LocalError):
 
 
 class TrainingSpoiled(ModelError):
-    """A reason to leave a run, and to keep earlier weights than its newest."""
+    """Training has gone wrong: the peer leaves the run, and keeps weights from before the fault."""
 
 
 class LossDiverged(TrainingSpoiled):

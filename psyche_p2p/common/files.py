@@ -27,6 +27,7 @@ from psyche_p2p.common.errors import DiskFull, StorageError
 _AT_FDCWD = -100
 _RENAME_EXCHANGE = 2
 _MOST_OPEN_FILES = 1 << 16
+"""The most file descriptors to which `allow_open_files` raises the soft limit."""
 _CURES = {
     errno.ENOSPC: "free some space on that disk",
     errno.EDQUOT: "free some of your disk quota",
@@ -137,7 +138,7 @@ def map_file(path: Path) -> memoryview:
 
 
 def sync_data(descriptor: int) -> None:
-    """Flush a file's content to disk. macOS has no fdatasync, and flushes its metadata too."""
+    """Flush a file's content to disk. On macOS, which lacks fdatasync, this is a full fsync."""
     getattr(os, "fdatasync", os.fsync)(descriptor)
 
 
@@ -151,9 +152,10 @@ def sync_folder(folder: Path) -> None:
 
 
 def allow_open_files() -> None:
-    """Raise the soft limit on file descriptors as far as the system permits.
+    """Raise the soft limit on file descriptors to the hard limit, or to `_MOST_OPEN_FILES`.
 
-    Unauthenticated peers can open a thousand connections, which would otherwise block every write.
+    Unauthenticated peers can open a thousand connections. Under a low limit these would use up all
+    descriptors, and no file could be opened for writing.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     most = _MOST_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _MOST_OPEN_FILES)
@@ -172,7 +174,10 @@ def storage_error(action: str, path: Path, error: OSError | ValueError) -> Stora
 
 
 def _claim(partial: Path) -> int:
-    """Lock the partial directory, and remove what a killed writer left in it."""
+    """Lock the partial directory, and remove what a killed writer left in it.
+
+    Returns the descriptor that holds the lock. Raises StorageError if another writer has it.
+    """
     partial.mkdir(exist_ok=True)
     lock = os.open(partial, os.O_RDONLY | os.O_DIRECTORY)
     try:
@@ -194,6 +199,7 @@ def _claim(partial: Path) -> int:
 
 
 def _sync_files(folder: Path) -> None:
+    """Fsync a directory and its direct entries, but not the files in its subdirectories."""
     for path in folder.iterdir():
         descriptor = os.open(path, os.O_RDONLY)
         try:

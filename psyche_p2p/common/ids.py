@@ -30,7 +30,10 @@ Tier = NewType("Tier", int)
 PUBLIC_KEY_BYTES = 32
 SIGNATURE_BYTES = 64
 MAX_TIER = 7
-"""Tier 0 is the whole model, and each higher tier a narrower one inside it."""
+"""The highest tier, and so the smallest model. Tier 0 is the full model.
+
+Each higher tier is a narrower model that is nested inside the one before.
+"""
 
 # identity multihash (code 0x00, length 0x24) of PublicKey{type: Ed25519, data: 32 bytes}
 _PEER_ID_PREFIX = bytes.fromhex("002408011220")
@@ -61,7 +64,11 @@ class BatchInterval:
 
 @dataclass(frozen=True, slots=True)
 class Helper:
-    """Helper mode: a holder of tier 0 trains the FFN prefix of `tier` and `percent` of the rest."""
+    """The part of the model that a helper trains (docs/concepts/tiers.md, "Helper mode").
+
+    A helper holds the full model. It trains the FFN neurons of the smaller model `tier`, and
+    `percent` percent of the other FFN neurons.
+    """
 
     tier: Tier
     percent: int

@@ -1,7 +1,7 @@
 """Structured logging: an event and its fields.
 
 Modules call `get_logger(__name__)` and log an event with fields; where lines go and whether they
-are JSON or for people is decided once, by the command line, with `configure_logging`. A slow step
+are JSON or for people is decided once, by the command line, with `configure_logging`. Slow work
 runs inside `activity`, so that a terminal view can say what the process is doing between lines.
 """
 
@@ -22,9 +22,9 @@ from psyche_p2p.common.text import is_printable
 
 ROOT_LOGGER = "psyche_p2p"
 PROGRESS_LOGGER = f"{ROOT_LOGGER}.progress"
-"""The logger of per-round lines, which a live view replaces."""
+"""The name of the logger for per-round lines, which a live terminal view replaces."""
 CONFIGURATION_LOGGER = f"{ROOT_LOGGER}.configuration"
-"""The logger of the configuration summary, which a live view draws as a table."""
+"""The name of the logger for the configuration summary, which a live view draws as a table."""
 _LEVEL_NAMES = {
     logging.DEBUG: "DEBUG",
     logging.INFO: "INFO",
@@ -71,7 +71,10 @@ def get_logger(name: str) -> Logger:
 
 @dataclass(slots=True, eq=False)
 class Activity:
-    """A slow step of this process. `total` is None while its size is unknown."""
+    """A slow operation of this process, with `done` of `total` units finished.
+
+    `total` is None while the operation's size is unknown.
+    """
 
     what: str
     total: int | None = None
@@ -86,9 +89,9 @@ _collected: ContextVar[list[Activity]] = ContextVar("collected")
 
 @contextmanager
 def collect_activities() -> Iterator[Sequence[Activity]]:
-    """Yield a live list of the steps that run inside this block, or in tasks that it starts.
+    """Yield a live list of the activities that run inside this block, or in tasks that it starts.
 
-    A process may hold two peers, and each must see only its own steps.
+    A process may hold two peers, and each must see only its own activities.
     """
     token = _collected.set([])
     try:
@@ -99,7 +102,7 @@ def collect_activities() -> Iterator[Sequence[Activity]]:
 
 @contextmanager
 def activity(what: str, total: int | None = None, unit: str = "") -> Iterator[Activity]:
-    """Name the step that the block performs; the caller may update the yielded progress."""
+    """Name the operation that the block performs; the caller may update the yielded progress."""
     current = Activity(what, total, unit)
     _activities.append(current)
     collected = _collected.get([])
@@ -112,12 +115,12 @@ def activity(what: str, total: int | None = None, unit: str = "") -> Iterator[Ac
 
 
 def current_activity() -> Activity | None:
-    """Return the step to show of all that run in this process. Any thread may call this."""
+    """Return the activity to display, of all that run in this process. Any thread may call this."""
     return choose_activity(_activities)
 
 
 def choose_activity(activities: Sequence[Activity]) -> Activity | None:
-    """Return the newest step, preferring one of known size."""
+    """Return the newest activity of known size or, if there is none, the newest of all."""
     newest_first = activities[::-1]  # a copy: other threads may change the list meanwhile
     for running in newest_first:
         if running.total:

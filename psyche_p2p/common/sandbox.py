@@ -1,6 +1,7 @@
-"""A child process for code that may loop, hang or exhaust memory. It sets its own limits.
+"""A child process for code that may loop, hang or exhaust memory.
 
-Requests and replies are JSON lines on the child's standard input and output.
+Requests and replies are JSON lines on the child's standard input and output. This module enforces
+no limits: the module that the child runs must set its own.
 """
 
 from __future__ import annotations
@@ -27,9 +28,10 @@ class WorkerEnded(Exception):
 
 
 class Worker:
-    """A module's process, started on first use and again after a limit has ended it.
+    """A child process that runs a module, started on first use and again whenever it has ended.
 
-    It first receives `greeting`, and ends with this object.
+    Each new process receives the bytes `greeting` before its first request. The process is killed
+    when this object is garbage-collected.
     """
 
     def __init__(self, module: str, greeting: bytes = b"") -> None:

@@ -22,7 +22,7 @@ def round_off(number: float) -> str:
 
 
 def show_duration(seconds: float) -> str:
-    """Format a duration in the largest unit of which it has at least two."""
+    """Format a duration in the largest unit (days, h, min, s) that fits into it at least twice."""
     for size, unit in ((86400.0, "days"), (3600.0, "h"), (60.0, "min")):
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"

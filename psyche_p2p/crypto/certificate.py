@@ -1,9 +1,9 @@
-"""The TLS certificate of the bulk plane, bound to the identity that owns it.
+"""The TLS certificate for gRPC calls between peers (the bulk plane), bound to a peer's identity.
 
 gRPC's TLS library refuses Ed25519 certificates, so a peer shows a self-signed P-256 certificate
 whose only name is its PeerId, and its identity signs that certificate's fingerprint. Key and
-certificate are derived from the identity's seed: the same after a restart, as long as the validity
-is the same.
+certificate are derived from the identity's secret seed, so they are the same after a restart, as
+long as the validity period is the same.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def make_certificate(identity: Identity, not_before_s: int, not_after_s: int) ->
 
 
 def certificate_fingerprint(certificate_der: bytes) -> bytes:
-    """Return the BLAKE3 of a DER certificate, which a peer signs and its join records."""
+    """Return the BLAKE3 of a DER certificate. A peer signs it, and states it in its join."""
     return hash_bytes(certificate_der)
 
 

@@ -45,12 +45,19 @@ from psyche_p2p.crypto.hashing import hash_bytes, hash_parts
 SEED_BYTES = 32
 KEY_FILE_BYTES = 68
 SEED_CONTEXT = "seed"
-"""The context of block seeds. Its signatures are VRF proofs (`vrf.py`), not Ed25519."""
+"""The context in which a block's random seed is signed; unrelated to a key's secret seed.
+
+Signatures in this context are VRF proofs (`vrf.py`), not Ed25519 signatures.
+"""
 _SIGNING_PREFIX = b"psyche-p2p/v1 "
 _MAX_CONTEXT_BYTES = 255
 _MAX_SEEN = 4096
+"""The number of verified signatures that `_verified` remembers."""
 _verified: OrderedDict[bytes, None] = OrderedDict()
-"""The latest verified signatures, oldest first: a statement arrives by gossip, then in a block."""
+"""A cache of the latest verified signatures, oldest first.
+
+The same statement usually arrives twice: by gossip, and then in a block.
+"""
 # The points of order 1, 2, 4 and 8, in every encoding OpenSSL accepts, without the sign bit. Under
 # such a key one signature can be made to fit many messages, so it authenticates nothing.
 _SMALL_ORDER_KEYS = frozenset(
@@ -109,7 +116,7 @@ class Identity:
         return HKDF(algorithm=SHA256(), length=length, salt=None, info=info).derive(self.seed)
 
     def derive_shared_secret(self, purpose: str, other: PeerId) -> bytes | None:
-        """Return bytes that only this key and `other` can compute; None if that is no proper key.
+        """Return bytes that only this key and `other` can compute; None if its key is invalid.
 
         It is X25519 on the converted keys, which may go on signing (E. Thormarker, "On using the
         same key pair for Ed25519 and an X25519 based KEM", 2021).

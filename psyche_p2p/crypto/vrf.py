@@ -1,7 +1,8 @@
 """A verifiable random function (VRF): ECVRF-EDWARDS25519-SHA512-TAI of RFC 9381.
 
-It uses Ed25519 keys and libsodium's arithmetic. An ordinary signature would not do for seeds: a
-signer that picks its own nonce can grind through any number of them.
+It uses Ed25519 keys and libsodium's arithmetic, and yields the random seeds of blocks. An ordinary
+signature would not do: a signer that picks its own nonce can try any number of signatures, and
+publish the one that gives the most favourable seed.
 """
 
 from __future__ import annotations
@@ -62,7 +63,10 @@ def is_proven(key: bytes, message: bytes, proof: bytes) -> bool:
 
 
 def read_value(proof: bytes) -> bytes:
-    """Return Gamma, the only part of a proof that is unique: hash this, never the rest."""
+    """Return Gamma, the only part of a proof that the key and the message determine.
+
+    Derive randomness only from this part: the prover can vary the rest.
+    """
     return proof[:_POINT_BYTES]
 
 

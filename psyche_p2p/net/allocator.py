@@ -14,7 +14,12 @@ _M_TRIM_THRESHOLD = -1  # <malloc.h>
 _M_MMAP_THRESHOLD = -3
 _M_ARENA_MAX = -8
 _KEPT_BYTES = 128 << 20
-_LARGEST_KEPT_BYTES = 1280 << 10  # a chunk of 1 MiB, with room for the message around it
+"""The free bytes at the top of the heap that malloc keeps before it returns any to the kernel."""
+_LARGEST_KEPT_BYTES = 1280 << 10
+"""The size from which an allocation is mapped on its own, and returned as soon as it is freed.
+
+It is just above a chunk of 1 MiB together with the message around it.
+"""
 _ARENAS = 2
 
 

@@ -20,7 +20,7 @@ _log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Answers(Generic[PeerT, ResultT]):
-    """The peers that have been asked, by outcome, each in the order in which they were given."""
+    """The peers that have been asked so far, by outcome. Each field keeps the peers' order."""
 
     results: dict[PeerT, ResultT]
     errors: dict[PeerT, PsycheError]
@@ -41,11 +41,11 @@ async def ask_peers(
     Args:
         peers: The peers, best first.
         ask: Calls one peer. A PsycheError is that peer's answer; other exceptions propagate.
-        patience_s: Given the answers so far, how long to wait for another: 0 if they suffice.
+        patience_s: Maps the answers so far to the seconds to wait for another; 0 if they suffice.
         timeout_s: The deadline of each call, at which it fails with Unavailable.
-        hedge_s: If not 0, peers are called one after another: when no call is left, or after this
-            time without an answer.
-        backoff: The factor by which each hedge raises that time, since the slow link may be ours.
+        hedge_s: 0 calls all peers at once. Otherwise they are called one after another: the next
+            when no call is running, or when none has ended for this many seconds (a *hedge*).
+        backoff: The factor by which each hedge raises `hedge_s`, since the slow link may be ours.
     """
     waiting = deque(dict.fromkeys(peers))
     calls: dict[PeerT, asyncio.Task[ResultT | PsycheError]] = {}
@@ -65,7 +65,7 @@ async def ask_peers(
             running = [calls[peer] for peer in answers.pending]
             if running and await _wait_for_one(running, hedge_s if waiting else wait_s):
                 continue
-            # No call is left, or none has answered in time.
+            # No call is running, or none has answered in time.
             if not waiting:
                 return answers
             if running:
@@ -94,6 +94,7 @@ async def _call(
 
 
 async def _wait_for_one(calls: list[asyncio.Task[ResultT]], wait_s: float) -> bool:
+    """Wait until one of the calls ends; return False if none does within `wait_s`."""
     timeout_s = None if wait_s == math.inf else wait_s
     done, _ = await asyncio.wait(calls, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
     return bool(done)

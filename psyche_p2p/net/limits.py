@@ -25,19 +25,24 @@ class CallLimits:
     """The rate, concurrency and time limits of one service."""
 
     calls_per_s: float = 200.0
-    """Average rate per caller, with bursts of up to `burst_s` seconds' worth."""
+    """The average calls per second of one caller, with bursts of `burst_s` seconds' worth."""
     concurrent_calls: int = 16
     """Concurrent calls per caller."""
     total_calls: int = 256
-    """Concurrent calls of all callers, each costing up to 4 MiB. Guests get at most half."""
+    """The most concurrent calls of all callers, each of which costs up to 4 MiB of memory.
+
+    *Guests*, which are callers that any new identity can become, get at most half of them.
+    """
     bytes_per_s: float = float("inf")
     """Upload bandwidth per caller."""
     total_bytes_per_s: float = float("inf")
     """Upload bandwidth for all callers together."""
     burst_s: float = 1.0
+    """The seconds' worth of calls that a caller may make at once. For bytes, see `_burst_bytes`."""
     stall_s: float = 20.0
-    """A call is aborted if its caller neither reads nor sends for this long."""
+    """The seconds after which a call is aborted if its caller neither reads nor sends."""
     max_call_s: float = 600.0
+    """The seconds after which a call is aborted even if it makes progress."""
 
 
 class TokenBucket:
@@ -64,7 +69,8 @@ class TokenBucket:
         return max(0.0, -self._tokens / self._rate_per_s)
 
     def _refill(self, now: float) -> None:
-        if self._rate_per_s == float("inf"):  # times an elapsed time of 0, it would give NaN
+        # An infinite rate times an elapsed time of 0 would be NaN.
+        if self._rate_per_s == float("inf"):
             self._tokens = self._capacity
             return
         elapsed_s = 0.0 if self._updated_s is None else max(0.0, now - self._updated_s)
@@ -113,7 +119,7 @@ class CallLimiter:
         )
         self._running: Counter[str] = Counter()
         self._guests = 0
-        """Running calls of guests. Identities are free, so guests get only half the slots."""
+        """The number of guests' running calls. Identities are free, so guests get a quota."""
 
     @contextmanager
     def enter(self, caller: str, now: float, *, is_guest: bool = False) -> Iterator[None]:
@@ -154,5 +160,8 @@ def source_key(host: str) -> str:
 
 
 def _burst_bytes(rate_per_s: float, limits: CallLimits) -> float:
-    """Return a tenth of the burst, but at least a chunk: less would only make delays uneven."""
+    """Return the capacity of a bucket of bytes: the traffic of a tenth of `burst_s`.
+
+    It is at least one chunk of 1 MiB, because a smaller bucket would only make delays uneven.
+    """
     return MIB if rate_per_s == float("inf") else max(MIB, rate_per_s * limits.burst_s / 10)

@@ -19,11 +19,15 @@ if TYPE_CHECKING:
 
 _SERVICE = "_psyche-p2p._tcp.local."
 _DUMMY_ADDRESS = ("127.0.0.1", 9)  # required by DNS-SD; the real addresses are in the text
-_PIECE = 200  # a TXT entry has at most 255 bytes
+_PIECE = 200
+"""The characters of the text that go into one TXT entry, which holds at most 255 bytes."""
 _MAX_PIECES = 8
+"""The most TXT entries from which a received text is put together."""
 _MAX_PEERS = 64
-_FIRST_S = 5.0  # the wait for the first answer
-_OTHERS_S = 1.0  # the wait for the others, from then on
+_FIRST_S = 5.0
+"""The seconds to wait for the first answer to a query."""
+_OTHERS_S = 1.0
+"""The seconds to wait for further answers, counted from the first."""
 _RESOLVE_MS = 1000
 _NO_NETWORK = (OSError, RuntimeError)  # zeroconf raises RuntimeError if there is no interface
 _log = get_logger(__name__)

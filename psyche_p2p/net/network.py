@@ -73,7 +73,12 @@ class Network(Protocol):
         """Return this peer's current addresses."""
 
     def prefer(self, members: frozenset[PeerId], admitted: frozenset[PeerId] | None) -> None:
-        """Give each member connection limits of its own, and be a hub only for the `admitted`."""
+        """Tell the network who belongs to the run.
+
+        Each of `members` gets connection limits of its own. This peer acts as a hub only for pairs
+        that include one of `admitted`. That is None in an open run, where a record in the DHT
+        suffices.
+        """
 
     def watch_paths(self, on_new_path: Callable[[PeerId], None]) -> None:
         """Call `on_new_path` whenever a peer becomes reachable in another way."""

@@ -1,7 +1,10 @@
-"""Forwarding this peer's port on a home router by UPnP or NAT-PMP, which makes the peer a hub.
+"""Forwarding this peer's port on a home router by UPnP or NAT-PMP, so that others can dial it.
 
-The outer port is the inner one or soon after it, so an invite code survives a restart. What the
-router says is only a hint: `OwnAddress` withdraws a mapping that no peer can dial.
+A peer that others can dial is a *hub*. The *inner* port is this machine's, and the *outer* port is
+the router's. The outer port has the inner port's number or one of the next few, so that the address
+in an invite code usually survives a restart.
+
+What the router says is only a hint: `OwnAddress` withdraws a mapping that no peer can dial.
 """
 
 from __future__ import annotations
@@ -39,7 +42,12 @@ _RENEW_S = 60.0
 _RETRY_S = 300.0
 _LEASE_S = 3600
 _PORTS_TRIED = 4
-_ANY_HOST = ""  # the library's IGD profile can only say 0.0.0.0, which routers take literally
+"""The number of consecutive outer ports that are requested before giving up."""
+_ANY_HOST = ""
+"""The remote host of a mapping that is open to all.
+
+The library's IGD profile can only say 0.0.0.0, which routers take literally.
+"""
 _ACTIONS = {"GetExternalIPAddress", "AddPortMapping", "DeletePortMapping"}
 _ROUTES = Path("/proc/net/route")
 _UNSET = (
@@ -132,7 +140,8 @@ class NatPmpGateway:
         """Request a mapping, and return whether it was granted with that outer port."""
         request = _PMP_MAPPING.pack(inner, outer, _LEASE_S)
         reply = await _ask_nat_pmp(self.inside, _PMP_OPCODES[protocol], _PMP_RESERVED + request)
-        is_granted = reply[:4] == request[:4]  # the two ports; the lease may be another
+        # The first 4 bytes are the inner and the outer port. The granted lease may differ.
+        is_granted = reply[:4] == request[:4]
         if not is_granted:  # the router chose another port, but TCP and QUIC need the same
             await self.remove(protocol, inner, outer)
         return is_granted
@@ -167,6 +176,7 @@ async def _ask_nat_pmp(router: IPv4Address, opcode: int, body: bytes) -> bytes:
                 # The header: version, opcode, a 16-bit result that is 0 for success, and an uptime.
                 if reply[:4] != bytes((_PMP_VERSION, _PMP_REPLY + opcode, 0, 0)):
                     raise Unavailable("the router refuses")
+                # The header has 8 bytes.
                 return reply[8:]
     raise Unavailable("no router answers")
 
@@ -221,8 +231,9 @@ async def _maintain(own: OwnAddress, has_tried: asyncio.Event) -> None:
 
 
 async def _map(own: OwnAddress, inner: int) -> Gateway:
+    """Forward one outer port for both TCP and UDP, set `own.mapped`, and return the router."""
     gateway = await find_gateway()
-    for outer in range(inner, inner + _PORTS_TRIED):  # another machine may have a port
+    for outer in range(inner, inner + _PORTS_TRIED):  # another machine may have taken one
         has_tcp = await gateway.forward("TCP", inner, outer)
         if has_tcp and await gateway.forward("UDP", inner, outer):
             mapped = parse_multiaddr(f"/ip4/{gateway.outside}/tcp/{outer}")

@@ -12,6 +12,7 @@ from typing_extensions import Self
 from psyche_p2p.common.log import get_logger
 
 _CANCEL_AGAIN_S = 0.2
+"""The seconds after which a task that is still running is cancelled again."""
 _log = get_logger(__name__)
 
 
@@ -30,13 +31,21 @@ def spawn(tasks: set[asyncio.Task[None]], work: Coroutine[Any, Any, None]) -> as
 
 
 async def cancel_all(tasks: Collection[asyncio.Future[Any]]) -> None:
-    """Cancel tasks and wait for their cleanup, discarding their exceptions."""
+    """Cancel tasks, wait until all have ended, and discard their exceptions.
+
+    This is `end_tasks`, except that a task's failure is also marked as retrieved, so that asyncio
+    does not log it.
+    """
     await end_tasks(tasks)
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def end_tasks(tasks: Collection[asyncio.Future[Any]]) -> None:
-    """Cancel tasks until all have ended: before Python 3.12, `wait_for` can swallow one cancel."""
+    """Cancel tasks and wait until all have ended, leaving any exception in its task.
+
+    Unlike after `cancel_all`, asyncio logs such an exception unless someone retrieves it. The
+    cancellation is repeated, because before Python 3.12 `wait_for` can swallow one.
+    """
     while alive := [task for task in tasks if not task.done()]:
         for task in alive:
             task.cancel()
@@ -84,7 +93,10 @@ class Watchdog:
         self._timer = asyncio.get_running_loop().call_later(delay_s, self._check)
 
     def _check(self) -> None:
-        """Cancel the task if the limit has passed. `reset` moves no timer, so else wait again."""
+        """Cancel the watched task if the limit has passed, and otherwise set the timer again.
+
+        `reset` only records a time and leaves the timer alone, so the timer often fires early.
+        """
         left_s = self._reset_at + self._limit_s - asyncio.get_running_loop().time()
         if left_s > 0:
             self._arm(min(left_s, self._limit_s))

@@ -28,8 +28,10 @@ from psyche_p2p.wire import ChunkManifest
 from psyche_p2p.wire.requests import Holding
 
 CACHED_BYTES = 64 << 20
+"""The default capacity of a `ChunkCache`, in bytes."""
 MAX_OPEN_BLOBS = 64
 NOTHING = Holding(0, b"")
+"""The answer to a `Have` call for a blob that is absent, or is not shown to the caller."""
 _READ_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW
 
 
@@ -121,7 +123,10 @@ class ChunkReader:
             return blob
 
     def read_excerpt(self, blob_hash: BlobHash, place: int) -> bytes:
-        """Return a complete piece's table and one stripe; raise NotHeld if there is none."""
+        """Return a stored piece's table and its stripe at `place`, or raise NotHeld.
+
+        `blobs/shards.py` explains these terms.
+        """
         try:
             return make_excerpt(read_layout(self._store.read(blob_hash), HEADER_BYTES), place)
         except (BlobError, StorageError) as error:
@@ -146,7 +151,7 @@ class ChunkReader:
         return blob_hash in self._partials or self._store.has(blob_hash)
 
     def recheck(self, blob_hash: BlobHash) -> None:
-        """Stop serving a blob that could not be read, unless it proves intact."""
+        """Verify a blob after a failed read, and take it out of the store if it is corrupted."""
         check_blob(self._store, blob_hash)
         with self._lock:
             self._open.pop(blob_hash, None)

@@ -1,4 +1,8 @@
-"""gRPC client for other peers' bulk services."""
+"""gRPC client for other peers' bulk services.
+
+A long response is streamed in *pieces* of up to 1 MiB. These are unrelated to the pieces of a
+sharded update, from which only `excerpt` reads.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +67,10 @@ from psyche_p2p.wire.requests import (
 
 ItemT = TypeVar("ItemT")
 MakePass: TypeAlias = Callable[[PeerId], JoinerPass]
-"""Signs a pass for the called peer. Only open runs serve a joiner without one."""
+"""Signs a *pass* for the called peer: a joiner's proof that it may download the run's files.
+
+Only open runs serve a joiner without a pass.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,8 +89,9 @@ class CallTimeouts:
     """Timeouts of a bulk client's calls."""
 
     answer_s: float = 10.0
+    """The deadline, in seconds, of a call that has a single response."""
     stall_s: float = 10.0
-    """Longest gap between two messages of a stream."""
+    """The longest gap, in seconds, between two messages of a streamed response."""
 
 
 class Channels(Protocol):
@@ -116,7 +124,7 @@ class BulkClient:
         self._channels = channels
         self._timeouts = timeouts
         self.entropy = entropy
-        """Chooses which peers to call, unpredictably to them."""
+        """The random generator for choosing which peers to call, so that none can predict it."""
         self._make_pass = make_pass
         self._service = MEMBER_SERVICE if channels.service is Service.MEMBERS else JOINER_SERVICE
 
@@ -154,7 +162,10 @@ class BulkClient:
             raise _misbehaviour(contact, f"{count} messages where {len(indices)} were asked for")
 
     async def excerpt(self, contact: Contact, blob_hash: BlobHash, place: int) -> bytes:
-        """Fetch a piece's table and one of its stripes, which the caller must verify."""
+        """Fetch a piece's table and its stripe at `place`, which the caller must verify.
+
+        `blobs/shards.py` explains these terms.
+        """
         request = ExcerptRequest(blob_hash, place)
         return await self._call_in_pieces(contact, "Excerpt", request, MAX_EXCERPT_PIECES)
 
@@ -229,7 +240,10 @@ class BulkClient:
         return _decode(contact, AntiEntropyDigest, raw)
 
     async def pull(self, contact: Contact, ours: PullRequest) -> tuple[PullRequest, list[bytes]]:
-        """Return the ids of statements that the peer lacks, and the envelopes that we lack."""
+        """Return the ids of statements that the peer lacks, and the envelopes that we lack.
+
+        `ours` lists the ids of the statements that we hold, in the sets that are to be reconciled.
+        """
         wanted: PullRequest | None = None
         envelopes = []
         size_bytes = 0
@@ -266,6 +280,7 @@ class BulkClient:
         return b"".join([piece async for piece in pieces])
 
     async def _call(self, contact: Contact, method: str, request: bytes) -> bytes:
+        """Make a unary call, and repeat it once if the peer was just replacing its server."""
         try:
             return await self._call_once(contact, method, request)
         except Renewing:  # the peer has just replaced its server, and the new one answers

@@ -1,6 +1,7 @@
-"""The carrier of RPCs between peers: gRPC with TLS, inside a transport's streams.
+"""gRPC with TLS between peers, tunnelled through the byte streams of a `Transport`.
 
-gRPC dials only addresses, so each channel has a Unix socket that leads into streams to its peer.
+gRPC can dial only addresses, not peer ids. So each channel dials a local Unix socket, and every
+connection to that socket is forwarded to the channel's peer in a stream of its own.
 """
 
 from __future__ import annotations
@@ -32,8 +33,12 @@ from psyche_p2p.net.transport.protocol import Unreachable
 from psyche_p2p.wire.requests import Service
 
 MAX_CHANNELS = 320
-"""Channels open on demand. With fewer than a run has members, every round would replace them."""
-_EVICTED_S = 10.0  # for the calls on a channel that has left the pool
+"""The most channels that a pool keeps open; they are opened on demand.
+
+If a run had more members than this, every round would close and reopen channels.
+"""
+_EVICTED_S = 10.0
+"""The seconds that calls in progress get to finish, once their channel has left the pool."""
 _log = get_logger(__name__)
 
 
@@ -104,7 +109,7 @@ class ChannelPool:
         self._transport = transport
         self._channels: OrderedDict[Contact, tuple[grpc.aio.Channel, UnixListener]] = OrderedDict()
         self._broken: set[Contact] = set()
-        """Channels whose last call found no connection."""
+        """The contacts to which a call has found no connection, and none has succeeded since."""
         self._closing: set[asyncio.Task[None]] = set()
 
     def find(self, contact: Contact) -> grpc.aio.Channel:
@@ -118,7 +123,7 @@ class ChannelPool:
         return entry[0]
 
     def on_status(self, contact: Contact, code: grpc.StatusCode) -> None:
-        """Report a stall to the transport, which may change the path."""
+        """Report a stall to the transport, which may change the path, and note a broken channel."""
         if code is grpc.StatusCode.DEADLINE_EXCEEDED:
             self._transport.suspect(contact.peer)
         elif code is grpc.StatusCode.UNAVAILABLE and contact in self._channels:

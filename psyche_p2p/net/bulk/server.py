@@ -43,15 +43,15 @@ class ServerLimits:
     """Connection limits that apply before a caller is authenticated."""
 
     streams: CallLimits = _MEMBER_STREAMS
-    """The rate and the number of connections, per caller and in all."""
+    """Limits on new and open connections, per caller and in total. Each counts as one call."""
     max_calls: int = 1024
-    """Calls in progress, queued ones included; further calls are refused immediately."""
+    """The most calls in progress, queued ones included; further calls are refused immediately."""
     idle_s: float = 300.0
     handshake_s: float = 10.0
     linger_s: float = 10.0
-    """The most time for the caller to receive the last bytes of a connection that we closed."""
+    """The most seconds that a caller gets to read the last bytes of a connection that we closed."""
     drain_s: float = 60.0
-    """Grace period for calls that began before a membership change."""
+    """The seconds that calls in progress get to finish when `renew` replaces the server."""
 
 
 class BulkServer:
@@ -73,6 +73,7 @@ class BulkServer:
         self._server: Any = None
         self._draining: set[asyncio.Task[None]] = set()
         self._path = transport.folder
+        """The current gRPC server's socket. This value is a placeholder until `_start` has run."""
 
     async def __aenter__(self) -> Self:
         await self._start()
@@ -89,9 +90,9 @@ class BulkServer:
         clock = asyncio.get_running_loop().time
         began_s = clock()
         await splice(stream, Stream(connect_unix(self._path, name)))
-        # Linger no longer than the connection has lasted. A caller whose handshake was refused
-        # learns that only when the stream ends, and its calls wait until then, even if it has
-        # become a member meanwhile.
+        # Linger no longer than the connection has lasted, so that a refused handshake ends quickly.
+        # The refused caller learns of it only when the stream ends, and its calls wait until then,
+        # even if it has become a member meanwhile.
         await stream.linger(min(self._limits.linger_s, clock() - began_s))
 
     async def renew(self) -> None:
@@ -125,7 +126,10 @@ class BulkServer:
         self._path = path
 
     async def _drain(self, server: Any, stopped: asyncio.Event) -> None:
-        """Stop listening immediately, and shut down once the calls in progress have ended."""
+        """Stop listening immediately, and shut down once the calls in progress have ended.
+
+        `stopped` is set as soon as the server has stopped listening, not when it has shut down.
+        """
         stopping = asyncio.ensure_future(server.stop(self._limits.drain_s))
         await asyncio.sleep(0)  # `stop` closes the listeners before it first waits
         stopped.set()
@@ -199,6 +203,7 @@ class CallWrapper:
 
     @contextmanager
     def _admitted(self, context: Any) -> Iterator[Call]:
+        """Authorize a call, hold one of the limiter's slots for it, and watch it for stalls."""
         caller = self.gate.admit(context)
         with (
             self.limiter.enter(caller.key, self.clock.monotonic_s(), is_guest=caller.is_guest),

@@ -50,7 +50,7 @@ from psyche_p2p.wire.requests import (
 
 
 class OpenStatements(Protocol):
-    """The node's pool of open statements, as anti-entropy sees it."""
+    """The node's signed statements about open rounds and heights, as anti-entropy sees them."""
 
     def digest(self) -> AntiEntropyDigest:
         """Return the hashes of all statement sets."""
@@ -104,7 +104,7 @@ class DataSource(Protocol):
 
 
 class BlobMethods:
-    """Have, Manifest, Fetch and Excerpt, restricted to the blobs that this service exposes."""
+    """The RPCs Have, Manifest, Fetch and Excerpt, for the blobs that `is_shown` accepts."""
 
     def __init__(
         self,
@@ -171,7 +171,7 @@ class BlobMethods:
 
 
 class LogMethods:
-    """Log and Anchors: stream the run's decided blocks and anchors."""
+    """The RPCs Log and Anchors, which stream the run's decided blocks and anchors."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
@@ -197,12 +197,12 @@ class LogMethods:
 
 
 class DescribeMethods:
-    """Describe, DataFiles and Schema: the first calls of a joining peer."""
+    """The RPCs Describe, DataFiles and Schema, which are the first calls of a joining peer."""
 
     def __init__(self, described: DescriptionSource | None, *, takes_orders: bool = False) -> None:
-        """With `takes_orders`, a caller may request a snapshot.
+        """With `takes_orders`, a caller's Describe can make this peer take a parameter snapshot.
 
-        That costs the trainer's time, so only the service for members allows it.
+        A snapshot costs the trainer's time, so only the service for members allows that.
         """
         self._described = described
         self._takes_orders = takes_orders
@@ -231,7 +231,7 @@ class DescribeMethods:
         return self._described
 
     def _encode(self, description: RunDescription) -> bytes:
-        """Encode a description, cached until it changes: many may request a large genesis."""
+        """Encode a description, and cache the result: many peers may ask for a large genesis."""
         if description != self._last:
             self._encoded = encode(description)
             self._last = description
@@ -239,7 +239,7 @@ class DescribeMethods:
 
 
 class DataMethods:
-    """Data: streams parts of the run's token files."""
+    """The RPC Data, which streams parts of the run's data files and of its base model's files."""
 
     def __init__(self, source: DataSource | None) -> None:
         self._source = source
@@ -253,7 +253,7 @@ class DataMethods:
 
 
 class StatementMethods:
-    """Compare, Pull and Push: anti-entropy between members."""
+    """The RPCs Compare, Pull and Push, with which members run anti-entropy."""
 
     def __init__(self, statements: OpenStatements) -> None:
         self._statements = statements
@@ -341,7 +341,7 @@ def admission_service(
 
 
 def time_service(wrapper: CallWrapper, clock: Clock) -> grpc.GenericRpcHandler:
-    """Tell the wall clock, also to a peer whose own wrong clock keeps it from being a member."""
+    """Serve the wall-clock time, also to a peer that cannot join because its clock is wrong."""
 
     async def time(_call: Call, _request: bytes) -> bytes:
         return encode(TimeReply(clock.time_ms()))
@@ -374,6 +374,7 @@ def expand_ranges(ranges: Sequence[ChunkRange]) -> Iterator[int]:
 
 
 async def _send_in_pieces(call: Call, encoded: bytes) -> None:
+    """Stream a long response as messages of up to 1 MiB."""
     for begin in range(0, len(encoded), MIB):
         await call.send(encoded[begin : begin + MIB])
 

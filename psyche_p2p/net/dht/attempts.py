@@ -16,7 +16,10 @@ from psyche_p2p.net.libp2p.multiaddr import Multiaddr
 from psyche_p2p.net.streams.paths import Paths
 
 _STRAGGLER_S = 1.0
-"""The wait for further peers once one has answered; an invite code may name some that left."""
+"""The seconds to wait for another peer's answer, once one peer has confirmed our clock.
+
+The wait is short because an invite code may name peers that have left.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +29,7 @@ class Attempt:
     reached: tuple[PeerId, ...] = ()
     failures: tuple[PsycheError, ...] = ()
     clock_offsets_s: tuple[float, ...] = ()
-    """Each reached peer's clock minus ours."""
+    """Each reached peer's clock minus ours, in seconds."""
 
     @property
     def clock_offset_s(self) -> float | None:

@@ -54,15 +54,17 @@ from psyche_p2p.net.tasks import cancel_all, report_bug
 from psyche_p2p.wire import PeerRecord, RunListing, encode
 
 JOIN_TIMEOUT_S = 10.0
+"""The seconds after which no further attempt to reach a bootstrap peer is begun at start-up."""
 REDIAL_INTERVAL_S = 5.0
-"""Interval between redials of disconnected bootstrap peers and mesh neighbours."""
+"""The seconds between redials of disconnected bootstrap peers and neighbours, in a small run."""
 NEIGHBOURS = 12
+"""The number of a run's peers to which this peer tries to stay connected, for gossip."""
 KNOWN_PEER_TIMEOUT_S = 3.0
-"""Timeout for dialing peers known from earlier sessions, some of which may be offline."""
+"""The timeout, in seconds, of a redial and of a dial to a peer known from an earlier session."""
 KNOWN_PEER_INTERVAL_S = 60.0
-"""Interval between redials of peers known from earlier sessions, while others are connected."""
+"""The seconds between redials of peers known from earlier sessions, while others are connected."""
 MAX_KNOWN_ADDRESSES = 128
-"""Counted in addresses, of which one peer may have many."""
+"""The most addresses that are remembered for later sessions. One peer may have several."""
 _PROBE_TIMEOUT_S = 1.0
 _FIRST_BACKOFF_S = 0.25
 _RETRY_S = 1.0
@@ -75,7 +77,10 @@ class _Announcement:
     name: str
     life_s: float
     expires_at_s: float | None = None
-    """Expiry of our last published record, if any. One that expires later was written after it."""
+    """The expiry of our last published record, in Unix seconds; None before the first.
+
+    A record under our key that expires later than this was written after ours.
+    """
 
 
 class Discovery:
@@ -97,7 +102,9 @@ class Discovery:
         self._met_before = tuple(a for a in met_before if a.peer != daemon.peer_id)
         self._on_met = on_met
         self._ourselves = tuple(a for a in bootstrap if a.peer == daemon.peer_id)
+        """The bootstrap addresses that name this peer itself."""
         self._is_seed = bool(self._ourselves) or not bootstrap
+        """True if this peer may start alone: its bootstrap list is empty, or names this peer."""
         self._clock = clock or SystemClock()
         self.clock_offset_s: float | None = None
         """The bootstrap peers' clock minus ours, as measured on joining; None if none answered."""
@@ -276,7 +283,7 @@ class Discovery:
             await asyncio.sleep(pause_s)
 
     def _pause_s(self) -> float:
-        """Return the time until the next redial or publication, whichever is due first."""
+        """Return the seconds until the next redial or publication, whichever is due first."""
         now = self._clock.monotonic_s()
         slowdown = compute_slowdown(len(self.paths.host.connections))
         due_in = [due_at - now for due_at in self._due_at.values()]
@@ -288,7 +295,9 @@ class Discovery:
         connected = frozenset(await self.paths.host.refresh())
         if await dht.set_client_mode(self.paths.own.is_hidden):
             await dht.explore()
-        if dht.is_alone:  # the DHT dropped them as unresponsive, although still connected
+        # With an empty routing table, the DHT has dropped even the connected peers as unresponsive.
+        # So treat all of them as disconnected.
+        if dht.is_alone:
             connected = frozenset()
         # a peer whose connection ended may have restarted, and lost its records
         unbroken = connected - self.paths.lost
@@ -329,9 +338,10 @@ class Discovery:
             await self._publish(run_id)
 
     async def _record_known_peers(self, peers: dict[PeerId, FoundPeer]) -> None:
-        """Report the addresses of the run's connected peers, which are proven live, for storage.
+        """Pass the addresses of the run's connected peers to `on_met`, to be kept for a restart.
 
-        Previously known addresses follow, as far as there is room: those peers may return.
+        A connection proves that its peer is alive, so those addresses come first. Previously known
+        addresses follow as far as there is room, because their peers may return.
         """
         connected = await self._daemon.control.connected_peers()
         near = (peer for peer in self._rank_others(peers) if peer in connected)
@@ -347,7 +357,11 @@ class Discovery:
             self._on_met(self._met_before)
 
     def _is_overwritten(self, run_id: RunId, ours: FoundPeer) -> bool:
-        """Return whether another process overwrote our record; an older one is our own."""
+        """Return whether another process with our key has published a record after our last one.
+
+        An older record of another process is no conflict: this peer may have left it before a
+        restart.
+        """
         announcement = self._announcements[run_id]
         if announcement.expires_at_s is None:
             return False
@@ -394,7 +408,7 @@ class Discovery:
         )
 
     async def _require_identity_free(self, run_id: RunId, record: PeerRecord) -> None:
-        """Raise ResourceError if a record under our key is that of another, living process."""
+        """Raise ResourceError if another process that is still alive has a record under our key."""
         ours = (await self.lookup(run_id)).get(self._daemon.peer_id)
         if ours is None or ours.record.instance == record.instance:
             return

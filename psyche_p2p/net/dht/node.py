@@ -84,10 +84,19 @@ PeerID = _p2p.PeerID
 START_TIMEOUT_S = 15.0
 RPC_TIMEOUT_S = 3.0
 CALL_TIMEOUT_S = 20 * RPC_TIMEOUT_S
-"""A search waits out every slow or dead node on its way, only a few of them at a time."""
+"""The deadline, in seconds, of a whole DHT operation, which may consist of many RPCs.
+
+A search waits for the timeout of every slow or dead node on its way, and asks only a few nodes at a
+time.
+"""
 MAX_KEYS_PER_CALL = 8
-"""A lookup names one key; the response holds all entries under it, up to 2 MiB."""
-_NEVER_SUFFICIENT = math.nan  # no expiry is at least NaN, not even an infinite one
+"""The most keys that one incoming lookup may name.
+
+An honest lookup names one. The response holds all entries under each key, up to 2 MiB per key.
+"""
+# hivemind ends a search at the first entry whose expiry is >= a threshold. That comparison is
+# always false for NaN, even if the expiry is infinite, so the search is never cut short.
+_NEVER_SUFFICIENT = math.nan
 T = TypeVar("T")
 
 
@@ -203,6 +212,7 @@ class Dht:
             finally:
                 _sockets.reset(token)
             sockets = undo.pop_all()
+        # The constructor patches the node's storage in place, so its result is not needed.
         BoundedStorage(node.protocol.storage, subkey_of(PeerId(p2p.peer_id.to_base58())))
         # hivemind's cache is unbounded, takes precedence, and is writable by remote peers
         node.protocol.cache = node.protocol.storage
@@ -214,7 +224,10 @@ class Dht:
         return not self._node.protocol.routing_table.uid_to_peer_id
 
     async def meet(self, peer: PeerId) -> float:
-        """Introduce ourselves to a connected peer; return its clock (s), or raise Unavailable."""
+        """Introduce ourselves to a connected peer, and return its clock in Unix seconds.
+
+        Raises Unavailable if its DHT node does not answer.
+        """
         try:
             return await self._unless_gone(self._meet(PeerID.from_base58(peer)))
         except Unavailable as error:
@@ -237,7 +250,8 @@ class Dht:
         # other nodes add only a caller with an id to their routing tables
         node_id = b"" if is_client else protocol.node_id.to_bytes()
         protocol.node_info = dht_pb2.NodeInfo(node_id=node_id)
-        # they may still list the old id, and hivemind fails a search that returns its own
+        # Other nodes may still list our old id, and hivemind fails a search whose results contain
+        # the searching node's own id. So a client searches under a new one.
         self._node.node_id = DHTID.generate() if is_client else protocol.node_id
         switch = protocol.remove_p2p_handlers if is_client else protocol.add_p2p_handlers
         await self._unless_gone(switch(self._p2p))

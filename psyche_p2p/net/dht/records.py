@@ -34,14 +34,15 @@ from psyche_p2p.wire import PeerRecord, RunListing, decode, max_encoded_bytes
 
 RECORD_CONTEXT = "dht-record"
 MAX_RECORD_LIFE_S = 3600.0
+"""The most seconds by which a record's expiry may lie in the future."""
 CLOCK_TOLERANCE_S = 3.0
-"""hivemind's limit: peers whose clocks differ by more cannot share a DHT."""
+"""The most seconds by which the clocks of two peers in one DHT may differ; hivemind's limit."""
 _CACHE_SIZE = 4096
 _SUBKEY_PREFIX = b"ed25519:"
 _SUBKEY_BYTES = len(_SUBKEY_PREFIX) + PUBLIC_KEY_BYTES
 # hivemind shows subkeys and values as MessagePack wrote them: a type, a length, the bytes.
-_BIN8 = 0xC4  # the type of bytes whose length takes one byte
-_BIN16 = 0xC5  # and two
+_BIN8 = 0xC4  # the type of a byte string whose length is stated in one byte
+_BIN16 = 0xC5  # the type of a byte string whose length is stated in two bytes
 _PACKED_SUBKEY = bytes([_BIN8, _SUBKEY_BYTES]) + _SUBKEY_PREFIX
 
 

@@ -18,18 +18,24 @@ from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.net.dht.records import CLOCK_TOLERANCE_S, MAX_RECORD_LIFE_S
 
 MAX_ENTRIES = 512
-"""Entries per key, of up to 4 KiB each."""
+"""The most entries under one key. Each entry has up to 4 KiB."""
 MAX_KEYS = 128
-"""Keys per node, of up to 2 MiB each. A node is near few runs, unless an attacker forges them."""
+"""The most keys that one node stores. Each key holds up to 2 MiB.
+
+A node is responsible for the keys of only a few runs, unless an attacker forges runs.
+"""
 NameT = TypeVar("NameT", bytes, int)
 
 
 class BoundedStorage:
     """A size-limiting wrapper, patched onto the unbounded storage of a hivemind node.
 
-    When a key is full, its older half stays. The other slots go to the lowest hashes under a
-    per-node secret, so an attacker with any number of identities can neither exclude a later writer
-    from every node nor grind winning identities. The keys of a full node are treated alike.
+    When a key is full, the older half of its entries stays. The later entries compete for the other
+    slots, and those whose subkeys have the lowest hashes win. The hash is keyed with a secret of
+    this node. So an attacker with any number of identities can neither exclude a later writer from
+    every node, nor search for identities that win.
+
+    When the node is full, its keys compete for slots in the same way.
     """
 
     def __init__(self, storage: Any, own: bytes) -> None:
@@ -76,14 +82,17 @@ class BoundedStorage:
         return is_new
 
     def _has_slot(self, entries: Any, subkey: bytes) -> bool:
-        """Return whether an entry gets a slot, evicting another if the key is full."""
+        """Find a slot for an entry, evicting another if the key is full; False if it gets none."""
         if subkey in entries or len(entries) < MAX_ENTRIES:
             return True
         late = list(entries.data)[MAX_ENTRIES // 2 :]  # the dict is in the order of arrival
         return self._replace_one(entries, late, subkey, is_ours=subkey == self._own)
 
     def _has_slot_for_key(self, key: int, subkey: bytes) -> bool:
-        """Return whether a new key gets a slot; keys of our own runs are never evicted."""
+        """Find a slot for a new key, evicting another if the node is full; False if it gets none.
+
+        A key under which this peer has an entry of its own is never evicted.
+        """
         kept = self._storage.data
         if len(kept) < MAX_KEYS:
             return True
@@ -97,7 +106,10 @@ class BoundedStorage:
     def _replace_one(
         self, storage: Any, late: Iterable[NameT], name: NameT, *, is_ours: bool
     ) -> bool:
-        """Evict the late arrival with the highest rank, unless `name` ranks even higher."""
+        """Evict the highest-ranked of `late` to make room for `name`, and return True if so.
+
+        Nothing is evicted if `name` itself ranks at least as high, unless it `is_ours`.
+        """
         victim = max(late, key=self._rank, default=None)
         if victim is None or (not is_ours and self._rank(name) >= self._rank(victim)):
             return False
@@ -114,7 +126,8 @@ class BoundedStorage:
 def _drop_postdated(entries: Any) -> None:
     """Drop the entries that were stored while our clock was ahead.
 
-    No later entry could replace one, and other nodes discard a whole response that has one.
+    Such an entry expires too far in the future. No newer entry could replace it, and other nodes
+    discard a whole response that contains it.
     """
     latest_s = time.time() + MAX_RECORD_LIFE_S + CLOCK_TOLERANCE_S
     if entries.latest_expiration_time > latest_s:

@@ -1,4 +1,8 @@
-"""Download of whole epochs of the block log: by their anchors, or by blocks where there is none."""
+"""Download of whole epochs of the block log: by their anchors, or by blocks where there is none.
+
+An *anchor* is a certified snapshot of the replicated state at an epoch's end. It replaces that
+epoch's blocks.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +27,10 @@ from psyche_p2p.wire import DecidedBlock
 from psyche_p2p.wire.messages import Anchor
 
 _ASKED_PEERS = 16
+"""The most peers that are asked whether they have later anchors."""
 _CALL_S = 30.0
 _STRAGGLER_S = 2.0
+"""The seconds to wait for another peer's answer, once one peer has answered."""
 _FAILURES = (RemoteError, Unavailable, asyncio.TimeoutError)
 _log = get_logger(__name__)
 
@@ -42,8 +48,11 @@ async def fetch_epochs(
 ) -> AsyncGenerator[Epoch, None]:
     """Yield the epochs from the one that begins in `start`, up to the sources' newest anchor.
 
-    The block at `kept_height` is not skipped. Sources take turns, so a slow one costs only its own;
-    one that sends an invalid anchor is dropped.
+    The block at `kept_height` is always among the yielded entries of its epoch: if an anchor would
+    hide it, that epoch is fetched as blocks. 0 keeps no block.
+
+    Sources take turns, so a slow source delays only its own turn. A source that fails, or sends an
+    invalid anchor, is dropped.
     """
     sources = await _find_sources(client, contacts, start)
     checker = SignatureChecker(start.genesis)
@@ -73,9 +82,10 @@ async def fetch_epochs(
 async def fetch_old_epochs(
     client: BulkClient, contacts: Sequence[Contact], start: State, kept_height: int = 0
 ) -> AsyncGenerator[Epoch, None]:
-    """Yield the epochs that a member may skip: a later anchor proves that it needs none of them.
+    """Like `fetch_epochs`, but leave out the latest epochs, whose rounds may still be audited.
 
-    So no source can leave this peer without the rounds for an audit.
+    An epoch is yielded only once a later, verified state proves that no audit needs its rounds. So
+    no source can make this peer skip blocks that it needs for an audit.
     """
     recent: deque[Epoch] = deque()
     async with aclosing(fetch_epochs(client, contacts, start, kept_height)) as epochs:
@@ -88,7 +98,7 @@ async def fetch_old_epochs(
 async def _find_sources(
     client: BulkClient, contacts: Sequence[Contact], start: State
 ) -> deque[Contact]:
-    """Return those of a sample of peers that claim a later anchor, without waiting for the dead."""
+    """Ask a sample of the contacts for an anchor after `start`, and return those that sent one."""
     answers = await ask_peers(
         client.entropy.sample(contacts, min(len(contacts), _ASKED_PEERS)),
         lambda contact: client.anchors(contact, Height(start.height + 1), 1),

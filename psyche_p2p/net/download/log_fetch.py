@@ -23,12 +23,13 @@ from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.wire import DecidedBlock
 
 RANGE_BLOCKS = 32
+"""The number of blocks that one request asks of the current source."""
 REQUEST_S = 60.0
-"""Deadline of one request, so that a source that trickles blocks cannot stall the download."""
+"""The seconds that one request may take, so that a trickling source cannot stall the download."""
 HEDGE_S = 2.0
-"""Delay after which a range is also requested from another source."""
+"""The seconds without an answer after which a range is also requested from another source."""
 END_GRACE_S = 5.0
-"""Time given to a source that never responded, once another has reported the end of the log."""
+"""The seconds to wait for sources that never answered, once another has reported the log's end."""
 _RETRY_DELAYS_S = (0.25, 0.5)
 _log = get_logger(__name__)
 
@@ -84,7 +85,7 @@ class _Sources:
             self._current = holders[0] if holders else None
             if self._current is not None:
                 return self._current, answers.results[self._current]
-            if not is_serving:  # all were asked, and these let `END_GRACE_S` pass
+            if not is_serving:  # all were asked, so the pending ones missed `END_GRACE_S`
                 for contact in answers.pending:
                     self.drop(contact, "it did not answer")
         if not self._contacts:
@@ -111,7 +112,11 @@ class _Sources:
     async def _ask_all(
         self, ahead: list[Contact], first: Height
     ) -> Answers[Contact, list[DecidedBlock]]:
-        """Find a source of one block. Any peer can claim that the log ends, so the others count."""
+        """Ask all of `ahead` for block `first`, until one of them sends it.
+
+        Any peer can falsely claim that the log ends, so such an answer does not end the wait for
+        the others.
+        """
 
         def patience_s(answers: Answers[Contact, list[DecidedBlock]]) -> float:
             if any(answers.results.values()):
@@ -134,11 +139,13 @@ class _Sources:
             lambda answers: 0 if answers.results else math.inf,
             timeout_s=REQUEST_S,
             hedge_s=HEDGE_S,
-            backoff=1,  # or each Sybil key that hangs would cost a whole deadline
+            # The hedge delay must not grow, or each Sybil key that hangs would soon cost a whole
+            # deadline.
+            backoff=1,
         )
 
     async def _request(self, first: Height, count: int, contact: Contact) -> list[DecidedBlock]:
-        """Fetch blocks. Fewer than requested mean that the source's log ends."""
+        """Fetch blocks, and note that the source's log ends if it sends fewer than `count`."""
         blocks = await self._call_with_retries(contact, first, count)
         self._ends[contact] = first + len(blocks) if len(blocks) < count else math.inf
         return blocks

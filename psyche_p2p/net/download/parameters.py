@@ -1,5 +1,8 @@
 """Parameter sync for joining peers: members offer snapshots, and the joiner picks one.
 
+The peers that make an offer are its *backers*. f is the number of Byzantine peers that the run
+tolerates, so an offer with more than f backers has an honest one.
+
 An offer is only a claim. The blob is verified against its hash chunk by chunk, and then against the
 parameter root in the verified log; if that fails, the next offer is tried. An offer backed by at
 most f peers is abandoned as soon as another has more than f, because Byzantine peers could serve it
@@ -28,15 +31,20 @@ from psyche_p2p.net.download.swarm_plan import SourceBook
 from psyche_p2p.wire.requests import ParameterOffer
 
 KEPT_PER_TIER = 2
+"""The number of snapshots of each tier that stay on offer."""
 WANTED_FOR_S = 60.0
+"""The seconds for which a tier counts as in demand, after a peer has asked for a snapshot of it."""
 ASK_AGAIN_S = 10.0
+"""The seconds between polls for better offers, while one with at most f backers is downloaded."""
 _REMEMBERED = 64
-_MIN_POLLS = 3  # least number of source polls before a download counts as stalled
+"""The number of latest offers whose blobs `was_made` recognizes."""
+_MIN_POLLS = 3
+"""The fewest polls of the sources, without a chunk, before a download counts as stalled."""
 _log = get_logger(__name__)
 Ask = Callable[[], Awaitable[Sequence[Description]]]
 """Fetches all peers' run descriptions, which also asks them for a snapshot if they have none."""
 FindWanted = Callable[[], "Wanted"]
-"""Returns the acceptable snapshots, which grow as the log advances during a download."""
+"""Returns which snapshots are acceptable now. More become so as the log advances."""
 FindFault = Callable[[ParameterOffer], str | None]
 """Returns why an offer's downloaded blob does not match the log, or None if it matches.
 
@@ -229,6 +237,7 @@ class ParameterFetcher:
         return FetchedParameters(offer, tuple(sorted(snapshot_sources.sources)), seconds)
 
     async def _verify(self, offer: ParameterOffer) -> str | None:
+        """Return why an offer's downloaded blob is unacceptable, or None if it is acceptable."""
         manifest = await asyncio.to_thread(self._swarm.store.manifest, offer.blob_hash)
         if manifest.size_bytes != offer.size_bytes:
             return f"the blob has {manifest.size_bytes} bytes, not the {offer.size_bytes} offered"
@@ -238,7 +247,7 @@ class ParameterFetcher:
 def _choose(
     backers: Mapping[ParameterOffer, int], begun: Container[BlobHash]
 ) -> Sequence[ParameterOffer]:
-    """Rank offers: partly downloaded ones first, then by backers, then by round.
+    """Rank offers: partly downloaded ones first, then by most backers, then by latest round.
 
     A partial download takes priority only while it has a backer that made no invalid offer. Without
     this priority, a peer that downloads more slowly than snapshots are made would never finish.
@@ -252,7 +261,7 @@ def _choose(
 
 
 def _fault_bound(descriptions: Sequence[Description]) -> int:
-    """Return f, the fault bound of a run of the describing peers and this one."""
+    """Return f for a run whose members are the peers that described it, plus this peer."""
     return max_faulty(len(descriptions) + 1)
 
 

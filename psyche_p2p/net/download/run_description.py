@@ -1,7 +1,8 @@
 """Fetching and verifying a run's description: the first step of a joining peer.
 
-The config must hash to the run id, and the genesis must carry its founder's signature. Height and
-offers are claims that are verified when they are used; losses are only displayed.
+The config must hash to the run id, and the genesis must carry its founder's signature. The log's
+height and the offered snapshots are mere claims, which are verified when they are used. The losses
+are only displayed.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Description:
     contact: Contact
     config: RunConfig
     head: LogHead | None
-    """The start of the log; None until the run has a genesis."""
+    """The start of the log (not its tip): config and signed genesis. None until there is one."""
     height: Height
     offers: tuple[ParameterOffer, ...]
     losses: tuple[LossReport, ...]
@@ -79,10 +80,10 @@ def median_losses(descriptions: Sequence[Description]) -> tuple[LossReport, ...]
 
 
 def most_common_head(descriptions: Sequence[Description]) -> LogHead | None:
-    """Return the log head that most peers describe; ties go to the longest log.
+    """Return the genesis that most peers describe; ties go to the longest claimed log.
 
-    A Byzantine founder can sign a second genesis and claim any height, so no single peer may
-    decide which chain a joining peer follows.
+    A Byzantine founder can sign a second genesis and claim any height, so no single peer may decide
+    which chain a joining peer follows.
     """
     by_genesis: dict[BlockHash, list[Description]] = {}
     for description in descriptions:
@@ -108,7 +109,10 @@ def _require_config(contact: Contact, config: bytes, run_id: RunId) -> None:
 
 
 def _require_possible_size(contact: Contact, described: RunDescription, config: RunConfig) -> None:
-    """Check the size of a genesis first: decoding it costs 1,000 times as much as sending it."""
+    """Raise Misbehaviour for an oversized genesis, before anything decodes it.
+
+    Decoding a genesis costs 1,000 times as much as sending it.
+    """
     size_bytes = len(described.genesis or b"")
     limit = config.members.max_members * MAX_ADMIT_BYTES
     if size_bytes > limit:
@@ -129,7 +133,7 @@ def _read_head(
         raise _misbehaviour(contact, f"the genesis of run {short_id(genesis.run_id)}")
     head = LogHead(config, genesis, described.signature or Signature(b""))
     try:
-        begin_log(head)
+        begin_log(head)  # called only to validate the genesis and its signature
     except BrokenLog as error:
         raise _misbehaviour(contact, f"a genesis that begins nothing: {error.reason}") from error
     return head

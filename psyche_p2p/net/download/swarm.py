@@ -2,6 +2,8 @@
 
 `SwarmPlan` schedules the requests; this module sends them, verifies each chunk against the blob's
 hash and writes it. Written chunks survive a restart.
+
+A *source* is a peer that may hold the blob. An *order* is one request to a source for some chunks.
 """
 
 from __future__ import annotations
@@ -39,14 +41,22 @@ from psyche_p2p.wire import ChunkManifest
 from psyche_p2p.wire.requests import Holding
 
 REFRESH_S = 1.0
+"""The seconds between polls for new sources during a download, in a small run."""
 MAX_SOURCES = 16
-_ASKED_SOURCES = 8  # in one poll for a blob that most peers may lack
+"""The most sources that one download uses."""
+_ASKED_SOURCES = 8
+"""The most sources that are asked in one poll for a blob, which most peers may lack."""
 _WRITERS = 2
+"""The number of threads that verify and write the chunks of one download."""
 _RETRY_S = 0.25
 _LONGEST_RETRY_S = 2.0
-_HEDGE_S = 1.0  # then the next source is asked as well, and the wait doubles
+_HEDGE_S = 1.0
+"""The seconds without an answer after which the next source is asked too. The wait then doubles."""
 _SMALL_BYTES = 128 << 10
-"""Blobs up to this size take one call. Hedging larger ones would waste a slow link."""
+"""The size up to which a blob is requested at once, without first asking for its manifest.
+
+A hedged request may reach several sources. Several copies of a larger blob would waste a slow link.
+"""
 _log = get_logger(__name__)
 
 
@@ -71,10 +81,16 @@ class SwarmLimits:
     """Size and time limits of a download."""
 
     max_blob_bytes: int
-    """Size limit, unless the caller expects a larger size, which it must have validated."""
+    """The size limit of a blob. A caller of `fetch` lifts it by passing a larger `size_bytes`.
+
+    That caller must have validated the size.
+    """
     deadline_s: float = 600.0
     window: int = 8
-    """Downloads that start at once. Hundreds would share the link until all of them time out."""
+    """The number of downloads that start at once.
+
+    Hundreds of concurrent downloads would share the link until all of them time out.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +113,11 @@ class _Found:
 
 
 class _Window:
-    """A FIFO limit on concurrent downloads. A slot is a lease, so a stalling source blocks none."""
+    """A FIFO limit on concurrent downloads.
+
+    A slot is freed after `lease_s` even if its download goes on, so that a stalling source cannot
+    block the other downloads.
+    """
 
     def __init__(self, size: int, lease_s: float) -> None:
         self._slots = asyncio.Semaphore(size)
@@ -143,7 +163,7 @@ class Swarm:
         self._rules = rules or PlanRules()
         self._running: dict[BlobHash, asyncio.Task[None]] = {}
         self._waiting: dict[BlobHash, list[int | None]] = {}
-        """The size that each waiting caller expects, per blob."""
+        """For each blob, the size that each waiting caller expects; None if it expects none."""
         self._abandoned: set[asyncio.Task[None]] = set()
         self._window = _Window(limits.window, 2 * self._rules.stall_s)
         self.book = SourceBook()
@@ -265,7 +285,7 @@ class Swarm:
             opened.close()
 
     def _require_promised(self, manifest: ChunkManifest, blob_hash: BlobHash) -> None:
-        """Raise BlobError if every waiting caller expects a different size."""
+        """Raise BlobError if every waiting caller expects another size than the manifest states."""
         promised = self._waiting.get(blob_hash, [])
         is_expected = any(size is None or size == manifest.size_bytes for size in promised)
         if promised and not is_expected:
@@ -297,12 +317,14 @@ class Swarm:
         return chunk
 
     def _note_error(self, source: Contact, error: PsycheError | asyncio.TimeoutError) -> None:
+        """Ban a source that misbehaved, or back off from one that failed."""
         if isinstance(error, Misbehaviour):
             self.book.ban(source.peer, str(error))
         elif not isinstance(error, NotHeld):  # the source stays usable for other blobs
             self.book.note_failure(source.peer, str(error), self._clock.monotonic_s())
 
     def _keep(self, manifest: ChunkManifest, data: bytes) -> None:
+        """Store and publish a blob that consists of this one chunk."""
         partial = self.store.receive(manifest)
         if partial is not None:
             with partial:
@@ -310,7 +332,10 @@ class Swarm:
                 self.store.publish(partial)
 
     async def _find(self, wanted: _Wanted, deadline: float, release: Callable[[], None]) -> _Found:
-        """Poll the sources until one has the blob. `release` is called if none has it at first."""
+        """Poll the sources until one has the blob; raise Unavailable at the deadline.
+
+        After a poll in vain, `release` gives this download's slot in the window to another.
+        """
         failures: dict[str, str] = {}
         pause_s = _RETRY_S
         while True:
@@ -353,8 +378,9 @@ class Swarm:
                 manifest = compute_manifest([chunk])
                 if chunk and compute_blob_hash(manifest) == blob_hash:
                     return _Found(source, manifest, chunk)
-            # If the chunk is not the blob, either the source lied or the promised size did. Only
-            # the manifest tells which, and an honest source must not be banned for the latter.
+            # If a chunk came that is not the blob, either the source lied, or the blob is larger
+            # than was promised. Only the manifest tells which, and in the second case the source is
+            # honest and must not be banned.
             raw = await self._client.manifest(source, blob_hash)
         except PsycheError as error:
             self._note_error(source, error)
@@ -366,14 +392,14 @@ class Swarm:
         known_sizes = [size for size in promised if size is not None]
         most_bytes = max([self._limits.max_blob_bytes, *known_sizes])
         manifest = decode_manifest(raw, blob_hash, most_bytes)
-        if is_small and len(manifest.chunks) == 1:  # it has sent something else for this chunk
+        if is_small and len(manifest.chunks) == 1:  # so the chunk that it sent above was false
             self.book.ban(source.peer, f"not chunk 0 of blob {short_id(blob_hash)}")
             return None
         return _Found(source, manifest)
 
 
 def _sample(contacts: list[Contact], entropy: Random) -> list[Contact]:
-    """Return the first sources, which are the likely ones, and a few random others."""
+    """Return the first contacts, which are likeliest to hold the blob, and a few random others."""
     half = _ASKED_SOURCES // 2
     likely = contacts[:half]
     others = contacts[half:]
@@ -540,6 +566,7 @@ class _Download:
         return loop.run_in_executor(self._writers, self._partial.write_chunk, chunk, data)
 
     def _note_written(self, order: Order, chunk: int) -> None:
+        """Tell the plan of a written chunk, cancel orders that became useless, and report it."""
         is_new = chunk in self._plan.missing  # the endgame requests chunks twice
         useless = self._plan.on_chunk(order.number, chunk, self._clock.monotonic_s())
         for number in useless:
@@ -564,6 +591,7 @@ class _Download:
         self._drop(peer)
 
     def _drop(self, peer: PeerId) -> None:
+        """Remove a source from the plan and cancel its orders. A later refresh may add it again."""
         current = asyncio.current_task()
         for number in self._plan.drop_source(peer):
             task = self._fetching.get(number)

@@ -17,13 +17,17 @@ from math import ceil
 from psyche_p2p.common.ids import PeerId
 
 MAX_REMEMBERED = 4096
+"""The most sources, and separately the most bans, that a `SourceBook` remembers."""
 LONGEST_STALL_S = 30.0
-"""The most time that a slow source gets for a chunk."""
-_SMOOTHING = 0.2  # weight of the newest measurement
+"""The most seconds that a slow source gets to deliver one chunk."""
+_SMOOTHING = 0.2
+"""The weight of the newest measurement in the moving average of a source's time per byte."""
 _FIRST_RETRY_S = 0.5
 _LONGEST_RETRY_S = 60.0
-_UNKNOWN_SPEED = 4 << 20  # bytes a second, of a source not yet measured
-_HEDGE_GAIN = 0.7  # duplicate a request only below this fraction of the expected wait
+_UNKNOWN_SPEED = 4 << 20
+"""The bytes per second that are assumed of a source that has not been measured yet."""
+_HEDGE_GAIN = 0.7
+"""A second source is asked for a chunk only if it needs under this share of the expected wait."""
 
 
 @dataclass(slots=True)
@@ -72,10 +76,10 @@ class SourceBook:
         record.last_problem = None
 
     def note_stall(self, peer: PeerId, size_bytes: int, seconds: float) -> None:
-        """Record that a chunk has taken at least so long, which gives the next attempt more time.
+        """Record that a chunk has not arrived in `seconds`, so that the next one gets more time.
 
-        Only whole chunks show progress, so a slow link looks like a dead one. It would otherwise
-        be cut off before its first chunk, every time.
+        Only whole chunks show progress, so a slow link looks like a dead one. Without this lower
+        estimate of its speed, a slow source would be cut off before its first chunk, every time.
         """
         self.of(peer).bytes_per_s = size_bytes / seconds
 
@@ -89,13 +93,13 @@ class SourceBook:
         record.last_problem = problem
         if now < record.retry_at:
             return
-        doublings = min(record.failures, 10)  # a departed peer accumulates thousands
+        doublings = min(record.failures, 10)  # a peer that left fails thousands of times
         wait_s = min(_FIRST_RETRY_S * 2.0**doublings, _LONGEST_RETRY_S)
         record.failures += 1
         record.retry_at = now + wait_s
 
     def ban(self, peer: PeerId, problem: str) -> None:
-        """Permanently ban a peer that sent data that does not match its hash."""
+        """Ban a peer that sent invalid data. A ban ends only when newer bans crowd it out."""
         if peer not in self.banned:
             self.on_ban(peer, problem)
         self.banned[peer] = problem
@@ -119,12 +123,15 @@ class PlanRules:
     """Request sizes, pipelining depth and stall timeouts of a download."""
 
     orders_per_source: int = 2
-    """One in transfer and one queued, so that the link never idles for a round trip."""
+    """The most open orders per source: one in transfer and one queued, so the link never idles."""
     max_order_chunks: int = 16
     order_s: float = 0.5
-    """Target duration of one order, once a source's bandwidth is known."""
+    """The seconds that one order should take, once a source's bandwidth is known."""
     stall_s: float = 5.0
-    """A source stalls after this long without a chunk, or 4 times its usual time if longer."""
+    """The seconds without a chunk after which a source counts as stalled.
+
+    A slow source gets 4 times its usual time per chunk if that is longer, up to `LONGEST_STALL_S`.
+    """
     copies: int = 2
     """Maximum number of sources that send the same chunk in the endgame."""
 
@@ -160,7 +167,8 @@ class SwarmPlan:
         self._rules = rules
         self._missing = set(missing)
         self._unrequested = set(self._missing)
-        self._copies: dict[int, int] = {}  # of each chunk that is being sent
+        self._copies: dict[int, int] = {}
+        """For each chunk in flight, the number of open orders that ask for it."""
         self._sources: dict[PeerId, _Source] = {}
         self._orders: dict[int, Order] = {}
         self._next_number = 0
@@ -249,7 +257,8 @@ class SwarmPlan:
         """Return the stalled orders, and note their sources as slow; the caller drops those."""
         orders = [order for order in self._orders.values() if self._stalls_at(order) <= now]
         for order in orders:
-            waited_s = min(now - order.last_progress_at, LONGEST_STALL_S)  # we may have slept
+            # The wait is capped because this machine may have been suspended meanwhile.
+            waited_s = min(now - order.last_progress_at, LONGEST_STALL_S)
             self._book.note_stall(order.source, self._chunk_bytes, waited_s)
         return orders
 
@@ -305,6 +314,7 @@ class SwarmPlan:
         return 1 if is_slow else self._rules.orders_per_source
 
     def _order_size(self, peer: PeerId) -> int:
+        """Return the number of chunks that a source is expected to deliver in `order_s`."""
         known = self._book.of(peer).bytes_per_s
         if known is None:  # a short first order measures the source
             return 2
@@ -326,7 +336,10 @@ class SwarmPlan:
         return self._chunk_bytes / self._speed(peer)
 
     def _expected_in_s(self, order: Order, position: int, now: float) -> float:
-        """Estimate the time until a chunk arrives: at least as long as its source has been idle."""
+        """Estimate the seconds until the chunk at `position` of `order.remaining` arrives.
+
+        The estimate is never less than the time for which the source has already been silent.
+        """
         before = sum(
             len(other.remaining)
             for other in self._sources[order.source].orders.values()

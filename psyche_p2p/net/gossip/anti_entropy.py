@@ -22,14 +22,17 @@ from psyche_p2p.wire.requests import PullRequest
 
 MAX_BLOCKS_AT_ONCE = 64
 _STRIKES = 3
+"""The number of failed exchanges in a row after which a member is left out for a while."""
 _PENALTY_S = 60.0
+"""The seconds for which a failing member is left out at first; each further failure doubles it."""
 _LONGEST_PENALTY_S = 3600.0
 EXCHANGE_S = 60.0
-"""Deadline of one exchange, so that a peer that trickles data cannot block anti-entropy."""
+"""The seconds that one exchange may take, so that a trickling peer cannot block anti-entropy."""
 _log = get_logger(__name__)
 FindMembers = Callable[[], Mapping[PeerId, Contact]]
 OnBlocks = Callable[[PeerId, Sequence[DecidedBlock]], None]
 OnHeight = Callable[[PeerId, Height], None]
+"""Takes a member and the height that it is deciding, which is one above the tip of its log."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,7 +40,7 @@ class Exchange:
     """The requests to send to a member, given its digest."""
 
     pull: PullRequest | None
-    """Our sets that differ from its own."""
+    """The ids in each of our statement sets that differs from the member's; None if none does."""
     first_block: Height | None
     """The first missing height, if the member's log is longer than ours."""
     block_count: int = 0
@@ -83,7 +86,8 @@ class AntiEntropy:
     def on_pulled(self, wanted: PullRequest, envelopes: Sequence[bytes]) -> list[bytes]:
         """Add the pulled statements, and return the envelopes that the member wants pushed.
 
-        Raises WireError if the member sent an invalid statement, which is its own fault.
+        Raises WireError if the member sent an invalid statement. An honest member relays only
+        statements that it has verified.
         """
         for envelope in envelopes:
             self._pool.accept(envelope)
@@ -93,7 +97,7 @@ class AntiEntropy:
         """Count a failed exchange; repeated failures put the member in exponential backoff."""
         strikes = self._strikes.get(peer, 0) + 1
         self._strikes[peer] = strikes
-        if strikes >= _STRIKES:  # and again with every failure, until it answers
+        if strikes >= _STRIKES:  # each further failure renews the backoff
             self._backoff_until = {
                 other: until for other, until in self._backoff_until.items() if until > now
             }

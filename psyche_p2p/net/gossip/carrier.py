@@ -1,4 +1,4 @@
-"""A bootstrap peer's part in the runs of its network: it forwards their gossip and is their hub.
+"""A bootstrap peer *carries* the runs of its network: it forwards their gossip and is their hub.
 
 Without this, two peers that reach only the bootstrap peer would never hear each other.
 """

@@ -1,8 +1,11 @@
 """The mesh that carries a run's gossip, over libp2p streams (docs/reference/protocol.md, "Gossip").
 
-A peer subscribes at each connected peer, and names the peers that it hears directly. An author
-sends a message to all its subscribers. A subscriber forwards it only after validating it, and only
-to those that do not hear the author: a small run thus sends each message once over each link.
+A peer subscribes at each connected peer. It *hears* the peers that have accepted its subscription,
+and tells each of them which peers it hears. An author sends a message to all its subscribers. A
+subscriber forwards the message only after validating it, and only to those of its own subscribers
+that do not hear the author. A small run thus sends each message once over each link.
+
+A *stranger* is a peer that is neither an established member of the run nor a bootstrap peer.
 
 The daemon's own gossipsub is off, because any stranger can fill its memory with subscriptions, and
 disconnecting the stranger frees none of it.
@@ -35,7 +38,10 @@ OnMessage = Callable[[PeerId, bytes], Awaitable[bool]]
 COPIES = 6
 """The expected number of neighbours that forward a message to a peer that lacks it."""
 FRESH_MS = 30_000
-"""The age up to which a forwarded frame is taken, and remembered so that none can be replayed."""
+"""The most milliseconds by which a forwarded frame's timestamp may differ from our clock.
+
+Frames are remembered for twice this time, so that none can be replayed.
+"""
 STRANGER_LIMITS = CallLimits(
     calls_per_s=50.0,
     burst_s=5.0,
@@ -44,13 +50,19 @@ STRANGER_LIMITS = CallLimits(
     bytes_per_s=MIB,
     total_bytes_per_s=4 * MIB,
 )
-"""The reads, and as many writes, that peers other than members and bootstrap peers can cause."""
+"""The limits on what strangers can make this peer read and, separately, write."""
 MAX_STRANGERS = 256
-"""Subscriptions at such peers. The oldest makes room, so that a joining peer is always heard."""
-_FRAME_COST_BYTES = 4096  # a small frame costs as much CPU as so many bytes
-_MAX_HEARD = 512  # peers that one subscription names
+"""The most strangers at which this peer is subscribed.
+
+Beyond that the oldest subscription is ended, so that a joining peer is always heard.
+"""
+_FRAME_COST_BYTES = 4096
+"""The least bytes that a frame counts as in the rate limits: even a tiny one costs CPU time."""
+_MAX_HEARD = 512
+"""The most peers that one subscription names as heard."""
 _READ_BYTES = 1 << 14
-_QUEUED_FRAMES = 1024  # for each subscriber
+_QUEUED_FRAMES = 1024
+"""The most frames that wait to be sent to one subscriber."""
 _MAX_SEEN = 1 << 16
 _TICK_S = 0.25
 _FIRST_RETRY_S = 0.5
@@ -66,7 +78,7 @@ class _Subscriber:
     heard: frozenset[PeerId]
     """The authors whose messages it gets directly, and which need no forwarding to it."""
     frames: deque[bytes] = field(default_factory=lambda: deque(maxlen=_QUEUED_FRAMES))
-    """A slow reader loses the oldest, which anti-entropy recovers."""
+    """The frames to send. A slow reader loses the oldest, and recovers them by anti-entropy."""
     has_frames: asyncio.Event = field(default_factory=asyncio.Event)
 
     def send(self, frame: bytes) -> None:
@@ -98,7 +110,7 @@ class Meshes:
         paths.host.handle(GOSSIP_PROTOCOL, self._on_stream, self.reading)
 
     async def pace(self, limiter: CallLimiter, stream: PeerStream, size_bytes: int) -> None:
-        """Delay a stranger's stream, and so the stranger, to its share of the limits."""
+        """Sleep until a stranger's bytes fit within its rate limit. Trusted peers never wait."""
         if not self.paths.is_trusted(stream.peer):
             cost = max(size_bytes, _FRAME_COST_BYTES)
             now_s = asyncio.get_running_loop().time()
@@ -111,10 +123,11 @@ class Meshes:
 
 
 class StreamMesh:
-    """One run's `Mesh`.
+    """One run's `Mesh`, over libp2p streams.
 
-    It subscribes at every connected peer if it `is_eager`, and else only at its own subscribers and
-    at trusted peers. The latter suits a bootstrap peer, whose connections belong to many runs.
+    An eager mesh subscribes at every connected peer. Otherwise it subscribes only at its own
+    subscribers and at trusted peers, which suits a bootstrap peer, whose connections belong to many
+    runs.
     """
 
     def __init__(self, meshes: Meshes, run_id: RunId, *, is_eager: bool = True) -> None:
@@ -184,6 +197,7 @@ class StreamMesh:
                     await self._meshes.pace(self._meshes.writing, stream, len(frame))
 
     async def _read_news(self, stream: PeerStream, subscriber: _Subscriber) -> None:
+        """Follow a subscriber's updates of the peers that it hears."""
         with suppress(*STREAM_ERRORS):
             async for raw in self._read_frames(stream, Subscription):
                 subscriber.heard = frozenset(decode(Subscription, raw).heard)
@@ -194,7 +208,8 @@ class StreamMesh:
         for peer, subscriber in self._subscribers.items():
             if peer == frame.author or frame.author in subscriber.heard:
                 continue
-            # Each of the subscriber's sources draws alike, so it gets about `COPIES` copies.
+            # Every peer that the subscriber hears forwards with probability `COPIES / sources`, so
+            # the subscriber gets about `COPIES` copies in all.
             sources = len(subscriber.heard)
             if sources <= COPIES or SYSTEM_ENTROPY.randrange(sources) < COPIES:
                 if encoded is None:
@@ -228,7 +243,7 @@ class StreamMesh:
                 telling = self._spawn(self._tell_heard(stream, source))
                 try:
                     async for raw in self._read_frames(stream, GossipFrame):
-                        if not source.is_accepted:
+                        if not source.is_accepted:  # the first frame is the empty acceptance
                             self._on_accepted(peer, source)
                         elif (frame := self._open_frame(raw, peer)) is not None:
                             await self._arrivals.put(frame)
@@ -242,7 +257,7 @@ class StreamMesh:
             self._set_accepted(source, is_accepted=False)
 
     def _on_accepted(self, peer: PeerId, source: _Source) -> None:
-        """Note that a peer has accepted our subscription, and end the oldest at strangers."""
+        """Note that a peer has accepted our subscription, and enforce `MAX_STRANGERS`."""
         source.retry_s = _FIRST_RETRY_S
         self._sources[peer] = self._sources.pop(peer)  # move it to the end, as the newest
         self._set_accepted(source, is_accepted=True)
@@ -252,6 +267,7 @@ class StreamMesh:
             for other_peer, other in self._sources.items()
             if other.is_accepted and not is_trusted(other_peer)
         ]
+        # End all subscriptions at strangers except for the newest `MAX_STRANGERS`.
         for oldest in strangers[:-MAX_STRANGERS]:
             assert oldest.task is not None, "it has been accepted"
             oldest.retry_s = _LAST_RETRY_S
@@ -264,6 +280,7 @@ class StreamMesh:
                 other.has_news.set()
 
     async def _tell_heard(self, stream: PeerStream, source: _Source) -> None:
+        """Send a source our subscription, and again whenever the peers that we hear change."""
         with suppress(*STREAM_ERRORS):
             while True:
                 source.has_news.clear()
@@ -274,7 +291,10 @@ class StreamMesh:
                 await asyncio.sleep(_TICK_S * max(1, len(heard) / COPIES))
 
     def _open_frame(self, raw: bytes, source: PeerId) -> GossipFrame | None:
-        """Return a frame that is fresh and new; raise WireError if its author did not sign it."""
+        """Decode a frame and remember it as seen; return None if it is stale or was seen before.
+
+        Raises WireError if it is malformed, or if its author did not sign it.
+        """
         frame = decode(GossipFrame, raw)
         now_ms = self._meshes.clock.time_ms()
         self._forget_old_frames(now_ms)

@@ -2,6 +2,10 @@
 
 Delivery is best-effort (messages that are not read in time are dropped); anti-entropy recovers the
 ones that matter. Messages are at most 64 KiB.
+
+A message's *author* is the peer that put it on the mesh, and is the one that is rate-limited and
+banned. The *sender* is the signer of the envelope inside. They differ when a peer passes on another
+peer's envelope.
 """
 
 from __future__ import annotations
@@ -29,7 +33,8 @@ INBOX_MESSAGES = 1024
 BAN_CHECK_S = 1.0
 # A peer with a newer protocol version is not penalized.
 _UNPENALIZED = (WireCode.UNKNOWN_VERSION, WireCode.UNKNOWN_KIND)
-_MAX_AUTHORS = 1024  # authors tracked; exceeds the members of any run
+_MAX_AUTHORS = 1024
+"""The most authors whose budgets, strikes and bans are tracked; more than any run has members."""
 _log = get_logger(__name__)
 
 
@@ -64,15 +69,19 @@ class GossipLimits:
     bytes_per_s: float = 1 << 20
     bytes_burst: int = 8 << 20
     remembered: int = 1 << 14
-    """Ids of accepted messages kept to recognise duplicates."""
+    """The number of accepted messages whose ids are kept to recognise duplicates."""
     max_strikes: float = 10.0
     """Strikes that ban an author: 1 per rejected message, 0.1 per message over the rate limit."""
     forgiven_per_s: float = 0.1
+    """The strikes that lapse per second."""
     ban_s: float = 300.0
 
 
 def everyone_is_a_member(_: PeerId) -> bool:
-    """Give every author its own rate limit; for runs whose members are not known yet."""
+    """Return True for any peer: the default `is_member`, for a run whose members are unknown.
+
+    Every author then has a rate limit of its own.
+    """
     return True
 
 
@@ -237,7 +246,8 @@ class GossipFilter:
     def remember(self, data: bytes, now: float) -> None:
         """Add an accepted message to the duplicate cache.
 
-        Entries expire, because consensus drops premature messages and relies on retransmission.
+        A copy counts as a duplicate only for `DUPLICATE_MS`. Consensus drops messages that arrive
+        too early, and relies on a later retransmission getting through.
         """
         message_id = hash_bytes(data)
         self._seen[message_id] = now
@@ -278,6 +288,7 @@ class GossipFilter:
         return validation, envelope
 
     def _budget(self, author: PeerId) -> _Budget:
+        """Return a member's own budget, created on first use, or the one that non-members share."""
         if not self._is_member(author):
             self._members.pop(author, None)
             return self._non_members

@@ -1,8 +1,11 @@
 """The pool of signed statements about open rounds and heights, grouped for anti-entropy (pure).
 
-A statement is an envelope. Its set is its round or, for votes and proposals, its height. The pool
-holds only members' statements in open sets, with a quota per sender: a second, conflicting
-statement must be kept as evidence, but not a thousandth.
+A statement is a signed envelope. Statements are grouped into *sets*: a round's commitments, a
+round's attestations, and a height's votes and proposals. A set is *open* while its round is open or
+its height is being decided.
+
+The pool holds only members' statements in open sets. Each sender has a quota, rather than a single
+slot, because a second, conflicting statement must be kept as evidence of misconduct.
 """
 
 from __future__ import annotations
@@ -35,14 +38,19 @@ from psyche_p2p.wire import (
 from psyche_p2p.wire.messages import Dispute, Receipt, Reduction, SumAttestation
 from psyche_p2p.wire.requests import PullRequest, StatementSet, Topic
 
-_MAX_IDS = 7000  # capacity of a PullRequest
+_MAX_IDS = 7000
+"""The most statement ids that fit into a `PullRequest`, and so the most statements in one set."""
 _MAX_PER_SENDER = {
     Topic.COMMITMENTS: 16,
     Topic.ATTESTATIONS: 64,
     Topic.VOTES: 128,
 }
+"""The most statements of one sender in one set, by the set's topic."""
 MAX_BYTES_PER_SENDER = 256 << 10
-"""Quota per set: four of the largest statements. Honest members send far less."""
+"""The most bytes of one sender's statements in one set.
+
+That is room for four statements of the largest size. Honest members send far less.
+"""
 _ROUND_TOPICS = (Topic.COMMITMENTS, Topic.ATTESTATIONS)
 
 
@@ -64,7 +72,7 @@ class Frontier:
     view: View
     rounds: tuple[tuple[EpochIndex, RoundIndex], ...]
     genesis: BlockHash | None = None
-    """Hash of the current genesis; statements signed under another are dropped."""
+    """The hash of the current genesis; statements signed under another genesis are dropped."""
     is_recovering: bool = False
     """True if this peer may have voted above the height that it is deciding."""
 
@@ -201,6 +209,7 @@ class StatementPool:
         return any(statement_id in bucket.held for bucket in self._sets.values())
 
     def _hold(self, opened: Envelope) -> bool:
+        """Store a statement and report it to `on_new`; False if it is irrelevant or over quota."""
         key = _key_of(opened)
         if opened.genesis != self._frontier.genesis or key is None or key not in self._sets:
             return False

@@ -17,7 +17,8 @@ from psyche_p2p.net.libp2p.multiaddr import Multiaddr, decode_multiaddr
 from psyche_p2p.wire import control
 from psyche_p2p.wire.framing import encode_frame, read_frame
 
-MAX_FRAME_BYTES = 4 << 20  # as much as the daemon takes over its socket
+MAX_FRAME_BYTES = 4 << 20
+"""The size limit of a message on the control socket, which is the daemon's own limit."""
 CALL_TIMEOUT_S = 10.0
 CONNECT_TIMEOUT_S = 10
 # Parts of go-libp2p's error texts, with a plainer wording. The daemon sends no error codes.
@@ -78,7 +79,8 @@ class ControlSocket:
         raw = [address.without_peer.to_bytes() for address in addresses]
         request = control.connect_request(peer, raw, timeout_s)
         try:
-            await self.ask(request, timeout_s + 2.0)  # the daemon's own timeout names the cause
+            # Wait a little longer than the daemon does, because its own timeout names the cause.
+            await self.ask(request, timeout_s + 2.0)
         except Unavailable as error:
             raise _connect_error(peer, addresses, error) from error
 

@@ -47,21 +47,34 @@ _FOLDER = "psyche-"
 FIRST_BACKOFF_S = 0.1
 LONGEST_BACKOFF_S = 30.0
 STEADY_AFTER_S = 30.0
-"""A daemon that has run this long counts as healthy, and its death starts the backoff anew."""
+"""The seconds after which a daemon counts as healthy, so that its death resets the backoff."""
 PROBE_EVERY_S = 10.0
+"""The seconds between requests that test whether the daemon hangs, and the deadline of each."""
 MAX_MEMORY_BYTES = 1 << 30
-"""The daemon normally needs under 100 MB, but a remote peer can make its old quic-go hoard more."""
+"""The resident memory above which the daemon is killed and restarted.
+
+It normally needs under 100 MB, but a remote peer can make its old quic-go hoard more.
+"""
 MEMORY_CHECK_S = 1.0
-_MAX_UNANSWERED = 3  # consecutive probes; a single miss may be due to a system suspend
+_MAX_UNANSWERED = 3
+"""The unanswered probes in a row that count as a hang. One alone may be due to a suspend."""
 _KEPT_LINES = 50
+"""The number of the daemon's latest output lines that are kept for error messages."""
 _MAX_LINE = 4096
 _LOOPBACK = (parse_multiaddr("/ip4/127.0.0.1/tcp/0"), parse_multiaddr("/ip6/::1/tcp/0"))
 _CONTROL_SOCKET = "control.sock"
 _KEY_FILE = "peer.key"
 _CONFIG_FILE = "config.json"
 _WITHOUT_RELAY = b'{"Relay": {"Enabled": false}}'
-"""With -relay=0 alone, p2pd still relays for any stranger. Hubs have a relay of their own."""
-_MAX_FOLDER_PATH = 80  # sun_path has 104 bytes on macOS, and no socket's name has over 20
+"""The content of the daemon's configuration file, which switches libp2p's relay off.
+
+With the flag -relay=0 alone, p2pd still relays for any stranger. Our hubs splice streams instead.
+"""
+_MAX_FOLDER_PATH = 80
+"""The most characters in the path of the sockets' directory.
+
+A Unix socket's whole path may have 104 bytes on macOS, and no socket of ours has a name of over 20.
+"""
 _log = get_logger(__name__)
 
 
@@ -135,7 +148,7 @@ class Daemon:
         return self.config.announce or expand_wildcards(self.listen)
 
     async def running(self, after_generation: int = -1) -> int:
-        """Wait until a generation later than `after_generation` runs, and return it."""
+        """Wait until a process later than `after_generation` runs, and return its generation."""
         async with self._changed:
             await self._changed.wait_for(
                 lambda: self._is_running and self.generation > after_generation
@@ -267,6 +280,7 @@ class Daemon:
         _kill(pid, signal.SIGKILL)
 
     async def _announce(self, *, is_running: bool) -> None:
+        """Record that a new process runs, or that the process has died, and wake all waiters."""
         self._lines.clear()
         async with self._changed:
             self._is_running = is_running
@@ -409,6 +423,7 @@ def _remove_abandoned(parent: Path) -> None:
         with suppress(OSError):
             if not (folder / _CONTROL_SOCKET).is_socket():
                 continue  # not a daemon's directory, or only just created
+            # Locking raises OSError if a living peer owns the directory, which is then left alone.
             os.close(_lock_folder(folder))
             shutil.rmtree(folder, ignore_errors=True)
 

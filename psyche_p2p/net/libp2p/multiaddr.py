@@ -17,7 +17,9 @@ from psyche_p2p.wire.framing import decode_varint, encode_varint
 
 EXAMPLE = "/ip4/203.0.113.7/tcp/4001/p2p/12D3KooW..."
 _MAX_TEXT = 1024
+"""The most characters in the text form of an address."""
 _UNIX_CODE = 400
+"""The multicodec code of the protocol /unix."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +115,7 @@ class Multiaddr:
 
     @property
     def is_public(self) -> bool:
-        """True for a globally routable address, and for a name."""
+        """True for a globally routable IP address, and for any DNS name."""
         return self.ip is None or (self.ip.is_global and not self.ip.is_multicast)
 
     @property

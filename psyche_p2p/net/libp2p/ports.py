@@ -1,4 +1,4 @@
-"""The one port of a peer: choosing it, listing its addresses, and probing another's."""
+"""A peer's one port number, for TCP and QUIC: choosing it, listing its addresses, and probing."""
 
 from __future__ import annotations
 
@@ -18,14 +18,16 @@ EVERY_ADDRESS = (parse_multiaddr("/ip4/0.0.0.0/tcp/0"), parse_multiaddr("/ip6/::
 _FAMILIES = {"ip4": socket.AF_INET, "ip6": socket.AF_INET6}
 _KINDS = {"tcp": socket.SOCK_STREAM, "udp": socket.SOCK_DGRAM}
 _NOT_HERE = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT, errno.EINVAL)
+"""The errors of `bind` that mean that this machine lacks the address, or its address family."""
 _PORT_DRAWS = 20
+"""The retries with which to find a port number that is free for all transports and addresses."""
 # multistream-select 1.0: both sides begin with this (length-prefixed) line
 _MULTISTREAM_HEADER = b"\x13/multistream/1.0.0\n"
 _LISTEN_EVERYWHERE = " or ".join(str(address) for address in EVERY_ADDRESS)
 
 
 def reserve_ports(addresses: Sequence[Multiaddr]) -> tuple[Multiaddr, ...]:
-    """Replace each port 0 with one that is free for TCP and QUIC, which a restarted daemon keeps.
+    """Replace each port 0 with a number that is free for TCP and QUIC, to be kept across restarts.
 
     The daemon itself would not notice a port in use: it shares TCP ports with other daemons of the
     same user (SO_REUSEPORT) and starts if any one address works. Addresses that this machine lacks
@@ -40,7 +42,8 @@ def reserve_ports(addresses: Sequence[Multiaddr]) -> tuple[Multiaddr, ...]:
 def _reserve(addresses: Sequence[Multiaddr]) -> tuple[Multiaddr, ...]:
     reserved: list[Multiaddr] = []
     missing: list[Multiaddr] = []
-    drawn = 0  # the kernel draws a port for the first address that has 0, and the others share it
+    # The kernel draws a port for the first address with port 0, and later such addresses share it.
+    drawn = 0
     for address in addresses:
         port = _free_port(address.with_port(address.port or drawn))
         if port is None:
@@ -123,7 +126,10 @@ async def is_libp2p_at(address: Multiaddr, timeout_s: float) -> bool:
 
 
 def _free_port(address: Multiaddr) -> int | None:
-    """Return the port that binding yields; None if this machine lacks the address."""
+    """Bind to an address and release it again; return the port, or None if the address is absent.
+
+    For port 0 the kernel draws a free port. Raises ResourceError if the port is taken or forbidden.
+    """
     (family, host), (transport, _) = address.parts[:2]
     if family not in _FAMILIES:
         raise ConfigError(f"{address} is a name, not an address to listen on", _LISTEN_EVERYWHERE)

@@ -26,7 +26,9 @@ from psyche_p2p.wire import control, encode_frame
 from psyche_p2p.wire.framing import read_frame
 
 _LAN_HEAD_START_S = 0.25
+"""The seconds for which LAN addresses are dialed alone, before the next group is tried too."""
 _QUIC_HEAD_START_S = 2.0
+"""The seconds for which QUIC is dialed, before public TCP addresses are tried too."""
 _WARNINGS_PER_S = 0.1
 _REGISTER_TIMEOUT_S = 120.0
 _log = get_logger(__name__)
@@ -64,13 +66,17 @@ class StreamHost:
     def __init__(self, daemon: Daemon) -> None:
         self.daemon = daemon
         self.members: frozenset[PeerId] = frozenset()
-        """Established members of the run. Other callers share limits by address."""
+        """The run's established members, each with limits of its own.
+
+        These are participants that have voting rights or accepted work. All other callers are
+        *guests*, which share limits by address.
+        """
         self.connections: dict[PeerId, Multiaddr] = {}
         """The remote address of each connected peer, as of the last `refresh`."""
         self.heard: set[tuple[PeerId, Multiaddr]] = set()
         """The connections that delivered bytes since this set was cleared."""
         self.sent_bytes = 0
-        """The payload of all streams. Packet headers and DHT calls do not pass through here."""
+        """The bytes written to all streams. Packet headers and DHT calls are not counted."""
         self.received_bytes = 0
         self._handlers: dict[str, tuple[Callable[[PeerStream], Awaitable[None]], CallLimiter]] = {}
         self._warnings = TokenBucket(_WARNINGS_PER_S, 1)
@@ -117,7 +123,8 @@ class StreamHost:
                 await asyncio.wait(dials[-1:], timeout=head_start_s)
                 if any(dial.done() and dial.exception() is None for dial in dials):
                     break
-            if dials:  # the daemon answers for the earlier groups in the last one too
+            # The daemon's answer to the last dial also covers the addresses of the earlier groups.
+            if dials:
                 await asyncio.wait(dials[-1:])
             if peer in await self.refresh():
                 return

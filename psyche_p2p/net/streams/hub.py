@@ -1,5 +1,9 @@
 """The hub protocols, both ends: hole punching, spliced streams and dial-back.
 
+A *hub* is a peer that others can dial, and that helps two peers behind NAT to reach each other. In
+a *hole punch* it tells each the other's address, and both dial at once. If that fails it *splices*:
+it copies bytes between a stream to each. In a *dial-back* it tests whether a caller can be dialed.
+
 A hub acts only on connections that it already has, and states only addresses that it observes, so
 a caller cannot aim it or another peer at a third party (docs/reference/protocol.md, "Hubs").
 """
@@ -36,7 +40,7 @@ SPLICE_LIMITS = CallLimits(
     bytes_per_s=32e6,
     total_bytes_per_s=128e6,
 )
-"""A spliced stream holds at most two reads of 128 KiB in memory."""
+"""The limits on spliced streams. Each stream holds at most two reads of 128 KiB in memory."""
 DIAL_BACK_LIMITS = CallLimits(calls_per_s=0.5, burst_s=16.0, concurrent_calls=8, total_calls=32)
 _DIAL_BACK_S = 4.0
 
@@ -45,7 +49,7 @@ class Hub:
     """The service that a peer offers to pairs of peers that are both connected to it."""
 
     def __init__(self, host: StreamHost, is_listed: Callable[[PeerId], bool]) -> None:
-        """A pair is served only if one of the two `is_listed`: is in one of this peer's runs."""
+        """`is_listed` says whether a peer is in one of this hub's runs; one of a pair must be."""
         self._host = host
         self._is_listed = is_listed
         self._splices = CallLimiter(SPLICE_LIMITS)
@@ -113,9 +117,10 @@ async def ask_hub(
 
 
 def require_observable(address: bytes, hub: PeerStream) -> Multiaddr:
-    """Decode an address that a hub claims to observe; raise RemoteError if it cannot have.
+    """Decode an address that a hub claims to observe; raise RemoteError if that is impossible.
 
-    A hub on the internet sees no private address, so it cannot point this peer at its LAN.
+    A hub on the internet sees no private address. Refusing one keeps the hub from making this peer
+    dial machines in this peer's own LAN.
     """
     try:
         observed = decode_multiaddr(address)

@@ -1,4 +1,8 @@
-"""This peer's own addresses, and whether other peers can dial them, which makes it a hub."""
+"""This peer's own addresses, and whether other peers can dial them, which makes it a hub.
+
+In a *dial-back*, this peer asks a connected peer to dial it, and learns the address that the other
+peer sees (`hub.py`).
+"""
 
 from __future__ import annotations
 
@@ -16,8 +20,9 @@ from psyche_p2p.wire.requests import HubRequest
 
 _CHECK_S = 2.0
 _RETEST_S = {True: 600.0, False: 60.0, None: 10.0}
-"""The time until the next dial-back, after one that succeeded, failed, or got no answer."""
+"""The seconds until the next dial-back, after one that succeeded, failed, or got no answer."""
 _HELPERS = 2
+"""The most peers that are asked for a dial-back in one test."""
 _log = get_logger(__name__)
 
 
@@ -69,7 +74,10 @@ class OwnAddress:
 
     @property
     def is_hidden(self) -> bool:
-        """True if other peers cannot dial this one, which must then not store DHT records."""
+        """True if this peer is probably unreachable, and so must not store DHT records for others.
+
+        A seed, which has no other bootstrap peer, is hidden only if it is configured as private.
+        """
         if self._host.daemon.config.is_private:
             return True
         is_online = any(address.is_public for address in self._host.connections.values())
@@ -113,7 +121,10 @@ class OwnAddress:
         return results[-1] if results else None
 
     def _choose_helpers(self) -> dict[PeerId, Multiaddr]:
-        """Draw known peers from the farthest scope: a dial from the LAN proves little."""
+        """Draw the peers to ask for a dial-back: public IPv4 ones, else other public, else LAN.
+
+        A dial from the LAN proves little about whether peers on the internet can reach this one.
+        """
         connections = [
             (peer, address)
             for peer, address in self._host.connections.items()

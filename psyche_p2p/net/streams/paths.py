@@ -3,6 +3,10 @@
 A connection is used whichever side opened it. Without one, this peer dials the known addresses and
 asks a hub for a hole punch. If neither succeeds quickly, streams go through a hub until a later
 attempt does (docs/reference/protocol.md, "Streams").
+
+`hub.py` explains hubs, hole punches and splices. The *seeds* are this peer's bootstrap peers. A
+peer is *listed* if a DHT lookup has found its record in one of this peer's runs, and *known* if it
+is listed or a seed.
 """
 
 from __future__ import annotations
@@ -35,6 +39,7 @@ from psyche_p2p.net.tasks import cancel_all, report_bug, spawn
 from psyche_p2p.wire.requests import GOSSIP_PROTOCOL, HubRequest, Introduction, Service
 
 TICK_S = 1.0
+"""The seconds between two *ticks*, in which connections are checked and repaired."""
 SILENT_TICKS = {"quic": 7, "tcp": 30}
 """Ticks without a byte after which a connection is dead, by its transport.
 
@@ -42,25 +47,35 @@ A tick needs this peer's event loop and its daemon, so a stall of either kills n
 TCP a ping waits behind queued data, and a lost NAT mapping resets the connection anyway.
 """
 MAX_ADDRESSES = 8
-"""The addresses of one record that are dialed."""
+"""The most addresses from one peer's record that are dialed."""
 _SERVICES = {service: f"/psyche/{service.name.lower()}/1" for service in Service}
 _PING = "/ipfs/ping/1.0.0"  # libp2p's echo, which the other daemon answers by itself
 _PING_BYTES = 32
 _PING_S = 2.0
 _MEASURED_BYTES = 1 << 20
+"""The bytes that `measure` has a peer echo, to estimate the bandwidth."""
 _MAX_LISTED = 4096
-_KEPT_HUBS = 4  # to which this peer stays connected
-_ASKED_HUBS = 4  # for one punch or splice
-_DIAL_HEAD_START_S = 0.3  # before a hole punch is tried as well
-_PUNCH_TIMEOUT_S = 4  # after 5 s libp2p would refuse to dial the address again for a while
-_SPLICE_AFTER_S = 1.5  # the wait for a direct connection, if a hub could be used instead
-# The backoff between attempts at a direct connection. With a spliced path there is less hurry.
+_KEPT_HUBS = 4
+"""The number of listed hubs to which this peer stays connected."""
+_ASKED_HUBS = 4
+"""The most hubs that are asked for one hole punch or one splice."""
+_DIAL_HEAD_START_S = 0.3
+"""The seconds that a plain dial gets before a hole punch is tried as well."""
+_PUNCH_TIMEOUT_S = 4
+"""The timeout of a hole punch's dial. After 5 s, libp2p would refuse that address for a while."""
+_SPLICE_AFTER_S = 1.5
+"""The seconds that `open` waits for a direct connection, if a hub could be used instead."""
+# The backoff between attempts at a direct connection. It grows to `_MAX_RETRY_S` or, while a hub
+# provides a path and there is less hurry, to `_MAX_UPGRADE_S`.
 _FIRST_RETRY_S = 0.5
 _MAX_RETRY_S = 4.0
 _MAX_UPGRADE_S = 30.0
-_SUSPECT_AFTER_S = 5.0  # a newer hub is not blamed for a failed call
-_STALE_S = 60.0  # a hub that no lookup has found for so long is chosen last
-_FORGET_S = 600.0  # an unused route is then deleted
+_SUSPECT_AFTER_S = 5.0
+"""The seconds after choosing or blaming a hub during which a failed call is not blamed on it."""
+_STALE_S = 60.0
+"""The seconds after which a hub that no lookup has found again is chosen last."""
+_FORGET_S = 600.0
+"""The seconds past its retry time after which an unused route is deleted."""
 _SPLICED_LIMITS = CallLimits(burst_s=5.0, concurrent_calls=512, total_calls=4096)
 _log = get_logger(__name__)
 
@@ -96,8 +111,9 @@ class _Route:
     """The hub that splices the streams to this peer, while there is no direct connection."""
     spliced: WeakSet[Stream] = field(default_factory=WeakSet)
     spliced_at_s: float = 0.0
+    """When `hub` was chosen, or was last blamed for a failed call."""
     failed_as_hub_at_s: float = -math.inf
-    """When this peer last failed as a hub to others. Hubs are asked in this order."""
+    """When the route's peer last failed us as a hub. The most recent failure is asked last."""
     pinging: asyncio.Task[None] | None = None
     """None while the peer is not connected."""
     pinged: Multiaddr | None = None
@@ -124,12 +140,16 @@ class Paths:
         self.host = StreamHost(daemon)
         self.hub = hubs.Hub(self.host, self._is_relayed)
         self.admitted: frozenset[PeerId] | None = None
-        """The participants of an invited run; any stranger can list itself in the DHT."""
+        """The peers for which this one acts as a hub; None to serve every listed peer.
+
+        A run by invitation sets its participants here, since any stranger can list itself in the
+        DHT.
+        """
         self.own = OwnAddress(self.host, self._is_known, is_seed=not self._seeds)
         self.on_new_path: list[Callable[[PeerId], None]] = []
         """Called when a peer is reached anew, so that earlier failures no longer count."""
         self.lost = set(self._seeds)
-        """Bootstrap peers whose connection has broken. `Discovery` removes those it meets again."""
+        """Bootstrap peers that are not met yet, or were disconnected; `Discovery` removes them."""
 
     async def __aenter__(self) -> Self:
         self.hub.start()
@@ -176,7 +196,8 @@ class Paths:
             return
         _log.warning("calls through a hub fail", hub=short_id(route.hub), peer=short_id(peer))
         self._route(route.hub).failed_as_hub_at_s = route.spliced_at_s = _now()
-        if self._rank_hubs(peer)[:1] != [route.hub]:  # a suspect hub is still better than none
+        # Leave the hub unless it still ranks first: a suspect hub is better than none.
+        if self._rank_hubs(peer)[:1] != [route.hub]:
             route.leave_hub()
 
     # Known peers
@@ -210,9 +231,10 @@ class Paths:
         return paths
 
     async def measure(self, peer: PeerId) -> tuple[float, float]:
-        """Return the round trip to a connected peer, and the bytes a second that it echoes."""
+        """Return a connected peer's round-trip time in seconds, and its echo's bytes per second."""
         with closing(await self.host.open(peer, _PING)) as stream:
             seconds = []
+            # Two small echoes measure the round trip, and the last, large one the bandwidth.
             for size in (_PING_BYTES, _PING_BYTES, _MEASURED_BYTES):
                 began_s = _now()
                 await asyncio.gather(stream.write(bytes(size)), stream.read_exactly(size))
@@ -312,12 +334,19 @@ class Paths:
             _log.debug("no direct connection", peer=short_id(peer), cause=error.cause)
 
     async def _punch(self, peer: PeerId, observed: Multiaddr) -> None:
-        """Dial a peer where a hub sees it, while it does the same. Only QUIC crosses NAT so."""
+        """Dial a peer at the address that a hub observes, while that peer dials this one.
+
+        A public address is dialed over QUIC, because only QUIC gets through NAT in this way.
+        """
         address = observed.as_quic if observed.is_public else observed
         await self.host.dial(peer, [address], _PUNCH_TIMEOUT_S)
 
     async def _on_punch(self, stream: PeerStream) -> None:
-        """Dial a caller, if a chosen hub asks. A peer that can be dialed has no need to."""
+        """Do the callee's half of a hole punch: dial the caller that a hub introduces.
+
+        Only a trusted or chosen hub is obeyed. If this peer is a hub itself, it does nothing,
+        because the caller can dial it.
+        """
         introduction = await stream.receive(Introduction)
         stream.abort()
         is_chosen = self.is_trusted(stream.peer) or stream.peer in self._choose_hubs()
@@ -413,7 +442,8 @@ class Paths:
             self._notify(peer)
         if route.pinging is None or route.pinging.done():
             route.pinging = self._spawn(self._ping(peer, route))
-        # a new connection does not vouch for an old one, which libp2p would go on preferring
+        # Judge the connection that carries the pings. Bytes on a newer connection do not show that
+        # an older one is alive, and libp2p would go on preferring the older one.
         address = route.pinged or address
         if (peer, address) in self.host.heard:
             route.silent_ticks = 0

@@ -25,7 +25,11 @@ ANSWER_TIMEOUT_S = 10.0
 STREAM_ERRORS = (PsycheError, OSError, asyncio.TimeoutError)
 """The ways in which a stream, or the peer at its other end, can fail."""
 READ_BYTES = 128 << 10
-_IDLE_S = 330.0  # gRPC closes an idle connection of members after 300 s
+_IDLE_S = 330.0
+"""The seconds without traffic after which a splice ends.
+
+This is longer than the 300 s after which gRPC itself closes an idle connection of members.
+"""
 _BACKLOG = 1024
 _ACCEPT_RETRY_S = 0.1
 _log = get_logger(__name__)

@@ -1,8 +1,9 @@
 """Authentication on the bulk plane: pinned certificates, mutual TLS and per-call gates.
 
-A member trusts the certificates of the current members and no CA. An open channel outlives that
-list, and a trusted certificate could sign another, so each call is also checked against the
-fingerprint that its channel was opened with.
+A member trusts the certificates of the current members and no CA. The TLS handshake alone is not
+enough: a channel stays open after its peer has left that list, and a trusted certificate could sign
+another one. So a *gate* checks on each call that the fingerprint of the caller's certificate is
+still a member's.
 
 gRPC can reload the list per handshake (`dynamic_ssl_server_credentials`), but that has a
 use-after-free (github.com/grpc/grpc/issues/36693): a thousand simultaneous connections crashed the
@@ -65,7 +66,10 @@ class MemberTrust:
         self._clock = clock
         self._snapshot = _Snapshot({}, b"")
         self.guests: frozenset[PeerId] = frozenset()
-        """Members that any identity can become: they have no voting rights and no accepted work."""
+        """The trusted peers that have neither voting rights nor accepted work.
+
+        Any new identity can get this far, so together they get only half of the slots for calls.
+        """
 
     def replace(self, members: Iterable[PinnedCertificate]) -> None:
         """Replace the trusted certificates, effective from the next handshake and call."""
@@ -180,7 +184,11 @@ class AddressGate:
 
 
 class PassGate(AddressGate):
-    """A gate that admits callers whose joiner pass, or lack of one, satisfies a check."""
+    """A gate that admits joiners by their *pass*, a signed proof that they may download.
+
+    `require_invited` gets the caller's pass, or None if it sent none, and raises to refuse the
+    call.
+    """
 
     def __init__(self, require_invited: Callable[[JoinerPass | None], None]) -> None:
         self._require_invited = require_invited

@@ -2,6 +2,9 @@
 
 The names match proto/psyche/v1/bulk.proto. All translation between gRPC status codes and this
 package's errors happens here.
+
+A long response is streamed in *pieces* of up to 1 MiB, which are unrelated to the pieces of a
+sharded update. A limit on a response's pieces thus bounds its size.
 """
 
 from __future__ import annotations
@@ -21,25 +24,33 @@ PASS_METADATA = "psyche-pass-bin"
 MIB = 1 << 20
 MAX_REQUEST_BYTES = 512 << 10
 MAX_REPLY_BYTES = max_encoded_bytes(ChunkManifest)
-"""Larger than a chunk. Longer messages are rejected before they are read."""
+"""The size limit of one response message: the largest manifest, which is larger than a chunk.
+
+Longer messages are rejected before they are read.
+"""
 MAX_CHUNKS_PER_CALL = 64
 MAX_BLOCKS_PER_CALL = 256
 MAX_ANCHORS_PER_CALL = 64
 MAX_ANCHOR_PIECES = 9
-"""Pieces of 1 MiB: a response ends with the anchor that fills its first piece."""
+"""The most pieces of an `Anchors` response.
+
+The server adds anchors until it has 1 MiB, so all further pieces belong to the last anchor.
+"""
 MAX_HASHES_PER_CALL = 1024
 MAX_DESCRIPTION_PIECES = 3
-"""Pieces of 1 MiB; a config and a genesis of 256 members may take one each."""
+"""The most pieces of a run's description. A config and a 256-member genesis may fill one each."""
 MAX_DOCUMENT_PIECES = 10
-"""Pieces of a data manifest or a schema."""
+"""The most pieces of a `DataFiles` or `Schema` response: a data manifest or a model's schema."""
 MAX_DATA_PIECES = 64
-"""Pieces of a data manifest, or of the hashes of a 128 GB file."""
+"""The most pieces of a `Data` response: a data manifest, or the chunk hashes of a 128 GB file."""
 MAX_EXCERPT_PIECES = 4
-"""Pieces of one stripe and the table of a shard's stripes."""
+"""The most pieces of an `Excerpt` response: the table of a shard's stripes, and one stripe."""
 MAX_OFFERS = 64
+"""The most parameter snapshots that one description of a run may offer."""
 MAX_PULLED_BYTES = 8 * MIB
-"""Size limit of one anti-entropy pull; the next pull fetches the rest."""
+"""The most bytes of statements in one anti-entropy pull; the next pull fetches the rest."""
 MAX_PULLED_STATEMENTS = 4096
+"""The most statements that a peer accepts in one pull, and also in one push."""
 
 _METADATA_BYTES = 8 << 10
 _CONNECT_MS = 10_000
@@ -65,7 +76,7 @@ class NotHeld(Unavailable):
 
 
 class NotAdmitted(RemoteError):
-    """The peer does not serve us."""
+    """The called peer refuses to serve us. This is how a caller sees the peer's `NotTrusted`."""
 
 
 class UnknownRun(RemoteError):
@@ -77,7 +88,7 @@ class Misbehaviour(RemoteError):
 
 
 class NotTrusted(Unavailable):
-    """The caller is not authorized."""
+    """Raised in the server for a caller that is not authorized, which then gets `NotAdmitted`."""
 
 
 def from_rpc_error(peer: str, error: grpc.aio.AioRpcError) -> PsycheError:
