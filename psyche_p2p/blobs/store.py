@@ -39,11 +39,11 @@ from psyche_p2p.wire import ChunkManifest, encode
 _READ_FLAGS = os.O_RDONLY | os.O_CLOEXEC | os.O_NOFOLLOW
 _READ_ONLY = 0o444
 _NO_LIMIT = 2**63 - 1
-_RESERVE = 8
+_RESERVE_DIVISOR = 8
 """The budget divided by this is kept for blobs made on this machine; downloads cannot use it."""
-_SPARE = 64
+_SPARE_DIVISOR = 64
 """An eviction tries to free the budget divided by this, in addition to the space that is needed."""
-_OTHERS = 8
+_GROWTH_FACTOR = 8
 """All processes together are assumed to add at most this many bytes for each that this one adds."""
 _LAST_ROUNDS = 4
 """The number of latest rounds whose blobs are never evicted, because they may be in progress."""
@@ -86,7 +86,7 @@ class BlobStore:
 
     def measure_bytes(self) -> int:
         """Return the disk usage; a partial blob counts at its full size."""
-        return sum(holding.size_bytes for holding in _list_holdings(self._folders))
+        return sum(stored.size_bytes for stored in _list_stored(self._folders))
 
     def add(self, sealed: SealedBlob) -> BlobHash:
         """Store a local blob, waiting if another process is writing the same one."""
@@ -107,7 +107,7 @@ class BlobStore:
         Raises Unavailable if another process is fetching it. The caller must close the partial
         blob, after `publish` if nothing is missing.
         """
-        return self._open(manifest, self.max_bytes - self.max_bytes // _RESERVE, wait=False)
+        return self._open(manifest, self.max_bytes - self.max_bytes // _RESERVE_DIVISOR, wait=False)
 
     def publish(self, partial: PartialBlob) -> BlobHash:
         """Move a complete blob into place, where it can be read and served."""
@@ -215,18 +215,18 @@ class BlobStore:
                 partial.remove()
                 partial.close()
                 return None
-            self._find_room(partial.manifest.size_bytes, max_bytes, blob_hash)
+            self._evict_if_needed(partial.manifest.size_bytes, max_bytes, blob_hash)
             partial.reserve()
         partial.resume()  # outside the store's lock: it may hash gigabytes
         return partial
 
-    def _find_room(self, wanted: int, max_bytes: int, keep: BlobHash) -> None:
+    def _evict_if_needed(self, wanted: int, max_bytes: int, keep: BlobHash) -> None:
         """Make room for `wanted` bytes of the blob `keep`, if an estimate says that it is needed.
 
         `_make_room` scans the whole store, which is too slow to do for every blob.
         """
         self._added_bytes += wanted
-        if self._counted_bytes + _OTHERS * self._added_bytes > max_bytes:
+        if self._counted_bytes + _GROWTH_FACTOR * self._added_bytes > max_bytes:
             self._counted_bytes = wanted + _make_room(self._folders, wanted, max_bytes, keep)
             self._added_bytes = 0
 
@@ -267,7 +267,7 @@ def remove_blob(folders: StoreFolders, blob_hash: BlobHash) -> None:
 
 
 @dataclass(frozen=True, slots=True, order=True)
-class _Holding:
+class _StoredBlob:
     """One complete or partial blob on disk. Instances sort in the order of eviction."""
 
     last_round: int
@@ -284,36 +284,36 @@ def _make_room(folders: StoreFolders, wanted: int, max_bytes: int, keep: BlobHas
     Call with the store's lock held. `keep`, the blob that needs the space, is neither counted nor
     evicted.
     """
-    holdings = [held for held in _list_holdings(folders) if held.blob_hash != keep]
-    held_bytes = sum(holding.size_bytes for holding in holdings)
+    all_stored = [held for held in _list_stored(folders) if held.blob_hash != keep]
+    held_bytes = sum(stored.size_bytes for stored in all_stored)
     excess = held_bytes + wanted - max_bytes
     if excess <= 0:
         return held_bytes
     # `ALWAYS` is left out: if it counted as the newest round, the open rounds would look old.
-    rounds = (holding.last_round for holding in holdings if holding.last_round != ALWAYS)
+    rounds = (stored.last_round for stored in all_stored if stored.last_round != ALWAYS)
     newest = max(rounds, default=_NO_ROUND)
     first_kept = max(0, newest + 1 - _LAST_ROUNDS)
     candidates = sorted(
-        holding for holding in holdings if _is_evictable(folders, holding, first_kept)
+        stored for stored in all_stored if _is_evictable(folders, stored, first_kept)
     )
-    if excess > sum(holding.size_bytes for holding in candidates):
+    if excess > sum(stored.size_bytes for stored in candidates):
         raise _no_room(wanted, max_bytes)
     # Free more than is needed, so that each of the next blobs does not cause another eviction.
-    goal_bytes = max_bytes - wanted - max_bytes // _SPARE
-    for holding in candidates:
+    goal_bytes = max_bytes - wanted - max_bytes // _SPARE_DIVISOR
+    for stored in candidates:
         if held_bytes <= goal_bytes:
             break
-        if _evict(folders, holding):
-            held_bytes -= holding.size_bytes
+        if _evict(folders, stored):
+            held_bytes -= stored.size_bytes
     if held_bytes + wanted > max_bytes:  # another process has just locked a candidate
         raise _no_room(wanted, max_bytes)
     return held_bytes
 
 
-def _is_evictable(folders: StoreFolders, holding: _Holding, first_kept: int) -> bool:
-    if holding.last_round >= first_kept:
+def _is_evictable(folders: StoreFolders, stored: _StoredBlob, first_kept: int) -> bool:
+    if stored.last_round >= first_kept:
         return False
-    return not holding.is_partial or not is_locked(folders.partial(holding.blob_hash))
+    return not stored.is_partial or not is_locked(folders.partial(stored.blob_hash))
 
 
 def _no_room(wanted: int, max_bytes: int) -> StorageError:
@@ -324,22 +324,22 @@ def _no_room(wanted: int, max_bytes: int) -> StorageError:
     )
 
 
-def _evict(folders: StoreFolders, holding: _Holding) -> bool:
+def _evict(folders: StoreFolders, stored: _StoredBlob) -> bool:
     """Delete a blob; return False if it is partial and another process has locked it."""
-    if holding.is_partial:
-        if not try_remove_partial(folders.partial(holding.blob_hash)):
+    if stored.is_partial:
+        if not try_remove_partial(folders.partial(stored.blob_hash)):
             return False
     else:
-        remove_blob(folders, holding.blob_hash)
-    _log.debug("blob evicted", blob=short_id(holding.blob_hash), size_bytes=holding.size_bytes)
+        remove_blob(folders, stored.blob_hash)
+    _log.debug("blob evicted", blob=short_id(stored.blob_hash), size_bytes=stored.size_bytes)
     return True
 
 
-def _list_holdings(folders: StoreFolders) -> list[_Holding]:
+def _list_stored(folders: StoreFolders) -> list[_StoredBlob]:
     try:
         pinned = folders.pinned()
         complete = [
-            _Holding(
+            _StoredBlob(
                 pinned.get(blob_hash, _NO_ROUND),
                 status.st_mtime_ns,
                 blob_hash,
@@ -349,7 +349,7 @@ def _list_holdings(folders: StoreFolders) -> list[_Holding]:
             for blob_hash, status in folders.list_blobs()
         ]
         partial = [
-            _Holding(
+            _StoredBlob(
                 pinned.get(blob_hash, _NO_ROUND),
                 status.st_mtime_ns,
                 blob_hash,

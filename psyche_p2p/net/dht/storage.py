@@ -68,11 +68,11 @@ class BoundedStorage:
         if expires_at_s < time.time():
             return False
         if stored is None or isinstance(stored.value, bytes):
-            has_slot = self._has_slot_for_key(key, subkey)
+            has_slot = self._claim_slot_for_key(key, subkey)
             return has_slot and bool(self._store_subkey(key, subkey, value, expires_at_s))
         entries = stored.value
         _drop_postdated(entries)
-        if not self._has_slot(entries, subkey):
+        if not self._claim_slot(entries, subkey):
             return False
         if expires_at_s > entries.latest_expiration_time:
             self._store(key, entries, expires_at_s)  # the key lives as long as its last entry
@@ -81,14 +81,14 @@ class BoundedStorage:
             _compact_expiries(storage)
         return is_new
 
-    def _has_slot(self, entries: Any, subkey: bytes) -> bool:
+    def _claim_slot(self, entries: Any, subkey: bytes) -> bool:
         """Find a slot for an entry, evicting another if the key is full; False if it gets none."""
         if subkey in entries or len(entries) < MAX_ENTRIES:
             return True
         late = list(entries.data)[MAX_ENTRIES // 2 :]  # the dict is in the order of arrival
         return self._replace_one(entries, late, subkey, is_ours=subkey == self._own)
 
-    def _has_slot_for_key(self, key: int, subkey: bytes) -> bool:
+    def _claim_slot_for_key(self, key: int, subkey: bytes) -> bool:
         """Find a slot for a new key, evicting another if the node is full; False if it gets none.
 
         A key under which this peer has an entry of its own is never evicted.

@@ -20,6 +20,10 @@ MAX_REMEMBERED = 4096
 """The most sources, and separately the most bans, that a `SourceBook` remembers."""
 LONGEST_STALL_S = 30.0
 """The most seconds that a slow source gets to deliver one chunk."""
+_STALL_FACTOR = 4
+"""A source may take this many times its usual time for a chunk, up to `LONGEST_STALL_S`."""
+_FIRST_ORDER_CHUNKS = 2
+"""The chunks in an order to a source that is not measured yet. A short order measures it soon."""
 _SMOOTHING = 0.2
 """The weight of the newest measurement in the moving average of a source's time per byte."""
 _FIRST_RETRY_S = 0.5
@@ -130,7 +134,7 @@ class PlanRules:
     stall_s: float = 5.0
     """The seconds without a chunk after which a source counts as stalled.
 
-    A slow source gets 4 times its usual time per chunk if that is longer, up to `LONGEST_STALL_S`.
+    A slow source gets longer: see `_STALL_FACTOR`.
     """
     copies: int = 2
     """Maximum number of sources that send the same chunk in the endgame."""
@@ -272,7 +276,9 @@ class SwarmPlan:
         # If all sources hold everything, no chunk is rarer than another.
         if all(other.chunks is None for other in self._sources.values()):
             return tuple(nsmallest(size, candidates))
-        return tuple(nsmallest(size, candidates, key=lambda chunk: (self._rarity(chunk), chunk)))
+        return tuple(
+            nsmallest(size, candidates, key=lambda chunk: (self._count_holders(chunk), chunk))
+        )
 
     def _choose_endgame(self, peer: PeerId, now: float) -> tuple[int, ...]:
         """Choose the in-flight chunk that is expected last, if this peer should be faster."""
@@ -316,8 +322,8 @@ class SwarmPlan:
     def _order_size(self, peer: PeerId) -> int:
         """Return the number of chunks that a source is expected to deliver in `order_s`."""
         known = self._book.of(peer).bytes_per_s
-        if known is None:  # a short first order measures the source
-            return 2
+        if known is None:
+            return _FIRST_ORDER_CHUNKS
         wanted = int(known * self._rules.order_s / self._chunk_bytes)
         return max(1, min(wanted, self._rules.max_order_chunks))
 
@@ -326,7 +332,7 @@ class SwarmPlan:
         total = sum(self._speed(other) for other in self._sources)
         return ceil(candidates * self._speed(peer) / total)
 
-    def _rarity(self, chunk: int) -> int:
+    def _count_holders(self, chunk: int) -> int:
         return sum(source.has(chunk) for source in self._sources.values())
 
     def _speed(self, peer: PeerId) -> float:
@@ -349,7 +355,7 @@ class SwarmPlan:
         return max((before + position + 1) * self._chunk_s(order.source) - silent_s, silent_s)
 
     def _stalls_at(self, order: Order) -> float:
-        patience_s = min(4 * self._chunk_s(order.source), LONGEST_STALL_S)
+        patience_s = min(_STALL_FACTOR * self._chunk_s(order.source), LONGEST_STALL_S)
         return order.last_progress_at + max(self._rules.stall_s, patience_s)
 
     def _is_useful(self, order: Order) -> bool:

@@ -66,7 +66,7 @@ _QUEUED_FRAMES = 1024
 _MAX_SEEN = 1 << 16
 _TICK_S = 0.25
 _FIRST_RETRY_S = 0.5
-_LAST_RETRY_S = 8.0
+_LONGEST_RETRY_S = 8.0
 _CONTEXT = "gossip"
 _log = get_logger(__name__)
 
@@ -253,7 +253,7 @@ class StreamMesh:
             _log.debug("no gossip from a peer", peer=short_id(peer), cause=str(error))
         finally:
             source.retry_at_s = asyncio.get_running_loop().time() + source.retry_s
-            source.retry_s = min(2 * source.retry_s, _LAST_RETRY_S)
+            source.retry_s = min(2 * source.retry_s, _LONGEST_RETRY_S)
             self._set_accepted(source, is_accepted=False)
 
     def _on_accepted(self, peer: PeerId, source: _Source) -> None:
@@ -270,7 +270,7 @@ class StreamMesh:
         # End all subscriptions at strangers except for the newest `MAX_STRANGERS`.
         for oldest in strangers[:-MAX_STRANGERS]:
             assert oldest.task is not None, "it has been accepted"
-            oldest.retry_s = _LAST_RETRY_S
+            oldest.retry_s = _LONGEST_RETRY_S
             oldest.task.cancel()
 
     def _set_accepted(self, source: _Source, *, is_accepted: bool) -> None:

@@ -200,7 +200,7 @@ class Daemon:
             await self._await_ready(ready)
         finally:
             key.unlink(missing_ok=True)  # the daemon reads it only at its start
-        await self._announce(is_running=True)
+        await self._set_running(is_running=True)
 
     async def _await_ready(self, ready: asyncio.Event) -> None:
         assert self._output is not None
@@ -264,7 +264,7 @@ class Daemon:
         await self._output  # collect its final output
         last_line = self._lines[-1] if self._lines else ""
         _log.warning("the libp2p daemon died", exit_code=exit_code, last_line=last_line[:200])
-        await self._announce(is_running=False)
+        await self._set_running(is_running=False)
         self._on_died(DaemonDied(exit_code, last_line))
 
     async def _kill_if_hung(self, pid: int) -> None:
@@ -279,7 +279,7 @@ class Daemon:
         _log.warning("the libp2p daemon no longer answers")
         _kill(pid, signal.SIGKILL)
 
-    async def _announce(self, *, is_running: bool) -> None:
+    async def _set_running(self, *, is_running: bool) -> None:
         """Record that a new process runs, or that the process has died, and wake all waiters."""
         self._lines.clear()
         async with self._changed:

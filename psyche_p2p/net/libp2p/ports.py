@@ -45,11 +45,11 @@ def _reserve(addresses: Sequence[Multiaddr]) -> tuple[Multiaddr, ...]:
     # The kernel draws a port for the first address with port 0, and later such addresses share it.
     drawn = 0
     for address in addresses:
-        port = _free_port(address.with_port(address.port or drawn))
+        port = _probe_port(address.with_port(address.port or drawn))
         if port is None:
             missing.append(address.with_port(0))
             continue
-        _free_port(address.as_quic.with_port(port))  # raises if the UDP port is taken
+        _probe_port(address.as_quic.with_port(port))  # raises if the UDP port is taken
         reserved.append(address.with_port(port))
         if address.port == 0:
             drawn = port
@@ -125,7 +125,7 @@ async def is_libp2p_at(address: Multiaddr, timeout_s: float) -> bool:
         return False
 
 
-def _free_port(address: Multiaddr) -> int | None:
+def _probe_port(address: Multiaddr) -> int | None:
     """Bind to an address and release it again; return the port, or None if the address is absent.
 
     For port 0 the kernel draws a free port. Raises ResourceError if the port is taken or forbidden.

@@ -21,7 +21,7 @@ from psyche_p2p.wire.requests import HubRequest
 _CHECK_S = 2.0
 _RETEST_S = {True: 600.0, False: 60.0, None: 10.0}
 """The seconds until the next dial-back, after one that succeeded, failed, or got no answer."""
-_HELPERS = 2
+_MAX_TESTERS = 2
 """The most peers that are asked for a dial-back in one test."""
 _log = get_logger(__name__)
 
@@ -91,26 +91,26 @@ class OwnAddress:
         tested: object = None
         due_s = 0.0
         while not self._host.daemon.config.is_private:
-            helpers = self._choose_helpers()
-            is_online = any(address.is_public for address in helpers.values())
+            testers = self._choose_testers()
+            is_online = any(address.is_public for address in testers.values())
             situation = (self._host.daemon.addresses(), self.mapped, is_online)
-            if helpers and (situation != tested or clock() >= due_s):
-                is_reached = await self.dial_back(list(helpers))
+            if testers and (situation != tested or clock() >= due_s):
+                is_reached = await self.dial_back(list(testers))
                 tested = situation
                 due_s = clock() + _RETEST_S[is_reached]
             await asyncio.sleep(_CHECK_S)
 
-    async def dial_back(self, helpers: list[PeerId]) -> bool | None:
+    async def dial_back(self, testers: list[PeerId]) -> bool | None:
         """Ask peers to dial this one until one succeeds; return None if none answers."""
         results = []
-        for helper in helpers:
+        for tester in testers:
             try:
                 request = HubRequest(port=self.port)
-                stream, reply = await ask_hub(self._host, helper, DIAL_BACK, request)
+                stream, reply = await ask_hub(self._host, tester, DIAL_BACK, request)
                 stream.close()
                 self.observed = require_observable(reply.address, stream)
             except STREAM_ERRORS as error:
-                _log.debug("no dial-back", peer=short_id(helper), cause=str(error))
+                _log.debug("no dial-back", peer=short_id(tester), cause=str(error))
                 continue
             results.append(reply.is_granted)
             if reply.is_granted:
@@ -120,7 +120,7 @@ class OwnAddress:
             self._report()
         return results[-1] if results else None
 
-    def _choose_helpers(self) -> dict[PeerId, Multiaddr]:
+    def _choose_testers(self) -> dict[PeerId, Multiaddr]:
         """Draw the peers to ask for a dial-back: public IPv4 ones, else other public, else LAN.
 
         A dial from the LAN proves little about whether peers on the internet can reach this one.
@@ -133,7 +133,7 @@ class OwnAddress:
         public = [entry for entry in connections if entry[1].is_public]
         public_ip4 = [entry for entry in public if entry[1].parts[0][0] == "ip4"]
         chosen = public_ip4 or public or connections
-        return dict(random.SystemRandom().sample(chosen, min(_HELPERS, len(chosen))))
+        return dict(random.SystemRandom().sample(chosen, min(_MAX_TESTERS, len(chosen))))
 
     def _report(self) -> None:
         if self.is_reached:

@@ -138,7 +138,7 @@ class Paths:
         self._services: dict[Service | None, tuple[Handler, CallLimiter]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self.host = StreamHost(daemon)
-        self.hub = hubs.Hub(self.host, self._is_relayed)
+        self.hub = hubs.Hub(self.host, self._is_served_as_hub)
         self.admitted: frozenset[PeerId] | None = None
         """The peers for which this one acts as a hub; None to serve every listed peer.
 
@@ -256,7 +256,7 @@ class Paths:
         """Return True for an established member of the run, and for a bootstrap peer."""
         return peer in self.host.members or peer in self._seeds
 
-    def _is_relayed(self, peer: PeerId) -> bool:
+    def _is_served_as_hub(self, peer: PeerId) -> bool:
         return peer in (self._listed if self.admitted is None else self.admitted)
 
     def _is_known(self, peer: PeerId) -> bool:
