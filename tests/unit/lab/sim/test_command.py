@@ -78,6 +78,9 @@ def test_a_failing_seed_is_shrunk_and_can_be_run_again(monkeypatch: pytest.Monke
             broken = (Violation(0, "fake", ""),) if Attack.DOUBLE_VOTER in attacks else ()
             return Result(0, broken, 0, 0, 0, (), 0, False, 0, 0, 0)
 
+        def is_quorum_lost(self) -> bool:
+            return False
+
     monkeypatch.setattr(command, "World", FakeWorld)
     arguments = ["--random", "--peers", "7", "--byzantine", "2", "--schedules", "50"]
     result = CliRunner().invoke(command.simulate, arguments)
