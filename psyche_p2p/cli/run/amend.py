@@ -33,7 +33,8 @@ _CHANGES = ("tokens", "passes", "minutes", "learning_rate", "epoch")
 @click.option(
     "--epoch",
     type=click.IntRange(0, MAX_INTEGER),
-    help="The membership epoch from which the change holds.  [default: the next, begun at once]",
+    help="The membership epoch from which the change holds.  "
+    "[default: the next; the current one then ends early]",
 )
 @click.option(
     "--pause/--resume",
