@@ -83,8 +83,8 @@ def oldest_python(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 def test_models_lora_and_merging_work_at_the_floors(oldest_python: Path) -> None:
     folders = ("tests/unit/vectors", "tests/unit/model", "tests/integration/model")
-    # The floors bring an old anyio, whose plugin our pytest warns of. No test uses it.
-    command = [str(oldest_python), "-m", "pytest", "-q", "-p", "no:anyio", *folders]
+    # Plugins of the borrowed packages do not fit their older versions. No test uses one.
+    command = [str(oldest_python), "-m", "pytest", "-q", "--disable-plugin-autoload", *folders]
     subprocess.run(command, cwd=ROOT, check=True)
 
 
