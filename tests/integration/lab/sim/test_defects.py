@@ -26,7 +26,7 @@ from psyche_p2p.coordinator import (
     membership,
     proposal,
     rewinds,
-    rounds,
+    tally,
     transition,
 )
 from psyche_p2p.coordinator.mempool import Mempool
@@ -93,10 +93,10 @@ def _without_memory() -> None:
     case.test_it_votes_two_heights_above_what_a_quorum_was_deciding()
 
 
-def _count_twice(tally: Tally, voter: Any, block_hash: Any, envelope: Any) -> None:
-    known = tally.by_value.setdefault(block_hash, {})
+def _count_twice(votes: Tally, voter: Any, block_hash: Any, envelope: Any) -> None:
+    known = votes.by_value.setdefault(block_hash, {})
     again = voter + "'" * len(known) if voter in known else voter
-    known[again] = tally.voters[again] = envelope
+    known[again] = votes.voters[again] = envelope
 
 
 def _ignore_view(state: HeightState, _view: Any, step: Any, block_hash: Any) -> bool:
@@ -197,7 +197,7 @@ DEFECTS = (
     ),
     Defect(
         "stale attestation accepted",
-        ((rounds, "require_signed", _accept_stale),),
+        ((tally, "require_signed", _accept_stale),),
         _simulate_attacker(Attack.STALE_CLOSER),
     ),
     Defect(
