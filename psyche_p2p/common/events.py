@@ -390,12 +390,12 @@ class Audited(Event):
     peer: PeerId
     round: int
     work: Literal["update", "targets"]
-    distance: float
-    """The relative distance between the work and its replay."""
-    limit: float
-    """The distance that rounding errors explain."""
+    distance: float | None
+    """The relative distance between the work and its replay; None if there was no replay."""
+    limit: float | None
+    """The distance that rounding errors explain; None if there was no replay."""
     verdict: AuditOutcome
-    """It abstains if rounding would hide a cheat, or with a limit of 0 if it could not replay."""
+    """The auditor abstains if rounding would hide a cheat, or if it could not replay the work."""
     seconds: float
 
 

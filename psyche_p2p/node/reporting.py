@@ -376,7 +376,7 @@ def _log_audit(event: events.Audited, peer: str) -> None:
         _log.info("audit passed", **fields)
     elif event.verdict == "differ":
         _log.info("audit found a small difference", **fields)
-    elif event.limit:  # a replay took place; without one the limit is 0, and the auditor has warned
+    elif event.limit is not None:  # without a replay, the auditor has warned already
         remedy = "a lower learning rate (`run amend`), or fewer local steps"
         _log.warning("an audit is blind: rounding would hide a cheat", **fields, remedy=remedy)
 

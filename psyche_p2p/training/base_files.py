@@ -149,7 +149,7 @@ def _download_file(folder: Path, line: str, source: Mirrors, piece_bytes: int) -
                 # A resumed download first completes its piece, and is aligned from then on.
                 length = min(piece_bytes - start % piece_bytes, size - start)
                 # The check reports no problem with any range: only the whole file has a hash.
-                file.write(source.get_range(name, start, length, size, lambda _: ""))
+                file.write(source.get_range(name, start, length, size, lambda _: None))
             os.fsync(file.fileno())
         if digest_file(partial) != FileDigest(size, bytes.fromhex(digest)):
             _log.warning("a downloaded base model file has the wrong hash", file=name)

@@ -225,7 +225,7 @@ def test_an_honest_difference_is_reported_once_without_ban_or_rewind(
         assert line.endswith(f"work: psyche-peer run ban {friend.id} --failed-round {report.round}")
     audits = founder.seen(events.Audited)
     assert len(audits) > 1
-    assert all(0.25 < audit.distance < 0.45 for audit in audits), audits
+    assert all(0.25 < (audit.distance or 0) < 0.45 for audit in audits), audits
     assert not founder.seen(events.Rewound)
 
 

@@ -438,17 +438,15 @@ class Auditor:
 
     def _report(self, verdict: Verdict, result: Reexecuted | None) -> None:
         """Emit an audit's event. Without a result, the work could not be replayed."""
-        outcome = "abstain" if result is None else result.outcome
-        result = result or Reexecuted(verdict.round, distance=0.0, limit=0.0)
         self._dispatch(
             events.Audited(
                 peer=verdict.peer,
                 round=verdict.round,
                 work="update" if verdict.student is None else "targets",
-                distance=round(result.distance, 6),
-                limit=round(result.limit, 6),
-                verdict=outcome,
-                seconds=round(result.seconds, 3),
+                distance=None if result is None else round(result.distance, 6),
+                limit=None if result is None else round(result.limit, 6),
+                verdict="abstain" if result is None else result.outcome,
+                seconds=0.0 if result is None else round(result.seconds, 3),
             )
         )
 

@@ -131,7 +131,7 @@ def test_result_lists_own_audits_and_the_trainers_left_out(
     anna, ben = PeerId("1"), PeerId("2")
     history = RunHistory()
     history.names = {anna: "anna", ben: "ben"}
-    abstained = Audited(anna, 3, "update", 0.0, 0.0, "abstain", 0.0)
+    abstained = Audited(anna, 3, "update", None, None, "abstain", 0.0)
     for audit in (abstained, abstained, replace(abstained, verdict="pass")):
         history.on_event(0, audit, ME)
     result = replace(trained, history=history, other_trainers=(anna, ben), left_out=(anna,))
