@@ -85,7 +85,7 @@ class _Store(NamedTuple):
     """A kind of object store."""
 
     extra: str
-    """The optional dependency group (`psyche-p2p[EXTRA]`) that is needed to read the store."""
+    """The extra of this package that is needed to read the store, such as `s3`."""
     access: str
     """How a user gets access to it."""
 
