@@ -20,6 +20,8 @@ import pyarrow as pa
 import torch
 from blake3 import blake3
 
+from psyche_p2p.coordinator.state.integers import ceil_div
+
 _HASHED_ROWS = 256
 """Enough to tell two datasets apart, and quick even if each row decodes an image."""
 _MAX_ARROW_ROWS = 200_000
@@ -47,25 +49,21 @@ def select(parts: range, parts_per_step: int, read_step: Callable[[int], Sequenc
     some parts stand for nothing. A step's first part always stands for its first item.
     """
     selected: list[T] = []
-    for step in range(parts.start // parts_per_step, _divide_up(parts.stop, parts_per_step)):
+    for step in range(parts.start // parts_per_step, ceil_div(parts.stop, parts_per_step)):
         items = read_step(step)
         first_part = step * parts_per_step
         start = max(0, parts.start - first_part)
         stop = min(parts_per_step, parts.stop - first_part)
-        first = _divide_up(start * len(items), parts_per_step)
-        last = _divide_up(stop * len(items), parts_per_step)
+        first = ceil_div(start * len(items), parts_per_step)
+        last = ceil_div(stop * len(items), parts_per_step)
         selected.extend(items[first:last])
     return selected
 
 
 def split_evenly(rows: Sequence[T], most: int) -> list[Sequence[T]]:
     """Cut rows into the fewest micro-batches of at most `most`, whose sizes differ by one."""
-    count = _divide_up(len(rows), most)
+    count = ceil_div(len(rows), most)
     return [rows[i * len(rows) // count : (i + 1) * len(rows) // count] for i in range(count)]
-
-
-def _divide_up(dividend: int, divisor: int) -> int:
-    return (dividend + divisor - 1) // divisor
 
 
 @contextmanager
