@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from importlib.metadata import files
 from pathlib import Path
 
@@ -14,6 +15,10 @@ from psyche_p2p.data.manifest import make_manifest
 from psyche_p2p.data.samples import TokenSamples
 
 ALL_YEARS = range(10_000)
+_EXCHANGES = (1, 1, 2, 4)
+_MEDIAN_CHARACTERS = {"user": 120, "assistant": 550}
+_LOG_DEVIATION = 0.8
+_LONGEST_TURN = 20_000
 
 
 def list_speeches(years: range = ALL_YEARS) -> list[bytes]:
@@ -25,6 +30,26 @@ def list_speeches(years: range = ALL_YEARS) -> list[bytes]:
 def read_speeches(years: range = ALL_YEARS) -> bytes:
     """Return the addresses of these years as one text."""
     return b"\n".join(list_speeches(years))
+
+
+def make_chats(count: int, seed: int = 0) -> list[list[dict[str, str]]]:
+    """Cut chats from the addresses: one to four exchanges, with turns of log-normal lengths.
+
+    With SmolLM2's template and tokenizer a chat has about 400 tokens on average.
+    """
+    text = " ".join(read_speeches(range(1980, 2020)).decode().split())
+    chance = random.Random(seed)
+
+    def make_turn(role: str) -> dict[str, str]:
+        size = round(_MEDIAN_CHARACTERS[role] * chance.lognormvariate(0, _LOG_DEVIATION))
+        begin = text.index(". ", chance.randrange(len(text) - 2 * _LONGEST_TURN)) + len(". ")
+        end = text.index(" ", begin + min(size, _LONGEST_TURN))
+        return {"role": role, "content": text[begin:end]}
+
+    return [
+        [make_turn(role) for role in ("user", "assistant") * chance.choice(_EXCHANGES)]
+        for _ in range(count)
+    ]
 
 
 def tokenize_speeches(vocab_size: int, cache: Path) -> npt.NDArray[np.uint16]:

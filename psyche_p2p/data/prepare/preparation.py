@@ -74,6 +74,8 @@ MEGATRON = "megatron"
 _NO_ANSWER = "without an answer"
 _SAVE_EVERY_S = 2.0
 _BATCH_BYTES = (512 << 10) * (os.cpu_count() or 1)  # eight pieces a core; under a second on most
+_OPEN_SAMPLES = 32
+"""The samples among which a chat looks for room. With one, a quarter of all tokens are padding."""
 _READ_BYTES = 4 << 20
 _TOKEN_FILES = ("shard-*.bin", "shard-*.bin.part", "shard-*.bin.blocks")
 _START_OVER = "choose another --out, or start over with --again"
@@ -117,7 +119,7 @@ class Preparation:
     """A custom batcher, for formats whose pieces are rows that may be skipped."""
     sample_tokens: int = 0
     """The length of a sample in tokens, or 0 to write the tokens without regard to samples. If it
-    is set, chats are padded so that none spans two samples. Longer chats are cut; longer pairs and
+    is set, chats are packed so that none spans two samples. Longer chats are cut; longer pairs and
     SYNTH rows are skipped.
     """
 
@@ -142,7 +144,7 @@ class Preparation:
         column = "*" if self.field is None else self.field
         settings = [self.encoder.digest, column.encode(), str(self.file_bytes).encode()]
         if self.sample_tokens:
-            settings.append(str(self.sample_tokens).encode())
+            settings.append(f"{self.sample_tokens}/{_OPEN_SAMPLES}".encode())
         # Only SYNTH has its own batcher. It labels each row with a reasoning effort, by the third
         # of all reasoning lengths that the row falls into.
         if self.make_batches:
@@ -175,7 +177,7 @@ def plan_prompts(
 
 @dataclass(slots=True)
 class PrepareCheckpoint:
-    """The saved progress of a preparation; everything before the cursor is in the files."""
+    """The saved progress; everything before the cursor is in the files or in `open_samples`."""
 
     fingerprint: str
     cursor: Cursor = Cursor(0, 0)  # noqa: RUF009 -- a tuple, which cannot change
@@ -188,6 +190,8 @@ class PrepareCheckpoint:
     skipped: Skipped = field(default_factory=dict)
     files: list[tuple[str, int, str]] = field(default_factory=list)
     """The name, size and hex digest of each complete file."""
+    open_samples: list[Ids] = field(default_factory=list)
+    """The samples that may still take a chat, oldest first. They are not written or counted yet."""
 
 
 def prepare(
@@ -349,13 +353,13 @@ def _write_all(
     saved_s = clock.monotonic_s()
     on_done(before[progress.cursor.input] + progress.cursor.position)
     for batch in _encoded(plan, progress.cursor):
-        tokens = _join(batch.tokens, progress.tokens, plan.sample_tokens)
-        writer.write(_pack(tokens, plan.token_bytes))
+        parts = batch.tokens
+        if plan.sample_tokens:
+            parts = _fit_first(parts, progress.open_samples, plan.sample_tokens)
+        _write_tokens(plan, parts, progress, writer)
         progress.cursor = batch.after
-        progress.tokens += len(tokens)
         progress.documents += sum(piece.ends_document for piece in batch.pieces)
         progress.text_bytes += sum(len(piece.data) for piece in batch.pieces)
-        progress.highest_token = max(progress.highest_token, int(to_ids(tokens).max(initial=0)))
         for reason, place in batch.skipped:
             count, first = progress.skipped.get(reason, (0, place))
             progress.skipped[reason] = (count + 1, first)
@@ -365,32 +369,44 @@ def _write_all(
         if clock.monotonic_s() - saved_s >= _SAVE_EVERY_S:
             _save(folder, progress, writer)
             saved_s = clock.monotonic_s()
-    # Pad the last sample to its full length, and add one token: a sample is read together with the
-    # token that follows it.
-    if plan.sample_tokens and progress.tokens:
-        room = _count_room(progress.tokens, plan.sample_tokens)
-        padding = np.full(room + 1, PADDING, np.int64)
-        writer.write(_pack(padding, plan.token_bytes))
-        progress.tokens += len(padding)
+    if progress.open_samples:
+        last = [_pad(sample, plan.sample_tokens) for sample in progress.open_samples]
+        # A sample is read together with the token that follows it, so the last needs one more.
+        _write_tokens(plan, [*last, np.array([PADDING])], progress, writer)
 
 
-def _count_room(offset: int, sample_tokens: int) -> int:
-    """Count the tokens from an offset to the next boundary between samples; 0 at a boundary."""
-    return -offset % sample_tokens
+def _write_tokens(
+    plan: Preparation, parts: Sequence[Ids], progress: PrepareCheckpoint, writer: TokenFileWriter
+) -> None:
+    if not parts:
+        return
+    tokens = np.concatenate(parts)
+    writer.write(_pack(tokens, plan.token_bytes))
+    progress.tokens += len(tokens)
+    progress.highest_token = max(progress.highest_token, int(to_ids(tokens).max(initial=0)))
 
 
-def _join(parts: Sequence[Ids], begun: int, sample_tokens: int) -> Ids:
-    """Concatenate parts at token offset `begun`, padding before any that overflows its sample."""
-    joined = [np.empty(0, np.int64)]
-    at = begun
+def _fit_first(parts: Sequence[Ids], open_samples: list[Ids], length: int) -> list[Ids]:
+    """Put each part into the first open sample with room; return the samples that this closes.
+
+    This is first-fit bin packing in bounded space. It depends only on the order of the parts, and
+    not on how they were batched.
+    """
+    closed = []
     for part in parts:
-        room = _count_room(at, sample_tokens) if sample_tokens else 0
-        if len(part) > room > 0:
-            joined.append(np.full(room, PADDING, np.int64))
-            at += room
-        joined.append(part)
-        at += len(part)
-    return np.concatenate(joined)
+        for number, sample in enumerate(open_samples):
+            if len(sample) + len(part) <= length:
+                open_samples[number] = np.concatenate((sample, part))
+                break
+        else:
+            open_samples.append(part)
+        if len(open_samples) > _OPEN_SAMPLES:
+            closed.append(_pad(open_samples.pop(0), length))
+    return closed
+
+
+def _pad(ids: Ids, length: int) -> Ids:
+    return np.concatenate((ids, np.full(length - len(ids), PADDING, np.int64)))
 
 
 def _pack(ids: Ids, token_bytes: int) -> bytes:
@@ -408,7 +424,8 @@ def _save(folder: Path, progress: PrepareCheckpoint, writer: TokenFileWriter) ->
     progress.files = [
         (entry.name, entry.size_bytes, entry.digest.hex()) for entry in writer.entries
     ]
-    write_atomically(folder / PREPARE_CHECKPOINT, json.dumps(asdict(progress)).encode())
+    values = asdict(progress) | {"open_samples": [ids.tolist() for ids in progress.open_samples]}
+    write_atomically(folder / PREPARE_CHECKPOINT, json.dumps(values).encode())
 
 
 def _encoded(plan: Preparation, start: Cursor) -> Iterator[EncodingBatch]:
@@ -482,13 +499,12 @@ def _has_target(ids: Ids) -> bool:
 def _fit_prompt(plan: Preparation, piece: Piece) -> Ids:
     """Encode a prompt and its row as one whole sample."""
     ids = read_prompt(piece, plan.encoder).encode()
-    room = plan.sample_tokens - len(ids)
-    if room < 0:
+    if len(ids) > plan.sample_tokens:
         cause = (
             f"{piece.place}: the row takes {len(ids)} positions, a slot has {plan.sample_tokens}"
         )
         raise InputError(cause, "remove the columns that no reward needs")
-    return np.pad(ids, (0, room), constant_values=PADDING)
+    return _pad(ids, plan.sample_tokens)
 
 
 def _encode(plan: Preparation, pieces: list[Piece], start: Cursor) -> Ids:
@@ -552,6 +568,7 @@ def _read_checkpoint(folder: Path, fingerprint: str) -> PrepareCheckpoint:
         progress.files = [
             (str(name), int(size), str(digest)) for name, size, digest in progress.files
         ]
+        progress.open_samples = [np.array(ids, np.int64) for ids in progress.open_samples]
     except FileNotFoundError:
         return PrepareCheckpoint(fingerprint)
     except OSError as error:

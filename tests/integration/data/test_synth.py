@@ -90,7 +90,8 @@ def test_samples_start_with_prompts_whose_reasoning_effort_can_be_set(
     length = max(len(joined[at]) for at in range(len(joined)))
     prepare(replace(plan_of(rows), sample_tokens=length), tmp_path / "out")
     conversations = open_conversations(tmp_path / "out")
-    assert all(np.array_equal(conversations[at], joined[at]) for at in range(len(joined)))
+    packed = sorted(conversations[at].tolist() for at in range(len(conversations)))
+    assert packed == sorted(joined[at].tolist() for at in range(len(joined)))
 
     manifest, tokens = open_token_files(tmp_path / "out", ("*.bin",), 4, 201_088)
     source = TokenSamples(manifest, tokens, DataConfig(sequence_length=length, heldout_fraction=0))

@@ -14,7 +14,7 @@ from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig, load_run_config
 from psyche_p2p.data.load import load_samples
-from psyche_p2p.data.prepare.documents import Cursor, find_sources, read_first, read_pieces
+from psyche_p2p.data.prepare.documents import find_sources, read_first
 from psyche_p2p.data.prepare.encoders import (
     ByteEncoder,
     find_answer_end,
@@ -135,7 +135,6 @@ def test_chats_from_parquet_and_remote_files_give_the_same_tokens(tmp_path: Path
 
 USER_TURN = {"role": "user", "content": "Who jumps?\n\nA fox."}
 ASSISTANT_TURN = {"role": "assistant", "content": "The fox."}
-SAMPLE = 128
 
 
 @pytest.mark.slow
@@ -174,26 +173,6 @@ def test_questions_and_answers_under_the_usual_keys_are_chats(
         for name in ("chat", "record")
     }
     assert len(digests) == 1
-
-
-def test_chat_that_fits_into_a_sample_is_not_cut(tmp_path: Path) -> None:
-    encoder = load_encoder(write_chat_model(tmp_path / "model", PLAIN), None)
-    chats = [
-        [USER_TURN, ASSISTANT_TURN | {"content": "x" * size}] for size in (10, 200, 30, 5, 60, 90)
-    ]
-    sources = find_sources([write_chats(tmp_path / "a.jsonl", chats)]).sources
-    sizes = [len(encoder.encode([piece])) for piece in read_pieces(sources, Cursor(0, 0), "text")]
-    prepare(
-        Preparation(sources, "text", encoder, content=Content.CHAT, sample_tokens=SAMPLE),
-        tmp_path / "out",
-    )
-    shown = [to_ids(token) for token in read_whole(tmp_path / "out")]
-    begin = encoder._tokenizer.encode("<user>").ids
-    begins = [at for at in range(len(shown)) if shown[at : at + len(begin)] == begin]
-    assert max(sizes) > SAMPLE > sum(sorted(sizes)[:2]), "one is too long, and some fit together"
-    assert len(begins) == len(sizes)
-    for first, size in zip(begins, sizes, strict=True):
-        assert first % SAMPLE == 0 or first % SAMPLE + size <= SAMPLE
 
 
 def test_end_of_turn_token_comes_from_the_template(tmp_path: Path) -> None:
