@@ -180,7 +180,6 @@ class _FromDataset:
             "data": PREPARED_TOKENS | data,
             "objective": objective,
             "optimizer": {"name": FULL_OPTIMIZER},
-            "checkpoint": {"keep": choose_kept_checkpoints(self.base.config)},
         }
 
     def load_data(self, config: RunConfig, progress: Progress) -> tuple[RunConfig, SampleSource]:
@@ -210,7 +209,10 @@ class _FromDataset:
         return config, samples
 
     def plan(self, planner: Planner) -> RunConfig:
-        return planner.plan_fine_tuning()
+        config = planner.plan_fine_tuning()
+        # By the run's model, not by the base: a LoRA run's checkpoints hold only the adapter.
+        kept = choose_kept_checkpoints(config.model)
+        return self.request.choices.fill(config, {"checkpoint.keep": kept})
 
     def find_tokenizer(self, _config: RunConfig) -> TokenizerFiles:
         """Return the model's tokenizer. After chats, generation must stop where a reply ends."""

@@ -109,6 +109,16 @@ def test_lora_has_the_defaults_of_peft_with_adamw(tmp_path: Path, model: Path) -
     assert config.model.lora.alpha == 8
 
 
+def test_kept_checkpoints_of_lora_are_counted_by_the_adapter(
+    tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    base_bytes = (model / "model.safetensors").stat().st_size
+    monkeypatch.setattr("psyche_p2p.runs.defaults._CHECKPOINT_BYTES", 2 * base_bytes)
+    chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
+    assert create(model, chats, tmp_path / "run", "--lora-rank", "1").exit_code == 0
+    assert load_run_config(tmp_path / "run" / "run.toml").checkpoint.keep == 10
+
+
 def test_options_decide_the_plan_and_one_trainer_begins(tmp_path: Path, model: Path) -> None:
     chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
     options = "--lora-rank 4 --passes 2 --learning-rate 0.02 --sequence-length 96 --batch-size 2"
