@@ -48,7 +48,7 @@ def conclude(
 
     An adapter is merged only if `merges` is true and this peer has the run's directory. Each path
     is printed as soon as it exists. A failed export is only a warning: the checkpoint is still
-    there.
+    there. Ctrl-C ends a merge, and the command that repeats it is printed.
     """
     out = run_folder or trained.home
     written: dict[str, Path] = {}
@@ -73,6 +73,8 @@ def conclude(
                 _print([(_LABELS[path.name], str(path))])
     except PsycheError as error:
         _log.warning("the result is incomplete", cause=str(error))
+    except KeyboardInterrupt:
+        _log.warning("the result is incomplete", cause="interrupted")
     _print(_advise(trained, written, out, is_founder=is_founder))
     if is_json():
         paths = {name: str(path) for name, path in written.items()}
@@ -89,9 +91,13 @@ def _write(trained: TrainedModel, events: Path, out: Path, *, merges: bool) -> I
     """Write each part of the result and yield its path, with the activity line cleared."""
     write_report([events], out / REPORT)
     yield out / REPORT
-    parts = export_result(trained, out, merges=merges)
+
+    def show_progress(line: str) -> None:
+        relabel(line)  # that of the current part's activity
+
+    parts = export_result(trained, out, merges=merges, on_progress=show_progress)
     while True:
-        with show_activity("writing the model"):
+        with show_activity("writing the model") as relabel:
             path = next(parts, None)
         if path is None:
             return

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from blake3 import blake3
 
 DIGEST_BYTES = 32
@@ -11,6 +13,14 @@ _MIN_THREADED_BYTES = 16 << 20  # below this, starting threads costs more than i
 def hash_bytes(data: bytes | bytearray | memoryview, threads: int = 1) -> bytes:
     """Return the BLAKE3 digest of a byte string, using `threads` if it is long."""
     return blake3(data, max_threads=threads if len(data) >= _MIN_THREADED_BYTES else 1).digest()
+
+
+def hash_pieces(pieces: Iterable[bytes | memoryview]) -> bytes:
+    """Return the BLAKE3 digest of a byte string that comes in pieces."""
+    hasher = blake3()
+    for piece in pieces:
+        hasher.update(piece)
+    return hasher.digest()
 
 
 def hash_parts(context: str, *parts: bytes) -> bytes:

@@ -21,7 +21,6 @@ from psyche_p2p.model.spec.memory import (
     count_state_bytes,
     estimate_adapter_bytes,
     estimate_bytes,
-    estimate_merge_bytes,
     limit_cpu_micro_batch,
 )
 from psyche_p2p.model.spec.schema import count_parameters
@@ -182,8 +181,6 @@ def estimate_peer_bytes(
     size = micro_batch or limit_cpu_micro_batch(config, tier, config.rounds.global_batch_size)
     if config.model.lora.rank:
         need = estimate_adapter_bytes(config, size, BaseForm(precision, recomputes))
-        if precision is BasePrecision.FLOAT32 and not recomputes:  # else there may be no merge
-            need = max(need, estimate_merge_bytes(config.model))
     else:
         need = estimate_bytes(config, tier, size, recomputes=recomputes)
     return estimate_node_bytes(config) + need

@@ -173,7 +173,7 @@ def _open_pretrained(request: Request, progress: Progress) -> Checkpoint | None:
     found = find_checkpoint(source)
     folder = found.folder
     if is_adapter(folder):
-        folder = found.merge_into(request.out.with_name(f"{request.out.name}-base"))
+        folder = found.merge_into(request.out.with_name(f"{request.out.name}-base"), progress)
         progress.on_message(f"the adapter is merged into its base model as {folder}")
     base = open_checkpoint(folder)
     _require_memory(base, has_lora=request.lora_rank is not None)

@@ -103,11 +103,14 @@ class FoundModel:
     adapter names its base model itself.
     """
 
-    def merge_into(self, out: Path) -> Path:
+    def merge_into(self, out: Path, progress: Progress = SILENT) -> Path:
         """Merge this adapter into its base model, write that to `out`, and return `out`."""
         base = open_checkpoint(self.adapted or find_base_of(self.folder))
         is_earlier_merge = (out / MANIFEST_FILE).exists()
-        write_merged(out, *merge_adapter(self.folder, base), base, replace=is_earlier_merge)
+        config, read = merge_adapter(self.folder, base)
+        write_merged(
+            out, config, read, base, replace=is_earlier_merge, on_progress=progress.on_step
+        )
         return out
 
 

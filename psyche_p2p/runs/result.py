@@ -5,25 +5,27 @@
     best/       like model/, the checkpoint with the lowest held-out loss, if that is not the newest
     Modelfile   for `ollama create`
 
-Only the merge of an adapter imports torch. If adapters are not merged, `best/` is an adapter too.
+Only the merge of an adapter imports torch. A large base model is merged only at the run's end, and
+only once. Where `best/` is not merged, it is an adapter too.
 """
 
 from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from psyche_p2p.common.errors import DataError, ResourceError, StorageError
+from psyche_p2p.common.errors import DataError, StorageError
 from psyche_p2p.common.files import link_or_copy, new_folder, write_atomically
 from psyche_p2p.common.log import get_logger
-from psyche_p2p.common.text import is_printable, round_off
+from psyche_p2p.common.text import is_printable
 from psyche_p2p.config import run_id
 from psyche_p2p.data.prepare.encoders import ChatTemplate
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
-from psyche_p2p.model.spec.memory import estimate_merge_bytes
+from psyche_p2p.model.spec.lora import without_adapter
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER
@@ -37,6 +39,8 @@ _MARK = "\N{OBJECT REPLACEMENT CHARACTER}"
 system message.
 """
 _STAMP_FILE = "result.json"
+_LARGE_PARAMETERS = 1_000_000_000
+"""From this size on, a merge takes more than a few seconds, and gigabytes of disk."""
 _log = get_logger(__name__)
 
 
@@ -51,15 +55,24 @@ class _Stamp:
     rounds: int
 
 
-def export_result(trained: TrainedModel, out: Path, *, merges: bool = True) -> Iterator[Path]:
+def export_result(
+    trained: TrainedModel,
+    out: Path,
+    *,
+    merges: bool = True,
+    on_progress: Callable[[str], None] = lambda _: None,
+) -> Iterator[Path]:
     """Write a peer's result into a directory, replacing an older one; yield each part's path.
 
     A newer result of this run stays, and its parts are yielded. A result of another run is
     replaced, but a copy of it is kept if it has more rounds.
     An adapter is yielded before its merge begins, and the model only once its Modelfile is written.
 
+    Args:
+        merges: Merge an adapter into its base model, unless that is large and the run goes on.
+        on_progress: Receives a line that says how far a merge is.
+
     Raises:
-        ResourceError: The base model of an adapter does not fit in memory.
         StorageError: A part cannot be written, or its name is taken by something else.
     """
     for name in (MODEL_FOLDER, ADAPTER_FOLDER, BEST_FOLDER):
@@ -77,19 +90,24 @@ def export_result(trained: TrainedModel, out: Path, *, merges: bool = True) -> I
         shutil.rmtree(out / MODEL_FOLDER, ignore_errors=True)  # it is older than the adapter
         (out / MODELFILE).unlink(missing_ok=True)
         yield out / ADAPTER_FOLDER
-    has_whole_model = trained.base is None or merges
-    newest = trained.newest if has_whole_model else None
-    for name, checkpoint in ((MODEL_FOLDER, newest), (BEST_FOLDER, trained.best)):
-        if checkpoint is None:
-            continue
-        if trained.base is not None and merges:
-            _merge(checkpoint, trained.base, out / name, trained.max_memory_bytes)
+    is_large = count_parameters(without_adapter(trained.config.model)) >= _LARGE_PARAMETERS
+    is_over = trained.is_finished or trained.failure is not None
+    has_model = trained.base is None or (merges and (is_over or not is_large))
+    if has_model:
+        if trained.base is None:
+            _link(trained.newest, out / MODEL_FOLDER, stamp)
         else:
-            _link(checkpoint, out / name, stamp if name == MODEL_FOLDER else None)
-        if name == MODEL_FOLDER and trained.config.model.pretrained.config:
-            write_atomically(out / MODELFILE, make_modelfile(out / name).encode())
+            _merge(trained.newest, trained.base, out / MODEL_FOLDER, on_progress)
+        if trained.config.model.pretrained.config:
+            write_atomically(out / MODELFILE, make_modelfile(out / MODEL_FOLDER).encode())
             yield out / MODELFILE
-        yield out / name
+        yield out / MODEL_FOLDER
+    if trained.best is not None:
+        if trained.base is not None and merges and not is_large:
+            _merge(trained.best, trained.base, out / BEST_FOLDER, on_progress)
+        else:
+            _link(trained.best, out / BEST_FOLDER, None)
+        yield out / BEST_FOLDER
 
 
 def find_newer_result(trained: TrainedModel, out: Path) -> int | None:
@@ -164,23 +182,14 @@ def _link(checkpoint: Path, target: Path, stamp: _Stamp | None) -> None:
             (partial / _STAMP_FILE).write_text(json.dumps(asdict(stamp)))
 
 
-def _merge(adapter: Path, base_folder: Path, target: Path, limit_bytes: int) -> None:
-    import torch  # takes seconds
-
+def _merge(
+    adapter: Path, base_folder: Path, target: Path, on_progress: Callable[[str], None]
+) -> None:
+    # These import torch, which takes seconds.
     from psyche_p2p.model.checkpoint.base_model import merge_adapter, write_merged
     from psyche_p2p.model.checkpoint.reader import open_checkpoint
-    from psyche_p2p.training.devices.memory import available_bytes
 
     base = open_checkpoint(base_folder)
-    need = estimate_merge_bytes(base.config)
-    free = available_bytes(torch.device("cpu"))
-    if limit_bytes:
-        free = min(free, limit_bytes)
-    if need > free:
-        raise ResourceError(
-            f"merging takes {round_off(need / 1e9)} GB of memory, {round_off(free / 1e9)} are free",
-            "use the adapter, or run `psyche-peer checkpoint merge` on a larger machine",
-        )
-    write_merged(target, *merge_adapter(adapter, base), base, replace=True)
+    write_merged(target, *merge_adapter(adapter, base), base, replace=True, on_progress=on_progress)
     if (readme := adapter / MODEL_CARD_FILE).exists():
         write_atomically(target / MODEL_CARD_FILE, as_merged(readme.read_text()).encode())

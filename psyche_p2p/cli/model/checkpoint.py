@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import json
 import math
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import click
+from torch import Tensor
 
 from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.cli.options import PATH
@@ -24,12 +26,12 @@ from psyche_p2p.model.checkpoint.peft import is_adapter
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import Checkpoint, LoadStrategy, open_checkpoint, plan_load
 from psyche_p2p.model.checkpoint.safetensors import StoredDtype
-from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
+from psyche_p2p.model.checkpoint.writer import WriteOptions, stream_checkpoint, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import fold_gate, fold_learned_gate
 from psyche_p2p.model.nn.moe import upcycle
 from psyche_p2p.model.spec.param_root import ParamTree, extend_root
 from psyche_p2p.model.spec.schema import Schema, model_schema, schema_differences, schema_hash
-from psyche_p2p.model.spec.tiers import UNIVERSAL, merge_prefix, tier_width
+from psyche_p2p.model.spec.tiers import GATE_SCALAR, UNIVERSAL, merge_prefix, tier_width
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 
 _replace = click.option(
@@ -67,16 +69,18 @@ def _slice(tier: int, source: Path, out: Path, *, replace_old: bool) -> None:
         )
     full.require_tier(Tier(tier))
     suffix_roots = full.manifest.suffix_roots if full.manifest else ()
-    options = WriteOptions(
-        dtype=full.dtype,
-        replace=replace_old,
-        tokenizer_files=read_tokenizer_files(source),
-        suffix_gate=full.suffix_gate,
-        suffix_roots=(*_tree(full).suffix_roots(Tier(tier)), *suffix_roots),
-    )
-    with show_activity("slicing"):
-        state = full.read_state(Tier(tier))
-        root = write_checkpoint(out, full.config, state, Tier(tier), options).param_root
+    suffix_roots = (*_tree(full).suffix_roots(Tier(tier)), *suffix_roots)
+    with show_activity("slicing") as relabel:
+        options = WriteOptions(
+            dtype=full.dtype,
+            replace=replace_old,
+            tokenizer_files=read_tokenizer_files(source),
+            suffix_gate=full.suffix_gate,
+            suffix_roots=suffix_roots,
+            on_progress=relabel,
+        )
+        read = partial(full.read_tensor, tier=Tier(tier))
+        root = stream_checkpoint(out, full.config, read, Tier(tier), options).param_root
     _print_written(out, root)
 
 
@@ -97,15 +101,19 @@ def merge(sliced: Path, universal: str, out: Path, replace_old: bool) -> None:
     with show_activity(f"looking for {universal}"):
         folder = find_model(universal)
     full = _open(folder)
-    with show_activity("merging"):
+    with show_activity("merging") as relabel:
         if part is None:
-            config, state = merge_adapter(sliced, full)
+            config, read = merge_adapter(sliced, full)
         else:
             _require_slice(part, full)
             config = full.config
-            state = merge_prefix(full.read_state(), part.read_state())
-        root = write_merged(out, config, state, full, replace=replace_old)
+            read = partial(_read_with_slice, full, part)
+        root = write_merged(out, config, read, full, replace=replace_old, on_progress=relabel)
     _print_written(out, root)
+
+
+def _read_with_slice(full: Checkpoint, part: Checkpoint, name: str) -> Tensor:
+    return merge_prefix({name: full.read_tensor(name)}, {name: part.read_tensor(name)})[name]
 
 
 @checkpoint.command(
@@ -180,16 +188,32 @@ def export(
         return
     full = _open(source)
     held = full.held_tier if tier is None else Tier(tier)
-    options = WriteOptions(
-        dtype=dtype, replace=replace_old, tokenizer_files=read_tokenizer_files(source), plain=True
-    )
-    with show_activity("exporting"):
-        state = fold_gate(full.read_state(held), full.suffix_gate)
-        prefix_width = full.config.intermediate_size >> full.config.learned_gate_tier
-        state = fold_learned_gate(state, prefix_width)
-        config = full.config.model_copy(update={"learned_gate_tier": 0})
-        root = write_checkpoint(out, config, state, held, options).param_root
+    full.require_tier(held)
+    config = full.config.model_copy(update={"learned_gate_tier": 0})
+    with show_activity("exporting") as relabel:
+        options = WriteOptions(
+            dtype=dtype,
+            replace=replace_old,
+            tokenizer_files=read_tokenizer_files(source),
+            plain=True,
+            on_progress=relabel,
+        )
+        read = partial(_read_without_gates, full, held)
+        root = stream_checkpoint(out, config, read, held, options).param_root
     _print_written(out, root)
+
+
+def _read_without_gates(full: Checkpoint, tier: Tier, name: str) -> Tensor:
+    """Read a tensor, with the suffix gate and the layer's learned scalar folded in."""
+    tensor = full.read_tensor(name, tier)
+    if not name.endswith(".down_proj.weight"):
+        return tensor
+    state = fold_gate({name: tensor.float()}, full.suffix_gate)
+    scalar = name.replace("down_proj.weight", GATE_SCALAR)
+    if scalar in full.tensors:
+        state[scalar] = full.read_tensor(scalar).float()
+    prefix_width = full.config.intermediate_size >> full.config.learned_gate_tier
+    return fold_learned_gate(state, prefix_width)[name]
 
 
 @click.command(epilog="Example: psyche-peer inspect model my-run/model --verify")
@@ -312,10 +336,8 @@ def _describe(opened: Checkpoint) -> dict[str, Any]:
 
 
 def _tree(opened: Checkpoint) -> ParamTree:
-    tree = ParamTree(opened.config, opened.held_tier)
     with show_activity(f"reading {opened.folder}"):
-        tree.update(opened.read_state())
-    return tree
+        return opened.compute_tree(opened.config)
 
 
 def _open(folder: Path) -> Checkpoint:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
+from collections.abc import Callable
 from pathlib import Path
 
 import torch
@@ -13,15 +13,16 @@ from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.ids import ParamRoot
 from psyche_p2p.config import LoRAConfig, ModelConfig
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
-from psyche_p2p.model.checkpoint.peft import is_adapter, merge_lora, read_base_name, read_lora
+from psyche_p2p.model.checkpoint.peft import is_adapter, open_adapter, read_base_name, read_lora
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import find_tensors
-from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
+from psyche_p2p.model.checkpoint.writer import ReadTensor, WriteOptions, stream_checkpoint
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE, check_config, read_values
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
 from psyche_p2p.model.spec.hf_names import has_other_names
 from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE, read_tokenizer_files
 
 _EMBEDDING = "model.embed_tokens.weight"
@@ -66,42 +67,70 @@ def open_base(config: ModelConfig, folder: Path) -> Checkpoint:
     return base
 
 
-def merge_adapter(folder: Path, base: Checkpoint) -> tuple[ModelConfig, dict[str, Tensor]]:
-    """Return the config and the weights of `base` with the adapter in `folder` merged in.
+def merge_adapter(folder: Path, base: Checkpoint) -> tuple[ModelConfig, ReadTensor]:
+    """Return the config of `base` with the adapter in `folder` merged in, and a reader of weights.
 
-    Tied embeddings are untied if the adapter makes the input and output embeddings differ, as
-    peft's `modules_to_save` does.
+    Each tensor is merged when it is read. Tied embeddings are untied if the adapter makes the input
+    and output embeddings differ, as peft's `modules_to_save` does.
+
+    Raises:
+        ModelError: The adapter is not plain LoRA, or does not fit the model.
     """
     config = base.config
-    state = base.read_state()
-    if not config.tie_word_embeddings or _EMBEDDING not in state:
-        return config, merge_lora(folder, model_from_state(config, state, base.held_tier))
+    if config.lora.rank:
+        raise ModelError(f"{str(base.folder)!r} is an adapter too", "give its base model")
+    values = read_values(base.folder)
+    shapes = {name: tensor.shape for name, tensor in base.tensors.items()}
+    is_tied = config.tie_word_embeddings and _EMBEDDING in shapes
+    if is_tied:
+        shapes[_HEAD] = shapes[_EMBEDDING]
+
+    def is_linear(name: str) -> bool:
+        if has_other_names(values):  # GPT-2 stores the matrices of its layers transposed
+            return name == _HEAD
+        return not name.startswith(_EMBEDDING.removesuffix(".weight"))
+
+    def read_base(name: str) -> Tensor:
+        return base.read_tensor(_EMBEDDING if is_tied and name == _HEAD else name)
+
+    def read(name: str) -> Tensor:
+        return adapter.merge(name, read_base)
+
+    adapter = open_adapter(folder, shapes, is_linear)
+    may_differ = is_tied and (adapter.changes(_HEAD) or adapter.changes(_EMBEDDING))
+    if not may_differ or torch.equal(read(_HEAD), read(_EMBEDDING)):
+        return config, read
     untie = {"tie_word_embeddings": False}
-    state[_HEAD] = state[_EMBEDDING].clone()
-    untied = model_from_state(config.model_copy(update=untie), state, base.held_tier)
-    merged = merge_lora(folder, untied)
-    if torch.equal(merged[_HEAD], merged[_EMBEDDING]):
-        del merged[_HEAD]
-        return config, merged
-    pretrained = check_config(read_values(base.folder) | untie, base.folder).model.pretrained
-    return config.model_copy(update={**untie, "pretrained": pretrained}), merged
+    pretrained = check_config(values | untie, base.folder).model.pretrained
+    return config.model_copy(update={**untie, "pretrained": pretrained}), read
 
 
 def write_merged(
-    out: Path, config: ModelConfig, state: Mapping[str, Tensor], base: Checkpoint, *, replace: bool
+    out: Path,
+    config: ModelConfig,
+    read: ReadTensor,
+    base: Checkpoint,
+    *,
+    replace: bool,
+    on_progress: Callable[[str], None] = lambda _: None,
 ) -> ParamRoot:
     """Write merged weights with the dtype, tier and tokenizer of `base`, and return their root."""
-    files = read_tokenizer_files(base.folder)
     options = WriteOptions(
-        base.dtype, replace=replace, tokenizer_files=files, suffix_gate=base.suffix_gate
+        base.dtype,
+        replace=replace,
+        tokenizer_files=read_tokenizer_files(base.folder),
+        suffix_gate=base.suffix_gate,
+        on_progress=on_progress,
     )
-    return write_checkpoint(out, config, state, base.held_tier, options).param_root
+    return stream_checkpoint(out, config, read, base.held_tier, options).param_root
 
 
 def load_merged(folder: Path, base_folder: Path | None = None) -> Transformer:
     """Load the base model of the adapter in `folder`, with the adapter merged in."""
     base = open_checkpoint(base_folder or find_base_of(folder))
-    return model_from_state(*merge_adapter(folder, base))
+    config, read = merge_adapter(folder, base)
+    state = {name: read(name).float() for name in parameter_shapes(config, base.held_tier)}
+    return model_from_state(config, state, base.held_tier)
 
 
 def load_quantized(

@@ -7,8 +7,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from torch import Tensor
-
 from psyche_p2p.model.checkpoint.safetensors import StoredTensor
 from psyche_p2p.model.spec.lora import Shape, is_experts
 
@@ -43,15 +41,19 @@ def stack_experts(
     return stacked
 
 
-def unstack_experts(state: Mapping[str, Tensor], config: Mapping[str, Any]) -> dict[str, Tensor]:
-    """Return weights in the layout that their family is published in; experts become views."""
-    published: dict[str, Tensor] = {}
-    for name, tensor in state.items():
+def unstack_experts(shapes: Mapping[str, Shape], config: Mapping[str, Any]) -> dict[str, Shape]:
+    """Return names and shapes in the layout that the family is published in.
+
+    The values keep their order: a stacked tensor's bytes are those of its experts, one by one.
+    """
+    published: dict[str, Shape] = {}
+    for name, shape in shapes.items():
         if is_experts(name) and config["model_type"] in _UNSTACKED:
-            names = _name_parts(name, len(tensor))
-            published |= dict(zip(names, tensor.flatten(0, 1).chunk(len(names)), strict=True))
+            count, rows, columns = shape
+            names = _name_parts(name, count)
+            published |= dict.fromkeys(names, (count * rows // len(names), columns))
         else:
-            published[name] = tensor
+            published[name] = shape
     return _rename(published, config, _MIXTRAL)
 
 

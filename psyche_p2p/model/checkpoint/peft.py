@@ -6,13 +6,15 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+import torch
 from pydantic import BaseModel, ConfigDict, FiniteFloat, PositiveInt, ValidationError
 from safetensors.torch import save_file
-from torch import Tensor, nn
+from torch import Tensor
 
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.files import new_folder, write_atomically
@@ -20,11 +22,9 @@ from psyche_p2p.config import LoRAConfig, ModelConfig
 from psyche_p2p.model.checkpoint.layouts import name_in_text_tower
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointManifest, digest_file
 from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_header, read_tensor
-from psyche_p2p.model.nn.hub import hub_offline
-from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.json_file import read_json_object
 from psyche_p2p.model.spec.param_root import param_root
-from psyche_p2p.model.spec.schema import model_schema, schema_hash
+from psyche_p2p.model.spec.schema import Shape, model_schema, schema_hash
 from psyche_p2p.model.spec.tokenizer_files import TokenizerFiles
 from psyche_p2p.model.spec.tokenizer_settings import sanitize_settings
 
@@ -125,59 +125,76 @@ def read_lora(folder: Path) -> tuple[LoRAConfig, dict[str, Tensor]]:
         raise _not_plain(folder, "its rank or alpha is out of range") from error
 
 
-def merge_lora(folder: Path, model: Transformer) -> dict[str, Tensor]:
-    """Merge an adapter into a model with peft's `merge_and_unload`; return the model's weights.
+@dataclass(frozen=True, slots=True)
+class StoredAdapter:
+    """An adapter whose tensors fit a model. They are read when they are needed."""
 
-    Tensors that the adapter stores in full (`modules_to_save`, trained biases) first replace the
-    model's. The adapter is untrusted, so peft gets validated values and never reads its files: it
-    would unpickle weights, and run the regular expressions and imports that a config names.
+    scale: float
+    """alpha / rank."""
+    tensors: Mapping[str, StoredTensor]
+
+    def changes(self, name: str) -> bool:
+        """Return True if merging changes the model's tensor of this name."""
+        return name in self.tensors or _name_factor(name, _A) in self.tensors
+
+    def merge(self, name: str, read_base: Callable[[str], Tensor]) -> Tensor:
+        """Return a tensor of the model with the adapter merged in: W + alpha / rank * B A.
+
+        A tensor that the adapter stores in full (`modules_to_save`, trained biases) first replaces
+        the model's. The arithmetic is float32, with the bits of peft's `merge_and_unload`. A tensor
+        without factors keeps its dtype, because a float32 embedding would double the peak memory.
+
+        Raises:
+            ModelError: A value is not finite.
+        """
+        weight = read_tensor(self.tensors[name]) if name in self.tensors else read_base(name)
+        if _name_factor(name, _A) not in self.tensors:
+            return weight
+        a_ri = read_tensor(self.tensors[_name_factor(name, _A)]).float()
+        b_or = read_tensor(self.tensors[_name_factor(name, _B)]).float()
+        merged = (b_or @ a_ri).mul_(self.scale).add_(weight)
+        # The result is stored in the weight's dtype, and float16 ends at 65504.
+        if not torch.stack(torch.aminmax(merged)).to(weight.dtype).isfinite().all():
+            cause = "merging the adapter overflows: the weights would not be finite numbers"
+            raise ModelError(cause, "use an earlier checkpoint")
+        return merged
+
+
+def open_adapter(
+    folder: Path, shapes: Mapping[str, Shape], is_linear: Callable[[str], bool]
+) -> StoredAdapter:
+    """Check an adapter against the tensors of a model, without reading any weight.
+
+    The adapter is untrusted, so peft never reads its files: it would unpickle weights, and run the
+    regular expressions and imports that a config names.
+
+    Args:
+        is_linear: Tells by its name if a matrix is that of a linear layer, which can have factors.
 
     Raises:
-        ModelError: The adapter is not plain LoRA, does not fit the model, or is not finite.
+        ModelError: The adapter is not plain LoRA, or does not fit the model.
     """
     settings = _read_settings(folder)
-    stored = find_adapters(folder)
-    layers = sorted({name.removesuffix(_A) for name in stored if name.endswith(_A)})
-    factors = _factor_shapes(model, layers, settings.r)
-    shapes = {name: tuple(value.shape) for name, value in model.named_parameters()} | factors
     # `base_layer` is peft's name for a layer that it wraps
-    stored = {name.replace(".base_layer.", "."): tensor for name, tensor in stored.items()}
+    stored = {
+        name.replace(".base_layer.", "."): tensor for name, tensor in find_adapters(folder).items()
+    }
+    factors: dict[str, Shape] = {}
+    for name, shape in shapes.items():
+        if _name_factor(name, _A) in stored and len(shape) == 2 and is_linear(name):
+            factors[_name_factor(name, _A)] = (settings.r, shape[1])
+            factors[_name_factor(name, _B)] = (shape[0], settings.r)
+    expected = {**shapes, **factors}
     for name, tensor in stored.items():
-        if shapes.get(name) != tensor.shape:
+        if expected.get(name) != tensor.shape:
             raise _mismatch(folder, f"adapts {name[:200]!r} with shape {list(tensor.shape)}")
     if missing := sorted(factors.keys() - stored.keys()):
         raise _mismatch(folder, f"lacks {missing[0]!r}")
-    tensors = {name: read_tensor(tensor).float() for name, tensor in stored.items()}
-    model.load_state_dict(tensors, strict=False, assign=True)
-    if layers:
-        _merge_factors(model, settings, layers, {name: tensors[name] for name in factors})
-    return {name: value.detach() for name, value in model.named_parameters()}
+    return StoredAdapter(settings.lora_alpha / settings.r, stored)
 
 
-def _factor_shapes(model: nn.Module, layers: list[str], rank: int) -> dict[str, tuple[int, ...]]:
-    """Return the shapes of A and B for each of `layers` that is a linear layer of the model."""
-    shapes: dict[str, tuple[int, ...]] = {}
-    for name, layer in model.named_modules():
-        if name in layers and isinstance(layer, nn.Linear):
-            shapes |= {name + _A: (rank, layer.in_features), name + _B: (layer.out_features, rank)}
-    return shapes
-
-
-def _merge_factors(
-    model: nn.Module, settings: _PlainLoRA, layers: list[str], factors: dict[str, Tensor]
-) -> None:
-    with hub_offline():  # peft imports bitsandbytes, if installed: see `nn/quantized.py`
-        from peft import LoraConfig, get_peft_model, set_peft_model_state_dict  # takes seconds
-
-        config = LoraConfig(r=settings.r, lora_alpha=settings.lora_alpha, target_modules=layers)
-        # without our `config` attribute, which peft would take for a transformers config
-        adapted = get_peft_model(nn.ModuleDict(dict(model.named_children())), config)
-        set_peft_model_state_dict(adapted, {_PREFIX + name: factors[name] for name in factors})
-        try:
-            adapted.merge_and_unload(safe_merge=True)
-        except ValueError as error:
-            cause = "merging the adapter overflows: the weights would not be finite numbers"
-            raise ModelError(cause, "use an earlier checkpoint") from error
+def _name_factor(weight: str, factor: str) -> str:
+    return weight.removesuffix(".weight") + factor
 
 
 def _mismatch(folder: Path, problem: str) -> ModelError:

@@ -88,19 +88,23 @@ class Checkpoint:
         width = tier_width(self.config, wanted)
         return {name: self._read(name, width).float() for name in sorted(self.tensors)}
 
-    def read_tensor(self, name: str) -> Tensor:
-        """Read one tensor at the held tier, in its stored dtype."""
-        return self._read(name, tier_width(self.config, self.held_tier))
+    def read_tensor(self, name: str, tier: Tier | None = None) -> Tensor:
+        """Read one tensor in its stored dtype, at the held tier or sliced to a smaller one."""
+        return self._read(name, tier_width(self.config, self.held_tier if tier is None else tier))
 
     def compute_roots(self, model: ModelConfig) -> tuple[ParamRoot, ...]:
         """Compute the parameter root of each stored tier, smallest first.
 
         `model` is the run's config: every root depends on its number of tiers.
         """
+        return self.compute_tree(model).list_roots()
+
+    def compute_tree(self, model: ModelConfig) -> ParamTree:
+        """Hash the weights into the Merkle tree of `model`, one tensor at a time."""
         tree = ParamTree(model, self.held_tier)
-        for name in self.tensors:  # one at a time: the model may be large
-            tree.update({name: self.read_tensor(name).float()})
-        return tree.list_roots()
+        for name in self.tensors:
+            tree.update_stored(name, self.read_tensor(name))
+        return tree
 
     def require_tier(self, tier: Tier) -> None:
         """Raise a ModelError unless this tier can be read from the checkpoint."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -93,6 +93,23 @@ def find_tensors(folder: Path) -> dict[str, StoredTensor]:
             "give the directory of a Hugging Face checkpoint in safetensors format",
         )
     return read_header(single)
+
+
+def encode_header(shapes: Mapping[str, tuple[int, ...]], dtype: StoredDtype) -> bytes:
+    """Return the start of a file in which these tensors' values follow, in this order.
+
+    The library writes only files whose tensors are all in memory.
+    """
+    code = next(code for code, stored in STORED_TYPES.items() if stored.name == dtype)
+    entries: dict[str, Any] = {"__metadata__": {"format": "pt"}}
+    start = 0
+    for name, shape in shapes.items():
+        end = start + math.prod(shape) * STORED_TYPES[code].torch_type.itemsize
+        entries[name] = {"dtype": code, "shape": shape, "data_offsets": (start, end)}
+        start = end
+    text = json.dumps(entries, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % _LENGTH_BYTES)  # aligns the values
+    return len(text).to_bytes(_LENGTH_BYTES, "little") + text
 
 
 def write_index(folder: Path, names: Iterable[str]) -> None:

@@ -1,27 +1,32 @@
-"""Atomic writing of a checkpoint as a Hugging Face model directory."""
+"""Atomic writing of a checkpoint as a Hugging Face model directory.
+
+Weights are written one tensor at a time, so a model need not fit in memory.
+"""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+import math
+import shutil
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import SafetensorError
-from safetensors.torch import save_file
 from torch import Tensor
 
-from psyche_p2p.common.errors import StorageError
+from psyche_p2p.common.errors import DiskFull, StorageError
 from psyche_p2p.common.files import new_folder, write_atomically
-from psyche_p2p.common.ids import ParamRoot, Tier
+from psyche_p2p.common.ids import Tier
+from psyche_p2p.common.text import show_bytes
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.model.checkpoint.layouts import unstack_experts
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, CheckpointManifest, digest_file
 from psyche_p2p.model.checkpoint.safetensors import (
     STORED_TYPES,
     StoredDtype,
+    encode_header,
     name_weights_file,
     write_index,
 )
@@ -30,7 +35,7 @@ from psyche_p2p.model.nn.hf_config import CONFIG_FILE, to_hugging_face, without_
 from psyche_p2p.model.nn.transformer import require_state
 from psyche_p2p.model.spec.hf_names import with_stored_names
 from psyche_p2p.model.spec.param_root import ParamTree
-from psyche_p2p.model.spec.schema import model_schema, parameter_shapes, schema_hash
+from psyche_p2p.model.spec.schema import Shape, model_schema, parameter_shapes, schema_hash
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.model.spec.tokenizer_files import (
     OWN_GENERATION,
@@ -42,6 +47,8 @@ from psyche_p2p.model.spec.tokenizer_files import (
 from psyche_p2p.model.spec.tokenizer_settings import GENERATION_FILE, sanitize_settings
 
 _TORCH_TYPES = {stored.name: stored.torch_type for stored in STORED_TYPES.values()}
+ReadTensor = Callable[[str], Tensor]
+"""Reads or computes the weight of a name, in any floating-point dtype."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +58,7 @@ class WriteOptions:
     `tokenizer_files` are copied, with only their allowlisted settings.
     `plain` omits the manifest and the tier metadata, leaving an ordinary transformers model.
     `suffix_gate` is the gate of the round that the weights belong to.
+    `on_progress` receives a line that says how much is written, before each tensor.
     """
 
     dtype: StoredDtype = "float32"
@@ -60,6 +68,7 @@ class WriteOptions:
     suffix_roots: tuple[bytes, ...] = ()
     plain: bool = False
     suffix_gate: SuffixGate | None = None
+    on_progress: Callable[[str], None] = lambda _: None
 
 
 _DEFAULTS = WriteOptions()
@@ -74,29 +83,48 @@ def write_checkpoint(
 ) -> CheckpointManifest:
     """Write the weights of tier `held_tier`; `config` describes the tier-0 model."""
     require_state(parameter_shapes(config, held_tier), state)
+    return stream_checkpoint(folder, config, state.__getitem__, held_tier, options)
+
+
+def stream_checkpoint(
+    folder: Path, config: ModelConfig, read: ReadTensor, held_tier: Tier, options: WriteOptions
+) -> CheckpointManifest:
+    """Write a checkpoint like `write_checkpoint`, asking `read` once for each tensor.
+
+    Raises:
+        DiskFull: The weights do not fit on the disk. None of them has been read.
+    """
     # Replacing deletes the directory, which a mistyped path must not do to any other.
     if options.replace and folder.exists() and not (folder / CONFIG_FILE).is_file():
         raise StorageError(f"{str(folder)!r} is not a checkpoint", "it will not be replaced")
-    stored = {
-        name: tensor.detach().to("cpu", _TORCH_TYPES[options.dtype]).contiguous()
-        for name, tensor in sorted(state.items())
-    }
+    shapes = parameter_shapes(config, held_tier)
+    dtype = _TORCH_TYPES[options.dtype]
+    total_bytes = dtype.itemsize * sum(map(math.prod, shapes.values()))
+    values = to_hugging_face(config, held_tier, options.dtype, options.suffix_gate)
+    tree = ParamTree(config, held_tier)
+    written_bytes = 0
+
+    def encode(name: str) -> memoryview:
+        nonlocal written_bytes
+        progress = f"{show_bytes(written_bytes)} of {show_bytes(total_bytes)}"
+        options.on_progress(f"writing {folder.name}: {progress}")
+        tensor = read(name).detach().to("cpu", dtype).contiguous()
+        require_state({name: shapes[name]}, {name: tensor})  # the header has promised this shape
+        tree.update_stored(name, tensor)
+        written_bytes += tensor.nbytes
+        return tensor.view(-1).view(torch.uint8).numpy().data
+
     with new_folder(folder, replace=options.replace) as partial:
-        values = to_hugging_face(config, held_tier, options.dtype, options.suffix_gate)
+        # Only now, since `new_folder` has removed what a killed writer left.
+        _require_room(folder, total_bytes)
+        _write_weights(partial, shapes, encode, values, options)
+        _write_tokenizer(partial, config, options.tokenizer_files)
+        # After the weights: without this file, no tool takes a killed writer's rest for a model.
         _write_json(partial / CONFIG_FILE, without_own_keys(values) if options.plain else values)
-        published = unstack_experts(with_stored_names(stored, values), values)
-        _write_weights(partial, published, options.max_file_bytes)
-        files = sanitize_settings(options.tokenizer_files)
-        if TOKENIZER_FILE not in files and is_byte_level(config):
-            files |= make_byte_tokenizer_files()
-        for name, data in files.items():
-            (partial / name).write_bytes(data)
-        is_from_scratch = config.architecture != "custom" and not config.pretrained.config
-        if is_from_scratch and GENERATION_FILE not in options.tokenizer_files:
-            (partial / GENERATION_FILE).write_bytes(OWN_GENERATION)
+        options.on_progress(f"hashing and flushing {folder.name}")
         manifest = CheckpointManifest(
-            schema_hash(model_schema(config, dict.fromkeys(stored, options.dtype))),
-            _stored_root(config, stored, held_tier),
+            schema_hash(model_schema(config, dict.fromkeys(shapes, options.dtype))),
+            tree.root(),
             options.suffix_roots,
             {path.name: digest_file(path) for path in partial.iterdir()},
         )
@@ -105,42 +133,60 @@ def write_checkpoint(
     return manifest
 
 
-def _stored_root(config: ModelConfig, stored: Mapping[str, Tensor], held_tier: Tier) -> ParamRoot:
-    """Compute the root of the weights as a reader will see them, upcast to float32."""
-    tree = ParamTree(config, held_tier)
-    for name, tensor in stored.items():
-        tree.update({name: tensor.to(torch.float32)})
-    return tree.root()
+def _require_room(folder: Path, size_bytes: int) -> None:
+    free_bytes = shutil.disk_usage(folder.parent).free
+    if free_bytes < size_bytes:
+        raise DiskFull(
+            f"{str(folder)!r} would take {show_bytes(size_bytes)}, and its disk has "
+            f"{show_bytes(free_bytes)} free",
+            "free some space on that disk, or write to another one",
+        )
 
 
-def _write_weights(folder: Path, stored: Mapping[str, Tensor], max_file_bytes: int) -> None:
-    files = _split(stored, max_file_bytes)
-    names = [name_weights_file(number, len(files)) for number in range(1, len(files) + 1)]
-    for name, tensors in zip(names, files, strict=True):
-        _write_file(folder / name, tensors)
+def _write_weights(
+    folder: Path,
+    shapes: Mapping[str, Shape],
+    encode: Callable[[str], memoryview],
+    values: Mapping[str, Any],
+    options: WriteOptions,
+) -> None:
+    """Write the safetensors files; `values` is the content of config.json."""
+    files = _split(shapes, _TORCH_TYPES[options.dtype].itemsize, options.max_file_bytes)
+    file_names = [name_weights_file(number, len(files)) for number in range(1, len(files) + 1)]
+    for file_name, held in zip(file_names, files, strict=True):
+        published = unstack_experts(with_stored_names(held, values), values)
+        with (folder / file_name).open("wb") as file:
+            file.write(encode_header(published, options.dtype))
+            for name in held:
+                file.write(encode(name))
     if len(files) > 1:
-        write_index(folder, names)
+        write_index(folder, file_names)
 
 
-def _write_file(path: Path, tensors: dict[str, Tensor]) -> None:
-    try:
-        save_file(tensors, path, metadata={"format": "pt"})
-        path.chmod(0o644)  # safetensors makes it readable only by its owner
-    except SafetensorError as error:
-        cure = "free some space on that disk"
-        raise StorageError(f"cannot write {str(path)!r}: {error}", cure) from error
-
-
-def _split(stored: Mapping[str, Tensor], max_file_bytes: int) -> list[dict[str, Tensor]]:
-    files: list[dict[str, Tensor]] = [{}]
+def _split(
+    shapes: Mapping[str, Shape], value_bytes: int, max_file_bytes: int
+) -> list[dict[str, Shape]]:
+    files: list[dict[str, Shape]] = [{}]
     used = 0
-    for name, tensor in stored.items():
-        if files[-1] and used + tensor.nbytes > max_file_bytes:
+    for name, shape in shapes.items():
+        size = value_bytes * math.prod(shape)
+        if files[-1] and used + size > max_file_bytes:
             files.append({})
             used = 0
-        files[-1][name] = tensor
-        used += tensor.nbytes
+        files[-1][name] = shape
+        used += size
     return files
+
+
+def _write_tokenizer(folder: Path, config: ModelConfig, given: TokenizerFiles) -> None:
+    files = sanitize_settings(given)
+    if TOKENIZER_FILE not in files and is_byte_level(config):
+        files |= make_byte_tokenizer_files()
+    for name, data in files.items():
+        (folder / name).write_bytes(data)
+    is_from_scratch = config.architecture != "custom" and not config.pretrained.config
+    if is_from_scratch and GENERATION_FILE not in given:
+        (folder / GENERATION_FILE).write_bytes(OWN_GENERATION)
 
 
 def _write_json(path: Path, values: Mapping[str, Any]) -> None:

@@ -67,8 +67,6 @@ _HEAP_SLACK = 1.3
 """The measured factor on a CPU's activations for the holes that temporaries leave in the C heap."""
 _LORA_HEAP_SLACK = 1.45
 """What replaces `_HEAP_SLACK` in a LoRA run, whose layers have more temporaries."""
-_MERGE_BYTES = 8
-"""The bytes per parameter of a merge: the float32 weights, and their copy in the stored dtype."""
 _EXPERT_COPIES = 3
 """The vectors of the hidden size that are kept per token and selected expert: inputs and outputs.
 """
@@ -214,11 +212,6 @@ def estimate_audit_bytes(
     if config.model.lora.rank:
         return estimate_adapter_bytes(config, 1, BaseForm(precision, recomputes=True), device)
     return estimate_bytes(config, tier, 1, device)
-
-
-def estimate_merge_bytes(model: ModelConfig) -> int:
-    """Estimate the memory in which a peer merges its adapter, once its trainer has exited."""
-    return estimate_process_bytes(model) + _MERGE_BYTES * count_parameters(without_adapter(model))
 
 
 def estimate_sample_bytes(

@@ -26,7 +26,7 @@ from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.ids import ParamRoot, Tier
 from psyche_p2p.common.threads import map_in_threads
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.crypto.hashing import hash_bytes, hash_parts
+from psyche_p2p.crypto.hashing import hash_bytes, hash_parts, hash_pieces
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL, matformer_prefix_dim, tier_width
 
@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
 Values: TypeAlias = "Tensor | NDArray[Any]"
 """A torch tensor (in the trainer process) or a numpy array (in the torch-free node)."""
+_UPCAST_VALUES = 1 << 20
+"""The number of values that are upcast at a time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,14 +64,28 @@ class ParamTree:
         """Hash these tensors: all of the model's, or only the changed ones."""
         list(map_in_threads(lambda name: self._hash(name, tensors[name]), tensors, self._threads))
 
+    def update_stored(self, name: str, tensor: Tensor) -> None:
+        """Hash a checkpoint's tensor of any dtype as float32, without a whole float32 copy."""
+        for group, span in self._list_spans(name):
+            part = tensor[_locate(name, span)]
+            pieces = part.reshape(-1).split(_UPCAST_VALUES)
+            digest = hash_pieces(piece.float().numpy().data.cast("B") for piece in pieces)
+            self._groups[group][name] = _digest_leaf(name, span, part.shape, digest)
+
     def _hash(self, name: str, tensor: Values) -> None:
+        spans = self._list_spans(name)
+        values = _as_array(name, tensor)
+        for group, span in spans:
+            part = values[_locate(name, span)]
+            digest = hash_bytes(np.ascontiguousarray(part).data.cast("B"), self._threads)
+            self._groups[group][name] = _digest_leaf(name, span, part.shape, digest)
+
+    def _list_spans(self, name: str) -> list[tuple[int, LeafSpan]]:
+        """List the leaves of a tensor, each with its group."""
         if name not in self._names:
             raise ModelError(f"tensor {name!r} is not part of this model", "check its config")
-        values = _as_array(name, tensor)
-        for group in self._groups:
-            if (span := leaf_span(self._config, name, Tier(group))) is not None:
-                part = _part(name, span, values)
-                self._groups[group][name] = _digest_part(name, span, part, self._threads)
+        spans = ((group, leaf_span(self._config, name, Tier(group))) for group in self._groups)
+        return [(group, span) for group, span in spans if span is not None]
 
     def root(self, tier: Tier | None = None) -> ParamRoot:
         """Return the parameter root at `tier`, by default the held tier."""
@@ -180,21 +196,19 @@ def _as_array(name: str, values: Values) -> NDArray[np.float32]:
     return array
 
 
-def _part(name: str, span: LeafSpan, values: NDArray[np.float32]) -> NDArray[np.float32]:
-    """Slice a span of FFN neurons from a tensor; an untiered tensor is returned whole."""
+def _locate(name: str, span: LeafSpan) -> tuple[slice, ...]:
+    """Return the index of a span of FFN neurons in a tensor, or of all of an untiered tensor."""
     dimension = matformer_prefix_dim(name)
     if dimension is None:
-        return values
+        return ()
     before = (slice(None),) * dimension
-    place = (*before, slice(span.start, span.stop))
-    return values[place]
+    return (*before, slice(span.start, span.stop))
 
 
-def _digest_part(name: str, span: LeafSpan, part: NDArray[np.float32], threads: int) -> bytes:
+def _digest_leaf(name: str, span: LeafSpan, shape: Sequence[int], values_digest: bytes) -> bytes:
     # Name and shape are hashed too, so that the same values cannot pass for another leaf.
-    place = f"{name} {span.start}:{span.stop} {list(part.shape)} float32"
-    data = np.ascontiguousarray(part).data.cast("B")
-    return hash_parts("param leaf", place.encode(), hash_bytes(data, threads))
+    place = f"{name} {span.start}:{span.stop} {list(shape)} float32"
+    return hash_parts("param leaf", place.encode(), values_digest)
 
 
 def _start(core_root: bytes) -> ParamRoot:

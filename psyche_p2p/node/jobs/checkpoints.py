@@ -127,8 +127,6 @@ class TrainedModel:
     base: Path | None
     """The base model, in a LoRA run."""
     is_finished: bool
-    max_memory_bytes: int = 0
-    """The memory that an export may take; 0 for all that is free."""
     unaudited: tuple[PeerId, ...] = ()
     """The trainers of a finished run that too few members have passed."""
     left_out: tuple[PeerId, ...] = ()

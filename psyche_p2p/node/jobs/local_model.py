@@ -402,7 +402,6 @@ class ModelWorker:
             best=best,
             base=Path(ready.base) if ready is not None and ready.base else None,
             is_finished=self._member.is_finished and rounds == history.closed_count,
-            max_memory_bytes=model.setup.max_memory_bytes,
             rewinds=history.rewinds,
             result_dir=model.options.result_dir,
             unaudited=tuple(list_unaudited(self._member.state)) if self._member.is_finished else (),

@@ -4,22 +4,24 @@ from __future__ import annotations
 
 import json
 import os
+import weakref
 from pathlib import Path
 from typing import Any
 
 import pytest
 import torch
 from click.testing import CliRunner, Result
-from peft import LoraConfig, get_peft_model
-from safetensors.torch import load_file, save_file
+from peft import LoraConfig, PeftModel, get_peft_model
+from safetensors.torch import load_file, save, save_file
 from transformers import AutoModelForCausalLM
 
 from psyche_p2p.cli.model.checkpoint import merge
 from psyche_p2p.common.errors import ModelError, StorageError
-from psyche_p2p.model.checkpoint.base_model import load_merged
+from psyche_p2p.model.checkpoint.base_model import load_merged, merge_adapter, write_merged
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import INDEX_FILE
+from psyche_p2p.model.spec.param_root import param_root
 from tests.support.model.pretrained_models import store_pretrained_model
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning:peft")  # about tied embeddings
@@ -67,6 +69,41 @@ def test_merged_model_has_the_logits_of_merge_and_unload(
     torch.testing.assert_close(merged(TOKENS).logits, expected)
     torch.testing.assert_close(load_merged(tmp_path / "adapter")(TOKENS), expected)
     assert open_checkpoint(tmp_path / "out").config.tie_word_embeddings == stays_tied
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+def test_merged_weights_have_the_bits_of_peft_in_float32(
+    tmp_path: Path, dtype: torch.dtype
+) -> None:
+    save_adapter(tmp_path, is_tied=True, r=3, lora_alpha=7, target_modules="all-linear")
+    path = tmp_path / "base" / "model.safetensors"
+    rounded = {name: tensor.to(dtype) for name, tensor in load_file(path).items()}
+    save_file(rounded, path, {"format": "pt"})
+    base = AutoModelForCausalLM.from_pretrained(tmp_path / "base", dtype=torch.float32)
+    merged = PeftModel.from_pretrained(base, tmp_path / "adapter").merge_and_unload()
+    expected = {name: value.detach().to(dtype) for name, value in merged.named_parameters()}
+    assert run_merge(tmp_path).exit_code == 0
+    written = tmp_path / "out" / "model.safetensors"
+    assert written.read_bytes() == save(expected, {"format": "pt"}) != path.read_bytes()
+    out = open_checkpoint(tmp_path / "out")
+    assert out.manifest is not None
+    assert out.manifest.param_root == param_root(out.config, out.read_state())
+
+
+def test_merge_holds_one_tensor_at_a_time(tmp_path: Path) -> None:
+    save_adapter(tmp_path, is_tied=True)
+    base = open_checkpoint(tmp_path / "base")
+    config, read = merge_adapter(tmp_path / "adapter", base)
+    earlier: list[weakref.ref[torch.UntypedStorage]] = []
+
+    def read_alone(name: str) -> torch.Tensor:
+        assert not any(storage() is not None for storage in earlier)
+        tensor = read(name)
+        earlier.append(weakref.ref(tensor.untyped_storage()))
+        return tensor
+
+    write_merged(tmp_path / "out", config, read_alone, base, replace=False)
+    assert len(earlier) == len(base.tensors)
 
 
 @pytest.mark.parametrize(

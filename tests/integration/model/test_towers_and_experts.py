@@ -151,7 +151,7 @@ def test_experts_are_written_as_published_and_all_their_files_are_pinned(
 ) -> None:
     reference = store_pretrained_model(tmp_path / "base", family)
     base = open_checkpoint(tmp_path / "base")
-    write_merged(tmp_path / "again", base.config, base.read_state(), base, replace=False)
+    write_merged(tmp_path / "again", base.config, base.read_tensor, base, replace=False)
     tensors, again = (
         load_file(tmp_path / name / "model.safetensors") for name in ("base", "again")
     )

@@ -85,7 +85,7 @@ def test_suffix_change_leaves_the_prefix_root_alone() -> None:
 def test_only_changed_tensors_are_hashed_again() -> None:
     tree = full_tree()
     with mock.patch.object(
-        param_root_module, "_digest_part", wraps=param_root_module._digest_part
+        param_root_module, "_digest_leaf", wraps=param_root_module._digest_leaf
     ) as digest:
         tree.update({"model.norm.weight": torch.ones(32)})
         tree.root()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shlex
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -16,9 +17,9 @@ from psyche_p2p.common.ids import PeerId, RoundIndex
 from psyche_p2p.config import LoRAConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.checkpoint.base_model import load_merged
-from psyche_p2p.model.checkpoint.peft import write_adapter
+from psyche_p2p.model.checkpoint.peft import StoredAdapter, is_adapter, write_adapter
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
-from psyche_p2p.model.checkpoint.writer import write_checkpoint
+from psyche_p2p.model.checkpoint.writer import ReadTensor, write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.observe.run_history import RunHistory
@@ -201,21 +202,63 @@ def test_unmerged_adapter_comes_with_the_command_that_merges(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("free", "limit"), [(1000, 0), (1 << 40, 1000)])
-def test_adapter_stays_if_the_merge_does_not_fit_in_memory(
-    free: int,
-    limit: int,
+def test_adapter_stays_if_the_disk_has_no_room_for_the_merge(
     adapted: TrainedModel,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr("psyche_p2p.training.devices.memory.available_bytes", lambda _: free)
-    conclude(replace(adapted, max_memory_bytes=limit), tmp_path / "events", tmp_path / "out")
-    assert "the result is incomplete" in caplog.text
-    assert f"{tmp_path}/out/adapter" in capsys.readouterr().out
-    assert not (tmp_path / "out" / "model").exists()
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=1000))
+    monkeypatch.setattr(StoredAdapter, "merge", lambda *_: pytest.fail("the merge has begun"))
+    conclude(adapted, tmp_path / "events", tmp_path / "out")
+    (warning,) = caplog.records
+    assert "its disk has 1 kB free" in str(vars(warning))
+    assert f"checkpoint merge {tmp_path}/out/adapter" in capsys.readouterr().out
+    assert {path.name for path in (tmp_path / "out").iterdir()} == {"adapter", "report.html"}
+
+
+@pytest.mark.slow
+def test_interrupted_merge_leaves_the_adapter_and_nothing_like_a_model(
+    adapted: TrainedModel,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    out = tmp_path / "out"
+    merge = StoredAdapter.merge
+
+    def interrupt_last(adapter: StoredAdapter, name: str, read: ReadTensor) -> torch.Tensor:
+        if name != "model.norm.weight":
+            return merge(adapter, name, read)
+        # What a kill would leave: weights that no tool finds, and that have no config.
+        assert [path.name for path in (out / ".model.partial").iterdir()] == ["model.safetensors"]
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(StoredAdapter, "merge", interrupt_last)
+    conclude(adapted, tmp_path / "events", out)
+    assert f"checkpoint merge {out}/adapter" in capsys.readouterr().out
+    assert {path.name for path in out.iterdir()} == {"adapter", "report.html"}
+
+
+@pytest.mark.slow
+def test_large_base_is_merged_once_and_only_at_the_end(
+    adapted: TrainedModel,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setattr("psyche_p2p.runs.result._LARGE_PARAMETERS", 1)
+    out = tmp_path / "out"
+    finished = replace(adapted, best=adapted.newest)
+    conclude(replace(finished, is_finished=False), tmp_path / "events", out)
+    assert f"checkpoint merge {out}/adapter" in capsys.readouterr().out
+    assert not (out / "model").exists()
+    lines: list[str] = []
+    list(export_result(finished, out, on_progress=lines.append))
+    assert lines[0].startswith("writing model: 0 B of ")
+    assert not is_adapter(out / "model")
+    assert is_adapter(out / "best")
 
 
 def test_directory_of_the_user_is_never_replaced(trained: TrainedModel, tmp_path: Path) -> None:
