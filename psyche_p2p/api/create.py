@@ -19,6 +19,7 @@ from psyche_p2p.runs.request import (
     BATCH_KEY,
     LENGTH_KEY,
     OBJECTIVE_KEY,
+    QUANTIZATION_KEY,
     RATE_KEY,
     Choices,
     Dataset,
@@ -55,6 +56,7 @@ def create_run(
     max_completion_length: int | None = None,
     lora_rank: int | None = None,
     lora_alpha: float | None = None,
+    quantization: str | None = None,
     minutes: float | None = None,
     passes: float | None = None,
     tokens: int | None = None,
@@ -90,6 +92,8 @@ def create_run(
         max_completion_length: The most tokens of a rollout.
         lora_rank: Train LoRA adapters of this rank, and freeze the model.
         lora_alpha: As in peft. Default: twice the rank.
+        quantization: Of LoRA's frozen model: `none`, or `nf4` as in QLoRA. Default: `nf4` if the
+            model would otherwise not stay resident on a card of 12 GB.
         minutes: The budget in time on this machine.
         passes: The budget in passes over the data. Default: 3.
         tokens: The budget in tokens.
@@ -133,6 +137,7 @@ def create_run(
         RATE_KEY: learning_rate,
         LENGTH_KEY: sequence_length,
         "model.lora.alpha": lora_alpha,
+        QUANTIZATION_KEY: quantization,
         "objective.reward_weights": tuple(map(float, reward_weights)),
         "objective.num_generations": num_generations,
         "objective.max_completion_length": max_completion_length,

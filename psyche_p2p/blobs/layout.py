@@ -56,7 +56,6 @@ _VALUE_BITS = 32
 """The most bits that any codec spends on one element of a tensor."""
 _CACHED_HEADER_BYTES = 16 << 10
 """The size of the largest header whose decoding is cached, which bounds the cache's memory."""
-_BASE_PRECISIONS = ("", "float32", "bfloat16", "int8", "nf4")
 _UNSEALED = BlobHash(bytes(32))
 """The placeholder for a draft header's payload hash, which `seal_blob` replaces."""
 _FROM_A_BATCH = (BlobKind.UPDATE, BlobKind.TEACHER_TARGETS)
@@ -185,7 +184,6 @@ def draft_header(
     tokens: int = 0,
     loss: float = 0.0,
     targets_commitment: SignedCommitment | None = None,
-    base_precision: str = "",
     previous: BlobHash | None = None,
     max_tier: int = 0,
 ) -> BlobHeader:
@@ -207,7 +205,6 @@ def draft_header(
         loss=loss,
         payload_hash=_UNSEALED,
         targets_commitment=targets_commitment,
-        base_precision=base_precision,
         param_round=origin.param_round,
         previous=previous,
         helper=origin.helper,
@@ -278,8 +275,6 @@ def check_kind(header: BlobHeader) -> Iterator[str]:
     is_striped = header.kind in STRIPED
     if header.param_round > header.round:
         yield f"param_round {header.param_round} is after round {header.round}"
-    if header.base_precision not in _BASE_PRECISIONS:
-        yield f"base_precision {header.base_precision[:20]!r} is not one of {_BASE_PRECISIONS[1:]}"
     if is_striped and header.tensors:
         yield "a piece or a sum lists no tensors"
     if not is_striped and not header.tensors:
@@ -305,7 +300,6 @@ def _check_presence(header: BlobHeader) -> Iterator[str]:
         ("producer", header.producer is not None, _FROM_A_BATCH, _FROM_A_BATCH),
         ("codec", header.codec is not None, targets, targets),
         ("targets_commitment", header.targets_commitment is not None, (), update),
-        ("base_precision", bool(header.base_precision), (), update),
         ("param_round", header.param_round > 0, (), _FROM_A_BATCH),
         ("previous", header.previous is not None, (), update),
         ("shard_count", header.shard_count > 0, STRIPED, (*STRIPED, *update)),

@@ -274,7 +274,7 @@ def _wording(detail: ErrorDetails) -> str:
             return f"must be at most {context['le']}"
         case "less_than":
             return f"must be below {context['lt']}"
-        case "literal_error":
+        case "literal_error" | "enum":
             return f"must be {context['expected']}"
         case "string_pattern_mismatch":
             return f"must match {context['pattern']}"

@@ -26,6 +26,7 @@ from psyche_p2p.config.schema import (
     ModelConfig,
     ObjectiveConfig,
     OnPolicyConfig,
+    Quantization,
     RunConfig,
 )
 
@@ -101,11 +102,14 @@ def find_contradictions(config: RunConfig) -> list[Problem]:
 def find_model_contradictions(model: ModelConfig) -> Iterator[Problem]:
     """Yield the violated rules of the `[model]` section, which also apply to checkpoints."""
     if model.lora.rank and model.max_tier:
-        allowed = "must be 0 in a LoRA run: smaller machines use --base-precision"
+        allowed = "must be 0 in a LoRA run, in which every machine trains all adapters"
         yield Problem("model.max_tier", model.max_tier, allowed)
     if model.lora.rank and not model.lora.files:
         allowed = "needs model.lora.files, which psyche-peer run create --lora-rank writes"
         yield Problem("model.lora.rank", model.lora.rank, allowed)
+    if model.lora.quantization is not Quantization.NONE and not model.lora.rank:
+        allowed = "must be none without LoRA: only a frozen model can be quantized"
+        yield Problem("model.lora.quantization", model.lora.quantization.value, allowed)
     yield from _experts(model)
     yield from _learned_gate(model)
     if model.architecture == "custom":

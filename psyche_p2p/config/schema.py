@@ -9,6 +9,7 @@ Run files omit default values, so changing a default changes the protocol versio
 
 from __future__ import annotations
 
+from enum import Enum
 from typing import Annotated, Any, Literal
 from urllib.parse import urlsplit
 
@@ -291,6 +292,15 @@ class PretrainedConfig(ConfigSection):
     """The name, size and BLAKE3 hash of each tokenizer file. Every checkpoint has these files."""
 
 
+class Quantization(str, Enum):
+    """How a LoRA run rounds its frozen base model. It changes every update, so the run names it."""
+
+    NONE = "none"
+    """The checkpoint's own values."""
+    NF4 = "nf4"
+    """4-bit NormalFloat (QLoRA, arXiv 2305.14314)."""
+
+
 class LoRAConfig(ConfigSection):
     """LoRA: train low-rank adapters on a frozen base model. Written by `run create --lora-rank`."""
 
@@ -298,6 +308,10 @@ class LoRAConfig(ConfigSection):
     """The rank of the LoRA adapters. 0 disables LoRA and trains all weights."""
     alpha: PositiveFloat = 16.0
     """The LoRA scaling numerator: an adapter's output is multiplied by alpha / rank."""
+    quantization: Annotated[Quantization, Field(strict=False)] = Quantization.NONE
+    """The base model with which every peer computes. `none`: the checkpoint's own values. `nf4`:
+    its decoder layers are quantized to 4 bits, as in QLoRA.
+    """
     files: Annotated[tuple[BaseFileLine, ...], Field(strict=False, max_length=1024)] = ()
     """The name, size and BLAKE3 hash of each file of the base model, which every trainer needs."""
     multimodal: bool = False

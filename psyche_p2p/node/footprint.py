@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from psyche_p2p.common.errors import ConfigError, ModelError
 from psyche_p2p.common.ids import Tier
-from psyche_p2p.config import RunConfig
+from psyche_p2p.config import Quantization, RunConfig
 from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.load import list_places
 from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
@@ -150,9 +150,7 @@ def _sum_sizes(file_lines: Iterable[str]) -> int:
 
 
 def _estimate_memory(config: RunConfig, options: PeerOptions, tier: Tier) -> int:
-    is_auto = options.base_precision == "auto"
-    precision = BasePrecision.FLOAT32 if is_auto else BasePrecision(options.base_precision)
-    need = estimate_peer_bytes(config, tier, precision, options.micro_batch)
+    need = estimate_peer_bytes(config, tier, options.micro_batch)
     if tokenizer_bytes := _sum_sizes(config.model.pretrained.files):
         need += count_sandbox_bytes(tokenizer_bytes)
     return min(need, options.max_memory_bytes or need)
@@ -166,7 +164,6 @@ def estimate_node_bytes(config: RunConfig) -> int:
 def estimate_peer_bytes(
     config: RunConfig,
     tier: Tier,
-    precision: BasePrecision = BasePrecision.FLOAT32,
     micro_batch: int = 0,
     *,
     recomputes: bool = False,
@@ -174,12 +171,13 @@ def estimate_peer_bytes(
     """Estimate the peak memory of all processes of a peer that trains on a CPU, between audits.
 
     Args:
-        precision: The precision of a LoRA run's base model.
         micro_batch: The samples in one forward pass; 0 for the default.
         recomputes: True if the trainer uses activation checkpointing.
     """
     size = micro_batch or limit_cpu_micro_batch(config, tier, config.rounds.global_batch_size)
     if config.model.lora.rank:
+        is_quantized = config.model.lora.quantization is Quantization.NF4
+        precision = BasePrecision.NF4 if is_quantized else BasePrecision.FLOAT32
         need = estimate_adapter_bytes(config, size, BaseForm(precision, recomputes))
     else:
         need = estimate_bytes(config, tier, size, recomputes=recomputes)

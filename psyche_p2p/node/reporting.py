@@ -123,7 +123,7 @@ def _describe_start(config: RunConfig, options: PeerOptions) -> tuple[str, str]:
         return str(options.checkpoint), f"{strategy}: {_LOAD_STRATEGIES[strategy]}"
     if config.model.lora.rank:
         base = options.base or config.model.pretrained.name or "the run's base model"
-        return base, f"frozen base, precision {options.base_precision}"
+        return base, f"frozen base, quantization {config.model.lora.quantization.value}"
     if config.resume.param_root:
         return "the run's own", "download this tier from peers"
     return "none", "initialize from the run's seed, then catch up"

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
 
 from psyche_p2p.blobs import BlobStore, read_layout
 from psyche_p2p.blobs.folders import StoreFolders
@@ -15,7 +14,6 @@ from psyche_p2p.common.ids import PeerId, RoundIndex, short_id
 from psyche_p2p.config import RunConfig, canonical_bytes
 from psyche_p2p.coordinator.audits import find_tolerance
 from psyche_p2p.member.history import RoundHistory
-from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.node.blocks.catch_up import replay_own
 from psyche_p2p.node.jobs.auditor import is_start, make_work
 from psyche_p2p.node.jobs.snapshots import find_parameters_fault, read_offers
@@ -146,14 +144,7 @@ def _reexecute(setup: Setup, work: Work, progress: Progress) -> Reexecuted | Non
         if header.tier < setup.tier:
             progress.on_message(f"{name} trains tier {header.tier}: audit it from such a peer")
             return None
-        stated: Any = header.base_precision or BasePrecision.FLOAT32.value  # witnesses checked it
-        theirs = replace(
-            setup,
-            peer=work.update.trainer,
-            tier=header.tier,
-            helper=header.helper,
-            base_precision=stated,
-        )
+        theirs = replace(setup, peer=work.update.trainer, tier=header.tier, helper=header.helper)
         return Replay(open_training_state(theirs), work).check()
     except (ModelError, StorageError) as error:
         progress.on_message(f"{name} cannot be audited: {error}")

@@ -58,15 +58,17 @@ from psyche_p2p.runs.defaults import LORA_OPTIMIZER, with_default_rate
 from psyche_p2p.runs.infer import find_checkpoint
 from psyche_p2p.runs.lora_defaults import (
     DEFAULT_RANK,
+    choose_quantization,
     describe_lora,
     estimate_min_lora_bytes,
     supports_lora,
+    with_quantization,
 )
 from psyche_p2p.runs.measure import measure_loss, measure_model
 from psyche_p2p.runs.origins import Origin, open_source
 from psyche_p2p.runs.plan import Planner
 from psyche_p2p.runs.progress import SILENT, Progress
-from psyche_p2p.runs.request import Dataset, Request
+from psyche_p2p.runs.request import QUANTIZATION_KEY, Dataset, Request
 from psyche_p2p.runs.rewards import REWARD_FILE
 from psyche_p2p.runs.summary import RunEstimates, summarize
 from psyche_p2p.training.devices.memory import available_bytes
@@ -200,7 +202,7 @@ def _require_memory(base: Checkpoint, *, has_lora: bool) -> None:
         trainer_need = estimate_min_lora_bytes(base.config)
         cure = (
             f"use LoRA: --lora-rank {DEFAULT_RANK} takes {round_off(part_need / 1e9)} GB here, and "
-            f"{round_off(trainer_need / 1e9)} GB on each trainer with --base-precision nf4, "
+            f"{round_off(trainer_need / 1e9)} GB on each trainer with --quantization nf4, "
             f"or {cure}"
         )
     raise ResourceError(
@@ -251,6 +253,8 @@ def _plan(
     """Measure the model, and return the planned run with its estimates."""
     blob_bytes = max(config.network.max_blob_bytes, _UPDATE_MARGIN * estimate_update_bytes(config))
     config = request.choices.fill(config, {"network.max_blob_bytes": blob_bytes})
+    if request.lora_rank is not None and not request.choices.is_given(QUANTIZATION_KEY):
+        config = with_quantization(config, choose_quantization(config))
     scorer = open_scorer(config, request.reward_source)
     measured = measure_model(config, samples, base, progress, scorer)
     planner = Planner(config, samples, measured, request.choices)

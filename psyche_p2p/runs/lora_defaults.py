@@ -10,6 +10,7 @@ from psyche_p2p.config import (
     LoRAConfig,
     ModelConfig,
     OptimizerConfig,
+    Quantization,
     RunConfig,
     RunSection,
 )
@@ -19,11 +20,13 @@ from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.hf_config import read_values
 from psyche_p2p.model.spec.hf_names import has_other_names
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
-from psyche_p2p.model.spec.memory import estimate_adapter_bytes
+from psyche_p2p.model.spec.memory import Device, estimate_adapter_bytes
 from psyche_p2p.runs.defaults import LORA_OPTIMIZER
 
 DEFAULT_RANK = 8
 _TYPICAL_SEQUENCE_LENGTH = 1024
+_COMMON_CARD_BYTES = 12_000_000_000
+"""The memory of the card on which a run's base model stays resident by default, if it can."""
 
 
 def supports_lora(base: Checkpoint) -> bool:
@@ -46,6 +49,19 @@ def describe_lora(base: Checkpoint, rank: int) -> dict[str, Any]:
         "files": describe_base(base),
         "multimodal": keeps_towers(read_values(base.folder)),
     }
+
+
+def with_quantization(config: RunConfig, quantization: Quantization) -> RunConfig:
+    """Return the same LoRA run on a base model of this quantization."""
+    lora = config.model.lora.model_copy(update={"quantization": quantization})
+    return config.model_copy(update={"model": config.model.model_copy(update={"lora": lora})})
+
+
+def choose_quantization(config: RunConfig) -> Quantization:
+    """Return NF4 if the checkpoint's own values would not stay resident on a card of 12 GB."""
+    form = BaseForm(BasePrecision.BFLOAT16, recomputes=True)
+    need = estimate_adapter_bytes(config, 1, form, Device("cuda", is_bfloat16=True))
+    return Quantization.NONE if need <= _COMMON_CARD_BYTES else Quantization.NF4
 
 
 def estimate_min_lora_bytes(model: ModelConfig) -> int:

@@ -358,5 +358,5 @@ def _load_model(config: RunConfig, base: Checkpoint | None, device: torch.device
         state = initial_state(model, seed) if part is None else part.read_state()
         return model_from_state(model, state).to(device)
     read = part.read_tensor if part else initial_state(without_adapter(model), seed).__getitem__
-    precision = choose_base_form(config, "auto", device).precision
+    precision = choose_base_form(config, device).precision
     return adapted_model(model, initial_state(model, seed), read, precision, device)

@@ -17,6 +17,7 @@ TOKENS_KEY = "run.total_tokens"
 LENGTH_KEY = "data.sequence_length"
 BATCH_KEY = "rounds.global_batch_size"
 OBJECTIVE_KEY = "objective.name"
+QUANTIZATION_KEY = "model.lora.quantization"
 RATE_KEY = "schedule.learning_rate"
 
 
@@ -52,7 +53,7 @@ class Choices:
 
     def is_given(self, key: str) -> bool:
         """Return whether the creator has set `SECTION.KEY`, by itself or with its whole section."""
-        section, _ = key.split(".")
+        section = key.partition(".")[0]
         return key in self.changes or section in self.changes
 
     def fill(self, config: RunConfig, planned: Mapping[str, Any]) -> RunConfig:

@@ -38,7 +38,7 @@ from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.succession.successor import Predecessor, Successor, make_successor
 from psyche_p2p.runs.datasets import plan_dataset, tokenize_dataset
 from psyche_p2p.runs.progress import SILENT, Progress
-from psyche_p2p.runs.request import Dataset
+from psyche_p2p.runs.request import QUANTIZATION_KEY, Dataset
 from psyche_p2p.runs.rewards import measure_prompts
 
 _NEW_DATA_PASSES = 3
@@ -66,6 +66,8 @@ class Continuation:
     """The column of its text or chats."""
     name: str | None = None
     """The successor's name."""
+    quantization: str | None = None
+    """Another quantization of a LoRA run's base model. The adapter is kept."""
 
 
 def find_predecessor(source: Path | None, home: Path) -> Predecessor:
@@ -148,6 +150,8 @@ def _change(
     changes: dict[str, object] = {"run.name": wish.name or config.run.name}
     if tokens:
         changes["run.total_tokens"] = config.resume.tokens + tokens
+    if wish.quantization is not None:
+        changes[QUANTIZATION_KEY] = wish.quantization
     return with_changes(config, changes)
 
 

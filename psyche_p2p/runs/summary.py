@@ -9,13 +9,12 @@ from functools import partial
 
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.common.text import round_off, show_duration
-from psyche_p2p.config import LoRAConfig, ModelConfig, RunConfig
+from psyche_p2p.config import LoRAConfig, ModelConfig, Quantization, RunConfig
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.planner import MIN_ROUNDS, find_max_growth
 from psyche_p2p.data.samples import SampleSource, SlotSamples
 from psyche_p2p.model.nn.hf_decoder import read_hf_config
 from psyche_p2p.model.spec.hf_names import has_other_names
-from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.memory import FLOAT_BYTES, estimate_replay_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
@@ -104,8 +103,10 @@ def _describe_plan(
         yield "data", f"{samples.train_count:,} {kind}, and {samples.heldout_count:,} held out"
     if before is not None:
         yield "before", f"loss {before.loss:.3f} on {before.samples * length:,} held-out tokens"
-    rank = config.model.lora.rank
-    what = f"LoRA of rank {rank}" if rank else "all weights"
+    lora = config.model.lora
+    what = f"LoRA of rank {lora.rank}" if lora.rank else "all weights"
+    if lora.quantization is Quantization.NF4:
+        what += " on an NF4 base"
     rate = config.schedule.learning_rate
     yield "plan", f"{what}, {budget}, {config.optimizer.name} at a learning rate of {rate:g}"
 
@@ -206,13 +207,7 @@ def _list_savings(config: RunConfig) -> Iterator[tuple[int, str]]:
     """Yield a peer's memory with each option of `start` and `join` that lowers it."""
     least = partial(estimate_peer_bytes, config, micro_batch=1, recomputes=True)
     need = least(UNIVERSAL)
-    if config.model.lora.rank:
-        limit = f"--max-memory {_show_gb(need)}"
-        yield need, f"{limit} --base-precision float32 (slower)"
-        need = least(UNIVERSAL, BasePrecision.NF4)
-        yield need, f"--max-memory {_show_gb(need)} (slower, and a quantized base model)"
-    else:
-        yield need, f"--max-memory {_show_gb(need)} (slower)"
+    yield need, f"--max-memory {_show_gb(need)} (slower)"
     for tier in map(Tier, range(1, config.model.max_tier + 1)):
         yield estimate_peer_bytes(config, tier), f"--tier {tier}, beside a peer at tier 0"
 

@@ -42,7 +42,7 @@ def open_frozen_base(config: RunConfig, setup: Setup, device: torch.device) -> F
         ResourceError: The model does not fit.
         ModelError: The model is unavailable, or is not the declared one.
     """
-    form = choose_base_form(config, setup.base_precision, device)
+    form = choose_base_form(config, device)
     base = _find_base(config.model, setup)
     _require_declared_model(config.model, base)
     return FrozenBase(base, form)

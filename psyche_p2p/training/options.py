@@ -92,12 +92,6 @@ class TrainingOptions:
     """Serve the LoRA base model in --base to machines that may join, if the run has
     data.serve_to_peers.
     """
-    base_precision: Annotated[Literal["auto", "float32", "bfloat16", "int8", "nf4"], Flag()] = (
-        "auto"
-    )
-    """The precision of the frozen LoRA base model; int8 and nf4 are quantized. auto: the highest
-    that fits in memory.
-    """
     reward: Annotated[Path | None, Flag(metavar="FILE")] = None
     """The Python file with the function `reward`, for a GRPO run that pins one by its hash. It runs
     with your rights, so read it first.

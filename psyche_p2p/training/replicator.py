@@ -94,7 +94,6 @@ class Replicator:
             tokens=tokens,
             loss=loss,
             targets_commitment=command.targets_commitment,
-            base_precision="" if state.base is None else state.base.form.precision.value,
             previous=None if command.previous is None else command.previous.blob,
             max_tier=model.max_tier,
         )

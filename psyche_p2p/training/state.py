@@ -66,7 +66,7 @@ from psyche_p2p.model.nn.transformer import (
     model_from_state,
     recompute_activations,
 )
-from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, is_token_table
+from psyche_p2p.model.spec.lora import is_token_table
 from psyche_p2p.model.spec.memory import estimate_adapter_bytes, estimate_bytes
 from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.model.spec.schema import count_parameters, model_schema, schema_hash
@@ -453,26 +453,20 @@ def settle_setup(setup: Setup) -> Setup:
     return replace(setup, compile=is_alone and device.type == "cuda")
 
 
-def open_beside(state: TrainingState, tier: Tier, precision: BasePrecision) -> TrainingState:
+def open_beside(state: TrainingState, tier: Tier) -> TrainingState:
     """Build a second model for an audit, sharing the device, data and store.
 
-    `precision` is the base model's in a LoRA run. If `state.helper` is set, the model trains the
-    neurons that `state.peer` draws, so the caller sets that field to the audited trainer.
+    If `state.helper` is set, the model trains the neurons that `state.peer` draws, so the caller
+    sets that field to the audited trainer.
     """
     config = state.config
-    base = None
-    if state.base is None:
-        model = initial_model(config.model, config.run.seed, tier)
-    else:
-        base = replace(state.base, form=BaseForm(precision, recomputes=True))
-        model = load_adapted(config, None, base, state.device)
+    model = initial_model(config.model, config.run.seed, tier)
     if state.helper is None:
         parameters = dict(model.to(state.device).named_parameters())
         working = WorkingCopy(parameters, config.optimizer.max_grad_norm)
     else:
         model, working = _make_helper(config, model, state.helper, state.peer, state.device)
-    alone = replace(state, devices=(state.device,), base=base)
-    return replace(alone, tier=tier, model=model, working=working)
+    return replace(state, devices=(state.device,), tier=tier, model=model, working=working)
 
 
 def make_origin(

@@ -587,8 +587,6 @@ class BlobHeader:
     payload_hash: BlobHash
     targets_commitment: SignedCommitment | None = None
     """The teacher's commitment to the targets that a student's update was trained on."""
-    base_precision: str = ""
-    """The precision of the frozen base model, for an update of LoRA adapters."""
     param_round: int = 0
     """The number of rounds applied to the weights that an update or targets were made from."""
     previous: BlobHash | None = None

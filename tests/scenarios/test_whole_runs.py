@@ -82,14 +82,15 @@ def test_named_teacher_scores_its_students_rollouts(world: World) -> None:
     assert all(student.has_logged("distillation stats") for student in students)
 
 
-def test_lora_on_differently_quantized_bases(world: World) -> None:
+def test_lora_on_a_quantized_base(world: World) -> None:
     template = make_pretrained_run(world.folder, "llama", lora=4)
     files: dict[str, Any] = {
         "data_dir": world.folder / "tokens",
         "base": str(world.folder / "known"),
     }
-    trainers = [world.add(base_precision=form, **files) for form in ("float32", "int8", "nf4")]
-    world.start_run(with_changes(_shorten(template), {"schedule.learning_rate": 1e-2}))
+    trainers = [world.add(**files) for _ in range(3)]
+    changes = {"schedule.learning_rate": 1e-2, "model.lora.quantization": "nf4"}
+    world.start_run(with_changes(_shorten(template), changes))
     finish(world, trainers)
 
 

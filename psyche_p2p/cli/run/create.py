@@ -21,7 +21,7 @@ from psyche_p2p.cli.options import (
     open_option,
     selection_options,
 )
-from psyche_p2p.config import RunConfig
+from psyche_p2p.config import Quantization, RunConfig
 from psyche_p2p.config.load import parse_changes
 from psyche_p2p.config.schema import ObjectiveConfig
 from psyche_p2p.node.storage.capacity import estimate_update_bytes
@@ -30,6 +30,7 @@ from psyche_p2p.runs.progress import Progress, Tracker
 if TYPE_CHECKING:
     from psyche_p2p.runs.create import CreatedRun
 
+QUANTIZATIONS = click.Choice([quantization.value for quantization in Quantization])
 _POSITIVE = click.FloatRange(0, 1e9, min_open=True)
 
 
@@ -143,6 +144,12 @@ _POSITIVE = click.FloatRange(0, 1e9, min_open=True)
     type=_POSITIVE,
     help="As in peft: an adapter's output is multiplied by alpha / rank.  [default: 2 x rank]",
 )
+@click.option(
+    "--quantization",
+    type=QUANTIZATIONS,
+    help="With --lora-rank: every peer computes with MODEL's own values, or with MODEL in 4 bits, "
+    "as in QLoRA.  [default: nf4 if MODEL would otherwise not stay resident on a card of 12 GB]",
+)
 @click.option("--no-checkpoint", is_flag=True, help="Do not write the initial weights to disk.")
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object.")
 def create(as_json: bool, **options: Any) -> None:
@@ -188,6 +195,8 @@ def _require_consistent(options: dict[str, Any]) -> None:
         raise click.UsageError("--lora-rank needs a base model: give --from")
     if options["lora_alpha"] is not None and options["lora_rank"] is None:
         raise click.UsageError("--lora-alpha scales adapters: give --lora-rank")
+    if options["quantization"] is not None and options["lora_rank"] is None:
+        raise click.UsageError("--quantization is for a frozen model: give --lora-rank")
     if has_file == has_data or (has_data and not has_model):
         raise click.UsageError("give either FILE, or --from MODEL and --data SOURCE")
     if (options["private_data"] and not has_data) or (options["data_dir"] is not None and has_data):

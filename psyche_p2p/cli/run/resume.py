@@ -14,7 +14,7 @@ from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH, selection_options
 from psyche_p2p.cli.run.control import key_option
-from psyche_p2p.cli.run.create import show_through
+from psyche_p2p.cli.run.create import QUANTIZATIONS, show_through
 from psyche_p2p.cli.start import run_peer
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config.schema import MAX_INTEGER
@@ -45,6 +45,12 @@ _STOP_S = 300.0
     "at_most",
     type=click.IntRange(0),
     help="Go on from an earlier state: the last one kept with at most so many rounds.",
+)
+@click.option(
+    "--quantization",
+    type=QUANTIZATIONS,
+    help="Of a LoRA run's base model, as for `run create`; the adapter is kept.  "
+    "[default: unchanged]",
 )
 @key_option
 @click.option("--out", type=PATH, help="The run directory to create.  [default: RUN-2, or in HOME]")
@@ -77,6 +83,8 @@ def continue_run(
     # Whatever can be refused is refused first, so that a mistake does not stop a working peer.
     earlier.require_whole_model()
     find_successors_key(earlier, here, wish.key_path)  # called only to raise if the key is unusable
+    if wish.quantization is not None and not earlier.config.model.lora.rank:
+        raise click.UsageError("--quantization is for a LoRA run, and this run trains all weights")
     if wish.out is not None:
         require_free_name(wish.out)
     if here.runner() is not None:

@@ -2,7 +2,7 @@
 
 A matrix W of a decoder layer gets two factors, A and B, and acts as W + alpha / rank * B A
 (LoRA, arXiv 2106.09685). Only the factors are the run's parameters, so everything that peers send,
-hash and aggregate is small, and each peer can quantize the frozen base model to fit its memory.
+hash and aggregate is small, and the base model is frozen, and may be quantized.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Shape = tuple[int, ...]
 
 
 class BasePrecision(Enum):
-    """Storage format of the frozen base model; each peer chooses its own."""
+    """Storage format of the frozen base model."""
 
     FLOAT32 = "float32"
     BFLOAT16 = "bfloat16"

@@ -202,18 +202,6 @@ def estimate_replay_bytes(config: RunConfig, tier: Tier = UNIVERSAL) -> int:
     return largest + count_parameters(config.model, tier) * FLOAT_BYTES
 
 
-def estimate_audit_bytes(
-    config: RunConfig, tier: Tier, precision: BasePrecision, device: Device = CPU
-) -> int:
-    """Estimate the second model that an audit needs if it cannot use the trainer's own.
-
-    `precision` is the base model's in a LoRA run.
-    """
-    if config.model.lora.rank:
-        return estimate_adapter_bytes(config, 1, BaseForm(precision, recomputes=True), device)
-    return estimate_bytes(config, tier, 1, device)
-
-
 def estimate_sample_bytes(
     config: RunConfig, tier: Tier, device: Device = CPU, *, recomputes: bool = False
 ) -> int:

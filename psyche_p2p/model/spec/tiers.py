@@ -100,7 +100,7 @@ def as_tier(config: RunConfig, tier: Tier, helper: Helper | None) -> tuple[RunCo
 def _advise(config: ModelConfig) -> str:
     """Return the hint for an unavailable tier, which is usually requested to save memory."""
     if config.lora.rank:
-        return "use --tier 0, and --base-precision nf4 where memory is short"
+        return "each machine trains all adapters: use --tier 0"
     if config.max_tier == 0:
         return "each machine trains it whole: use --tier 0"
     return "choose a tier up to the run's model.max_tier"

@@ -88,7 +88,7 @@ class SpeedRecord:
 def _describe_setup(setup: Setup, ready: Ready) -> str:
     """Return the key of a remembered speed: the settings that change it within one run."""
     return (
-        f"tier {setup.tier}, {ready.device}, {ready.precision}, base {setup.base_precision}, "
+        f"tier {setup.tier}, {ready.device}, {ready.precision}, "
         f"threads {setup.threads}, compile {setup.compile}, helper {setup.helper}"
     )
 

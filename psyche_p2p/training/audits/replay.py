@@ -7,9 +7,9 @@ its own precision. If the result is further than `MIN_LIMIT` from the published 
     limit    = max(MIN_LIMIT, 4 * the bf16 replay against the fp32 one)
 
 A replay runs a few micro-batches at a time, between the peer's own rounds. If the work has the
-auditor's tier and base precision, neither peer is a helper, and the auditor has a single device,
-the work is replayed on the auditor's own model, and the unfinished replay waits in host memory
-during the auditor's own rounds. Any other work needs a second model.
+auditor's tier, neither peer is a helper, and the auditor has a single device, the work is replayed
+on the auditor's own model, and the unfinished replay waits in host memory during the auditor's own
+rounds. Any other work needs a second model.
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ from psyche_p2p.common.events import AuditOutcome
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.precision import Precision
-from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.tiers import as_tier
 from psyche_p2p.objectives.distillation import get_targets
 from psyche_p2p.objectives.objective import Batch
@@ -122,18 +121,16 @@ class AuditExecutor:
             self._replay = None
 
     def _open(self, header: BlobHeader) -> TrainingState:
-        """Return a model like that of the work's producer; another base gives other gradients."""
+        """Return a model like that of the work's producer; in a LoRA run, that is our own."""
         own = self._state
         tier = header.tier
         helper = header.helper
-        base = BasePrecision(header.base_precision or BasePrecision.FLOAT32)
         # A lower tier is a larger model.
         if tier < own.tier:
             raise ResourceError(f"work at tier {tier} takes more of the model than we hold")
         require_replay_memory(own.config, tier)
         is_plain = helper is None and type(own.working) is WorkingCopy  # no helper, and no ranks
-        has_same_base = own.base is None or own.base.form.precision is base
-        if tier == own.tier and is_plain and has_same_base:
+        if tier == own.tier and is_plain:
             # Our parameters, but a momentum of its own, which must outlast our rounds.
             parameters = dict(own.model.named_parameters())
             return replace(own, working=WorkingCopy(parameters, own.config.optimizer.max_grad_norm))
@@ -142,12 +139,12 @@ class AuditExecutor:
         loaded = sum(tensor.nbytes for tensor in (*own.model.parameters(), *own.model.buffers()))
         # Our own rounds go on, and need their activations and gradients beside the second model.
         reserved = own.estimate_memory(own.micro_batch) - loaded
-        device = choose_audit_device(*as_tier(own.config, tier, helper), own.device, base, reserved)
+        device = choose_audit_device(*as_tier(own.config, tier, helper), own.device, reserved)
         producer = PeerId(header.producer or "")
         theirs = replace(own, peer=producer, helper=helper, devices=(device,))
         if device != own.device:  # the host would not survive a GPU's micro-batch
             theirs = replace(theirs, micro_batch=1)
-        return open_beside(theirs, tier, base)
+        return open_beside(theirs, tier)
 
     def _pause(self, state: TrainingState) -> None:
         """Suspend the replay if its time is up.

@@ -1,7 +1,7 @@
 """The memory of this machine: the checks before a peer joins, and the choices that depend on it.
 
 The estimates are in `model/spec/memory.py`. To fit, a trainer first shrinks its micro-batch, then
-checkpoints activations. On a GPU, quantizing a LoRA base model comes last.
+checkpoints activations.
 
 A higher tier is a smaller model, so the remedy for a lack of memory is a higher `--tier`.
 `recomputes` means activation checkpointing.
@@ -22,7 +22,7 @@ import torch
 
 from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.common.ids import Tier
-from psyche_p2p.config import RunConfig
+from psyche_p2p.config import Quantization, RunConfig
 from psyche_p2p.model.nn.precision import is_bfloat16_fast, is_large
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, without_adapter
 from psyche_p2p.model.spec.memory import (
@@ -30,7 +30,6 @@ from psyche_p2p.model.spec.memory import (
     Device,
     count_working_bytes,
     estimate_adapter_bytes,
-    estimate_audit_bytes,
     estimate_bytes,
     estimate_host_bytes,
     estimate_process_bytes,
@@ -180,8 +179,6 @@ def translate_out_of_memory(config: RunConfig, tier: Tier) -> Iterator[None]:
 def advise_on_memory(config: RunConfig, tier: Tier) -> str:
     """Return the remedy for a trainer that has run out of memory."""
     cure = "close other programs that use the device"
-    if config.model.lora.rank:
-        return f"{cure}, or use a lower --base-precision"
     return f"{cure}, or use --tier {tier + 1}" if tier < config.model.max_tier else cure
 
 
@@ -242,18 +239,17 @@ def _find_ample_bytes(device: torch.device) -> float:
     return available_bytes(device) * (1 if device.type == "cpu" else _GPU_SHARE)
 
 
-def choose_base_form(config: RunConfig, wanted: str, device: torch.device) -> BaseForm:
-    """Choose the LoRA base model's precision and checkpointing; ResourceError if none fits.
+def choose_base_form(config: RunConfig, device: torch.device) -> BaseForm:
+    """Choose how to hold the run's base model, and checkpointing; ResourceError if nothing fits.
 
-    `auto` takes the highest precision that fits. On GPUs it starts at bf16, which is fastest there
-    and is how most models are stored, and prefers checkpointing to quantization. On a CPU,
-    checkpointing takes 50% longer, and is the last resort.
+    On a CPU, checkpointing takes 50% longer, and is the last resort.
     """
-    precisions = list(BasePrecision)
-    if wanted != "auto":
-        precisions = [BasePrecision(wanted)]
-    elif device.type != "cpu":
-        precisions.remove(BasePrecision.FLOAT32)
+    if config.model.lora.quantization is Quantization.NF4:
+        precisions = [BasePrecision.NF4]
+    elif device.type == "cpu":
+        precisions = [BasePrecision.FLOAT32, BasePrecision.BFLOAT16]
+    else:
+        precisions = [BasePrecision.BFLOAT16]
     forms = [BaseForm(each, recomputes) for each in precisions for recomputes in (False, True)]
     if device.type == "cpu":
         forms.sort(key=lambda form: form.recomputes)
@@ -264,13 +260,10 @@ def choose_base_form(config: RunConfig, wanted: str, device: torch.device) -> Ba
         if estimate_adapter_bytes(config, 1, form, kind) <= (have if form.recomputes else ample):
             return form
     need = estimate_adapter_bytes(config, 1, BaseForm(precisions[-1], recomputes=True), kind)
-    smallest = estimate_adapter_bytes(config, 1, BaseForm(BasePrecision.NF4, recomputes=True), kind)
     raise ResourceError(
         f"with the model in {precisions[-1].value} a trainer needs about {_gigabytes(need)}, this "
         f"device has {_show_free(have)}",
-        f"use --base-precision nf4, which needs {_gigabytes(smallest)}"
-        if smallest <= have
-        else _ask_for_more(),
+        _ask_for_more(),
     )
 
 
@@ -284,15 +277,14 @@ def require_replay_memory(config: RunConfig, tier: Tier) -> None:
 
 
 def choose_audit_device(
-    config: RunConfig, tier: Tier, device: torch.device, precision: BasePrecision, reserved: int = 0
+    config: RunConfig, tier: Tier, device: torch.device, reserved: int = 0
 ) -> torch.device:
     """Return where a second model fits: on our device, or else on the host; or raise ResourceError.
 
-    `precision` is that of the base model in a LoRA run. The peer's own rounds go on meanwhile, and
-    take `reserved` bytes of what is free on a GPU.
+    The peer's own rounds go on meanwhile, and take `reserved` bytes of what is free on a GPU.
     """
     for place in (device, _CPU):
-        need = estimate_audit_bytes(config, tier, precision, plan_for(config, tier, place))
+        need = estimate_bytes(config, tier, 1, plan_for(config, tier, place))
         have = available_bytes(place)
         if place != _CPU:
             have -= reserved

@@ -57,7 +57,7 @@ class CodecParameters(_message.Message):
     def __init__(self, name: _Optional[str] = ..., payload: _Optional[str] = ..., chunk_size: _Optional[int] = ..., top_k: _Optional[int] = ...) -> None: ...
 
 class BlobHeader(_message.Message):
-    __slots__ = ("version", "kind", "run_id", "epoch", "round", "batch", "producer", "tier", "schema_hash", "codec", "tensors", "sections", "tokens", "loss", "payload_hash", "targets_commitment", "base_precision", "param_round", "previous", "shard_count", "shard", "helper", "max_tier")
+    __slots__ = ("version", "kind", "run_id", "epoch", "round", "batch", "producer", "tier", "schema_hash", "codec", "tensors", "sections", "tokens", "loss", "payload_hash", "targets_commitment", "param_round", "previous", "shard_count", "shard", "helper", "max_tier")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
@@ -74,7 +74,6 @@ class BlobHeader(_message.Message):
     LOSS_FIELD_NUMBER: _ClassVar[int]
     PAYLOAD_HASH_FIELD_NUMBER: _ClassVar[int]
     TARGETS_COMMITMENT_FIELD_NUMBER: _ClassVar[int]
-    BASE_PRECISION_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     SHARD_COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -97,14 +96,13 @@ class BlobHeader(_message.Message):
     loss: float
     payload_hash: bytes
     targets_commitment: _round_pb2.SignedCommitment
-    base_precision: str
     param_round: int
     previous: bytes
     shard_count: int
     shard: int
     helper: _common_pb2.Helper
     max_tier: int
-    def __init__(self, version: _Optional[int] = ..., kind: _Optional[_Union[BlobKind, str]] = ..., run_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., round: _Optional[int] = ..., batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., producer: _Optional[bytes] = ..., tier: _Optional[int] = ..., schema_hash: _Optional[bytes] = ..., codec: _Optional[_Union[CodecParameters, _Mapping]] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., sections: _Optional[_Iterable[_Union[Section, _Mapping]]] = ..., tokens: _Optional[int] = ..., loss: _Optional[float] = ..., payload_hash: _Optional[bytes] = ..., targets_commitment: _Optional[_Union[_round_pb2.SignedCommitment, _Mapping]] = ..., base_precision: _Optional[str] = ..., param_round: _Optional[int] = ..., previous: _Optional[bytes] = ..., shard_count: _Optional[int] = ..., shard: _Optional[int] = ..., helper: _Optional[_Union[_common_pb2.Helper, _Mapping]] = ..., max_tier: _Optional[int] = ...) -> None: ...
+    def __init__(self, version: _Optional[int] = ..., kind: _Optional[_Union[BlobKind, str]] = ..., run_id: _Optional[bytes] = ..., epoch: _Optional[int] = ..., round: _Optional[int] = ..., batch: _Optional[_Union[_common_pb2.BatchInterval, _Mapping]] = ..., producer: _Optional[bytes] = ..., tier: _Optional[int] = ..., schema_hash: _Optional[bytes] = ..., codec: _Optional[_Union[CodecParameters, _Mapping]] = ..., tensors: _Optional[_Iterable[_Union[TensorEntry, _Mapping]]] = ..., sections: _Optional[_Iterable[_Union[Section, _Mapping]]] = ..., tokens: _Optional[int] = ..., loss: _Optional[float] = ..., payload_hash: _Optional[bytes] = ..., targets_commitment: _Optional[_Union[_round_pb2.SignedCommitment, _Mapping]] = ..., param_round: _Optional[int] = ..., previous: _Optional[bytes] = ..., shard_count: _Optional[int] = ..., shard: _Optional[int] = ..., helper: _Optional[_Union[_common_pb2.Helper, _Mapping]] = ..., max_tier: _Optional[int] = ...) -> None: ...
 
 class ChunkManifest(_message.Message):
     __slots__ = ("size_bytes", "chunks")

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from click.testing import CliRunner, Result
+from lab.trainer.audited_run import make_setup
 from lab.virtual.world import open_world
 from torch import Tensor
 
@@ -23,16 +24,18 @@ from psyche_p2p.common.errors import (
     ResourceError,
     StorageError,
 )
-from psyche_p2p.config import load_run_config
+from psyche_p2p.config import Quantization, load_run_config
 from psyche_p2p.data.load import load_samples
 from psyche_p2p.model.checkpoint import reader as checkpoint
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_tensor
+from psyche_p2p.model.spec.init import initial_roots
 from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.node.run_directory import add_files_beside
 from psyche_p2p.runs import create as run_create
 from psyche_p2p.runs import datasets, measure
 from psyche_p2p.runs.result import export_result
+from psyche_p2p.training.state import open_training_state
 from tests.support.cli import shell
 from tests.support.data.tokenizers_here import TEXT
 from tests.support.model.pretrained_models import store_pretrained_model
@@ -107,6 +110,7 @@ def test_lora_has_the_defaults_of_peft_with_adamw(tmp_path: Path, model: Path) -
     config = load_run_config(tmp_path / "run" / "run.toml")
     assert (config.optimizer.name, config.schedule.learning_rate) == ("adamw", 1e-3)
     assert config.model.lora.alpha == 8
+    assert config.model.lora.quantization is Quantization.NONE
 
 
 def test_kept_checkpoints_of_lora_are_counted_by_the_adapter(
@@ -128,13 +132,14 @@ def test_options_decide_the_plan_and_one_trainer_begins(tmp_path: Path, model: P
         "--set",
         "checkpoint.every_rounds=3",
     )
-    changes += ("--lora-alpha", "5")
+    changes += ("--lora-alpha", "5", "--quantization", "nf4")
     result = create(model, chats, tmp_path / "run", *options.split(), *changes)
     assert result.exit_code == 0, result.output + repr(result.exception)
     config = load_run_config(tmp_path / "run" / "run.toml")
     assert (config.schedule.learning_rate, config.round_tokens) == (0.02, 2 * 96)
     assert (config.optimizer.adam_beta1, config.checkpoint.every_rounds) == (0.5, 3)
     assert (config.members.init_min_members, config.model.lora.alpha) == (1, 5)
+    assert config.model.lora.quantization is Quantization.NF4
     assert "rounds of 2 samples (2 passes)" in result.stdout
     assert "before:  loss " in result.stdout
     assert f"psyche-peer start {tmp_path / 'run'}\n" in result.stdout
@@ -375,6 +380,7 @@ def test_invalid_value_is_refused_before_the_model_is_downloaded(
     [
         ("--sequence-length 9999", "max_seq_len"),
         ("--lora-rank 4 --set model.max_tier=1", "must be 0 in a LoRA run"),
+        ("--set model.lora.quantization=nf4", "must be none without LoRA"),
     ],
 )
 def test_contradiction_is_refused_before_the_data_is_tokenized(
@@ -401,6 +407,31 @@ def test_full_disk_leaves_only_the_tokens_which_the_same_command_reuses(
         assert isinstance(CliRunner().invoke(run, words).exception, DiskFull)
         assert not (tmp_path / "nano").exists()
     assert create(model, chats, out).exit_code == 0
+
+
+def test_successor_changes_the_quantization_and_keeps_the_adapter(
+    tmp_path: Path, model: Path
+) -> None:
+    chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
+    first = tmp_path / "first"
+    assert create(model, chats, first, "--passes", "1", "--lora-rank", "2").exit_code == 0
+    with open_world(0) as world:
+        founder = world.add()
+        founder.options = add_files_beside(founder.options, first / "run.toml")
+        founder.device.tokens_per_s = 10_000
+        founder.start(run_file=first / "run.toml", result_dir=first)
+        world.until_exit(founder)
+        words = ("--home", founder.options.home, "--quantization", "nf4", "--no-start")
+        assert shell.run("run", "continue", first, *words) == 0
+    successor = tmp_path / "first-2"
+    config = load_run_config(successor / "run.toml")
+    assert config.model.lora.quantization is Quantization.NF4
+    assert config.resume.round > 0
+    files = add_files_beside(options_of(tmp_path), successor / "run.toml")
+    places = {"base": files.base, "checkpoint": files.checkpoint, "data_dir": files.data_dir}
+    state = open_training_state(make_setup(tmp_path, config, 0, **places))
+    assert state.first_roots[-1].hex() == config.resume.param_root
+    assert state.first_roots != initial_roots(config.model, config.run.seed)
 
 
 @pytest.mark.slow

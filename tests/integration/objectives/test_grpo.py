@@ -45,7 +45,6 @@ from tests.support.training.grpo import (
     create_grpo_run,
     forging,
     train_again,
-    train_as_if_unquantized,
 )
 from tests.support.training.teams import make_setup
 
@@ -122,10 +121,10 @@ def test_loss_and_gradient_are_trls(
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory, model: Path) -> AuditedRun:
-    """Two rounds of a bf16 trainer and of one with an NF4 base, of which the second looks ahead."""
+    """Two rounds of a bf16 trainer and an fp32 one, of which the second looks ahead."""
     folder = tmp_path_factory.mktemp("run")
     config, places = create_grpo_run(folder, model, learning_rate=1e-2, max_completion_length=24)
-    trainers = Participant(Precision.BFLOAT16), Participant(base="nf4")
+    trainers = Participant(Precision.BFLOAT16), Participant()
     audited = AuditedRun(folder, config, trainers, shard_count=2, **places)
     audited.play(2)
     return audited
@@ -151,10 +150,6 @@ def test_progress_counts_prompts_however_their_rollouts_are_packed(run: AuditedR
     reports = [event for event in events if isinstance(event, ipc.Progressed)]
     assert {report.total for report in reports} == {command.batch.size}
     assert reports[-1].done == command.batch.size
-
-
-def test_undeclared_nf4_fails(run: AuditedRun) -> None:
-    assert run.audit(1, train_as_if_unquantized(run, 1)).outcome == "fail"
 
 
 def test_false_rewards_fail_though_the_gradient_follows_them(run: AuditedRun) -> None:

@@ -1,4 +1,4 @@
-"""LoRA runs: peers with different base precisions agree, and the result loads in peft."""
+"""LoRA runs: peers agree in either quantization, and the result loads in peft."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from safetensors.torch import load_file, save_file
 from psyche_p2p.cli.model.checkpoint import merge
 from psyche_p2p.cli.model.inference import evaluate_checkpoint
 from psyche_p2p.common.errors import ModelError, ResourceError
-from psyche_p2p.config import RunConfig
+from psyche_p2p.config import Quantization, RunConfig
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.member.inputs import Roots
 from psyche_p2p.model.checkpoint.base_model import load_merged
 from psyche_p2p.model.spec.init import initial_roots
-from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.tokenizer_files import make_byte_tokenizer_files
+from psyche_p2p.runs.lora_defaults import with_quantization
 from psyche_p2p.training.ipc.messages import Evaluate, Save
 from psyche_p2p.training.state import open_training_state, settle_setup
 from psyche_p2p.training.trainer import Trainer
@@ -32,19 +32,16 @@ from tests.support.training.teams import make_setup
 TOKENS = torch.arange(20)[None]
 
 
-def make_trainer(
-    folder: Path, config: RunConfig, precision: str, base: str = "known", device: str = "cpu"
-) -> Trainer:
+def make_trainer(folder: Path, config: RunConfig, number: int = 0) -> Trainer:
     setup = make_setup(
         folder,
         config,
         tier=0,
-        peer=Identity.from_seed(precision.encode().ljust(32)).peer_id,
-        device=device,
+        peer=Identity.from_seed(bytes([number]) * 32).peer_id,
+        device="cpu",
         micro_batch=4,
         data_dir=folder / "tokens",
-        base=str(folder / base),
-        base_precision=precision,
+        base=str(folder / "known"),
     )
     return Trainer(open_training_state(setup), lambda _: None)
 
@@ -69,22 +66,26 @@ if os.environ.get("PSYCHE_TEST_SAMPLES") == "long":
 
 
 @pytest.mark.parametrize("family", sorted(_FAMILIES))
-def test_peers_with_different_base_precisions_get_the_same_adapters(
+def test_peers_get_the_same_adapters_which_depend_on_the_runs_quantization(
     tmp_path: Path, family: str
 ) -> None:
-    config = make_pretrained_run(tmp_path, family, lora=4)
-    trainers = [make_trainer(tmp_path, config, precision.value) for precision in BasePrecision]
-    first = initial_roots(config.model, config.run.seed)[-1]
-    assert {trainer.ready(0.0).roots for trainer in trainers} == {(first,)}
-    (roots,) = train(trainers, rounds=2)
-    assert roots != (first,)
+    created = make_pretrained_run(tmp_path, family, lora=4)
+    first = initial_roots(created.model, created.run.seed)[-1]
+    results: set[Roots] = {(first,)}
+    for quantization in Quantization:
+        config = with_quantization(created, quantization)
+        trainers = [make_trainer(tmp_path, config, number) for number in range(2)]
+        assert {trainer.ready(0.0).roots for trainer in trainers} == {(first,)}
+        (roots,) = train(trainers, rounds=2)
+        assert roots not in results
+        results.add(roots)
 
 
 def test_adapters_load_in_peft_and_merge_into_the_base(tmp_path: Path) -> None:
     from transformers import AutoModelForCausalLM
 
     config = make_pretrained_run(tmp_path, "qwen3", lora=4)
-    trainer = make_trainer(tmp_path, config, "float32")
+    trainer = make_trainer(tmp_path, config)
     train([trainer], rounds=2)
     taken, merged = tmp_path / "taken", tmp_path / "merged"
     trainer.save(Save(str(taken)))
@@ -114,7 +115,7 @@ def test_adapters_load_in_peft_and_merge_into_the_base(tmp_path: Path) -> None:
 
 def test_loss_on_general_text_follows_the_weights(tmp_path: Path) -> None:
     config = make_pretrained_run(tmp_path, "llama", lora=4)
-    trainer = make_trainer(tmp_path, config, "float32")
+    trainer = make_trainer(tmp_path, config)
     assert trainer.evaluate(Evaluate(1, has_general_text=True)).general_loss is None, (
         "its tokenizer is invalid"
     )
@@ -135,7 +136,7 @@ def test_modified_base_model_is_refused(tmp_path: Path) -> None:
     tensors["model.norm.weight"][0] += 1
     save_file(tensors, path)
     with pytest.raises(ModelError, match=r"is not the one that this run adapts: model.safetensors"):
-        make_trainer(tmp_path, config, "float32")
+        make_trainer(tmp_path, config)
 
 
 def test_lora_on_several_devices_is_refused(tmp_path: Path) -> None:

@@ -6,13 +6,17 @@ import math
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from lab.trainer.audited_run import SAMPLES, AuditedRun, Participant, make_config
 
 from psyche_p2p.common.ids import Helper, Tier
+from psyche_p2p.config import Quantization
 from psyche_p2p.model.nn import precision as precisions
 from psyche_p2p.model.nn.precision import Precision
+from psyche_p2p.runs.lora_defaults import with_quantization
+from psyche_p2p.training.audits import replay
 from tests.support.model.pretrained_models import make_pretrained_run
 from tests.unit.training.test_audit import check_interleaving
 
@@ -71,14 +75,17 @@ def test_auditor_abstains_on_moe_work_that_flipped_routes_may_explain(tmp_path: 
     assert result.outcome == "abstain"
 
 
-@each_optimizer
-def test_lora_is_reexecuted_with_the_trainers_base_precision(tmp_path: Path, name: str) -> None:
+@pytest.mark.parametrize(("name", "quantization"), [("adamw", "nf4"), ("muloco", "none")])
+def test_lora_in_fp32_and_bf16_is_reexecuted_on_the_auditors_own_model(
+    tmp_path: Path, name: str, quantization: str
+) -> None:
     known = make_pretrained_run(tmp_path, "qwen3", lora=4)
     optimizer = known.optimizer.model_copy(update={"name": name, "local_steps": 2})
-    machines = Participant(Precision.BFLOAT16, base="bfloat16"), Participant(base="nf4"), FP32
     config = known.model_copy(update={"optimizer": optimizer})
+    config = with_quantization(config, Quantization(quantization))
     places: dict[str, Any] = {"data_dir": tmp_path / "tokens", "base": str(tmp_path / "known")}
-    check(AuditedRun(tmp_path, config, machines, **places), machines)
+    with patch.object(replay, "open_beside", side_effect=AssertionError("a second model")):
+        check(AuditedRun(tmp_path, config, (BF16, FP32), **places), (BF16, FP32))
 
 
 def test_auditor_abstains_on_an_ill_conditioned_model_and_convicts_no_honest_trainer(

@@ -55,7 +55,7 @@ def graphs(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Any]]:
 
 
 @pytest.mark.parametrize("recomputes", [False, True])
-@pytest.mark.parametrize("base", ["bfloat16", "nf4"])
+@pytest.mark.parametrize("base", ["none", "nf4"])
 def test_all_layers_are_one_graph_that_keeps_no_weights(
     stage: Stage, graphs: list[Any], base: str, recomputes: bool
 ) -> None:

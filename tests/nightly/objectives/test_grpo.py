@@ -22,7 +22,6 @@ from tests.support.training.grpo import (
     create_grpo_run,
     forging,
     train_again,
-    train_as_if_unquantized,
 )
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -72,15 +71,15 @@ def test_three_peers_teach_smollm2_the_larger_number(tmp_path: Path, seed: int) 
 def test_smollm2s_bf16_rollouts_pass_and_forged_ones_fail(tmp_path: Path) -> None:
     rows = [{"prompt": f"In {year}, the"} for year in range(1900, 1960)]
     config, places = create_grpo_run(tmp_path, find_model(MODEL), rows, max_completion_length=24)
-    trainers = Participant(Precision.BFLOAT16), Participant(base="nf4")
+    trainers = (Participant(Precision.BFLOAT16),)
     (run := AuditedRun(tmp_path, config, trainers, samples=2, **places)).play()
-    found = {"bf16": run.audit(0), "undeclared NF4": run.audit(1, train_as_if_unquantized(run, 1))}
+    found = {"bf16": run.audit(0)}
     for kind in FORGERIES:
         with forging(kind):
             update = train_again(run)
         found[kind] = run.audit(0, update)
     print(found)  # noqa: T201
-    assert [result.outcome for result in found.values()] == ["pass", *["fail"] * 4]
+    assert [result.outcome for result in found.values()] == ["pass", *["fail"] * 3]
 
 
 def test_no_honest_peer_is_accused_in_200_rounds(tmp_path: Path) -> None:

@@ -81,10 +81,3 @@ def forging(kind: str) -> Iterator[None]:
 def train_again(run: AuditedRun) -> BlobHash:
     """Repeat the first trainer's last round, and return its update."""
     return run.trainers[0].train(run.commands[0]).commitment.blob_hash
-
-
-def train_as_if_unquantized(run: AuditedRun, number: int) -> BlobHash:
-    """Repeat the last round of a trainer with an NF4 base, which states another precision."""
-    state, honest = run.states[number], run.states[0].base
-    trainer = type(run.trainers[number])(replace(state, base=honest), lambda _: None)
-    return trainer.train(run.commands[number]).commitment.blob_hash

@@ -13,7 +13,6 @@ import pytest
 from psyche_p2p.cli.start import join, read_peer_options, start, witness
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.model.checkpoint.reader import LoadStrategy
-from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.node.options import Listen, PeerOptions, parse_listen, parse_name
 from psyche_p2p.training.state import open_training_state
 from tests.support.coordinator.world import make_config
@@ -113,8 +112,8 @@ def test_event_log_cannot_leave_the_home_where_the_owners_commands_read_it() -> 
 
 def test_choices_are_those_that_the_trainer_knows() -> None:
     hints = get_type_hints(PeerOptions)
-    for name, known in (("base_precision", BasePrecision), ("load_strategy", LoadStrategy)):
-        assert set(get_args(hints[name])) == {"auto", *(member.value for member in known)}
+    known = {strategy.value for strategy in LoadStrategy}
+    assert set(get_args(hints["load_strategy"])) == {"auto", *known}
 
 
 def test_no_address_is_announced_that_cannot_be_dialled() -> None:

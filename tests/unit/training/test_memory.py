@@ -171,17 +171,6 @@ def test_24_gb_gpu_trains_1b_parameters_in_full(
         require_memory(large, Tier(0), GPU)
 
 
-def test_lora_that_does_not_fit_names_the_precision_that_does(
-    config: RunConfig, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    model = config.model.model_copy(update={**LLAMA_3B, "lora": LoRAConfig(rank=8)})
-    adapters = config.model_copy(update={"model": model})
-    with_memory(monkeypatch, int(8e9))
-    with pytest.raises(ResourceError, match=r"; use --base-precision nf4, which needs \d\.\d GB"):
-        choose_base_form(adapters, "bfloat16", CPU)
-    assert choose_base_form(adapters, "auto", CPU).precision is not BasePrecision.BFLOAT16
-
-
 def test_lora_of_8b_parameters_needs_10_gb_on_cpu(config: RunConfig) -> None:
     """The bounds are from a measurement."""
     model = config.model.model_copy(update={**LLAMA_8B, "lora": LoRAConfig(rank=8)})
@@ -207,12 +196,12 @@ def test_24_gb_gpu_trains_lora_of_8b_parameters(
     shape = LLAMA_8B | {"lora": config.model.lora.model_copy(update={"rank": 16})}
     large = config.model_copy(update={"model": config.model.model_copy(update=shape)})
     have(monkeypatch, 24, 64)
-    form = choose_base_form(large, "auto", torch.device("cuda"))
+    form = choose_base_form(large, torch.device("cuda"))
     assert form == BaseForm(BasePrecision.BFLOAT16, recomputes=True)
     assert 16e9 < estimate_adapter_bytes(large, 1, form, BF16_GPU) < 24e9
     have(monkeypatch, 8, 64)
-    with pytest.raises(ResourceError, match=r"needs about [89]\.\d GB, this device has 8\.0 GB"):
-        choose_base_form(large, "auto", torch.device("cuda"))
+    with pytest.raises(ResourceError, match=r"needs about 1\d\.\d GB, this device has 8\.0 GB"):
+        choose_base_form(large, torch.device("cuda"))
 
 
 def test_no_tier_that_fits_needs_another_device(
@@ -298,7 +287,7 @@ def test_memory_limit_checkpoints_activations_and_changes_no_update(
         payloads.add(made.commitment.payload_hash)
     assert len(payloads) == 1
     with pytest.raises(ResourceError, match="left by --max-memory; audit on a machine"):
-        memory.choose_audit_device(config, Tier(0), CPU, BasePrecision.FLOAT32)
+        memory.choose_audit_device(config, Tier(0), CPU)
     with pytest.raises(ResourceError, match="left by --max-memory; use --tier 1"):
         open_with(least - 1)
     with pytest.raises(ResourceError, match="; raise --max-memory"):

@@ -189,7 +189,7 @@ def header(**changes: Any) -> wire.BlobHeader:
         "loss": 1.0,
         **changes,
     }
-    empty: dict[str, Any] = {"tensors": (), "sections": (), "base_precision": ""}
+    empty: dict[str, Any] = {"tensors": (), "sections": ()}
     empty |= dict.fromkeys(("batch", "codec", "targets_commitment", "helper", "previous"))
     for field in fields(wire.BlobHeader):
         values.setdefault(field.name, empty.get(field.name, 0))

@@ -33,6 +33,7 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.replica import Replica
+from psyche_p2p.runs.lora_defaults import choose_quantization, with_quantization
 from psyche_p2p.training import lora_base, step
 from psyche_p2p.training import state as states
 from psyche_p2p.training.batches import BatchMaker
@@ -68,7 +69,8 @@ def make_run(name: str, optimizer: str, rank: int = 0, **sizes: int) -> RunConfi
     model = model.model_copy(update={"lora": adapters, "max_tier": 0})
     config = make_config(optimizer).model_copy(update={"model": model})
     batch = {"rounds.global_batch_size": _BATCH}
-    return with_changes(config, batch | {"data.sequence_length": _LENGTH})
+    config = with_changes(config, batch | {"data.sequence_length": _LENGTH})
+    return with_quantization(config, choose_quantization(config)) if rank else config
 
 
 def open_traced(config: RunConfig, folder: Path) -> states.TrainingState:

@@ -90,12 +90,6 @@ _CODE_PROMPT, _ENGLISH_PROMPT = "def __init__(self, ", "The people of the "
     help="The base model of a LoRA run: its directory or Hugging Face name.",
 )
 @click.option(
-    "--base-precision",
-    default="auto",
-    callback=lambda _ctx, _param, text: tuple(text.split(",")),
-    help="Precisions of the LoRA base model, assigned to the peers in turn: float32,int8,nf4.",
-)
-@click.option(
     "--exit-after-steps",
     type=click.IntRange(1),
     help="The token budget, in rounds of the configured batch size; missing updates add rounds.  "

@@ -136,9 +136,7 @@ class LocalNetwork:
         if self.plan.checkpoint is not None:
             argv += ["--checkpoint", str(self.plan.checkpoint)]
         if self.plan.base:
-            precisions = self.plan.base_precision
             argv += ["--base", self.plan.base]
-            argv += ["--base-precision", precisions[peer.number % len(precisions)]]
         return [*program, "start", *argv, *own]
 
 

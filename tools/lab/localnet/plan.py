@@ -41,8 +41,6 @@ class Plan:
     data_dir: Path | None = None
     checkpoint: Path | None = None
     base: str = ""
-    base_precision: tuple[str, ...] = ("auto",)
-    """Assigned to the peers round-robin."""
     program: tuple[str, ...] = PSYCHE_PEER
     """The command that starts a peer."""
     helper_fractions: tuple[float, ...] = ()

@@ -110,8 +110,6 @@ class Participant:
     precision: Precision = Precision.FLOAT32
     tier: int = 0
     helper: Helper | None = None
-    base: str = "float32"
-    """The precision of its base model in a LoRA run."""
     noise: float = 0.0
     """Relative noise on its weights, so that it rounds otherwise than its auditor does."""
 
@@ -150,12 +148,7 @@ class AuditedRun:
         self._snapshot = self.trainers[0].snapshot(Snapshot(0, 0)).offer
 
     def open_state(self, machine: Participant, number: int) -> TrainingState:
-        setup = self._make_setup(
-            number,
-            tier=machine.tier,
-            helper=machine.helper,
-            base_precision=machine.base,
-        )
+        setup = self._make_setup(number, tier=machine.tier, helper=machine.helper)
         return open_training_state(setup)
 
     def play(self, rounds: int = 1, *, looks_ahead: bool = True) -> None:

@@ -17,7 +17,7 @@ from lab.trainer.commands import make_train
 
 import psyche_p2p
 from psyche_p2p.common.ids import EpochIndex, Helper, Tier
-from psyche_p2p.config import LoRAConfig, RunConfig
+from psyche_p2p.config import LoRAConfig, Quantization, RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits, needs_targets
 from psyche_p2p.crypto.identity import Identity
@@ -173,17 +173,19 @@ def built_in(optimizer: str, local_steps: int = 2, **sections: Any) -> Callable[
 
 
 def pretrained(family: str, base: str = "", optimizer: str = "adamw") -> Callable[[Stage], Run]:
-    """Fine-tune a model of transformers: in full, or with LoRA on a base of this precision."""
+    """Fine-tune a model of transformers: in full, or with LoRA on a base of this quantization."""
 
     def make_run(stage: Stage) -> Run:
         with patch.object(pretrained_models, "WEIGHT_STD", 0.05):  # larger ones amplify rounding
             pretrained_models.make_pretrained_model(family).save_pretrained(stage.folder / "model")
         stored = open_checkpoint(stage.folder / "model")
-        lora = LoRAConfig(rank=4, files=describe_base(stored)) if base else LoRAConfig()
+        lora = LoRAConfig()
+        if base:
+            lora = LoRAConfig(rank=4, quantization=Quantization(base), files=describe_base(stored))
         model = stored.config.model_copy(update={"lora": lora, "max_tier": 0})
         config = make_config(optimizer, 2).model_copy(update={"model": model})
         if base:
-            return config, {"base": str(stored.folder), "base_precision": base}
+            return config, {"base": str(stored.folder)}
         return config, {"checkpoint": stored.folder}
 
     return make_run
@@ -240,13 +242,11 @@ SCENES = {
     "packed-chats": Scene(created(chat_model.as_chats(_PAIRS), sequence_length=96)),
     "dpo": Scene(created(_PAIRS, sequence_length=128)),
     "grpo": Scene(rewarded),
-    "lora-float32": Scene(pretrained("llama", "float32")),
-    "lora-bfloat16": Scene(pretrained("llama", "bfloat16")),
-    "lora-int8": Scene(pretrained("llama", "int8")),
+    "lora": Scene(pretrained("llama", "none")),
     "lora-nf4": Scene(pretrained("llama", "nf4")),
-    "lora-muloco": Scene(pretrained("qwen3", "bfloat16", "muloco"), {"base_precision": "nf4"}),
+    "lora-muloco": Scene(pretrained("qwen3", "none", "muloco")),
     "lora-qwen3_moe": Scene(pretrained("qwen3_moe", "nf4"), outcomes=_ROUTED),
-    "lora-gemma4": Scene(pretrained("gemma4_text", "bfloat16"), outcomes=_ROUTED),
+    "lora-gemma4": Scene(pretrained("gemma4_text", "none"), outcomes=_ROUTED),
     "llama": Scene(pretrained("llama", optimizer="muloco")),
     **{name: Scene(pretrained(name)) for name in ("gemma3_text", "gpt2", "qwen3_5_text")},
 }

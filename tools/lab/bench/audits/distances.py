@@ -34,7 +34,7 @@ from lab.trainer.audited_run import (
 from lab.trainer.commands import make_train
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.ids import BatchInterval, Helper, Tier
-from psyche_p2p.config import LoRAConfig, ModelConfig
+from psyche_p2p.config import LoRAConfig, ModelConfig, Quantization
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
@@ -42,6 +42,7 @@ from psyche_p2p.model.nn.precision import Precision
 from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
+from psyche_p2p.runs.lora_defaults import with_quantization
 from psyche_p2p.training.audits.distance import measure_distance
 from psyche_p2p.training.batches import RoundBatch
 from psyche_p2p.training.gradients import GradientAccumulator
@@ -77,7 +78,7 @@ _FLEETS = {
         (_FP32, replace(_BF16, tier=1), replace(_BF16, helper=Helper(Tier(1), 34))),
         {"model": _TWO_LAYERS},
     ),
-    "lora": _Fleet((_BF16, replace(_BF16, base="nf4"), replace(_FP32, base="int8")), has_lora=True),
+    "lora": _Fleet((_BF16, _BF16, _FP32), has_lora=True),
     "moe": _Fleet((_FP32, _BF16, _BF16), {"model": _EXPERTS}),
     "distillation": _Fleet((_BF16, replace(_BF16, tier=1)), {"distillation": _DISTILLATION}),
 }
@@ -92,7 +93,7 @@ def open_pretrained(folder: Path, name: str, seed: int, *, has_lora: bool) -> Tr
     config = contest.make_config(model, _LENGTH, 64, seed, {"optimizer.name": "adamw"})
     text = read_speeches(range(2009, 2013)).decode()
     tokens = Tokenizer.from_file(str(base / "tokenizer.json")).encode(text).ids
-    given = {"base": str(base), "base_precision": "float32"} if has_lora else {"checkpoint": base}
+    given = {"base": str(base)} if has_lora else {"checkpoint": base}
     setup = make_setup(folder, config, 0, micro_batch=4, **given)
     state = open_training_state(setup, samples=make_samples(tokens, config.data))
     generator = torch.Generator().manual_seed(seed)
@@ -156,7 +157,9 @@ def _measure_fleet(folder: Path, seed: int, fleet: _Fleet, optimizer: str, round
         pretraining.play(16)
         base = str(folder / "base")
         pretraining.trainers[0].save(Save(base))
-        config, options = config.model_copy(update={"model": _add_lora(Path(base))}), {"base": base}
+        config = config.model_copy(update={"model": _add_lora(Path(base))})
+        config = with_quantization(config, Quantization.NF4)
+        options = {"base": base}
     bits = 2 if optimizer == "muloco" else 4
     run = AuditedRun(folder, config, fleet.machines, bits=bits, **options)
     results: list[Reexecuted] = []

@@ -68,7 +68,6 @@ def bench(run: Path, samples: int | None, turns: int, check: bool) -> ExitCode:
             data_dir=run / TOKENS_FOLDER,
             checkpoint=None if is_lora else model,
             base=str(model) if is_lora else "",
-            base_precision="float32",
         )
         state = open_training_state(setup)
         sides = {"trainer": _open_trainer(state), "plain": _open_plain(config, model, state)}
