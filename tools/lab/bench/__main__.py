@@ -10,6 +10,7 @@ from psyche_p2p.cli.exit_codes import run_command
 BENCHMARKS = {
     "audits": "The distances of audits, the rounds until an ejection, and the harm of attacks.",
     "bulk": "Blob transfer throughput between two processes, against raw gRPC.",
+    "chats": "CPU time to prepare chats, against datasets.map, and their padding.",
     "codec": "Size of an update, and the time to quantize, validate and apply it.",
     "curve": "The presets' losses and their leaps, and nano against a stored curve.",
     "demo": "Held-out loss and text of the README's tools/localnet.",
@@ -37,6 +38,7 @@ BENCHMARKS = {
 }
 _MODULES = {
     "audits": "audits.audits",
+    "chats": "training.chats",
     "curve": "training.curve",
     "demo": "training.demo",
     "distill": "training.distill",
