@@ -21,7 +21,8 @@ def map_in_threads(
     if threads <= 1:
         yield from map(function, items)
         return
-    with ThreadPoolExecutor(threads) as pool:
+    pool = ThreadPoolExecutor(threads)
+    try:
         pending = deque[Future[_ResultT]]()
         for item in items:
             pending.append(pool.submit(function, item))
@@ -29,3 +30,5 @@ def map_in_threads(
                 yield pending.popleft().result()
         while pending:
             yield pending.popleft().result()
+    finally:
+        pool.shutdown(cancel_futures=True)  # after a failure, the waiting items are not begun

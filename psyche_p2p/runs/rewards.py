@@ -16,8 +16,8 @@ from psyche_p2p.config.schema import MAX_ROW_BYTES, RunConfig
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.prepare.documents import Cursor
 from psyche_p2p.data.prepare.encoders import ChatTemplate, find_answer_end, load_tokenizer
-from psyche_p2p.data.prepare.preparation import Preparation
-from psyche_p2p.data.prepare.prompts import PromptRow, read_prompt
+from psyche_p2p.data.prepare.preparation import Preparation, group_pieces
+from psyche_p2p.data.prepare.prompts import PromptRow, read_prompts
 from psyche_p2p.data.tokens import TOKENIZER
 from psyche_p2p.model.spec.tokenizer_files import (
     has_chat_template,
@@ -140,8 +140,12 @@ def measure_prompts(plan: Preparation, config: RunConfig, most_tokens: int) -> P
     objective = config.objective
     longest = 0
     row_bytes = 0
-    for piece in plan.read(plan.sources, Cursor(0, 0), plan.field):
-        row = read_prompt(piece, plan.encoder)
+    rows = (
+        pair
+        for pieces, _ in group_pieces(plan, Cursor(0, 0))
+        for pair in zip(pieces, read_prompts(pieces, plan.encoder), strict=True)
+    )
+    for piece, row in rows:
         longest = max(longest, len(row.tokens) + objective.max_completion_length)
         if longest > most_tokens:
             is_models = most_tokens == config.model.max_seq_len

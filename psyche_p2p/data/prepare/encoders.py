@@ -7,11 +7,12 @@ Chats get a completion-only loss mask: every token outside the assistant's turns
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+import os
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from itertools import chain, groupby, islice
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Protocol, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -19,11 +20,17 @@ import numpy.typing as npt
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.files import storage_error
 from psyche_p2p.common.text import is_printable, make_printable
+from psyche_p2p.common.threads import map_in_threads
 from psyche_p2p.crypto.hashing import hash_bytes, hash_parts
 from psyche_p2p.data.prepare.documents import Piece
 from psyche_p2p.data.prepare.formats import InputError
-from psyche_p2p.data.prepare.records import Content, Example, Messages, count_common_prefix
-from psyche_p2p.data.prepare.template_sandbox import TemplateFailed, render_template
+from psyche_p2p.data.prepare.records import Content, Example, Messages
+from psyche_p2p.data.prepare.template_sandbox import (
+    Chat,
+    Conversation,
+    TemplateFailed,
+    render_chats,
+)
 from psyche_p2p.data.samples import without_prediction
 from psyche_p2p.model.spec.packing import mark_begin, to_ids
 from psyche_p2p.model.spec.tokenizer_files import TEMPLATE_FILE, read_tokenizer_files
@@ -41,6 +48,11 @@ _SHOWN = 120
 """The number of characters of a chat that an error message quotes."""
 _SAMPLE_SPANS = 4
 _SPAN_CHARACTERS = 240
+_CHATS_AT_ONCE = 32
+_THREADS = min(os.cpu_count() or 1, 16)
+"""The groups of chats that are in work at once. The tokenizer spreads each over all cores."""
+_ItemT = TypeVar("_ItemT")
+_ResultT = TypeVar("_ResultT")
 Ids = npt.NDArray[np.int64]
 
 
@@ -107,66 +119,110 @@ class TokenizerEncoder:
         """Encode pieces into separate arrays: one per chat, pair or run of text."""
         parts: list[Ids] = [np.empty(0, np.int64)]
         for content, group in groupby(pieces, key=lambda piece: piece.content):
-            encode = self._encode_text if content is Content.TEXT else self._encode_chats
-            parts += encode(list(group))
+            if content is Content.TEXT:
+                parts.append(self._encode_text(list(group)))
+            else:
+                parts += chain.from_iterable(self.encode_chats(list(group)))
         return parts
 
-    def encode_prompt(self, prompt: Any) -> Ids:
-        """Encode text, or messages with the template's generation prompt, as TRL does."""
-        is_plain = isinstance(prompt, str)
-        text = prompt if is_plain else self._template.ask(prompt)
-        return np.array(self._tokenizer.encode(text, add_special_tokens=is_plain).ids, np.int64)
+    def encode_chats(self, pieces: Sequence[Piece]) -> list[list[Ids]]:
+        """Return the arrays of each chat or pair, with their loss mask.
 
-    def _encode_text(self, pieces: Sequence[Piece]) -> Iterator[Ids]:
+        A chat without an answer has none. The template ends each, so no separator follows.
+        """
+        return _map_groups(self._encode_chats, pieces)
+
+    def encode_prompts(self, prompts: Sequence[str | Messages]) -> list[Ids]:
+        """Encode texts, or messages with the template's generation prompt, as TRL does."""
+        return _map_groups(self._encode_prompts, prompts)
+
+    def _encode_text(self, pieces: Sequence[Piece]) -> Ids:
         texts = [piece.data.decode() for piece in pieces]
         encodings = self._tokenizer.encode_batch_fast(texts, add_special_tokens=False)
         parts: list[Sequence[int]] = []
         for piece, encoding in zip(pieces, encodings, strict=True):
             parts += [encoding.ids, self._separator_ids if piece.ends_document else ()]
-        yield np.fromiter(chain.from_iterable(parts), np.int64, count=sum(map(len, parts)))
+        return np.fromiter(chain.from_iterable(parts), np.int64, count=sum(map(len, parts)))
 
-    def _encode_chats(self, pieces: Sequence[Piece]) -> Iterator[Ids]:
-        """Encode chats with their loss mask; the template ends each, so no separator follows."""
-        for piece in pieces:
-            example = Example(*json.loads(piece.data))
-            written = [list(self._write(example, reply)) for reply in example.replies]
-            is_plain = isinstance(example.prompt, str)
-            if piece.content is not Content.PAIR:
-                yield from (self._encode_chat(chat, is_plain=is_plain) for chat in written[0])
-            elif all(written):
+    def _encode_chats(self, pieces: Sequence[Piece]) -> list[list[Ids]]:
+        rows = self._write([Example(*json.loads(piece.data)) for piece in pieces])
+        encodings = self._tokenize(list(chain.from_iterable(rows)))
+        encoded = []
+        for piece, chats in zip(pieces, rows, strict=True):
+            parts = [_mask_prompts(next(encodings), chat) for chat in chats]
+            if parts and piece.content is Content.PAIR:
                 # The chosen and the rejected chat are one array, so that they share a sample.
-                both = [self._encode_chat(chats[-1], is_plain=is_plain) for chats in written]
-                yield np.concatenate(both)
+                parts = [np.concatenate(parts)]
+            encoded.append(parts)
+        return encoded
 
-    def _write(self, example: Example, reply: Any) -> Iterator[Chat]:
-        if isinstance(reply, str):  # as in TRL: no template, and the end token is trained
-            text = example.prompt + reply.removesuffix(self._end) + self._end
-            yield Chat(text, ((len(example.prompt), len(text)),))
-        else:
-            messages = [*example.prompt, *reply]
-            yield from self._template.write(messages, len(example.prompt), example.tools)
+    def _encode_prompts(self, prompts: Sequence[str | Messages]) -> list[Ids]:
+        asked = [Conversation(prompt) for prompt in prompts if not isinstance(prompt, str)]
+        rendered = chain.from_iterable(self._template.write(asked))
+        chats = [
+            Chat(prompt, is_plain=True) if isinstance(prompt, str) else next(rendered)
+            for prompt in prompts
+        ]
+        return [np.array(encoding.ids, np.int64) for encoding in self._tokenize(chats)]
 
-    def _encode_chat(self, chat: Chat, *, is_plain: bool) -> Ids:
-        """Encode a chat as one document, in which a token is trained if it ends in an answer.
+    def _write(self, examples: Sequence[Example]) -> list[list[Chat]]:
+        """Return the texts to train on of each example, with one request to the template."""
+        conversations = [
+            Conversation([*example.prompt, *reply], len(example.prompt), example.tools)
+            for example in examples
+            for reply in example.replies
+            if not isinstance(reply, str)
+        ]
+        rendered = iter(self._template.write(conversations))
+        rows = []
+        for example in examples:
+            written = [
+                [self._complete(example.prompt, reply)]
+                if isinstance(reply, str)
+                else next(rendered)
+                for reply in example.replies
+            ]
+            if len(written) == 1:
+                rows.append(written[0])
+            else:  # a pair compares its two whole replies, and needs both
+                rows.append([chats[-1] for chats in written] if all(written) else [])
+        return rows
 
-        Only plain text gets the tokenizer's special tokens: a template writes its own.
-        """
-        encoding = self._tokenizer.encode(chat.text, add_special_tokens=is_plain)
-        ids = np.array(encoding.ids or [0], dtype=np.int64)
-        ends = np.array([end for _, end in encoding.offsets] or [0])
-        is_answer = np.zeros(len(ids), dtype=bool)
-        for begin, end in chat.answers:
-            is_answer |= (begin < ends) & (ends <= end)
-        ids = np.where(is_answer, ids, without_prediction(ids))
-        ids[0] = mark_begin(ids[0])
-        return ids
+    def _complete(self, prompt: str, reply: str) -> Chat:
+        """Join texts as TRL does: without a template, and with an end token that is trained."""
+        text = prompt + reply.removesuffix(self._end) + self._end
+        return Chat(text, [(len(prompt), len(text))], is_plain=True)
+
+    def _tokenize(self, chats: Sequence[Chat]) -> Iterator[Any]:
+        """Yield each chat's `tokenizers.Encoding`."""
+        for is_plain, alike in groupby(chats, key=lambda chat: chat.is_plain):
+            # In groups again: one row can give many texts, and encodings are far larger than these.
+            for texts in _split([chat.text for chat in alike]):
+                yield from self._tokenizer.encode_batch(texts, add_special_tokens=is_plain)
 
 
-class Chat(NamedTuple):
-    """A rendered conversation, and the character spans of the assistant's turns."""
+def _map_groups(
+    encode: Callable[[Sequence[_ItemT]], list[_ResultT]], items: Sequence[_ItemT]
+) -> list[_ResultT]:
+    """Encode items in order. Some groups are in the sandbox while others are tokenized."""
+    groups = _split(items)
+    return list(chain.from_iterable(map_in_threads(encode, groups, min(_THREADS, len(groups)))))
 
-    text: str
-    answers: tuple[tuple[int, int], ...]
+
+def _split(items: Sequence[_ItemT]) -> list[Sequence[_ItemT]]:
+    return [items[at : at + _CHATS_AT_ONCE] for at in range(0, len(items), _CHATS_AT_ONCE)]
+
+
+def _mask_prompts(encoding: Any, chat: Chat) -> Ids:
+    """Return a chat as one document, in which a token is trained if it ends in an answer."""
+    ids = np.array(encoding.ids or [0], dtype=np.int64)
+    ends = np.array([end for _, end in encoding.offsets] or [0])
+    is_answer = np.zeros(len(ids), dtype=bool)
+    for begin, end in chat.answers:
+        is_answer |= (begin < ends) & (ends <= end)
+    ids = np.where(is_answer, ids, without_prediction(ids))
+    ids[0] = mark_begin(ids[0])
+    return ids
 
 
 class ChatTemplate:
@@ -185,50 +241,33 @@ class ChatTemplate:
     def eos_token(self) -> str:
         return _read_eos_token(self._folder)
 
-    def write(self, messages: Messages, first: int = 0, tools: Any = None) -> Iterator[Chat]:
-        """Render a conversation up to its last assistant turn.
+    def write(self, conversations: Sequence[Conversation]) -> list[list[Chat]]:
+        """Render a batch of conversations; see `render_chats`."""
+        if not conversations:  # plain text needs no template
+            return []
+        template, tokens = self._source
+        for conversation in conversations:
+            _require_tool_support(template, conversation.messages, conversation.tools)
+        try:
+            return render_chats(template, tokens, conversations)
+        except TemplateFailed as error:
+            shown = str(conversations[error.number or 0].messages)[:_SHOWN]
+            if error.number is None and len(conversations) > 1:
+                shown = f"the {len(conversations)} chats from {shown} on"
+            reason = "".join(filter(is_printable, str(error).partition("\n")[0]))
+            cause = f"the model's chat template cannot write {shown}: {reason}"
+            raise DataError(cause[:400], "fix the chat, or take another template") from error
 
-        The assistant turns from message number `first` on are the answers, which are trained.
-        Some templates render earlier turns differently from the last (without their reasoning).
-        Each such turn then ends its own `Chat`, so that training matches inference.
-        """
-        done = ""  # the text up to the end of the last answer
-        answers: list[tuple[int, int]] = []
-        for number, message in enumerate(messages):
-            if message["role"] != "assistant" or number < first:
-                continue
-            prompt = self._render(messages[:number], tools, add_generation_prompt=True)
-            answered = self._render(messages[: number + 1], tools, add_generation_prompt=False)
-            if not answered.startswith(done):
-                yield Chat(done, tuple(answers))
-                answers = []
-            answers.append((count_common_prefix(prompt, answered), len(answered)))
-            done = answered
-        if done:
-            yield Chat(done, tuple(answers))
-
-    def ask(self, messages: list[dict[str, Any]]) -> str:
+    def ask(self, messages: Messages) -> str:
         """Render messages followed by the generation prompt."""
-        return self._render(messages, add_generation_prompt=True)
+        ((chat,),) = self.write([Conversation(messages)])
+        return chat.text
 
     def answer(self, words: str, answer: str) -> str:
         """Render a complete single-turn conversation."""
         messages = [{"role": "user", "content": words}, {"role": "assistant", "content": answer}]
-        return self._render(messages, add_generation_prompt=False)
-
-    def _render(self, messages: Messages, tools: Any = None, *, add_generation_prompt: bool) -> str:
-        if not messages:  # the model speaks first
-            return ""
-        try:
-            template, tokens = self._source
-            variables = tokens | {"add_generation_prompt": add_generation_prompt}
-            _require_tool_support(template, messages, tools)
-            return render_template(template, messages, variables | {"tools": tools})
-        except TemplateFailed as error:
-            reason = "".join(filter(is_printable, str(error).partition("\n")[0]))
-            cause = f"the model's chat template cannot write {str(messages)[:_SHOWN]}: {reason}"
-            cure = "fix the chat; or take a model made for chats, often named -Instruct or -it"
-            raise DataError(cause[:400], cure) from error
+        (chats,) = self.write([Conversation(messages, first_answer=0)])
+        return "".join(chat.text for chat in chats)
 
     @cached_property
     def _source(self) -> tuple[str, dict[str, Any]]:
@@ -241,7 +280,8 @@ class ChatTemplate:
         if isinstance(template, list):
             template = {item.get("name"): item.get("template") for item in template}.get("default")
         if not template:
-            raise TemplateFailed("the model has no chat template")
+            cure = "take a model made for chats, often named -Instruct or -it"
+            raise DataError("the model has no chat template", cure)
         # special_tokens_map.json (`legacy`) overrides the settings only if they are in the older
         # format, which has no `added_tokens_decoder`. The right operand of `|` wins.
         named = legacy | settings if "added_tokens_decoder" in settings else settings | legacy

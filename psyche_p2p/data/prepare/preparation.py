@@ -44,7 +44,7 @@ from psyche_p2p.data.prepare.documents import (
 )
 from psyche_p2p.data.prepare.encoders import Encoder, Ids, TokenizerEncoder
 from psyche_p2p.data.prepare.formats import InputError
-from psyche_p2p.data.prepare.prompts import read_prompt
+from psyche_p2p.data.prepare.prompts import read_prompts
 from psyche_p2p.data.prepare.records import TEXT_FIELD, Content
 from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.data.samples import PADDING, without_prediction
@@ -444,7 +444,7 @@ def _make_batches(plan: Preparation, start: Cursor) -> Iterator[EncodingBatch]:
         if any((piece.content is Content.PAIR) != has_pairs for piece in pieces):
             raise InputError("only some of the rows are preference pairs", "prepare them apart")
         if plan.content is Content.PROMPT:
-            yield EncodingBatch(pieces, [_fit_prompt(plan, piece) for piece in pieces], after)
+            yield EncodingBatch(pieces, list(_fit_prompts(plan, pieces)), after)
         elif plan.sample_tokens and isinstance(plan.encoder, TokenizerEncoder):
             yield _fit_chats(plan.encoder, pieces, after, plan.sample_tokens)
         else:
@@ -476,8 +476,8 @@ def _fit_chats(
     kept = []
     tokens = []
     losses = []
-    for piece in pieces:
-        chats = [ids for ids in encoder.encode_apart([piece]) if _has_target(ids)]
+    for piece, parts in zip(pieces, encoder.encode_chats(pieces), strict=True):
+        chats = [ids for ids in parts if _has_target(ids)]
         is_long = any(len(ids) > length for ids in chats)
         cut = [ids[:length] for ids in chats if _has_target(ids[:length])]
         # A pair is never cut: that would shorten or remove only its rejected reply.
@@ -496,15 +496,15 @@ def _has_target(ids: Ids) -> bool:
     return bool((ids >= 0).any())
 
 
-def _fit_prompt(plan: Preparation, piece: Piece) -> Ids:
-    """Encode a prompt and its row as one whole sample."""
-    ids = read_prompt(piece, plan.encoder).encode()
-    if len(ids) > plan.sample_tokens:
-        cause = (
-            f"{piece.place}: the row takes {len(ids)} positions, a slot has {plan.sample_tokens}"
-        )
-        raise InputError(cause, "remove the columns that no reward needs")
-    return _pad(ids, plan.sample_tokens)
+def _fit_prompts(plan: Preparation, pieces: list[Piece]) -> Iterator[Ids]:
+    """Encode each prompt and its row as one whole sample."""
+    length = plan.sample_tokens
+    for piece, row in zip(pieces, read_prompts(pieces, plan.encoder), strict=True):
+        ids = row.encode()
+        if len(ids) > length:
+            cause = f"{piece.place}: the row takes {len(ids)} positions, a slot has {length}"
+            raise InputError(cause, "remove the columns that no reward needs")
+        yield _pad(ids, length)
 
 
 def _encode(plan: Preparation, pieces: list[Piece], start: Cursor) -> Ids:

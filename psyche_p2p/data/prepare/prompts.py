@@ -8,6 +8,7 @@ is pinned, shuffled and served like any other data. Those bytes never reach the 
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -40,12 +41,23 @@ class PromptRow(NamedTuple):
         return np.concatenate((~self.tokens, np.frombuffer(text.encode(), np.uint8)))
 
 
-def read_prompt(piece: Piece, encoder: Encoder) -> PromptRow:
-    """Tokenize a row's prompt: text as it is, and messages or a `question` as a chat.
+def read_prompts(pieces: Sequence[Piece], encoder: Encoder) -> list[PromptRow]:
+    """Tokenize the rows' prompts: text as it is, and messages or a `question` as a chat.
 
     Raises:
-        InputError: The row has no prompt.
+        InputError: A row has no prompt.
     """
+    rows = [_read_columns(piece, encoder) for piece in pieces]
+    prompts = [columns["prompt"] for columns in rows]
+    if isinstance(encoder, TokenizerEncoder):
+        tokens = encoder.encode_prompts(prompts)
+    else:
+        tokens = [np.frombuffer(prompt.encode(), np.uint8).astype(np.int64) for prompt in prompts]
+    return [PromptRow(ids, columns) for ids, columns in zip(tokens, rows, strict=True)]
+
+
+def _read_columns(piece: Piece, encoder: Encoder) -> dict[str, Any]:
+    """Return a row's columns, with a `prompt` that the encoder can take."""
     columns = json.loads(piece.data) if piece.content is Content.PROMPT else None
     columns = columns if isinstance(columns, dict) else {}
     question = next((columns[key] for key in _QUESTIONS if columns.get(key)), None)
@@ -53,10 +65,8 @@ def read_prompt(piece: Piece, encoder: Encoder) -> PromptRow:
         columns.setdefault("prompt", [{"role": "user", "content": str(question)}])
     prompt = columns.get("prompt")
     is_chat = isinstance(prompt, list) and all(isinstance(turn, dict) for turn in prompt)
-    if prompt and isinstance(encoder, TokenizerEncoder) and (is_chat or isinstance(prompt, str)):
-        return PromptRow(encoder.encode_prompt(prompt), columns)
-    if prompt and isinstance(prompt, str):
-        return PromptRow(np.frombuffer(prompt.encode(), np.uint8).astype(np.int64), columns)
+    if prompt and (isinstance(prompt, str) or (is_chat and isinstance(encoder, TokenizerEncoder))):
+        return columns
     cure = "give rows of JSON, CSV or parquet with a column `prompt` or `question`"
     raise InputError(f"{piece.place or 'the data'} has no prompt of text or messages", cure)
 

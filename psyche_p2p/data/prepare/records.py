@@ -154,6 +154,8 @@ def _find_prompt(record: Mapping[str, Any], chosen: Any, rejected: Any) -> tuple
 
 def count_common_prefix(first: Sequence[Any], other: Sequence[Any]) -> int:
     """Count the characters or messages with which two sequences both begin."""
+    if other[: len(first)] == first:  # the usual case, without a loop in Python
+        return len(first)
     pairs = enumerate(zip(first, other, strict=False))
     return next((at for at, (a, b) in pairs if a != b), min(len(first), len(other)))
 

@@ -1,88 +1,180 @@
-"""Rendering of chat templates in a child process with limits on memory, CPU time and output.
+"""Rendering of chat templates in child processes with limits on memory, CPU time and output.
 
 A chat template is a Jinja program from a model's publisher or a run's founder. Jinja's sandbox
 keeps it away from Python's internals but not from `'a' * 10**10` or an endless loop, and there are
 too many such operators to bound each. So the kernel bounds the process that runs them.
+
+A request is a batch of conversations, since a round trip costs more than a rendering. The limits on
+memory and time hold for the batch, and the one on output for each rendering.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import resource
 import signal
-from collections.abc import Mapping, Sequence
-from functools import cache
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from queue import LifoQueue
+from typing import Any, NamedTuple
 
 from psyche_p2p.common.child import limit_memory
 from psyche_p2p.common.sandbox import Worker, WorkerEnded, serve
+from psyche_p2p.data.prepare.records import Messages, count_common_prefix
 
 _CPU_S = 2.0
+_REFILL_S = 0.1
+"""The time that a batch gets back for each rendering, up to `_CPU_S`. So a long batch of a usual
+template, which takes a millisecond, never runs out, and a template that is always slow soon does.
+"""
 _MEMORY_BYTES = 64 << 20
 _OUTPUT_CHARACTERS = 1 << 16
 _GROWTH = 32
 """The extra bytes of memory, and characters of output, allowed per byte of a chat's JSON."""
 _REASON_CHARACTERS = 200
+_CORES_PER_WORKER = 4
+"""Rendering is about a quarter of the work on a chat, and a worker takes two seconds to start."""
+_MAX_WORKERS = 4
+
+
+class Conversation(NamedTuple):
+    """Messages to render."""
+
+    messages: Messages
+    first_answer: int | None = None
+    """The number of the message from which on the assistant's turns are trained. With None, the
+    messages are a prompt, and the template's generation prompt follows them.
+    """
+    tools: Any = None
+
+
+class Chat(NamedTuple):
+    """A rendered conversation, and the character spans of the assistant's turns."""
+
+    text: str
+    answers: Sequence[Sequence[int]] = ()
+    is_plain: bool = False
+    """No template has written the text, so it still lacks the tokenizer's special tokens."""
 
 
 class TemplateFailed(Exception):
     """A template raised an error or exceeded a limit."""
 
+    def __init__(self, reason: str, number: int | None) -> None:
+        super().__init__(reason)
+        self.number = number
+        """The conversation's place in its batch; None if the process ended without naming it."""
 
-def render_template(
-    template: str, messages: Sequence[Mapping[str, Any]], variables: Mapping[str, Any]
-) -> str:
-    """Render a chat as `transformers` would, within the limits.
+
+def _make_workers() -> LifoQueue[Worker]:
+    """Make the pool. A worker starts on its first use, and the one used last is taken first."""
+    workers: LifoQueue[Worker] = LifoQueue()
+    wanted = (os.cpu_count() or 1) // _CORES_PER_WORKER
+    for _ in range(max(1, min(wanted, _MAX_WORKERS))):
+        workers.put(Worker(__name__))
+    return workers
+
+
+_idle_workers = _make_workers()
+
+
+def render_chats(
+    template: str, tokens: Mapping[str, str], conversations: Sequence[Conversation]
+) -> list[list[Chat]]:
+    """Render conversations as `transformers` would, within the limits. Any thread may call this.
+
+    `tokens` are the special tokens that the template can name. A prompt gives one `Chat`; for the
+    other conversations, see `_write`.
 
     Raises:
         TemplateFailed: The template raised an error or exceeded a limit.
     """
-    request = {"template": template, "messages": messages, "variables": variables}
+    request = {"template": template, "tokens": tokens, "conversations": conversations}
+    worker = _idle_workers.get()
     try:
-        reply = _shared_worker().call(request)
+        reply = worker.call(request)
     except WorkerEnded as error:
         is_slow = error.returncode == -signal.SIGPROF
-        raise TemplateFailed(f"it takes more than {_CPU_S:g} s" if is_slow else error) from error
+        reason = f"it takes more than {_CPU_S:g} s" if is_slow else str(error)
+        raise TemplateFailed(reason, None) from error
+    finally:
+        _idle_workers.put(worker)
     if "error" in reply:
-        raise TemplateFailed(reply["error"])
-    return str(reply["text"])
+        raise TemplateFailed(reply["error"], reply["number"])
+    return [[Chat(*chat) for chat in chats] for chats in reply["chats"]]
 
 
-@cache
-def _shared_worker() -> Worker:
-    """Return the one worker of this process: importing transformers takes a child two seconds."""
-    return Worker(__name__)
-
-
-def _render(request: dict[str, Any]) -> dict[str, str]:
+def _respond(request: dict[str, Any]) -> dict[str, Any]:
     """Answer one request in the child process.
 
     The limits depend on the size of the request, so they are set here and lifted afterwards.
     """
     from transformers.utils.chat_template_utils import render_jinja_template
 
-    render: Any = render_jinja_template
-    render([[]], chat_template="")  # its imports do not count against a template's limits
+    run: Any = render_jinja_template
+    run([[]], chat_template="")  # its imports do not count against a template's limits
+    run = partial(run, chat_template=request["template"], **request["tokens"])
+    conversations = [Conversation(*values) for values in request["conversations"]]
+    extras = [_GROWTH * len(json.dumps(conversation)) for conversation in conversations]
+    memory_bytes = _MEMORY_BYTES + sum(extras)
     unlimited = resource.getrlimit(resource.RLIMIT_AS)
-    extra = _GROWTH * len(json.dumps(request["messages"]))
-    limit_memory(_MEMORY_BYTES + extra)
+    limit_memory(memory_bytes)
     # SIGPROF has no handler, so it kills the process even inside a loop in C.
     signal.setitimer(signal.ITIMER_PROF, _CPU_S)
+    chats: list[list[Chat]] = []
+    reason = None
     try:
-        (text,), _ = render(
-            [request["messages"]], chat_template=request["template"], **request["variables"]
-        )
-        reply = {"text": text}
-        if len(text) > _OUTPUT_CHARACTERS + extra:
-            reply = {"error": f"it writes more than {_OUTPUT_CHARACTERS + extra} characters"}
+        for conversation, extra in zip(conversations, extras, strict=True):
+            render = partial(_render, run, conversation.tools, _OUTPUT_CHARACTERS + extra)
+            chats.append(list(_write(conversation, render)))
     except MemoryError:
-        reply = {"error": f"it takes more than {(_MEMORY_BYTES + extra) >> 20} MiB of memory"}
+        reason = f"it takes more than {memory_bytes >> 20} MiB of memory"
     except Exception as error:  # noqa: BLE001 - a template can raise anything
-        reply = {"error": str(error)[:_REASON_CHARACTERS].strip() or type(error).__name__}
+        reason = str(error)[:_REASON_CHARACTERS].strip() or type(error).__name__
     signal.setitimer(signal.ITIMER_PROF, 0)
     resource.setrlimit(resource.RLIMIT_AS, unlimited)
-    return reply
+    return {"chats": chats} if reason is None else {"error": reason, "number": len(chats)}
+
+
+def _render(
+    run: Any, tools: Any, most_characters: int, messages: Messages, *, add_generation_prompt: bool
+) -> str:
+    if not messages:  # the model speaks first
+        return ""
+    (text,), _ = run([messages], tools=tools, add_generation_prompt=add_generation_prompt)
+    if len(text) > most_characters:
+        raise ValueError(f"it writes more than {most_characters} characters")
+    left_s, _ = signal.getitimer(signal.ITIMER_PROF)
+    signal.setitimer(signal.ITIMER_PROF, min(left_s + _REFILL_S, _CPU_S))
+    return str(text)
+
+
+def _write(conversation: Conversation, render: Callable[..., str]) -> Iterator[Chat]:
+    """Render a prompt, or a conversation up to its last assistant turn.
+
+    Some templates render earlier turns differently from the last (without their reasoning). Each
+    such turn then ends its own `Chat`, so that training matches inference.
+    """
+    messages = conversation.messages
+    if conversation.first_answer is None:
+        yield Chat(render(messages, add_generation_prompt=True))
+        return
+    done = ""  # the text up to the end of the last answer
+    answers: list[tuple[int, int]] = []
+    for number in range(conversation.first_answer, len(messages)):
+        if messages[number]["role"] != "assistant":
+            continue
+        prompt = render(messages[:number], add_generation_prompt=True)
+        answered = render(messages[: number + 1], add_generation_prompt=False)
+        if not answered.startswith(done):
+            yield Chat(done, answers)
+            answers = []
+        answers.append((count_common_prefix(prompt, answered), len(answered)))
+        done = answered
+    if done:
+        yield Chat(done, answers)
 
 
 if __name__ == "__main__":
-    serve(_render)
+    serve(_respond)

@@ -14,7 +14,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import DataConfig
 from psyche_p2p.data.load import describe_tokens
-from psyche_p2p.data.prepare import preparation
+from psyche_p2p.data.prepare import encoders, preparation
 from psyche_p2p.data.prepare.documents import Cursor, read_pieces
 from psyche_p2p.data.prepare.encoders import Ids, load_encoder
 from psyche_p2p.data.prepare.preparation import Preparation, plan_preparation, prepare
@@ -79,11 +79,14 @@ def test_each_chat_is_in_one_sample_with_its_mask_and_little_is_padding(tmp_path
     assert sum(map(len, trained + heldout)) >= 0.96 * dataset.tokens
 
 
-def test_files_do_not_depend_on_batches_or_interruptions(
+def test_files_do_not_depend_on_cores_batches_or_interruptions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plan = plan_chats(tmp_path, 200)
+    monkeypatch.setattr(encoders, "_THREADS", 1)
     whole = prepare(plan, tmp_path / "whole")
+    monkeypatch.setattr(encoders, "_THREADS", 8)
+    monkeypatch.setattr(encoders, "_CHATS_AT_ONCE", 3)
     monkeypatch.setattr(preparation, "_BATCH_BYTES", 20_000)
     for share in (0.2, 0.7):
 

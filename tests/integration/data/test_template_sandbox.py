@@ -9,6 +9,7 @@ import pytest
 
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.data.prepare.encoders import ChatTemplate
+from psyche_p2p.data.prepare.template_sandbox import Conversation
 from tests.unit.data.test_encoders import CHAT, PLAIN, write_chat_model
 
 QUESTION = [{"role": "user", "content": "a"}]
@@ -45,6 +46,31 @@ def test_hostile_template_is_stopped(tmp_path: Path, source: str, reason: str) -
         make_template(tmp_path / "hostile", source).ask(QUESTION)
     assert str(caught.value).isprintable()
     assert make_template(tmp_path / "plain", PLAIN).ask(QUESTION) == "<user>a</>\n<assistant>"
+
+
+@pytest.mark.parametrize(
+    ("source", "message"),
+    [
+        ("{{ 'a' * 10**6 if messages[0].content == '7' }}", r"'7'.*writes more than \d+ char"),
+        ("{{ 'a' * 10**8 if messages[0].content == '7' }}", r"'7'.*more than \d+ MiB of memory"),
+        # Each rendering alone is within the limits.
+        (
+            "{{ messages | length }}{{ '\N{GRINNING FACE}' * 60000 }}",
+            r"more than \d+ MiB of memory",
+        ),
+        (
+            "{{ 9 ** (10**6 + messages | length) > 0 }}",
+            "the 32 chats from .*'0'.* on: it takes more than 2 s",
+        ),
+    ],
+)
+def test_limits_hold_for_a_batch(tmp_path: Path, source: str, message: str) -> None:
+    batch = [
+        Conversation([{"role": "user", "content": str(number)}, *CHAT * 8], first_answer=0)
+        for number in range(32)
+    ]
+    with pytest.raises(DataError, match=message):
+        make_template(tmp_path, source).write(batch)
 
 
 def test_limits_grow_with_the_chat(tmp_path: Path) -> None:

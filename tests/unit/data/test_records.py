@@ -103,6 +103,23 @@ def test_only_the_completion_is_trained(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.slow
+def test_pairs_and_prompts_of_text_and_of_messages_keep_their_order(tmp_path: Path) -> None:
+    pairs = [
+        {"prompt": "It is", "chosen": " blue", "rejected": " red"},
+        {"prompt": ASKED, "chosen": ASKED, "rejected": NO},  # one reply is missing
+        {"prompt": ASKED, "chosen": YES, "rejected": NO},
+    ]
+    assert show(tmp_path, pairs) == (
+        "|It is[ blue<|endoftext|>]|It is[ red<|endoftext|>]"
+        "|<user>Well?</>\n<assistant>[Yes.</>\n]|<user>Well?</>\n<assistant>[No.</>\n]"
+    )
+    encoder = load_encoder(tmp_path / "model" / "tokenizer.json", None)
+    prompts = encoder.encode_prompts([ASKED, "It is", turn("user", "So?")] * 20)
+    texts = [encoder._tokenizer.decode(ids.tolist()) for ids in prompts]
+    assert texts == ["<user>Well?</>\n<assistant>", "It is", "<user>So?</>\n<assistant>"] * 20
+
+
 def test_tool_calls_need_a_template_that_writes_them(tmp_path: Path) -> None:
     rows = [{"messages": [*ASKED, CALL]}]
     with pytest.raises(DataError, match="tool calls, which the model's chat template cannot write"):
