@@ -55,6 +55,8 @@ class RunEstimates:
     """The peak of all of a peer's processes, with the default options on a CPU."""
     prediction: Prediction
     """The speedup of the chosen machines."""
+    measured: Measurement
+    """The times on this machine from which the estimates follow."""
     lines: tuple[str, ...]
     """The estimates as lines of text for the user."""
 
@@ -77,6 +79,7 @@ def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -
         duration_s,
         _round_up(estimate_peer_bytes(config, UNIVERSAL)),
         predicted,
+        planner.measured,
         lines,
     )
 

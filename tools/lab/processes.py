@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import os
 import time
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import astuple, dataclass
 from pathlib import Path
+from typing import Literal
 
 _PROC = Path("/proc")
 _TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 _KIB = 1024
+Role = Literal["trainer", "node", "daemon"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +29,52 @@ class Sample:
     """RSS, open files and threads are those of the node process only."""
     files: int
     threads: int
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """The CPU seconds and the disk writes of some peers' processes."""
+
+    trainer_s: float
+    node_s: float
+    daemon_s: float
+    written_bytes: float
+
+    def average_since(self, earlier: Usage, count: int) -> Usage:
+        """Return the increase since an earlier reading, divided by `count`."""
+        pairs = zip(astuple(self), astuple(earlier), strict=True)
+        return Usage(*((now - before) / count for now, before in pairs))
+
+
+def list_descendants(pid: int) -> dict[int, Role]:
+    """Return a peer's processes from `pid` down. The first is a node, or a script that trains."""
+    folder = _PROC / str(pid)
+    try:
+        argv = (folder / "cmdline").read_text().split("\0")
+        lists = [path.read_text() for path in folder.glob("task/*/children")]
+    except OSError:  # it has exited
+        return {}
+    role: Role = "trainer"
+    if Path(argv[0]).name == "p2pd":
+        role = "daemon"
+    elif "psyche_p2p.cli" in argv:
+        role = "node"
+    found = {pid: role}
+    for child in " ".join(lists).split():
+        found |= list_descendants(int(child))
+    return found
+
+
+def measure_usage(pids: Iterable[int]) -> Usage:
+    """Add up what these peers' live processes have used since their start."""
+    cpu_s = defaultdict[Role, float](float)
+    written_bytes = 0
+    for root in pids:
+        for pid, role in list_descendants(root).items():
+            with suppress(OSError):  # it has exited
+                cpu_s[role] += _cpu_s(pid)
+                written_bytes += _field((_PROC / f"{pid}/io").read_text(), "write_bytes")
+    return Usage(cpu_s["trainer"], cpu_s["node"], cpu_s["daemon"], written_bytes)
 
 
 def children(pid: int) -> dict[str, int]:

@@ -9,11 +9,8 @@ from click.testing import CliRunner
 from lab.bench import counted_peer
 from lab.bench.__main__ import BENCHMARKS, bench
 from lab.bench.report import check_bounds
-from lab.bench.round import compute_round_costs
-from lab.processes import Sample
 
 from psyche_p2p.common.errors import ExitCode
-from psyche_p2p.common.events import Recorded, Trained
 
 
 @pytest.mark.slow
@@ -22,13 +19,6 @@ def test_every_benchmark_has_help_with_an_example(name: str) -> None:
     result = CliRunner().invoke(bench, [name, "--help"])
     assert result.exit_code == 0, result.output
     assert f"Example: tools/bench {name}" in result.output
-
-
-def test_round_costs_need_two_samples_of_the_processes() -> None:
-    events = [Recorded(100 * index, Trained(index, 0, 1, 5.0, 1, 0.1)) for index in range(4)]
-    first, second = Sample(100, 1.0, 1.0, 1.0, 0, 0, 0), Sample(300, 2.0, 3.0, 4.0, 0, 0, 0)
-    assert compute_round_costs(events, [first, second]) == (0.5, 1.0, 1.5)
-    assert compute_round_costs(events, [first]) is None
 
 
 def test_an_unknown_benchmark_is_refused() -> None:

@@ -23,18 +23,16 @@ BENCHMARKS = {
     "gpu": "Planned memory and utilization of a 24 GB GPU, computed on a simulated one.",
     "home": "Recovery of a few machines from sleep, kills, full disks and floods.",
     "join": "Download speed of 800 MB of weights and momentum for a joining peer.",
-    "unequal": "Round time against the ideal, with a slow machine beside fast ones.",
     "sybils": "Held-out loss increase from 100 Sybil identities in an open run.",
     "nat": "Connections, training and recovery across real NAT routers.",
+    "pace": "Two real peers against one machine and DDP, at a GPU's pace.",
     "plan": "The time and memory that run create prints, against a real peer's.",
-    "speed": "Tokens per CPU second of a trainer, against transformers or peft with AdamW.",
     "speedup": "Time to equal held-out loss against one machine, DDP, DiLoCo and hivemind.",
     "synergy": "Held-out loss of tier mixes with the suffix gate, distillation and helper mode.",
     "scale": "Simulated traffic and round time against the number of peers.",
     "reduce": "CPU time to reduce, validate and apply one stripe of a sharded round.",
     "restart": "Time to restart and to join with 100,000 blocks behind the run.",
     "virtual": "CPU time of a scenario on virtual peers.",
-    "round": "Protocol overhead of a round.",
 }
 _MODULES = {
     "audits": "audits.audits",
@@ -51,8 +49,8 @@ _MODULES = {
     "generate": "training.generate",
     "gpu": "training.gpu",
     "bulk": "transfer.bulk",
+    "pace": "pace.pace",
     "plan": "training.plan",
-    "speed": "training.speed",
     "speedup": "speedup.speedup",
     "synergy": "training.synergy",
     "home": "home.home",
@@ -76,7 +74,7 @@ _HARNESSES = {
         for name, text in BENCHMARKS.items()
     }
     | _HARNESSES,
-    epilog="Example: tools/bench round --peers 8 --wan none --rounds 10",
+    epilog="Example: tools/bench pace --quick",
 )
 def bench() -> None:
     """Run a benchmark. Most print lines of JSON; ratios are measured within one run."""

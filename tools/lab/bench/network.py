@@ -7,7 +7,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,8 +17,6 @@ from lab.localnet.peer import Peer, end_all
 from lab.localnet.plan import PSYCHE_PEER, Plan, make_run_config
 from lab.processes import Sample, sample
 from lab.trainer.options import TrainerOptions
-from lab.wan.links import PathProfile
-from lab.wan.network import Wan
 from psyche_p2p.common.errors import LocalError
 from psyche_p2p.common.events import Recorded
 from psyche_p2p.config import RunConfig, load_run_config
@@ -29,6 +27,7 @@ _GIVE_UP_AFTER_S = 120.0
 ENDLESS = ("run.total_tokens=1000000000000", "rounds.epoch_s=86400")
 """Config overrides for a run that the benchmark stops itself."""
 _TICK_S = 0.1
+_TIERS = 3
 _STALL_S = 180.0
 
 
@@ -41,14 +40,11 @@ class Scenario:
     peers: int
     rounds: int
     step_s: float
-    profile: PathProfile | None = None
-    changes: tuple[str, ...] = ()
     program: tuple[str, ...] = PSYCHE_PEER
-    tier_count: int = 3
 
     def plan(self) -> Plan:
         return Plan(
-            tiers=tuple(number % self.tier_count for number in range(self.peers)),
+            tiers=tuple(number % _TIERS for number in range(self.peers)),
             give_up_after_s=_GIVE_UP_AFTER_S,
             program=self.program,
         )
@@ -63,7 +59,6 @@ class Scenario:
             *ENDLESS,
             "rounds.cooldown_s=1",
             "members.waiting_for_members_extra_s=2",
-            *self.changes,
         )
         base = load_run_config(self.path)
         if base.data.files:  # peers require a pin, and stand-ins read no data
@@ -137,12 +132,9 @@ def run_network(scenario: Scenario, folder: Path, name: str) -> NetworkRun:
     words = TrainerOptions(step_s=scenario.step_s, stand_in=True).peer_arguments()
     peer_arguments = dict.fromkeys(range(scenario.peers), words)
     sampler = Sampler()
-    with Wan([scenario.profile] * scenario.peers) if scenario.profile else nullcontext() as wan:
-        network = LocalNetwork(
-            scenario.plan(), scenario.config(), work, wan, arguments=peer_arguments
-        )
-        network.assemble()
-        outcome = _RoundLimit(network, sampler, scenario.rounds).run(1)
+    network = LocalNetwork(scenario.plan(), scenario.config(), work, None, arguments=peer_arguments)
+    network.assemble()
+    outcome = _RoundLimit(network, sampler, scenario.rounds).run(1)
     for problem in outcome.problems:
         print(f"FAILED {problem}", file=sys.stderr)
     events = tuple(read_events(peer.events_path) for peer in network.peers)

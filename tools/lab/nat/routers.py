@@ -20,8 +20,9 @@ from pathlib import Path
 from typing_extensions import Self
 
 from lab.wan import network
+from lab.wan.cable import hold_namespace
 from lab.wan.links import PathProfile
-from lab.wan.switch import DEVICE_NAME, kill_everyone_in
+from lab.wan.switch import DEVICE_NAME
 from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.net.libp2p.launch import with_parent_death_signal
 
@@ -169,7 +170,7 @@ class Internet:
         _run(outer, f"ip route add default dev {DEVICE_NAME}")
         for depth, router in enumerate(routers, 1):
             subnet = f"{_LAN_PREFIX}.{site}" if depth == len(routers) else f"100.64.{site}"
-            pid = self._hold_namespace()
+            pid = hold_namespace(self._stack)
             inner = ["nsenter", f"--net=/proc/{pid}/ns/net", "--"]
             _run(
                 outer,
@@ -196,7 +197,7 @@ class Internet:
 
     def _add_ipv6(self) -> None:
         """Join the dual-stack sites by a bridge in a namespace of its own."""
-        pid = self._hold_namespace()
+        pid = hold_namespace(self._stack)
         switch = ["nsenter", f"--net=/proc/{pid}/ns/net", "--"]
         _run(switch, "ip link add switch up type bridge")
         for site, kind in enumerate(self._kinds):
@@ -207,18 +208,6 @@ class Internet:
                     f"ip address add {_IPV6_PREFIX}:{site + 1}/64 dev six nodad",
                 )
                 _run(switch, f"ip link set site{site} up master switch")
-
-    def _hold_namespace(self) -> int:
-        """Create an empty namespace, and return the pid of the process that holds it."""
-        command = ["unshare", "--net", "sh", "-c", "echo; exec cat"]
-        holder = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-        self._stack.enter_context(holder)
-        assert holder.stdout is not None
-        if not holder.stdout.readline():
-            raise ResourceError("cannot create a network namespace")
-        inode = Path(f"/proc/{holder.pid}/ns/net").stat().st_ino
-        self._stack.callback(kill_everyone_in, frozenset({inode}))
-        return holder.pid
 
     def _start_miniupnpd(self, router: Sequence[str], kind: Nat) -> None:
         folder = Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="upnp-")))

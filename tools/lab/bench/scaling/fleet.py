@@ -4,10 +4,8 @@
 nano     32 peers train the nano model for 100 rounds.
 100m     3 peers train 100M parameters for 30 rounds, each on 64 words a round.
 sharded  16 peers train 10.8M parameters for 20 rounds, in four groups. It takes 12 GB.
-paced    32 peers exchange 2-bit updates of 25M parameters for 20 rounds; their trainers are
-         stand-ins that sleep.
 
-In the last two, a peer is killed halfway, while the others fetch its update.
+In the last, a peer is killed halfway, while the others fetch its update.
 16 or more peers draw a committee of eight witnesses.
 """
 
@@ -27,7 +25,7 @@ from statistics import fmean
 import click
 import numpy as np
 
-from lab.bench.network import Scenario, bench_folder, follow, training
+from lab.bench.network import bench_folder, follow, training
 from lab.bench.report import report
 from lab.localnet.network import LocalNetwork, train_to_end
 from lab.localnet.options import stop_on_signals
@@ -35,15 +33,12 @@ from lab.localnet.outcome import MAX_LEAP, Outcome, evaluate_run
 from lab.localnet.peer import Peer
 from lab.localnet.plan import Plan, make_run_config
 from lab.text import read_speeches
-from lab.trainer.options import TrainerOptions
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.common.errors import LocalError
 from psyche_p2p.common.events import RoundClosed, Traffic
 from psyche_p2p.config import load_run_config
 from psyche_p2p.observe.event_log import read_events
 
-MAX_SENT_MB = 62.0
-"""Just under twice a round's pieces and sums, which are five times 2.15 bits a parameter."""
 MIN_ACCEPTED = 0.9
 _PATIENCE_S = 1800
 """Every timeout: all peers share this machine's cores."""
@@ -79,7 +74,6 @@ SCENES = {
     "nano": Scene("nano", 32, 100),
     "100m": Scene("llama-100m", 3, 30, ("data.sequence_length=64", "data.heldout_fraction=0.0005")),
     "sharded": Scene("small", 16, 20, _SHARDED, has_kill=True),
-    "paced": Scene("nanogpt-20m", 32, 20, has_kill=True),
 }
 
 
@@ -94,17 +88,6 @@ def train(scene: Scene, seed: int, folder: Path) -> list[Peer]:
     config = make_run_config(base, plan, rounds, (batch, *scene.changes))
     network = LocalNetwork(plan, config, folder, None)
     return _run_with_kill(network, scene.rounds) if scene.has_kill else train_to_end(network)
-
-
-def run_paced(scene: Scene, seed: int, step_s: float, folder: Path) -> list[Peer]:
-    """Run stand-in trainers, which sleep."""
-    scenario = Scenario(
-        Path(scene.config), scene.peers, scene.rounds, step_s, changes=scene.changes, tier_count=1
-    )
-    words = TrainerOptions(step_s=step_s, stand_in=True).peer_arguments()
-    plan, arguments = replace(scenario.plan(), seed=seed), dict.fromkeys(range(scene.peers), words)
-    network = LocalNetwork(plan, scenario.config(), folder, None, arguments=arguments)
-    return _run_with_kill(network, scene.rounds)
 
 
 def _run_with_kill(network: LocalNetwork, rounds: int) -> list[Peer]:
@@ -185,33 +168,28 @@ def judge(name: str, peers: Sequence[Peer], outcome: Outcome) -> Iterator[str]:
         yield f"only {accepted:.0%} of the updates were accepted"
     if name == "sharded" and sharded < outcome.rounds:
         yield f"only {sharded} of {outcome.rounds} rounds were sharded"
-    if name == "paced" and most_mb > MAX_SENT_MB:
-        yield f"a peer sent {most_mb:.1f} MB in a round"
-    if name != "paced" and figures["loss_last"] >= figures["loss_first"]:
+    if figures["loss_last"] >= figures["loss_first"]:
         yield "the loss did not fall"
     if outcome.loss_leap is not None and outcome.loss_leap > MAX_LEAP:
         yield f"the loss leapt by {outcome.loss_leap:.1f} nats"
 
 
-@click.command(help=__doc__, epilog="Example: tools/bench fleet paced --peers 8 --step-s 10")
+@click.command(help=__doc__, epilog="Example: tools/bench fleet nano --peers 8 --rounds 20")
 @click.argument("name", metavar="SCENE", type=click.Choice(list(SCENES)))
 @click.option("--peers", type=click.IntRange(2, 256), help="Instead of the scene's.")
 @click.option("--rounds", type=click.IntRange(4), help="Instead of the scene's.")
-@click.option("--step-s", type=click.FloatRange(0), default=60.0, show_default=True)
 @click.option("--seed", type=int, default=0, show_default=True)
 @changes_option
 @click.option(
     "--check",
     is_flag=True,
-    help="Fail on unequal roots, many lost updates, a loss that leaps or does not fall or, "
-    f"if paced, over {MAX_SENT_MB:g} MB from a peer in a round.",
+    help="Fail on unequal roots, many lost updates, or a loss that leaps or does not fall.",
 )
 @click.option("--keep", type=PATH, help="Keep the homes and logs in this directory.")
 def bench(
     name: str,
     peers: int | None,
     rounds: int | None,
-    step_s: float,
     seed: int,
     changes: tuple[str, ...],
     check: bool,
@@ -223,8 +201,7 @@ def bench(
     changes = (*_CHANGES, *(_CROWDED if peers >= _CROWD else ()), *full.changes, *changes)
     scene = replace(full, peers=peers, rounds=rounds or full.rounds, changes=changes)
     with bench_folder(keep) as folder:
-        is_paced = name == "paced"
-        ran = run_paced(scene, seed, step_s, folder) if is_paced else train(scene, seed, folder)
+        ran = train(scene, seed, folder)
         outcome = evaluate_run(ran, (), 1, time.monotonic() - began_s, is_interrupted=False)
         misses = list(judge(name, ran, outcome))
     if check and misses:

@@ -1,0 +1,116 @@
+"""The benchmark's results: their bounds, and their tables in Markdown (pure)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from lab.bench.figures import Figure
+from lab.bench.pace.peers import Steady
+from lab.bench.pace.workloads import BATCH, Workload
+
+LEAST_SPEEDUPS = {
+    ("1b-0.4", "loopback"): 1.3,
+    ("1b-1.3", "loopback"): 1.75,
+    ("8b-8.2", "loopback"): 1.85,
+    ("1b-1.3", "20"): 1.6,
+}
+"""By workload and link, audits aside. On gigabit the bound is DDP's speedup."""
+_GIGABIT = "1000"
+_MAX_PREDICTION_ERROR = 0.15
+
+
+@dataclass(frozen=True, slots=True)
+class Cell:
+    """Two peers of one kind, with one workload on one link, and their rivals."""
+
+    kind: str
+    workload: Workload
+    link: str
+    steady: Steady
+    alone_s: float
+    ddp_s: float
+    joining_s: float | None
+    """The time until the friend's first update; None if it has joined on another link."""
+    predicted: float | None
+    """The speedup in the plan of `run create`; None for a script."""
+
+    @property
+    def name(self) -> str:
+        return f"{self.kind} {self.workload.name} {self.link}"
+
+    def to_speedup(self, samples_per_s: float) -> float:
+        return samples_per_s * self.alone_s / BATCH
+
+    def list_bounded(self) -> Iterator[Figure]:
+        """Yield the figures that have a bound."""
+        timing = self.steady.timing
+        least = LEAST_SPEEDUPS.get((self.workload.name, self.link))
+        if self.link == _GIGABIT:
+            least = self.alone_s / self.ddp_s
+        if least is not None:
+            yield Figure(f"{self.name}: speedup", self.to_speedup(timing.samples_per_s), "", least)
+        if self.predicted is not None:
+            ratio = self.predicted / self.to_speedup(timing.audited_samples_per_s)
+            bounds = (1 - _MAX_PREDICTION_ERROR, 1 + _MAX_PREDICTION_ERROR)
+            yield Figure(f"{self.name}: plan / measured", ratio, "", *bounds)
+
+    def describe_speed(self) -> dict[str, str]:
+        timing = self.steady.timing
+        joining = ""
+        if self.joining_s is not None:
+            whole = self.to_speedup(self.steady.whole_samples_per_s)
+            joining = (
+                f"{whole:.2f}, of {self.steady.rounds} rounds; in after {self.joining_s:.0f} s"
+            )
+        return {
+            "two peers": f"**{self.to_speedup(timing.samples_per_s):.2f}**",
+            "DDP": f"{self.alone_s / self.ddp_s:.2f}",
+            "with audits": f"{self.to_speedup(timing.audited_samples_per_s):.2f}",
+            "plan": "" if self.predicted is None else f"{self.predicted:.2f}",
+            "with joining": joining,
+            "bits": str(self.steady.bits),
+        }
+
+    def describe_round(self) -> dict[str, str]:
+        timing = self.steady.timing
+        usage = self.steady.usage
+        seconds = {
+            "passes": timing.passes_s,
+            "between": timing.round_s - timing.passes_s,
+            "audits": timing.audit_s,
+            "publish": timing.publish_s,
+            "fetch": timing.fetch_s,
+            "check": timing.check_s,
+            "apply": timing.apply_s,
+            "CPU: trainer": usage.trainer_s,
+            "of it on a GPU": timing.gpu_cpu_s,
+            "node": usage.node_s,
+            "daemon": usage.daemon_s,
+        }
+        columns = {name: f"{1000 * value:.0f}" for name, value in seconds.items()}
+        return columns | {"disk, MB": f"{usage.written_bytes / 1e6:.1f}"}
+
+
+def format_line(cell: Cell) -> str:
+    """Return all of a cell's figures, for a reader who does not wait for the tables."""
+    speed = "; ".join(f"{name} {text}" for name, text in cell.describe_speed().items() if text)
+    times = "; ".join(f"{name} {text}" for name, text in cell.describe_round().items())
+    return f"{cell.name}: {speed.replace('*', '')}\n  ms a round: {times}"
+
+
+def format_tables(cells: Sequence[Cell]) -> str:
+    speeds = _format_table([_name_cell(cell) | cell.describe_speed() for cell in cells])
+    rounds = _format_table([_name_cell(cell) | cell.describe_round() for cell in cells])
+    return f"Times one machine:\n\n{speeds}\n\nMilliseconds of a peer in a round:\n\n{rounds}\n"
+
+
+def _name_cell(cell: Cell) -> dict[str, str]:
+    workload = cell.workload
+    passes = f"{workload.adapter.name.upper()}, {workload.passes_s:g} s"
+    return {"": cell.kind, "workload": passes, "Mbit/s": cell.link}
+
+
+def _format_table(rows: Sequence[Mapping[str, str]]) -> str:
+    lines = [list(rows[0]), ["---"] * len(rows[0]), *(list(row.values()) for row in rows)]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)

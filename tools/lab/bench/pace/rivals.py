@@ -1,0 +1,62 @@
+"""The rivals' seconds a step: a plain loop on one machine, and DDP on two."""
+
+from __future__ import annotations
+
+import math
+import subprocess
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from lab.bench.pace.workloads import LINKS, Machine, Workload
+from lab.wan.cable import limit_rate
+from psyche_p2p.common.child import module_command
+from psyche_p2p.common.errors import LocalError
+
+_TIMED_S = 3.0
+"""The passes that are timed, in seconds of one machine. Paced steps vary little."""
+
+
+class Rivals:
+    """The two processes of `loops.py`, which start when they are first needed, and then stay."""
+
+    def __init__(self, machines: Sequence[Machine], stack: ExitStack) -> None:
+        self._machines = machines
+        self._stack = stack
+        self._processes: list[subprocess.Popen[str]] = []
+
+    def time_alone(self, workload: Workload) -> float:
+        return self._ask(workload, machines=1)
+
+    def time_ddp(self, workload: Workload, link: str) -> float:
+        limit_rate([machine.plug for machine in self._machines], LINKS[link])
+        return self._ask(workload, machines=2)
+
+    def _ask(self, workload: Workload, machines: int) -> float:
+        if not self._processes:
+            self._start()
+        steps = math.ceil(_TIMED_S / workload.passes_s)
+        asked = self._processes[:machines]
+        for process in asked:
+            print(workload.name, machines, steps, file=process.stdin, flush=True)
+        answers = [process.stdout.readline() for process in asked if process.stdout]
+        if not all(answers):
+            raise LocalError("a rival has failed", "see its output above")
+        return max(map(float, answers))
+
+    def _start(self) -> None:
+        store = Path(self._stack.enter_context(TemporaryDirectory(prefix="psyche-ddp-")), "store")
+        for rank, machine in enumerate(self._machines):
+            words = (*module_command("lab.bench.pace.loops"), "rival", rank, store)
+            process = subprocess.Popen(
+                machine.command(words), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+            )
+            self._processes.append(self._stack.enter_context(process))
+            self._stack.callback(process.kill)
+
+
+@contextmanager
+def open_rivals(machines: Sequence[Machine]) -> Iterator[Rivals]:
+    with ExitStack() as stack:
+        yield Rivals(machines, stack)
