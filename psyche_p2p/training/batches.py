@@ -19,7 +19,7 @@ from psyche_p2p.common.ids import BatchInterval, Tier
 from psyche_p2p.coordinator.state.schedule import needs_targets
 from psyche_p2p.data.samples import Samples
 from psyche_p2p.model.spec.tiers import UNIVERSAL
-from psyche_p2p.objectives.evaluation import TierLoss, evaluate
+from psyche_p2p.objectives.evaluation import TierLoss, evaluate_each
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.training.gradients import Emit, GradientAccumulator
 from psyche_p2p.training.ipc.messages import Generated, Train, Warned
@@ -129,9 +129,11 @@ class BatchMaker:
         """
         state = self._state
         precision = self._gradients.precision
+        size = min(state.micro_batch, self._gradients.micro_batch)  # ranks count theirs together
         return [
-            evaluate(state.model, [sample_t[None]], precision, tiers, state.objective)
-            for sample_t in torch.as_tensor(samples_bt).to(state.device)
+            row
+            for part_bt in torch.as_tensor(samples_bt).to(state.device).split(size)
+            for row in evaluate_each(state.model, part_bt, precision, tiers, state.objective)
         ]
 
 

@@ -18,6 +18,8 @@ from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.training.state import TrainingState
 
 _CANARY_CHARACTERS = 20_000
+_PADDING = ~0
+"""Token 0, masked (`model/spec/packing.py`)."""
 _GENERAL_TEXT = '''\
 The capital of France is Paris, which lies on the river Seine. Water freezes at zero degrees \
 Celsius and boils at one hundred. Plants use sunlight to turn water and carbon dioxide into sugar, \
@@ -73,8 +75,9 @@ def measure_general_loss(state: TrainingState, canary: str | None = None) -> flo
         return None
     length = min(state.config.data.sequence_length, model.max_seq_len)  # memory is planned for it
     # Rows overlap by one token, so that every token but the first is predicted once.
-    rows = (ids[start : start + length + 1] for start in range(0, len(ids) - 1, length))
-    batches = (torch.tensor([row], device=state.device) for row in rows)
+    rows = [ids[start : start + length + 1] for start in range(0, len(ids) - 1, length)]
+    rows[-1] += [_PADDING] * (len(rows[0]) - len(rows[-1]))
+    batches = torch.tensor(rows, device=state.device).split(state.micro_batch)
     return evaluate(state.model, batches, state.precision, (state.model.held_tier,))[0].loss
 
 
