@@ -18,6 +18,7 @@ import stat
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
@@ -41,6 +42,32 @@ _CURES = {
     errno.EISDIR: "choose the name of a file, not of a directory",
     errno.ENAMETOOLONG: "choose a shorter name",
 }
+
+
+@dataclass(frozen=True, slots=True)
+class FileStamp:
+    """A file's size and modification time, which reveal a change without reading the file."""
+
+    path: str
+    size_bytes: int
+    modified_ns: int
+
+
+def stamp_file(path: Path) -> FileStamp:
+    """Return the stamp that a file has now. Raises StorageError."""
+    try:
+        status = path.stat()
+    except OSError as error:
+        raise storage_error("cannot read", path, error) from error
+    return FileStamp(str(path), status.st_size, status.st_mtime_ns)
+
+
+def has_changed(stamp: FileStamp) -> bool:
+    """Return True if a file is gone, or no longer has this stamp."""
+    try:
+        return stamp_file(Path(stamp.path)) != stamp
+    except StorageError:
+        return True
 
 
 def write_atomically(

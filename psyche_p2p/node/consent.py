@@ -168,7 +168,7 @@ def _require_free_space(
     free_bytes = shutil.disk_usage(options.home).free
     if pending_bytes > free_bytes:
         raise StorageError(
-            f"run {config.run.name} downloads {_show_bytes(pending_bytes)}, and the disk of "
+            f"run {config.run.name} needs {_show_bytes(pending_bytes)}, and the disk of "
             f"{str(options.home)!r} has {_show_bytes(free_bytes)} free",
             "free some space, or choose a directory on a larger disk with --home",
         )
@@ -177,7 +177,8 @@ def _require_free_space(
 def count_pending_bytes(footprint: Footprint, folder: RunFolder) -> int:
     """Return the disk space that the data and the base model have yet to take."""
     data_bytes = count_missing(footprint.data_bytes, folder.data)
-    return data_bytes + count_missing(footprint.base_bytes, folder.base)
+    quantized_bytes = count_missing(footprint.quantized_bytes, folder.quantized)
+    return data_bytes + count_missing(footprint.base_bytes, folder.base) + quantized_bytes
 
 
 def describe_footprint(

@@ -12,16 +12,22 @@ from dataclasses import dataclass
 
 from psyche_p2p.common.errors import ConfigError, ModelError
 from psyche_p2p.common.ids import Tier
-from psyche_p2p.config import Quantization, RunConfig
+from psyche_p2p.config import RunConfig
 from psyche_p2p.data.hosts import HostPolicy
 from psyche_p2p.data.load import list_places
 from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
-from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
+from psyche_p2p.model.spec.lora import BaseForm
 from psyche_p2p.model.spec.memory import (
+    CPU,
     count_state_bytes,
-    estimate_adapter_bytes,
     estimate_bytes,
     limit_cpu_micro_batch,
+)
+from psyche_p2p.model.spec.placement import (
+    count_quantized_bytes,
+    estimate_adapter_bytes,
+    find_least_form,
+    list_precisions,
 )
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import bundled_files
@@ -56,6 +62,8 @@ class Footprint:
     data_from_peers: bool = False
     base_bytes: int = 0
     """The LoRA base model to download."""
+    quantized_bytes: int = 0
+    """The quantized base model, which is written to the disk once."""
     base_url: str | None = None
     """The directory of the base model on the hub; None if the hub is not contacted."""
     base_from_peers: bool = False
@@ -73,7 +81,8 @@ class Footprint:
 
     @property
     def disk_bytes(self) -> int:
-        return self.data_bytes + self.base_bytes + self.store_bytes + self.checkpoint_bytes
+        base_bytes = self.base_bytes + self.quantized_bytes
+        return self.data_bytes + base_bytes + self.store_bytes + self.checkpoint_bytes
 
 
 def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
@@ -117,6 +126,7 @@ def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
         data_bytes=sum(place.size_bytes for place in downloaded),
         data_from_peers=data_from_peers,
         base_bytes=_sum_sizes(model.lora.files + model.pretrained.files) if needs_base else 0,
+        quantized_bytes=count_quantized_bytes(model),
         base_url=base_url,
         base_from_peers=needs_base and data.serve_to_peers,
         weights_bytes=count_state_bytes(config, options.tier),
@@ -172,13 +182,13 @@ def estimate_peer_bytes(
 
     Args:
         micro_batch: The samples in one forward pass; 0 for the default.
-        recomputes: True if the trainer uses activation checkpointing.
+        recomputes: True if the trainer uses activation checkpointing, and offloads a LoRA base.
     """
     size = micro_batch or limit_cpu_micro_batch(config, tier, config.rounds.global_batch_size)
     if config.model.lora.rank:
-        is_quantized = config.model.lora.quantization is Quantization.NF4
-        precision = BasePrecision.NF4 if is_quantized else BasePrecision.FLOAT32
-        need = estimate_adapter_bytes(config, size, BaseForm(precision, recomputes))
+        fastest = BaseForm(list_precisions(config.model, CPU)[0], recomputes=False)
+        form = find_least_form(config, CPU) if recomputes else fastest
+        need = estimate_adapter_bytes(config, size, form)
     else:
         need = estimate_bytes(config, tier, size, recomputes=recomputes)
     return estimate_node_bytes(config) + need

@@ -110,6 +110,7 @@ def audit_run(
         allowed_hosts=allowed_hosts,
         base=base,
         base_dir=str(latest.base),
+        quantized_dir=latest.quantized if latest.quantized.is_dir() else None,
     )
     results = []
     with progress.track_steps(f"round {index}", len(works)) as advance:

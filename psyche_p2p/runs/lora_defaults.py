@@ -19,8 +19,8 @@ from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.hf_config import read_values
 from psyche_p2p.model.spec.hf_names import has_other_names
-from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
-from psyche_p2p.model.spec.memory import Device, estimate_adapter_bytes
+from psyche_p2p.model.spec.memory import CPU, Device
+from psyche_p2p.model.spec.placement import estimate_least_bytes, plan_placement
 from psyche_p2p.runs.defaults import LORA_OPTIMIZER
 
 DEFAULT_RANK = 8
@@ -59,9 +59,13 @@ def with_quantization(config: RunConfig, quantization: Quantization) -> RunConfi
 
 def choose_quantization(config: RunConfig) -> Quantization:
     """Return NF4 if the checkpoint's own values would not stay resident on a card of 12 GB."""
-    form = BaseForm(BasePrecision.BFLOAT16, recomputes=True)
-    need = estimate_adapter_bytes(config, 1, form, Device("cuda", is_bfloat16=True))
-    return Quantization.NONE if need <= _COMMON_CARD_BYTES else Quantization.NF4
+    unquantized = with_quantization(config, Quantization.NONE)
+    card = Device("cuda", is_bfloat16=True)
+    placement = plan_placement(unquantized, card, _COMMON_CARD_BYTES, host_bytes=0)
+    # Offloaded embeddings cost no time, so only the layers count.
+    layers = None if placement is None else placement.form.resident_layers
+    is_resident = placement is not None and layers in (None, config.model.num_layers)
+    return Quantization.NONE if is_resident else Quantization.NF4
 
 
 def estimate_min_lora_bytes(model: ModelConfig) -> int:
@@ -72,4 +76,4 @@ def estimate_min_lora_bytes(model: ModelConfig) -> int:
         data=DataConfig(sequence_length=min(_TYPICAL_SEQUENCE_LENGTH, model.max_seq_len)),
         optimizer=OptimizerConfig(name=LORA_OPTIMIZER),
     )
-    return estimate_adapter_bytes(config, 1, BaseForm(BasePrecision.NF4, recomputes=True))
+    return estimate_least_bytes(config, CPU)

@@ -27,12 +27,13 @@ from psyche_p2p.config.schema import MAX_BLOB_BYTES
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.data.samples import SampleSource
+from psyche_p2p.model.checkpoint.offload import load_on_base
 from psyche_p2p.model.checkpoint.pretrained import take_first_layers, with_first_layers
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.precision import best_precision
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
-from psyche_p2p.model.spec.lora import is_experts, is_token_table, without_adapter
+from psyche_p2p.model.spec.lora import BaseForm, is_experts, is_token_table, without_adapter
 from psyche_p2p.model.spec.memory import limit_cpu_micro_batch
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
@@ -43,7 +44,7 @@ from psyche_p2p.objectives.objective import make_objective
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.training.devices.memory import (
-    choose_base_form,
+    choose_placement,
     choose_recomputation,
     largest_micro_batch,
 )
@@ -357,6 +358,9 @@ def _load_model(config: RunConfig, base: Checkpoint | None, device: torch.device
     if not model.lora.rank:
         state = initial_state(model, seed) if part is None else part.read_state()
         return model_from_state(model, state).to(device)
-    read = part.read_tensor if part else initial_state(without_adapter(model), seed).__getitem__
-    precision = choose_base_form(config, device).precision
-    return adapted_model(model, initial_state(model, seed), read, precision, device)
+    form = choose_placement(config, device).form
+    adapters = initial_state(model, seed)
+    if part is not None:
+        return load_on_base(model, adapters, part, form, device)[0]
+    read = initial_state(without_adapter(model), seed).__getitem__
+    return adapted_model(model, adapters, read, BaseForm(form.precision, form.recomputes), device)

@@ -10,18 +10,19 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.files import FileStamp
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.model.checkpoint.base_model import locate_base, open_base
+from psyche_p2p.model.checkpoint.offload import load_on_base
 from psyche_p2p.model.checkpoint.peft import write_adapter
 from psyche_p2p.model.checkpoint.reader import Checkpoint
-from psyche_p2p.model.nn.lora import adapted_model
-from psyche_p2p.model.nn.transformer import Transformer, initial_state, recompute_activations
+from psyche_p2p.model.nn.transformer import Transformer, initial_state
 from psyche_p2p.model.spec.lora import BaseForm, without_adapter
 from psyche_p2p.model.spec.schema import describe_schema_difference, model_schema
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 from psyche_p2p.training.base_files import download_base, fetch_base
-from psyche_p2p.training.devices.memory import choose_base_form, return_freed_memory
+from psyche_p2p.training.devices.memory import choose_placement, return_freed_memory
 from psyche_p2p.training.ipc.messages import Setup
 
 _log = get_logger(__name__)
@@ -29,10 +30,14 @@ _log = get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class FrozenBase:
-    """The base model's checkpoint, and the form in which this machine holds it."""
+    """The base model's checkpoint, and how this machine holds it."""
 
     checkpoint: Checkpoint
     form: BaseForm
+    micro_batch: int
+    """The micro-batch size for which the form leaves room."""
+    quantized_folder: Path | None = None
+    """The directory that keeps a quantized base for the next start."""
 
 
 def open_frozen_base(config: RunConfig, setup: Setup, device: torch.device) -> FrozenBase:
@@ -42,10 +47,10 @@ def open_frozen_base(config: RunConfig, setup: Setup, device: torch.device) -> F
         ResourceError: The model does not fit.
         ModelError: The model is unavailable, or is not the declared one.
     """
-    form = choose_base_form(config, device)
+    form, micro_batch = choose_placement(config, device)
     base = _find_base(config.model, setup)
     _require_declared_model(config.model, base)
-    return FrozenBase(base, form)
+    return FrozenBase(base, form, micro_batch, setup.quantized_dir)
 
 
 def _require_declared_model(model: ModelConfig, base: Checkpoint) -> None:
@@ -89,28 +94,23 @@ def _find_base(model: ModelConfig, setup: Setup) -> Checkpoint:
 
 
 def load_adapted(
-    config: RunConfig,
-    checkpoint: Checkpoint | None,
-    base: FrozenBase | None,
-    device: torch.device,
-) -> Transformer:
+    config: RunConfig, checkpoint: Checkpoint | None, base: FrozenBase, device: torch.device
+) -> tuple[Transformer, tuple[FileStamp, ...]]:
     """Build the LoRA model with a checkpoint's adapters, or with the run's initial ones.
 
-    Without a base the model cannot run; that suffices for a peer that only applies updates.
+    Also return the stamps of the files that its base comes from.
     """
     adapters = (
         initial_state(config.model, config.run.seed)
         if checkpoint is None
         else checkpoint.read_state()
     )
-    if base is None:
-        return adapted_model(config.model, adapters, None)
-    read = base.checkpoint.read_tensor
-    model = adapted_model(config.model, adapters, read, base.form.precision, device)
+    model, quantized = load_on_base(
+        config.model, adapters, base.checkpoint, base.form, device, base.quantized_folder
+    )
     return_freed_memory(device)
-    if base.form.recomputes:
-        recompute_activations(model)
-    return model
+    stamps = base.checkpoint.stamps
+    return model, stamps if quantized is None else (*stamps, quantized)
 
 
 def save_adapters(

@@ -29,7 +29,7 @@ from psyche_p2p.blobs import (
     validate_blob,
 )
 from psyche_p2p.common.errors import ModelError, ResourceError
-from psyche_p2p.common.files import map_file, storage_error
+from psyche_p2p.common.files import FileStamp, map_file, storage_error
 from psyche_p2p.common.ids import (
     BatchInterval,
     BlobHash,
@@ -67,8 +67,9 @@ from psyche_p2p.model.nn.transformer import (
     recompute_activations,
 )
 from psyche_p2p.model.spec.lora import is_token_table
-from psyche_p2p.model.spec.memory import estimate_adapter_bytes, estimate_bytes
+from psyche_p2p.model.spec.memory import estimate_bytes
 from psyche_p2p.model.spec.packing import to_ids
+from psyche_p2p.model.spec.placement import estimate_adapter_bytes
 from psyche_p2p.model.spec.schema import count_parameters, model_schema, schema_hash
 from psyche_p2p.model.spec.tiers import (
     as_tier,
@@ -171,6 +172,8 @@ class TrainingState(ReplicaState):
     """The rewards, if the run's objective has rollouts."""
     recomputes: bool = False
     """True with activation checkpointing."""
+    base_stamps: tuple[FileStamp, ...] = ()
+    """The files that a LoRA run's base comes from, as they were when they were checked."""
 
     @property
     def device(self) -> torch.device:
@@ -192,6 +195,12 @@ class TrainingState(ReplicaState):
         return estimate_bytes(
             config, tier, micro_batch, kind, recomputes=self.recomputes, ranks=len(self.devices)
         )
+
+    def count_offloaded_layers(self) -> int | None:
+        """Count the layers of a LoRA base that are read from a file; None without offloading."""
+        if self.base is None or self.base.form.resident_layers is None:
+            return None
+        return self.config.model.num_layers - self.base.form.resident_layers
 
     def read_tokenizer_files(self) -> TokenizerFiles:
         """Return the model's tokenizer files, which a LoRA run has in its base model."""
@@ -303,8 +312,11 @@ def _open_state(
     # A successor begins from its predecessor's snapshot, which has the optimizer's state too.
     snapshot = setup.checkpoint if config.resume.run else None
     checkpoint = None if snapshot else _open_checkpoint(config, setup.checkpoint)
-    if config.model.lora.rank:
-        model = load_adapted(config, checkpoint, plan.base, device)
+    base_stamps: tuple[FileStamp, ...] = ()
+    if plan.base is not None:
+        model, base_stamps = load_adapted(config, checkpoint, plan.base, device)
+        if plan.base.form.offloads:  # a compiled graph cannot span the host and the device
+            setup = replace(setup, compile=False)
     else:
         model = _load_model(config, setup, checkpoint)
         if launch is None and setup.helper is None:  # otherwise only a part goes to the device
@@ -326,6 +338,7 @@ def _open_state(
         first_roots=() if checkpoint is None else checkpoint.compute_roots(config.model),
         tokenizer_files=_read_bundled_files(config, checkpoint),
         base=plan.base,
+        base_stamps=base_stamps,
         teacher=open_run_teacher(config, setup, engine.model),
         helper=setup.helper,
         scorer=scorer,
@@ -358,7 +371,7 @@ def _inherit_state(state: StateT, path: Path) -> StateT:
 def _plan_memory(
     config: RunConfig, setup: Setup, device: torch.device, *, is_sharded: bool
 ) -> _MemoryPlan:
-    """Choose how a LoRA base is stored, or else whether to checkpoint activations.
+    """Choose how a LoRA base is held, or else whether to checkpoint activations.
 
     A sharded trainer gets an empty plan, since each of its ranks plans its own device.
     """
@@ -381,11 +394,15 @@ def _open_alone(
     """Size the micro-batch and build the working copy of a single process."""
     tier = Tier(setup.tier)
     device = devices[0]
-    batch = config.rounds.global_batch_size
-    recomputes = plan.recomputes if plan.base is None else plan.base.form.recomputes
-    micro_batch = setup.micro_batch or largest_micro_batch(
-        *as_tier(config, tier, setup.helper), device, batch, recomputes=recomputes
-    )
+    if plan.base is None:
+        recomputes = plan.recomputes
+        batch = config.rounds.global_batch_size
+        trained = as_tier(config, tier, setup.helper)
+        planned = largest_micro_batch(*trained, device, batch, recomputes=recomputes)
+    else:
+        recomputes = plan.base.form.recomputes
+        planned = plan.base.micro_batch
+    micro_batch = setup.micro_batch or planned
     if setup.helper is None:
         working = WorkingCopy(dict(model.named_parameters()), config.optimizer.max_grad_norm)
     else:

@@ -99,6 +99,8 @@ class Trainer(Replicator):
             data_files=encode_manifest(state.samples.manifest).decode(),
             heldout_count=state.samples.heldout_count,
             base="" if state.base is None else str(state.base.checkpoint.folder),
+            base_stamps=state.base_stamps,
+            offloaded_layers=state.count_offloaded_layers(),
         )
 
     def warm_up(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import shlex
 from collections.abc import Callable
 from pathlib import Path
@@ -10,6 +11,7 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.files import stamp_file
 from psyche_p2p.common.ids import ParamRoot
 from psyche_p2p.config import LoRAConfig, ModelConfig
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE, digest_file
@@ -21,7 +23,7 @@ from psyche_p2p.model.nn.hf_config import CONFIG_FILE, check_config, read_values
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
 from psyche_p2p.model.spec.hf_names import has_other_names
-from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE, read_tokenizer_files
 
@@ -31,9 +33,13 @@ _HEAD = "lm_head.weight"
 
 def describe_base(base: Checkpoint) -> tuple[str, ...]:
     """Return name, size and hash of a base model's files, as in `model.lora.files`."""
-    names = {CONFIG_FILE, *(tensor.path.name for tensor in find_tensors(base.folder).values())}
-    digests = {name: digest_file(base.folder / name) for name in sorted(names)}
+    digests = {path.name: digest_file(path) for path in _list_files(base.folder)}
     return tuple(f"{name} {file.size_bytes} {file.digest.hex()}" for name, file in digests.items())
+
+
+def _list_files(folder: Path) -> list[Path]:
+    names = {CONFIG_FILE, *(tensor.path.name for tensor in find_tensors(folder).values())}
+    return [folder / name for name in sorted(names)]
 
 
 def locate_base(source: str) -> Path:
@@ -55,6 +61,7 @@ def open_base(config: ModelConfig, folder: Path) -> Checkpoint:
     """Open the base model in a directory. Raises ModelError unless it has the pinned files."""
     wanted = config.lora.files
     base = open_checkpoint(folder, verify_hashes=False)  # the run's pins decide, not a manifest
+    stamps = tuple(map(stamp_file, _list_files(folder)))
     actual = describe_base(base)
     if actual != wanted:
         differing = sorted(set(actual) ^ set(wanted))[0].partition(" ")[0]
@@ -64,7 +71,7 @@ def open_base(config: ModelConfig, folder: Path) -> Checkpoint:
             "differs",
             f"give the run's own with --base: {known}",
         )
-    return base
+    return dataclasses.replace(base, stamps=stamps)
 
 
 def merge_adapter(folder: Path, base: Checkpoint) -> tuple[ModelConfig, ReadTensor]:
@@ -145,7 +152,8 @@ def load_quantized(
     lora, stored = read_lora(folder) if is_adapter(folder) else (LoRAConfig(rank=1), {})
     config = base.config.model_copy(update={"lora": lora, "max_tier": 0})
     adapters = initial_state(config, 0) | stored  # an initial adapter changes nothing
-    return adapted_model(config, adapters, base.read_tensor, precision, device)
+    form = BaseForm(precision, recomputes=False)
+    return adapted_model(config, adapters, base.read_tensor, form, device)
 
 
 def find_tokenizer(folder: Path) -> Path | None:

@@ -19,6 +19,7 @@ from pathlib import Path
 from torch import Tensor
 
 from psyche_p2p.common.errors import ModelError
+from psyche_p2p.common.files import FileStamp
 from psyche_p2p.common.ids import MAX_TIER, ParamRoot, Tier
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import ModelConfig
@@ -64,6 +65,8 @@ class Checkpoint:
     tensors: dict[str, StoredTensor]
     manifest: CheckpointManifest | None
     suffix_gate: SuffixGate | None = None
+    stamps: tuple[FileStamp, ...] = ()
+    """For a run's base model: the stamps that its files had before their hashes were checked."""
 
     @property
     def is_sliced(self) -> bool:

@@ -158,6 +158,24 @@ def read_tensor(tensor: StoredTensor, dimension: int | None = None, width: int =
         value = value[corner].clone(memory_format=torch.contiguous_format)
     if dimension is not None and width != tensor.shape[dimension]:
         value = value.narrow(dimension, 0, width).clone(memory_format=torch.contiguous_format)
+    require_finite(tensor, value)
+    return value
+
+
+def locate_values(path: Path) -> dict[str, tuple[int, tuple[int, ...]]]:
+    """Return the offset and the shape of each tensor in a file that `read_header` has accepted."""
+    with _translating_errors(path), path.open("rb") as file:
+        size = int.from_bytes(file.read(_LENGTH_BYTES), "little")
+        entries = parse_json_object(file.read(min(size, MAX_HEADER_BYTES)), str(path))
+    entries.pop("__metadata__", None)
+    return {
+        name: (_LENGTH_BYTES + size + entry["data_offsets"][0], tuple(entry["shape"]))
+        for name, entry in entries.items()
+    }
+
+
+def require_finite(tensor: StoredTensor, value: Tensor) -> None:
+    """Raise ModelError if the values of a stored tensor include a NaN or an infinity."""
     # A NaN or an infinity shows in the extremes, 100 times as fast as by testing every value.
     if value.numel() and not all(map(torch.isfinite, torch.aminmax(value))):
         raise ModelError(
@@ -165,7 +183,6 @@ def read_tensor(tensor: StoredTensor, dimension: int | None = None, width: int =
             f"{int((~torch.isfinite(value)).sum())} values that are not finite numbers",
             "use an earlier checkpoint",
         )
-    return value
 
 
 def _indexed_tensors(folder: Path, index: Path) -> dict[str, StoredTensor]:

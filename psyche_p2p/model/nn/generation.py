@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import torch
@@ -12,6 +13,7 @@ from torch import Tensor, nn
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.model.nn.feed_forward import FfnView
 from psyche_p2p.model.nn.hf_decoder import HFDecoder, build_hf_model, read_hf_config
+from psyche_p2p.model.nn.loss import cast_head, compute_logits
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.hf_names import with_hf_names
 from psyche_p2p.model.spec.tiers import tier_width
@@ -118,7 +120,10 @@ class _BoundFfn(nn.Module):
 
 def _as_causal_lm(model: Transformer) -> Any:
     causal_lm = share_modules(model)
-    causal_lm.get_output_embeddings().register_buffer("weight", model.output_weight.float())
+    head = causal_lm.get_output_embeddings()
+    weight_vd = model.output_weight
+    head.register_buffer("weight", weight_vd)
+    head.forward = partial(compute_logits, head=cast_head(weight_vd, torch.float32))
     return causal_lm
 
 

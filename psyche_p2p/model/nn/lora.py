@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
 from psyche_p2p.config import ModelConfig
-from psyche_p2p.model.nn.quantized import QuantizedLinear
-from psyche_p2p.model.nn.transformer import Transformer, empty_model, require_state
+from psyche_p2p.model.nn.quantized import Matrix, OffloadedLinear, QuantizedLinear, quantize
+from psyche_p2p.model.nn.transformer import (
+    Transformer,
+    empty_model,
+    recompute_activations,
+    require_state,
+)
 from psyche_p2p.model.spec.lora import (
+    BaseForm,
     BasePrecision,
     is_adapted,
     is_experts,
@@ -21,6 +31,20 @@ from psyche_p2p.model.spec.schema import parameter_shapes
 
 ReadTensor = Callable[[str], Tensor]
 """A function that reads a base model tensor by name, in any dtype."""
+IN_FLOAT32 = BaseForm(BasePrecision.FLOAT32, recomputes=False)
+_TABLE_DTYPES = {BasePrecision.FLOAT32: torch.float32, BasePrecision.BFLOAT16: torch.bfloat16}
+"""With any other precision, the token tables keep the checkpoint's dtype."""
+
+
+class MappedWeights(NamedTuple):
+    """The tensors of a base model that are views of mapped files, by name."""
+
+    matrices: Mapping[str, Sequence[Matrix]]
+    """One for a linear layer, or one for each expert."""
+    tables: Mapping[str, Tensor]
+
+
+NOTHING_MAPPED = MappedWeights({}, {})
 
 
 class LoRALinear(nn.Module):
@@ -28,7 +52,7 @@ class LoRALinear(nn.Module):
 
     bias: Tensor | None
 
-    def __init__(self, frozen: QuantizedLinear, bias: Tensor | None, a: Tensor, b: Tensor) -> None:
+    def __init__(self, frozen: nn.Module, bias: Tensor | None, a: Tensor, b: Tensor) -> None:
         super().__init__()
         self.frozen = frozen
         self.register_buffer("bias", bias, persistent=False)
@@ -76,31 +100,64 @@ def adapted_model(
     config: ModelConfig,
     adapters: Mapping[str, Tensor],
     read: ReadTensor | None,
-    precision: BasePrecision = BasePrecision.FLOAT32,
+    form: BaseForm = IN_FLOAT32,
     device: torch.device | None = None,
+    mapped: MappedWeights = NOTHING_MAPPED,
 ) -> Transformer:
-    """Build a LoRA model. Without `read` its base is on the meta device and it cannot run."""
+    """Build a LoRA model. Without `read` its base is on the meta device and it cannot run.
+
+    `mapped` must have all that `form` offloads. What it lacks is read, and quantized here.
+    """
     require_state(parameter_shapes(config), adapters)
     model = empty_model(config)
-    for name, shape in parameter_shapes(without_adapter(config)).items():
+    shapes = parameter_shapes(without_adapter(config))
+
+    def load(name: str) -> Tensor:
+        return torch.empty(shapes[name], device="meta") if read is None else read(name).to(device)
+
+    def freeze_matrices(name: str) -> list[nn.Module]:
+        """Return the layer of a matrix, or one for each of its experts."""
+        if form.is_offloaded(config, name):
+            return [OffloadedLinear(matrix) for matrix in mapped.matrices[name]]
+        if name in mapped.matrices:
+            return [QuantizedLinear(_copy_to(matrix, device)) for matrix in mapped.matrices[name]]
+        weights = load(name).unbind() if is_experts(name) else [load(name)]
+        return [QuantizedLinear(quantize(weight, form.precision)) for weight in weights]
+
+    for name, shape in shapes.items():
         path, _, kind = name.rpartition(".")
-        value = torch.empty(shape, device="meta") if read is None else read(name).to(device)
         layer = model.get_submodule(path)
         if is_adapted(name, shape):
             factors = [adapters[f"{path}.lora_{factor}.weight"].to(device) for factor in "AB"]
             bias = dict(layer.named_buffers()).get("bias")  # already frozen: names are sorted
-            adapted = LoRALinear(QuantizedLinear(value.float(), precision), bias, *factors)
+            (frozen,) = freeze_matrices(name)
+            adapted = LoRALinear(frozen, bias, *factors)
             adapted.scale = _find_scale(config)
             model.set_submodule(path, adapted)
         elif is_experts(name):
             if not isinstance(layer, FrozenExperts):
                 layer = FrozenExperts(layer.get_submodule("act_fn"))
                 model.set_submodule(path, layer)
-            getattr(layer, kind).extend(QuantizedLinear(part.float(), precision) for part in value)
+            getattr(layer, kind).extend(freeze_matrices(name))
+        elif name in mapped.tables:
+            _freeze_table(layer, mapped.tables[name], is_offloaded=True)
+        elif is_token_table(name):
+            dtype = _TABLE_DTYPES.get(form.precision)
+            _freeze_table(layer, load(name).to(dtype), is_offloaded=False)
         else:
-            stored = precision if is_token_table(name) else BasePrecision.FLOAT32
-            _freeze(layer, kind, value, stored)
+            delattr(layer, kind)
+            layer.register_buffer(kind, load(name).float(), persistent=False)
+    if form.recomputes:
+        recompute_activations(model)
+    model.saves_on_host = form.saves_on_host
     return model if read is None else model.to(device)
+
+
+def _copy_to(matrix: Matrix, device: torch.device | None) -> Matrix:
+    """Copy a mapped matrix of one part, so that it no longer depends on its file."""
+    (codes,) = matrix.codes
+    scales = None if matrix.scales is None else matrix.scales.to(device, copy=True)
+    return Matrix((codes.to(device, copy=True),), scales, matrix.shape)
 
 
 def _find_scale(config: ModelConfig) -> float:
@@ -114,12 +171,22 @@ def _linear(weight_oi: Tensor) -> nn.Linear:
     return layer
 
 
-def _freeze(layer: nn.Module, kind: str, value: Tensor, precision: BasePrecision) -> None:
-    """Replace a parameter by a buffer; an embedding stored in bf16 still outputs float32."""
-    if precision is not BasePrecision.FLOAT32:
-        value = value.to(torch.bfloat16)
-        layer.register_forward_hook(lambda _layer, _inputs, out: out.float())
+def _freeze_table(layer: nn.Module, table_vd: Tensor, *, is_offloaded: bool) -> None:
+    """Replace the parameter of an embedding or of the LM head by a frozen tensor."""
+    del layer.weight
+    if is_offloaded:  # not a buffer, which `Module.to` would move
+        layer.weight = table_vd
     else:
-        value = value.float()
-    delattr(layer, kind)
-    layer.register_buffer(kind, value, persistent=False)
+        layer.register_buffer("weight", table_vd, persistent=False)
+    if isinstance(layer, nn.Embedding):
+        # A proxy, since a cycle would keep the table in memory after its last use.
+        layer.forward = partial(_look_up, weakref.proxy(layer))
+
+
+def _look_up(embedding: nn.Embedding, ids: Tensor) -> Tensor:
+    """Look up tokens where the table is, and return float32 rows on the tokens' device."""
+    table_vd = embedding.weight
+    rows = F.embedding(ids.to(table_vd.device), table_vd).to(ids.device).float()
+    # Gemma scales the rows. transformers would round that product to the table's dtype.
+    scale = getattr(embedding, "embed_scale", None)
+    return rows if scale is None else rows * scale

@@ -16,9 +16,10 @@ from typing import Any, NamedTuple, Protocol
 
 import torch
 import torch.nn.functional as F
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
+from psyche_p2p.model.nn.quantized import Matrix, multiply, multiply_gradient, product_type
 from psyche_p2p.model.spec.memory import GPU_POSITIONS_AT_ONCE, POSITIONS_AT_ONCE
 from psyche_p2p.model.spec.packing import WEIGHT_MASK
 
@@ -45,6 +46,21 @@ class LogitsLoss(Protocol):
         self, logits_nv: Tensor, part: slice, wants_gradient: bool
     ) -> tuple[Tensor, Tensor | None]:
         """Return the unweighted losses of these positions and their gradient in the logits."""
+
+
+def cast_head(weight_vd: Tensor, dtype: torch.dtype) -> Tensor | Matrix:
+    """Prepare an LM head for matmuls in a dtype.
+
+    A frozen head is cast later, a slice at a time: whole and in fp32 it would take 2 GB at 8B.
+    """
+    if weight_vd.requires_grad or isinstance(weight_vd, nn.Parameter):
+        return weight_vd.to(dtype)
+    return Matrix((weight_vd,), None, tuple(weight_vd.shape))
+
+
+def compute_logits(hidden_nd: Tensor, head: Tensor | Matrix) -> Tensor:
+    """Return `hidden @ head.T`, for a head from `cast_head`."""
+    return multiply(hidden_nd, head) if isinstance(head, Matrix) else F.linear(hidden_nd, head)
 
 
 def linear_cross_entropy(
@@ -75,10 +91,10 @@ def linear_logprobs(
 
     The backward pass computes each chunk's logits again.
     """
-    weight_vd = weight_vd.to(product_type(hidden_nd))
+    head = cast_head(weight_vd, product_type(hidden_nd))
 
     def pick(part_nd: Tensor, part_n: Tensor) -> Tensor:
-        logits_nv = F.linear(part_nd, weight_vd).to(sum_type(part_nd))
+        logits_nv = compute_logits(part_nd, head).to(sum_type(part_nd))
         logits_nv = (logits_nv / softcap).tanh() * softcap if softcap else logits_nv
         return -F.cross_entropy(logits_nv, part_n, reduction="none")
 
@@ -143,14 +159,6 @@ class _SoftCapped:
         return losses_n, grad_nv.mul_(slope_nv)
 
 
-def product_type(tensor: Tensor) -> torch.dtype:
-    """Return the dtype in which autocast would multiply this tensor."""
-    device = tensor.device.type
-    if torch.is_autocast_enabled(device):
-        return torch.get_autocast_dtype(device)
-    return tensor.dtype
-
-
 class _Wanted(NamedTuple):
     """The inputs of `linear_loss` that need a gradient. A LoRA run's LM head does not."""
 
@@ -187,32 +195,36 @@ def _run(
     """Compute loss and gradients, casting the inputs to the autocast dtype by hand."""
     dtype = product_type(hidden_nd)
     with torch.autocast(hidden_nd.device.type, enabled=False):
-        return _loss_and_gradients(hidden_nd.to(dtype), weight_vd.to(dtype), loss, wanted)
+        return _loss_and_gradients(hidden_nd.to(dtype), cast_head(weight_vd, dtype), loss, wanted)
 
 
 def _loss_and_gradients(
-    hidden_nd: Tensor, weight_vd: Tensor, loss: LogitsLoss, wanted: _Wanted
+    hidden_nd: Tensor, head: Tensor | Matrix, loss: LogitsLoss, wanted: _Wanted
 ) -> tuple[Tensor, tuple[Tensor | None, Tensor | None]]:
     summed = sum_type(hidden_nd)
     total = hidden_nd.new_zeros((), dtype=summed)
     hidden_grad = torch.empty_like(hidden_nd, dtype=summed) if wanted.hidden else None
-    weight_grad = torch.zeros_like(weight_vd, dtype=summed) if wanted.weight else None
+    weight_grad = hidden_nd.new_zeros(head.shape, dtype=summed) if wanted.weight else None
     at_once = POSITIONS_AT_ONCE if hidden_nd.is_cpu else GPU_POSITIONS_AT_ONCE
     for start in range(0, len(hidden_nd), at_once):
         part = slice(start, start + at_once)
         share_n = loss.shares_n[part].to(summed)
-        losses_n, grad_nv = loss.run(F.linear(hidden_nd[part], weight_vd), part, any(wanted))
+        losses_n, grad_nv = loss.run(compute_logits(hidden_nd[part], head), part, any(wanted))
         total += losses_n @ share_n
         if grad_nv is None:
             continue
         # Apply the row weights to the hidden states, which are narrower than the logits
         share_n1 = share_n.unsqueeze(1)
-        grad_nv = grad_nv.to(weight_vd.dtype)
+        grad_nv = grad_nv.to(hidden_nd.dtype)
         if hidden_grad is not None:
-            torch.mul(grad_nv @ weight_vd, share_n1, out=hidden_grad[part])
+            if isinstance(head, Matrix):
+                grad_nd = multiply_gradient(grad_nv, head)
+            else:
+                grad_nd = grad_nv @ head
+            torch.mul(grad_nd, share_n1, out=hidden_grad[part])
         if weight_grad is not None:
-            weighted_nd = (hidden_nd[part] * share_n1).to(weight_vd.dtype)
-            if weight_grad.dtype == weight_vd.dtype:  # without a temporary of the LM head's size
+            weighted_nd = (hidden_nd[part] * share_n1).to(hidden_nd.dtype)
+            if weight_grad.dtype == hidden_nd.dtype:  # without a temporary of the LM head's size
                 weight_grad.addmm_(grad_nv.T, weighted_nd)
             else:
                 weight_grad += grad_nv.T @ weighted_nd

@@ -14,7 +14,9 @@ from torch import Tensor
 
 from psyche_p2p.model.nn.bf16_emulation import Bf16Emulation
 from psyche_p2p.model.nn.transformer import Transformer
+from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.memory import FLOAT32_PARAMETERS
+from psyche_p2p.model.spec.schema import count_parameters
 
 # The sides of the matrices whose product is timed.
 _CPU_SIZE = 256
@@ -45,8 +47,11 @@ class Precision(Enum):
 
 def best_precision(model: Transformer) -> Precision:
     """Choose bf16 if the model is large enough to gain and the device is faster with it."""
-    tensors = (*model.parameters(), *model.buffers())  # a frozen base model is in buffers
-    gains = may_use_bfloat16(tensors) and is_bfloat16_fast(model.output_weight.device)
+    if model.config.lora.rank:  # the frozen base model counts, wherever it is held
+        may_gain = is_large(count_parameters(without_adapter(model.config)))
+    else:
+        may_gain = may_use_bfloat16((*model.parameters(), *model.buffers()))
+    gains = may_gain and is_bfloat16_fast(model.output_weight.device)
     return Precision.BFLOAT16 if gains else Precision.FLOAT32
 
 

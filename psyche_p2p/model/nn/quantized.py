@@ -1,7 +1,7 @@
-"""Frozen linear layers stored in float32, bf16, int8 or NF4.
+"""Frozen linear layers, stored as floats, int8 or NF4, on the device or in a mapped file.
 
-The weight is dequantized to the compute dtype for each matmul. That copy is never kept, not even
-for the backward pass.
+The weight is dequantized to the compute dtype for each matmul, in slices of bounded size. That copy
+is never kept, not even for the backward pass.
 
 An audit re-executes a step on another machine, so the dequantized weights must not depend on what
 is installed. Quantization is always ours. bitsandbytes, if installed, dequantizes NF4 on the
@@ -13,10 +13,10 @@ Shape suffixes: i input, o output, b quantization group, n weight within a group
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache
 from importlib.util import find_spec
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -24,9 +24,11 @@ from torch import Tensor, nn
 
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.model.nn.hub import hub_offline
-from psyche_p2p.model.nn.loss import product_type
 from psyche_p2p.model.spec.lora import NF4_BLOCK, BasePrecision
+from psyche_p2p.model.spec.memory import GPU_WEIGHTS_AT_ONCE, WEIGHTS_AT_ONCE
 
+ALIGNMENT = 64
+"""The bytes to which torch aligns the tensors that it allocates."""
 _NF4_VALUES = (
     *(-1.0, -0.6961928, -0.52507305, -0.3949175, -0.28444138, -0.18477343, -0.091050036, 0.0),
     *(0.0795803, 0.1609302, 0.2461123, 0.33791524, 0.44070983, 0.562617, 0.72295684, 1.0),
@@ -40,69 +42,148 @@ _Dequantize = Callable[[Tensor, Tensor, torch.dtype], Tensor]
 _log = get_logger(__name__)
 
 
+class Matrix(NamedTuple):
+    """A frozen weight as it is stored: NF4 groups, int8 rows, or plain floats."""
+
+    codes: tuple[Tensor, ...]
+    """The codes in consecutive parts. Only a matrix that a checkpoint stores in parts has several.
+    """
+    scales: Tensor | None
+    shape: tuple[int, ...]
+
+
+def quantize(weight_oi: Tensor, precision: BasePrecision) -> Matrix:
+    """Round a weight to a storage format, on its device."""
+    shape = tuple(weight_oi.shape)
+    if precision is BasePrecision.NF4:
+        parts = map(_to_nf4, torch.split(weight_oi.flatten(), _BLOCKS_AT_ONCE * NF4_BLOCK))
+        codes, scales = map(torch.cat, zip(*parts, strict=True))
+        return Matrix((codes,), scales, shape)
+    if precision is BasePrecision.INT8:
+        weight_oi = weight_oi.float()
+        scales = _absmax(weight_oi) / 127
+        return Matrix(((weight_oi / scales).round().to(torch.int8),), scales, shape)
+    if precision is not BasePrecision.STORED:
+        weight_oi = weight_oi.to(getattr(torch, precision.value))
+    return Matrix((weight_oi,), None, shape)
+
+
 class QuantizedLinear(nn.Module):
     """A frozen, optionally quantized linear layer without bias or parameters."""
 
     codes: Tensor
-    scales: Tensor
+    scales: Tensor | None
 
-    def __init__(self, weight_oi: Tensor, precision: BasePrecision) -> None:
+    def __init__(self, matrix: Matrix) -> None:
         super().__init__()
-        self._shape = list(weight_oi.shape)
-        scales = torch.ones((), device=weight_oi.device)
-        if precision is BasePrecision.INT8:
-            scales = _absmax(weight_oi) / 127
-            codes = (weight_oi / scales).round().to(torch.int8)
-        elif precision is BasePrecision.NF4:
-            missing = -weight_oi.numel() % NF4_BLOCK  # to fill the last group
-            blocks_bn = F.pad(weight_oi.flatten(), (0, missing)).view(-1, NF4_BLOCK)
-            parts = map(_to_nf4, torch.split(blocks_bn, _BLOCKS_AT_ONCE))
-            codes, scales = map(torch.cat, zip(*parts, strict=True))
-        else:
-            codes = weight_oi.to(getattr(torch, precision.value))
+        self._shape = matrix.shape
+        (codes,) = matrix.codes
         self.register_buffer("codes", codes, persistent=False)
-        self.register_buffer("scales", scales, persistent=False)
-
-    def read(self, dtype: torch.dtype) -> Tensor:
-        """Return the dequantized weight."""
-        return _dequantize(self.codes, self.scales, self._shape, dtype)
+        self.register_buffer("scales", matrix.scales, persistent=False)
 
     def forward(self, x: Tensor) -> Tensor:
         """Return `x @ weight.T`."""
         x = x.to(product_type(x))
-        if x.dtype == self.codes.dtype:
+        is_one_slice = self._shape[0] <= _count_rows_at_once(x, self._shape)
+        if is_one_slice and x.dtype == self.codes.dtype:  # torch.compile can look into this one
             return F.linear(x, self.codes)
-        product: Tensor = _Product.apply(x, self.codes, self.scales, self._shape)  # type: ignore[no-untyped-call]
-        return product
+        return multiply(x, Matrix((self.codes,), self.scales, self._shape))
+
+
+class OffloadedLinear(nn.Module):
+    """A `QuantizedLinear` whose weight stays in a mapped file, and visits the device for a matmul.
+
+    The matrix is no buffer, so `Module.to` leaves it where it is.
+    """
+
+    def __init__(self, matrix: Matrix) -> None:
+        super().__init__()
+        self._matrix = matrix
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return `x @ weight.T`."""
+        return multiply(x, self._matrix)
+
+
+def multiply(x: Tensor, matrix: Matrix) -> Tensor:
+    """Return `x @ matrix.T` in the dtype that autocast would use; only `x` gets a gradient."""
+    x = x.to(product_type(x))
+    product: Tensor = _Product.apply(x, list(matrix.shape), matrix.scales, *matrix.codes)  # type: ignore[no-untyped-call]
+    return product
+
+
+def multiply_gradient(grad: Tensor, matrix: Matrix) -> Tensor:
+    """Return `grad @ matrix`, the gradient of `multiply` in its input."""
+    return _compute_product(
+        grad, list(matrix.codes), matrix.scales, list(matrix.shape), forward=False
+    )
+
+
+def product_type(tensor: Tensor) -> torch.dtype:
+    """Return the dtype in which autocast would multiply this tensor."""
+    device = tensor.device.type
+    if torch.is_autocast_enabled(device):
+        return torch.get_autocast_dtype(device)
+    return tensor.dtype
 
 
 class _Product(torch.autograd.Function):
-    """A matmul that saves the codes for its backward pass, and dequantizes them again there."""
+    """A matmul that dequantizes its weight again in the backward pass."""
 
     @staticmethod
-    def forward(ctx: Any, x: Tensor, codes: Tensor, scales: Tensor, shape: list[int]) -> Tensor:
-        ctx.save_for_backward(codes, scales)
+    def forward(
+        ctx: Any, x: Tensor, shape: list[int], scales: Tensor | None, *codes: Tensor
+    ) -> Tensor:
+        ctx.save_for_backward(scales, *codes)
         ctx.shape = shape
-        return _choose_product()(x, codes, scales, shape, forward=True)
+        return _choose_product()(x, list(codes), scales, shape, forward=True)
 
     @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor, None, None, None]:
-        grad_x = _choose_product()(grad, *ctx.saved_tensors, ctx.shape, forward=False)
-        return grad_x, None, None, None
+    def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
+        scales, *codes = ctx.saved_tensors
+        grad_x = _choose_product()(grad, codes, scales, ctx.shape, forward=False)
+        return (grad_x, None, None, *(None for _ in codes))
 
 
-def _multiply(x: Tensor, codes: Tensor, scales: Tensor, shape: list[int], forward: bool) -> Tensor:
-    weight_oi = _dequantize(codes, scales, shape, x.dtype)
-    return F.linear(x, weight_oi) if forward else x @ weight_oi
+def _choose_product() -> Callable[..., Tensor]:
+    """Hide dequantization from torch.compile, which would keep its result for the backward pass."""
+    return _opaque_product if torch.compiler.is_compiling() else _compute_product
 
 
-_opaque_product = torch.library.custom_op("psyche_p2p::product", _multiply, mutates_args=())
+def _compute_product(
+    x: Tensor, codes: list[Tensor], scales: Tensor | None, shape: list[int], forward: bool
+) -> Tensor:
+    """Multiply by a weight or its transpose, a slice of rows at a time.
+
+    The slices depend on the shape and the kind of device alone. So the sums have the same order,
+    and the result has the same bits, wherever and in whichever dtype the same values are held.
+    """
+    outputs, inputs = shape
+    rows = _count_rows_at_once(x, shape)
+    whole = codes[0] if len(codes) == 1 else torch.cat([part.to(x.device) for part in codes])
+    matrix = Matrix((whole,), scales, tuple(shape))
+    if outputs <= rows:
+        weight_oi = dequantize_rows(matrix, range(outputs), x)
+        return F.linear(x, weight_oi) if forward else x @ weight_oi
+    slices = [range(first, min(first + rows, outputs)) for first in range(0, outputs, rows)]
+    if forward:
+        out = x.new_empty(*x.shape[:-1], outputs)
+        for part in slices:
+            out[..., part.start : part.stop] = F.linear(x, dequantize_rows(matrix, part, x))
+        return out
+    total = x.new_zeros(*x.shape[:-1], inputs, dtype=torch.promote_types(x.dtype, torch.float32))
+    for part in slices:
+        total += x[..., part.start : part.stop] @ dequantize_rows(matrix, part, x)
+    return total.to(x.dtype)
+
+
+_opaque_product = torch.library.custom_op("psyche_p2p::product", _compute_product, mutates_args=())
 
 
 def _make_fake_product(
-    x: Tensor, _codes: Tensor, _scales: Tensor, shape: list[int], forward: bool
+    x: Tensor, _codes: list[Tensor], _scales: Tensor | None, shape: list[int], forward: bool
 ) -> Tensor:
-    """Tell torch.compile the shape of `_multiply`'s result."""
+    """Tell torch.compile the shape of `_compute_product`'s result."""
     outputs, inputs = shape
     return x.new_empty(*x.shape[:-1], outputs if forward else inputs)
 
@@ -110,18 +191,29 @@ def _make_fake_product(
 _opaque_product.register_fake(_make_fake_product)
 
 
-def _choose_product() -> Callable[..., Tensor]:
-    """Hide dequantization from torch.compile, which would keep its result for the backward pass."""
-    return _opaque_product if torch.compiler.is_compiling() else _multiply
+def _count_rows_at_once(x: Tensor, shape: Sequence[int]) -> int:
+    """Return the rows of a slice: a multiple of `NF4_BLOCK`, so that it begins with a group."""
+    weights = WEIGHTS_AT_ONCE if x.is_cpu else GPU_WEIGHTS_AT_ONCE
+    return max(1, weights // (shape[1] * NF4_BLOCK)) * NF4_BLOCK
 
 
-def _dequantize(codes: Tensor, scales: Tensor, shape: list[int], dtype: torch.dtype) -> Tensor:
-    if codes.dtype == torch.int8:
-        return codes.to(dtype) * scales.to(dtype)
+def dequantize_rows(matrix: Matrix, rows: range, like: Tensor) -> Tensor:
+    """Return some rows of a matrix of one part, with the dtype and on the device of `like`."""
+    (codes,) = matrix.codes
+    inputs = matrix.shape[1]
+    own = slice(rows.start, rows.stop)
     if codes.dtype == torch.uint8:
-        values = choose_nf4_backend(codes.device, dtype)(codes, scales, dtype).flatten()
-        return values[: math.prod(shape)].view(shape)
-    return codes.to(dtype)
+        own = slice(rows.start * inputs // NF4_BLOCK, math.ceil(rows.stop * inputs / NF4_BLOCK))
+    codes = codes[own].to(like.device)
+    if matrix.scales is None:
+        # A CPU's matmul rounds differently by its operands' alignment, which a file does not keep.
+        is_unaligned = codes.is_cpu and codes.data_ptr() % ALIGNMENT != 0
+        return codes.to(like.dtype, copy=is_unaligned)
+    scales = matrix.scales[own].to(like.device)
+    if codes.dtype == torch.int8:
+        return codes.to(like.dtype) * scales.to(like.dtype)
+    values = choose_nf4_backend(like.device, like.dtype)(codes, scales, like.dtype).flatten()
+    return values[: len(rows) * inputs].view(len(rows), inputs)
 
 
 def dequantize_nf4(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
@@ -164,8 +256,10 @@ def _absmax(rows: Tensor) -> Tensor:
     return rows.abs().amax(dim=1, keepdim=True).clamp(min=torch.finfo(torch.float32).tiny)
 
 
-def _to_nf4(blocks_bn: Tensor) -> tuple[Tensor, Tensor]:
-    """Quantize groups to NF4; return the codes, two per byte, and each group's scale."""
+def _to_nf4(values: Tensor) -> tuple[Tensor, Tensor]:
+    """Quantize values to NF4; return the codes, two per byte, and each group's scale."""
+    missing = -len(values) % NF4_BLOCK  # to fill the last group
+    blocks_bn = F.pad(values.float(), (0, missing)).view(-1, NF4_BLOCK)
     scales = _absmax(blocks_bn)
     codes = _find_nearest(blocks_bn / scales)
     return codes[:, ::2] * 16 + codes[:, 1::2], scales  # the first in the high half of a byte

@@ -11,12 +11,14 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from torch.autograd.graph import save_on_cpu
 from torch.utils.checkpoint import checkpoint
 
 from psyche_p2p.common.errors import ModelError
@@ -32,7 +34,7 @@ from psyche_p2p.model.nn.feed_forward import (
     gated_view,
 )
 from psyche_p2p.model.nn.hf_decoder import HFDecoder
-from psyche_p2p.model.nn.loss import linear_cross_entropy, split_tokens
+from psyche_p2p.model.nn.loss import cast_head, compute_logits, linear_cross_entropy, split_tokens
 from psyche_p2p.model.nn.moe import MoE
 from psyche_p2p.model.spec.init import initial_values
 from psyche_p2p.model.spec.packing import BEGINS
@@ -177,6 +179,9 @@ class Transformer(nn.Module):
     selects fewer.
     """
 
+    saves_on_host = False
+    """True if the layers' checkpointed inputs wait in host memory for the backward pass."""
+
     def __init__(
         self, config: ModelConfig, held_tier: Tier = UNIVERSAL, width: int | None = None
     ) -> None:
@@ -226,9 +231,8 @@ class Transformer(nn.Module):
     def project(self, hidden_nd: Tensor) -> Tensor:
         """Return the logits of final hidden states, soft-capped if the model's are."""
         weight_vd = self.output_weight
-        if not torch.is_autocast_enabled(hidden_nd.device.type):  # a frozen head may be in bf16
-            weight_vd = weight_vd.to(hidden_nd.dtype)
-        logits_nv = F.linear(hidden_nd, weight_vd)
+        # A trained head is left to autocast, which keeps its cast for the next token.
+        logits_nv = compute_logits(hidden_nd, cast_head(weight_vd, weight_vd.dtype))
         return (logits_nv / self.softcap).tanh() * self.softcap if self.softcap else logits_nv
 
     def hidden(
@@ -247,7 +251,8 @@ class Transformer(nn.Module):
         used = view if view is not None else gated_view(self.width, self.suffix_gate)
         starts_bt = _find_starts(tokens_bt) if may_be_packed else None
         ids_bt = tokens_bt & (BEGINS - 1)  # `split_tokens` has removed the other marks
-        hidden_btd: Tensor = self.model(ids_bt, used, starts_bt)
+        with save_on_cpu() if self.saves_on_host else nullcontext():
+            hidden_btd: Tensor = self.model(ids_bt, used, starts_bt)
         return hidden_btd
 
 

@@ -1,4 +1,4 @@
-"""LoRA adapter shapes and base model memory estimates, without torch.
+"""LoRA adapter shapes, and the forms of the base model, without torch.
 
 A matrix W of a decoder layer gets two factors, A and B, and acts as W + alpha / rank * B A
 (LoRA, arXiv 2106.09685). Only the factors are the run's parameters, so everything that peers send,
@@ -7,7 +7,6 @@ hash and aggregate is small, and the base model is frozen, and may be quantized.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Mapping
 from enum import Enum
 from typing import NamedTuple
@@ -25,6 +24,8 @@ Shape = tuple[int, ...]
 class BasePrecision(Enum):
     """Storage format of the frozen base model."""
 
+    STORED = "stored"
+    """The checkpoint's own dtype."""
     FLOAT32 = "float32"
     BFLOAT16 = "bfloat16"
     INT8 = "int8"
@@ -32,33 +33,45 @@ class BasePrecision(Enum):
     NF4 = "nf4"
     """4-bit NormalFloat (QLoRA, arXiv 2305.14314)."""
 
-    @property
-    def block_bits(self) -> float:
-        """Bits per weight in the decoder layers."""
-        return _BLOCK_BITS[self]
-
-    @property
-    def other_bits(self) -> int:
-        """Bits per weight of the embeddings and the LM head."""
-        return 32 if self is BasePrecision.FLOAT32 else 16
-
 
 class BaseForm(NamedTuple):
-    """A peer's memory settings for the frozen base model."""
+    """How a peer holds the frozen base model. Forms of the same values give the same gradient."""
 
     precision: BasePrecision
     recomputes: bool
     """True if activation checkpointing is enabled."""
+    resident_layers: int | None = None
+    """If set, only this many decoder layers stay on the device. The others, and the embeddings, are
+    *offloaded*: each pass reads them from a file.
+    """
+    saves_on_host: bool = False
+    """True if the layers' checkpointed inputs wait in host memory for the backward pass."""
+
+    @property
+    def offloads(self) -> bool:
+        return self.resident_layers is not None
+
+    def is_offloaded(self, model: ModelConfig, name: str) -> bool:
+        """Return True if a matrix of a decoder layer, or a token table, is offloaded."""
+        if self.resident_layers is None:
+            return False
+        if is_token_table(name):  # the head is needed twice for each chunk of logits
+            return name != name_head(model)
+        return find_layer(name) >= self.resident_layers
 
 
 NF4_BLOCK = 64
 """Weights per NF4 quantization group; each group has its own scale."""
-_BLOCK_BITS = {
-    BasePrecision.FLOAT32: 32.0,
-    BasePrecision.BFLOAT16: 16.0,
-    BasePrecision.INT8: 8.0,
-    BasePrecision.NF4: 4 + 32 / NF4_BLOCK,
-}
+
+
+def name_head(model: ModelConfig) -> str:
+    """Return the name of the tensor that computes the logits."""
+    return "model.embed_tokens.weight" if model.tie_word_embeddings else "lm_head.weight"
+
+
+def find_layer(name: str) -> int:
+    """Return the index of the decoder layer that a tensor belongs to."""
+    return int(name.partition(INSIDE_BLOCKS)[2].partition(".")[0])
 
 
 def without_adapter(model: ModelConfig) -> ModelConfig:
@@ -81,6 +94,11 @@ def is_experts(name: str) -> bool:
     return name.endswith((".experts.gate_up_proj", ".experts.down_proj"))
 
 
+def is_frozen_matrix(name: str, shape: Shape) -> bool:
+    """Return True if a tensor is quantized in a run that quantizes, and can be offloaded."""
+    return is_adapted(name, shape) or is_experts(name)
+
+
 def is_token_table(name: str) -> bool:
     """Return True if a tensor has a row for each token: an embedding or the LM head."""
     return name.startswith(("model.embed_tokens", "lm_head"))
@@ -93,20 +111,3 @@ def adapter_shapes(base: Mapping[str, Shape], rank: int) -> Iterator[tuple[str, 
             layer = name.removesuffix(_WEIGHT)
             yield f"{layer}.lora_A.weight", (rank, shape[1])
             yield f"{layer}.lora_B.weight", (shape[0], rank)
-
-
-def estimate_base_bytes(base: Mapping[str, Shape], precision: BasePrecision) -> int:
-    """Estimate the memory of a frozen base model with these tensors.
-
-    Unless it is stored in float32, this includes one dequantized copy of its largest matrix.
-    """
-    sizes = {name: math.prod(shape) for name, shape in base.items()}
-    inside = [sizes[name] for name in base if is_adapted(name, base[name]) or is_experts(name)]
-    tables = sum(sizes[name] for name in base if is_token_table(name))
-    bits = sum(inside) * precision.block_bits + tables * precision.other_bits
-    bits += (sum(sizes.values()) - sum(inside) - tables) * 32  # norms, biases and routers
-    if precision is BasePrecision.FLOAT32:  # stacked experts are read in their stored dtype
-        copies = [sizes[name] // 2 for name in base if is_experts(name)]
-    else:
-        copies = inside
-    return round(bits / 8) + 4 * max(copies, default=0)

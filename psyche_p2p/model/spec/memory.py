@@ -17,9 +17,6 @@ from psyche_p2p.config import ModelConfig, RunConfig
 from psyche_p2p.config.families import Values, resolve_pretrained
 from psyche_p2p.model.spec.lora import (
     INSIDE_BLOCKS,
-    BaseForm,
-    BasePrecision,
-    estimate_base_bytes,
     is_token_table,
     without_adapter,
 )
@@ -36,6 +33,10 @@ GPU_POSITIONS_AT_ONCE = 1024
 """The token positions per chunk of logits on a GPU. Chunks are larger there, since each one reads
 and writes the LM head's whole gradient.
 """
+WEIGHTS_AT_ONCE = 1 << 21
+"""The most weights of a frozen matrix that a CPU dequantizes at a time. They stay in its cache."""
+GPU_WEIGHTS_AT_ONCE = 1 << 26
+"""The same on a GPU, where it only bounds the memory. An 8B model's layers need no slicing."""
 CPU_ACTIVATION_BYTES = 256 << 20
 """The bytes of activations that a micro-batch on a CPU may fill; a larger one is no faster."""
 CPU_TOKENS = 512
@@ -136,7 +137,7 @@ def estimate_bytes(
         held = count_working_bytes(config, tier)
     else:
         held = _count_rank_bytes(config, tier, ranks)
-    fixed = held + _estimate_other_bytes(config, tier, device)
+    fixed = held + estimate_other_bytes(config, tier, device)
     fixed += estimate_logits_bytes(model, device)
     if device.type == "cpu" or not model.lora.rank:
         # the head's gradient and its scaled copy, which are freed before the optimizer's step
@@ -159,22 +160,7 @@ def estimate_table_step_bytes(config: RunConfig) -> int:
     return round(max(floats, default=0) * FLOAT_BYTES)
 
 
-def estimate_adapter_bytes(
-    config: RunConfig, micro_batch: int, form: BaseForm, device: Device = CPU
-) -> int:
-    """Estimate a LoRA trainer's memory, including the frozen base model."""
-    model = config.model
-    fixed = _estimate_other_bytes(config, UNIVERSAL, device) + count_working_bytes(config)
-    base = estimate_base_bytes(parameter_shapes(without_adapter(model)), form.precision)
-    is_head_bfloat16 = form.precision is not BasePrecision.FLOAT32
-    if is_head_bfloat16 != device.is_bfloat16:  # the LM head is cast to the compute dtype
-        width = BF16_BYTES if device.is_bfloat16 else FLOAT_BYTES
-        base += model.vocab_size * model.hidden_size * width
-    sample = estimate_sample_bytes(config, UNIVERSAL, device, recomputes=form.recomputes)
-    return fixed + estimate_logits_bytes(model, device) + base + micro_batch * sample
-
-
-def _estimate_other_bytes(config: RunConfig, tier: Tier, device: Device) -> int:
+def estimate_other_bytes(config: RunConfig, tier: Tier, device: Device) -> int:
     """Estimate what shares a device with the model; only CUDA has a memory of its own."""
     if device.type == "cuda":
         return _CUDA_BYTES

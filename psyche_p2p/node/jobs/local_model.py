@@ -85,29 +85,20 @@ class LocalModel:
         """Wait for the trainer's `Ready` and its speed, and serve its files; None on a witness."""
         if self.trainer is None:
             return None
-        downloading = asyncio.create_task(self._show_download())
+        footprint = self.footprint
+        steps = (
+            ("downloading the base model", footprint.base_bytes, self.folder.base),
+            ("quantizing the base model", footprint.quantized_bytes, self.folder.quantized),
+        )
+        showing = [asyncio.create_task(_show_filling(*step)) for step in steps]
         try:
             ready = await self.trainer.started()
         finally:
-            await cancel_all([downloading])
+            await cancel_all(showing)
         self._serve_files(served, ready)
         require_checkpoint(self.config, ready)
         await self.speed.recall_or_measure(self.trainer, self.setup, ready)
         return ready
-
-    async def _show_download(self) -> None:
-        """Follow the trainer's download of the base model on the disk, whatever its source."""
-        size_bytes = self.footprint.base_bytes
-        if not size_bytes:
-            return
-        while True:
-            await asyncio.sleep(_DOWNLOAD_POLL_S)
-            # Only a base that is partly here is being downloaded.
-            if 0 < count_missing(size_bytes, self.folder.base) < size_bytes:
-                with activity("downloading the base model", size_bytes // _MB, "MB") as download:
-                    while missing_bytes := count_missing(size_bytes, self.folder.base):
-                        download.done = (size_bytes - missing_bytes) // _MB
-                        await asyncio.sleep(_DOWNLOAD_POLL_S)
 
     def _serve_files(self, served: ServedRun, ready: Ready) -> None:
         """Serve the files that the footprint permits. The trainer matched them with the pins."""
@@ -178,9 +169,24 @@ def make_setup(
         download_dir=str(folder.data),
         mirrors=mirror.addresses if mirror and footprint.data_from_peers else (),
         base_dir=str(folder.base),
+        quantized_dir=folder.quantized,
         base_url=footprint.base_url or "",
         base_peers=mirror.address if mirror and footprint.base_from_peers else "",
     )
+
+
+async def _show_filling(what: str, size_bytes: int, folder: Path) -> None:
+    """Show the trainer's progress in filling a directory, by watching the disk."""
+    if not size_bytes:
+        return
+    while True:
+        await asyncio.sleep(_DOWNLOAD_POLL_S)
+        # Only a directory that is partly full is being filled.
+        if 0 < count_missing(size_bytes, folder) < size_bytes:
+            with activity(what, size_bytes // _MB, "MB") as filling:
+                while missing_bytes := count_missing(size_bytes, folder):
+                    filling.done = (size_bytes - missing_bytes) // _MB
+                    await asyncio.sleep(_DOWNLOAD_POLL_S)
 
 
 class WitnessedRounds:

@@ -16,11 +16,13 @@ from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import (
     ExitCode,
     LocalError,
+    ModelError,
     PsycheError,
     ResourceError,
     Unavailable,
     local_error,
 )
+from psyche_p2p.common.files import has_changed
 from psyche_p2p.common.log import Activity, activity, get_logger
 from psyche_p2p.training.ipc.messages import (
     COMMAND_OF_RESPONSE,
@@ -276,6 +278,11 @@ class TrainerClient:
             activation_checkpointing=ready.recomputes,
             seconds=round(ready.seconds, 1),
         )
+        if ready.offloaded_layers:
+            _log.info(
+                "the base model does not fit the device; each pass reads some layers from a file",
+                layers=ready.offloaded_layers,
+            )
         return ready
 
     @property
@@ -311,12 +318,30 @@ class TrainerClient:
         while True:
             assert self._process is not None, "begun"
             try:
-                self._on_event(await self._process.receive())
+                event = await self._process.receive()
             except TrainerFailed as failed:
+                self._require_same_base()
                 self._resolve(failed.command, failed)
             except Unavailable as death:
+                self._require_same_base()  # truncating a mapped file kills with SIGBUS
                 await self._replace(str(death))
                 self._fail_pending(TrainerLost(str(death)))
+            else:
+                self._require_same_base()
+                self._on_event(event)
+
+    def _require_same_base(self) -> None:
+        """Raise ModelError if a file of the base model has changed since it was hashed.
+
+        Every response passes here before anyone sees it. On other weights, an update would fail its
+        audit, and an audit would accuse an honest peer.
+        """
+        assert self.ready is not None, "begun"
+        for stamp in filter(has_changed, self.ready.base_stamps):
+            raise ModelError(
+                f"the base model's file {stamp.path!r} was changed or removed while in use",
+                "start this peer again, which checks the model anew",
+            )
 
     def _on_no_trainer(self, listening: asyncio.Task[None]) -> None:
         """Pass on the error that ended `_listen`, or all callers would wait for ever."""

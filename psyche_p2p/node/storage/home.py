@@ -87,6 +87,11 @@ class RunFolder:
         return self.root / "base"
 
     @property
+    def quantized(self) -> Path:
+        """The directory of the quantized base model, if the run has one."""
+        return self.root / "quantized"
+
+    @property
     def consent(self) -> Path:
         """The terms that the operator accepted for this run."""
         return self.root / "consent"

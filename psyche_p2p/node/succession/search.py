@@ -222,6 +222,8 @@ def inherit_downloads(home: Home, config: RunConfig) -> None:
                 _link_tree(earlier.data, folder.data)
             if config.model.lora.files and theirs.model.lora.files == config.model.lora.files:
                 _link_tree(earlier.base, folder.base)
+                if config.model.lora.quantization is theirs.model.lora.quantization:
+                    _link_tree(earlier.quantized, folder.quantized)
 
 
 def _link_tree(source: Path, target: Path) -> None:
@@ -233,5 +235,5 @@ def release_unasked_runs(home: Home, current: RunFolder) -> None:
     """Delete the stores and downloads of earlier runs that were joined unasked; results stay."""
     for folder in home.known_runs():
         if folder != current and not folder.consent.exists():
-            for bulk in (folder.store, folder.data, folder.base):
+            for bulk in (folder.store, folder.data, folder.base, folder.quantized):
                 shutil.rmtree(bulk, ignore_errors=True)

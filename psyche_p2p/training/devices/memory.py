@@ -1,7 +1,7 @@
 """The memory of this machine: the checks before a peer joins, and the choices that depend on it.
 
 The estimates are in `model/spec/memory.py`. To fit, a trainer first shrinks its micro-batch, then
-checkpoints activations.
+checkpoints activations. A LoRA trainer then offloads its base model (`model/spec/placement.py`).
 
 A higher tier is a smaller model, so the remedy for a lack of memory is a higher `--tier`.
 `recomputes` means activation checkpointing.
@@ -22,19 +22,24 @@ import torch
 
 from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.common.ids import Tier
-from psyche_p2p.config import Quantization, RunConfig
+from psyche_p2p.config import RunConfig
 from psyche_p2p.model.nn.precision import is_bfloat16_fast, is_large
-from psyche_p2p.model.spec.lora import BaseForm, BasePrecision, without_adapter
+from psyche_p2p.model.spec.lora import BasePrecision, without_adapter
 from psyche_p2p.model.spec.memory import (
     FLOAT_BYTES,
     Device,
     count_working_bytes,
-    estimate_adapter_bytes,
     estimate_bytes,
     estimate_host_bytes,
     estimate_process_bytes,
     estimate_replay_bytes,
     limit_cpu_micro_batch,
+)
+from psyche_p2p.model.spec.placement import (
+    PLANNED_SHARE,
+    Placement,
+    estimate_least_bytes,
+    plan_placement,
 )
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
@@ -46,10 +51,6 @@ _TOKEN_BYTES = 24
 """The bytes per token of a batch while it is read: three int64 copies."""
 _SAMPLE_BYTES = 512
 """The bytes per sample of the lists that hold a batch while it is read."""
-_GPU_SHARE = 0.8
-"""The fraction of a GPU's free memory that a plan uses. The rest is left for fragmentation, and for
-errors of the estimate.
-"""
 # The options of glibc's mallopt, from <malloc.h>.
 _M_MXFAST = 1
 _M_TRIM_THRESHOLD = -1
@@ -68,6 +69,8 @@ class _Allowance:
     limit_bytes: int = sys.maxsize
     library_bytes: int = 0
     """The resident memory that every estimate includes already."""
+    mapped_bytes: int = 0
+    """The resident pages of mapped files when the limit was set, which are those of libraries."""
 
 
 _allowance = _Allowance()
@@ -77,6 +80,7 @@ def limit_host_memory(config: RunConfig, limit_bytes: int) -> None:
     """Limit the host memory that this process's later checks count on; 0 means no limit."""
     _allowance.limit_bytes = limit_bytes or sys.maxsize
     _allowance.library_bytes = estimate_process_bytes(config.model)
+    _allowance.mapped_bytes = _count_mapped_bytes()
 
 
 def share_one_heap() -> None:
@@ -236,35 +240,27 @@ def _find_ample_bytes(device: torch.device) -> float:
 
     On a GPU this leaves a reserve. A plan with checkpointing, the last resort, may use all.
     """
-    return available_bytes(device) * (1 if device.type == "cpu" else _GPU_SHARE)
+    return available_bytes(device) * (1 if device.type == "cpu" else PLANNED_SHARE)
 
 
-def choose_base_form(config: RunConfig, device: torch.device) -> BaseForm:
-    """Choose how to hold the run's base model, and checkpointing; ResourceError if nothing fits.
+def choose_placement(
+    config: RunConfig, device: torch.device, precision: BasePrecision | None = None
+) -> Placement:
+    """Plan how to hold a LoRA base model in the free memory; ResourceError if nothing fits.
 
-    On a CPU, checkpointing takes 50% longer, and is the last resort.
+    Outside a run, `precision` replaces the run's quantization.
     """
-    if config.model.lora.quantization is Quantization.NF4:
-        precisions = [BasePrecision.NF4]
-    elif device.type == "cpu":
-        precisions = [BasePrecision.FLOAT32, BasePrecision.BFLOAT16]
-    else:
-        precisions = [BasePrecision.BFLOAT16]
-    forms = [BaseForm(each, recomputes) for each in precisions for recomputes in (False, True)]
-    if device.type == "cpu":
-        forms.sort(key=lambda form: form.recomputes)
     have = available_bytes(device)
-    ample = _find_ample_bytes(device)
     kind = plan_for(config, UNIVERSAL, device)
-    for form in forms:
-        if estimate_adapter_bytes(config, 1, form, kind) <= (have if form.recomputes else ample):
-            return form
-    need = estimate_adapter_bytes(config, 1, BaseForm(precisions[-1], recomputes=True), kind)
-    raise ResourceError(
-        f"with the model in {precisions[-1].value} a trainer needs about {_gigabytes(need)}, this "
-        f"device has {_show_free(have)}",
-        _ask_for_more(),
-    )
+    placement = plan_placement(config, kind, have, available_bytes(_CPU), precision)
+    if placement is None:
+        need = estimate_least_bytes(config, kind, precision)
+        raise ResourceError(
+            f"even with the base model offloaded a trainer needs about {_gigabytes(need)}, this "
+            f"device has {_show_free(have)}",
+            _ask_for_more(),
+        )
+    return placement
 
 
 def require_replay_memory(config: RunConfig, tier: Tier) -> None:
@@ -311,7 +307,7 @@ def largest_micro_batch(
     model is not on its GPU yet. A CPU gains nothing from large micro-batches, so it gets small
     ones.
     """
-    share = _GPU_SHARE if device.type == "cuda" else 0.5
+    share = PLANNED_SHARE if device.type == "cuda" else 0.5
     usable = available_bytes(device) * share / processes
     kind = plan_for(config, tier, device)
     # The estimates include what is loaded already, which is no longer among the free bytes.
@@ -351,8 +347,15 @@ def _available_host_memory() -> int:
 def _left_by_limit() -> int:
     if _allowance.limit_bytes == sys.maxsize:
         return sys.maxsize
-    held = max(0, psutil.Process().memory_info().rss - _allowance.library_bytes)
+    # The pages of an offloaded model count as resident, but the kernel drops them when it must.
+    droppable = max(0, _count_mapped_bytes() - _allowance.mapped_bytes)
+    held = max(0, psutil.Process().memory_info().rss - droppable - _allowance.library_bytes)
     return max(0, _allowance.limit_bytes - held)
+
+
+def _count_mapped_bytes() -> int:
+    """Count this process's resident pages of mapped files; only Linux tells them apart."""
+    return int(getattr(psutil.Process().memory_info(), "shared", 0))
 
 
 def _free_on_machine() -> int:

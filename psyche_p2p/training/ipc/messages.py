@@ -14,12 +14,14 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TypeAlias
 
 from typing_extensions import Self
 
 from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.common.events import AuditOutcome
+from psyche_p2p.common.files import FileStamp
 from psyche_p2p.common.ids import (
     BatchInterval,
     BlobHash,
@@ -64,6 +66,8 @@ class Setup(TrainingOptions):
     """Apply rounds but never train, which needs neither data nor training memory."""
     base_dir: str = ""
     """The run's own directory for the downloaded base model."""
+    quantized_dir: Path | None = None
+    """The run's own directory for its quantized base model; None to keep none."""
     base_url: str = ""
     """The base model's directory on a hub that the operator accepted; empty for none."""
     base_peers: str = ""
@@ -222,6 +226,10 @@ class Ready:
     """
     base: str = ""
     """The directory of the LoRA base model."""
+    base_stamps: tuple[FileStamp, ...] = ()
+    """The files that the base model comes from, as they were when their content was checked."""
+    offloaded_layers: int | None = None
+    """The decoder layers that are read from a file in each pass; None if nothing is offloaded."""
     micro_batch: int = 0
     recomputes: bool = False
     """True with activation checkpointing."""

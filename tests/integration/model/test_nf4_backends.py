@@ -10,7 +10,14 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.model.nn import quantized
-from psyche_p2p.model.nn.quantized import QuantizedLinear, choose_nf4_backend, dequantize_nf4
+from psyche_p2p.model.nn.quantized import (
+    Matrix,
+    QuantizedLinear,
+    choose_nf4_backend,
+    dequantize_nf4,
+    dequantize_rows,
+    quantize,
+)
 from psyche_p2p.model.spec.lora import BasePrecision
 
 CPU = torch.device("cpu")
@@ -23,9 +30,10 @@ def _fresh_choice() -> Iterator[None]:
     choose_nf4_backend.cache_clear()
 
 
-def forward_and_backward(layer: QuantizedLinear, x: Tensor) -> list[Tensor]:
-    out = layer(x)
-    return [layer.read(x.dtype), out, *torch.autograd.grad(out.square().sum(), x)]
+def forward_and_backward(matrix: Matrix, x: Tensor) -> list[Tensor]:
+    out = QuantizedLinear(matrix)(x)
+    weight = dequantize_rows(matrix, range(matrix.shape[0]), x)
+    return [weight, out, *torch.autograd.grad(out.square().sum(), x)]
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -36,14 +44,14 @@ def test_both_backends_give_the_same_weights_outputs_and_gradients(
     generator = torch.Generator().manual_seed(0)
     weight = torch.randn(shape, generator=generator) * torch.logspace(-8, 2, shape[0])[:, None]
     weight[1:3] = 0
-    layer = QuantizedLinear(weight, BasePrecision.NF4)
+    matrix = quantize(weight, BasePrecision.NF4)
     x = torch.randn(3, shape[1], generator=generator).to(dtype).requires_grad_()
     assert choose_nf4_backend(CPU, dtype) is not dequantize_nf4
-    accelerated = forward_and_backward(layer, x)
+    accelerated = forward_and_backward(matrix, x)
     monkeypatch.setattr(quantized, "find_spec", lambda _: None)
     choose_nf4_backend.cache_clear()
     assert choose_nf4_backend(CPU, dtype) is dequantize_nf4
-    torch.testing.assert_close(accelerated, forward_and_backward(layer, x), rtol=0, atol=0)
+    torch.testing.assert_close(accelerated, forward_and_backward(matrix, x), rtol=0, atol=0)
 
 
 def round_twice(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:

@@ -25,9 +25,10 @@ from psyche_p2p.model.nn.transformer import (
     model_from_state,
     recompute_activations,
 )
-from psyche_p2p.model.spec.lora import BasePrecision, estimate_base_bytes
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.memory import Device, estimate_sample_bytes
 from psyche_p2p.model.spec.param_root import param_root
+from psyche_p2p.model.spec.placement import count_resident_bytes
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.training.ipc.formats import require_possible_size
@@ -52,13 +53,18 @@ def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 def adapt(base: Checkpoint, precision: BasePrecision) -> Transformer:
     """Build the LoRA model with random adapters."""
-    lora = LoRAConfig(rank=2, alpha=1.0, multimodal=keeps_towers(read_values(base.folder)))
+    lora = LoRAConfig(
+        rank=2,
+        alpha=1.0,
+        files=describe_base(base),
+        multimodal=keeps_towers(read_values(base.folder)),
+    )
     config, generator = base.config.model_copy(update={"lora": lora}), torch.Generator()
     adapters = {
         name: 0.2 * torch.randn(shape, generator=generator)
         for name, shape in parameter_shapes(config).items()
     }
-    return adapted_model(config, adapters, base.read_tensor, precision)
+    return adapted_model(config, adapters, base.read_tensor, BaseForm(precision, recomputes=False))
 
 
 def test_loss_is_that_of_transformers(stored: Stored) -> None:
@@ -107,9 +113,8 @@ def test_base_model_takes_the_estimated_memory(stored: Stored, precision: BasePr
     _, _, base = stored
     model = adapt(base, precision)
     held = sum(buffer.nbytes for buffer in model.buffers())
-    shapes = parameter_shapes(base.config)
-    largest = 4 * max(torch.Size(shape).numel() for shape in shapes.values())
-    assert 0.99 * held <= estimate_base_bytes(shapes, precision) <= held + largest
+    planned = count_resident_bytes(model.config, BaseForm(precision, recomputes=False))
+    assert planned == pytest.approx(held, rel=0.01)
     assert compute_loss(model, TOKENS).isfinite()
 
 

@@ -134,7 +134,7 @@ async def test_run_file_needs_consent_only_for_web_servers(options: PeerOptions)
 async def test_download_larger_than_the_disk_is_refused(
     options: PeerOptions, sections: dict[str, Any]
 ) -> None:
-    with pytest.raises(StorageError, match=r"^run nano downloads .* GB, .* free; .* --home$"):
+    with pytest.raises(StorageError, match=r"^run nano needs .* GB, .* free; .* --home$"):
         await obtain_consent(make_config(**sections), replace(options, assume_yes=True), None, 0)
     assert is_untouched(options)
 

@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 from collections.abc import Awaitable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import cast
 
 import pytest
+from typing_extensions import Self
 
-from psyche_p2p.common.errors import ResourceError
+from psyche_p2p.common.errors import ModelError, ResourceError
+from psyche_p2p.common.files import FileStamp, stamp_file
+from psyche_p2p.common.ids import RoundIndex
 from psyche_p2p.common.log import current_activity
 from psyche_p2p.config import load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
@@ -25,10 +31,15 @@ from psyche_p2p.training.ipc.messages import (
     Evaluated,
     Event,
     Progressed,
+    Ready,
+    Reexecute,
+    Reexecuted,
     Setup,
+    Work,
 )
 from tests.support.net.real import until
 from tests.support.paths import ROOT, SUPPORT
+from tests.support.training.messages import make_ready
 from tests.support.training.teams import make_setup
 
 CONFIG = load_run_config(ROOT / "configs" / "nano.toml")
@@ -182,3 +193,55 @@ class RecordingLog:
 
     def warning(self, event: str, **fields: object) -> None:
         self._warnings.append(event)
+
+
+class _Answering:
+    """A trainer on a base of one file, which answers every command with the same event."""
+
+    pid = 0
+
+    def __init__(self, stamp: FileStamp, answer: Event) -> None:
+        self._stamp = stamp
+        self._answer = answer
+        self._commands = asyncio.Queue[object]()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        pass
+
+    async def ready(self) -> Ready:
+        await self._commands.get()  # the setup
+        return replace(make_ready(), base_stamps=(self._stamp,))
+
+    async def send(self, command: object) -> None:
+        self._commands.put_nowait(command)
+
+    async def receive(self) -> Event:
+        await self._commands.get()
+        return self._answer
+
+
+@pytest.mark.parametrize("change", ["time", "size", "removal"])
+async def test_no_verdict_is_delivered_once_a_base_file_has_changed(
+    tmp_path: Path, change: str
+) -> None:
+    path = tmp_path / "model.safetensors"
+    path.write_bytes(b"weights")
+    stamp = stamp_file(path)
+    verdict = Reexecuted(RoundIndex(0), 1.3, 0.2)
+    audit = Reexecute(cast("Work", None), 1.0, 1)
+    async with TrainerClient(partial(_Answering, stamp, verdict), setup_in(tmp_path)) as trainer:
+        await trainer.started()
+        assert await trainer.ask(audit) == verdict
+        if change == "time":
+            os.utime(path, ns=(0, 0))
+        elif change == "size":
+            path.write_bytes(b"other weights")
+            os.utime(path, ns=(0, stamp.modified_ns))
+        else:
+            path.unlink()
+        for _ in range(2):
+            with pytest.raises(ModelError, match=r"model.safetensors' was changed or removed"):
+                await trainer.ask(audit)

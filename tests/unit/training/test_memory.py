@@ -20,17 +20,15 @@ from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.transformer import model_from_state
 from psyche_p2p.model.spec import memory as estimates
-from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.memory import (
     Device,
-    estimate_adapter_bytes,
     estimate_bytes,
     estimate_sample_bytes,
 )
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.training.devices import memory
 from psyche_p2p.training.devices.memory import (
-    choose_base_form,
+    choose_placement,
     choose_recomputation,
     largest_micro_batch,
     require_memory,
@@ -171,15 +169,6 @@ def test_24_gb_gpu_trains_1b_parameters_in_full(
         require_memory(large, Tier(0), GPU)
 
 
-def test_lora_of_8b_parameters_needs_10_gb_on_cpu(config: RunConfig) -> None:
-    """The bounds are from a measurement."""
-    model = config.model.model_copy(update={**LLAMA_8B, "lora": LoRAConfig(rank=8)})
-    data = config.data.model_copy(update={"sequence_length": 32})
-    adapters = config.model_copy(update={"model": model, "data": data})
-    form = BaseForm(BasePrecision.NF4, recomputes=True)
-    assert 9e9 < estimate_adapter_bytes(adapters, 2, form) < 11.8e9
-
-
 def test_eight_48_gb_gpus_shard_8b_parameters(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -190,18 +179,16 @@ def test_eight_48_gb_gpus_shard_8b_parameters(
         require_memory(large, Tier(0), torch.device("cuda"), ranks=4)
 
 
-def test_24_gb_gpu_trains_lora_of_8b_parameters(
+def test_lora_that_does_not_fit_even_offloaded_says_what_it_needs(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shape = LLAMA_8B | {"lora": config.model.lora.model_copy(update={"rank": 16})}
+    shape = LLAMA_8B | {"lora": LoRAConfig(rank=16)}
     large = config.model_copy(update={"model": config.model.model_copy(update=shape)})
-    have(monkeypatch, 24, 64)
-    form = choose_base_form(large, torch.device("cuda"))
-    assert form == BaseForm(BasePrecision.BFLOAT16, recomputes=True)
-    assert 16e9 < estimate_adapter_bytes(large, 1, form, BF16_GPU) < 24e9
     have(monkeypatch, 8, 64)
-    with pytest.raises(ResourceError, match=r"needs about 1\d\.\d GB, this device has 8\.0 GB"):
-        choose_base_form(large, torch.device("cuda"))
+    assert choose_placement(large, GPU).form.offloads
+    have(monkeypatch, 2, 64)
+    with pytest.raises(ResourceError, match=r"needs about \d\.\d GB, this device has 2\.0 GB"):
+        choose_placement(large, GPU)
 
 
 def test_no_tier_that_fits_needs_another_device(

@@ -87,8 +87,12 @@ class Gpu:
             direction = "to device" if isinstance(target, GpuTensor) else "to host"
             self.meter.transfer(direction, _count_bytes(target))
         into, values = _unwrap(target), _unwrap(source)
-        if not into.is_meta:
-            into.fill_(1) if values.is_meta else into.copy_(values)
+        if into.is_meta:
+            return target
+        if not values.is_meta:
+            into.copy_(values)
+        elif into.ndim < 3:  # filling the activations that wait on the host would take gigabytes
+            into.fill_(1)
         return target
 
     def run(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

@@ -46,6 +46,7 @@ from tests.support.training.gpu.scenes import (
     order_training,
     pretrained,
 )
+from tests.support.training.offloading import open_offloaded, require_same_work
 from tests.support.training.teams import measure_difference
 
 _SAME = 0.1
@@ -276,6 +277,23 @@ def audit_in_the_memory_of_training(stage: Stage) -> None:
         del peer, train
 
 
+def offload_the_base(stage: Stage) -> None:
+    """Both forms do the same work, and the offloaded one holds less."""
+    for family, quantization in (("llama", "none"), ("qwen3_moe", "nf4")):
+        own = replace(stage, folder=stage.folder / family)
+        own.folder.mkdir()
+        run = pretrained(family, quantization)(own)
+        require_same_work(own, run, stage.kind)
+        held = []
+        for open_peer in (Peer, open_offloaded):
+            gc.collect()
+            before = stage.meter.held_bytes
+            peer = open_peer(own, run)
+            held.append(stage.meter.held_bytes - before)
+            del peer
+        assert held[1] < held[0], held
+
+
 def generate_from_a_checkpoint(stage: Stage) -> None:
     pretrained("qwen3")(stage)
     for precision in BasePrecision:
@@ -358,6 +376,7 @@ USES: dict[str, Callable[[Stage], None]] = {
     "helper-memory": fit_helpers_between_tiers,
     "table-memory": orthogonalize_tables_in_the_planned_memory,
     "audit-memory": audit_in_the_memory_of_training,
+    "offloading": offload_the_base,
     "inference": generate_from_a_checkpoint,
     "doctor": pass_the_doctor,
 }

@@ -1,10 +1,12 @@
 """Compute the memory and the utilization of an RTX 4090. No figure is from a real GPU.
 
     tools/bench gpu memory --check
+    tools/bench gpu offload --check
     tools/bench gpu busy --check
     tools/bench gpu compile --check
 
-`memory` holds a trainer's plan against the peak of its tensors on the simulated GPU. `busy` is the
+`memory` holds a trainer's plan against the peak of its tensors on the simulated GPU. `offload`
+trains models in NF4 on cards that cannot hold them, and confirms an audit there. `busy` is the
 share of a round in forward and backward passes, for three such GPUs on a gigabit LAN: eager kernels
 at assumed speeds, and the host's work as measured on one thread here. It leaves out audits and
 snapshots. `compile` runs torch.compile's Inductor on this CPU, and audits it eagerly.
@@ -15,6 +17,7 @@ from __future__ import annotations
 import gc
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -26,6 +29,7 @@ from lab.bench.report import check_option, median_ratio, time_in_turns
 from lab.gpu.meter import Meter
 from lab.gpu.plug import plug_in, why_unavailable
 from psyche_p2p.common.errors import ExitCode, ResourceError
+from psyche_p2p.model.spec.placement import Placement, estimate_ram_bytes, estimate_transfer_s
 from psyche_p2p.model.spec.schema import count_parameters
 
 _FREE_BYTES = 24 * 10**9
@@ -42,10 +46,19 @@ _BUSY = (
 )
 """Model, optimizer, LoRA rank, and the least share by a GPU's samples in each step."""
 _FUSED_GAIN = 1.5
+_OFFLOADED = (
+    ("8B", 6, 16, None),
+    ("32B", 12, 32, None),
+    ("70B", 12, 64, None),
+    ("32B", 24, 32, 0.65),
+)
+"""Model, the gigabytes of the card and of the host, and the least share of time in kernels."""
+_TAKEN_BYTES = 10**9
+"""What a card's driver and desktop take of its GiB."""
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench gpu memory --check")
-@click.argument("part", type=click.Choice(("memory", "busy", "compile")))
+@click.argument("part", type=click.Choice(("memory", "offload", "busy", "compile")))
 @click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON.")
 @check_option
 def bench(part: str, as_json: bool, check: bool) -> ExitCode:
@@ -54,6 +67,8 @@ def bench(part: str, as_json: bool, check: bool) -> ExitCode:
             figures = _compile(Path(name))
         elif part == "memory":
             figures = _plan(_plug_in(), Path(name))
+        elif part == "offload":
+            figures = _offload(_plug_in(), Path(name))
         else:
             figures = _busy(_plug_in(), Path(name))
         return print_figures(f"gpu.{part}", figures, as_json, check)
@@ -107,6 +122,39 @@ def _plan(meter: Meter, folder: Path) -> Iterator[Figure]:
             how += ", checkpointed"
         yield Figure(f"{case}.peak", peak / 1e9, how, most=_FREE_BYTES / 1e9)
         yield Figure(f"{case}.plan", state.estimate_memory(size) / peak, "times that", 1.0, 1.2)
+        del state
+        gc.collect()
+
+
+def _offload(meter: Meter, folder: Path) -> Iterator[Figure]:
+    from lab.gpu import trace
+    from psyche_p2p.model.nn.precision import Precision
+
+    for name, card_gb, host_gb, least_busy in _OFFLOADED:
+        meter.capacity_bytes = (card_gb << 30) - _TAKEN_BYTES
+        config = trace.make_run(name, "adamw", _RANK)
+        state = trace.open_traced(config, folder, host_gb * 10**9)
+        assert state.base is not None, "a LoRA run"
+        placement = Placement(state.base.form, state.micro_batch)
+        case = f"{name}.{card_gb}GB"
+        free_gb = meter.capacity_bytes / 1e9
+        how = (
+            f"GB (computed) in {state.base.form.precision.value}, micro-batch {state.micro_batch}, "
+            f"{state.count_offloaded_layers()} layers offloaded"
+        )
+        # Running out of memory raises, and so does a smaller micro-batch than the planned one.
+        traced = trace.trace_round(state, meter, state.micro_batch)
+        yield Figure(f"{case}.peak", traced.peak_bytes / 1e9, how, most=free_gb)
+        exact = trace.trace_round(replace(state, micro_batch=1), meter, 1, 1, Precision.FLOAT32)
+        yield Figure(f"{case}.audit", exact.peak_bytes / 1e9, "GB (computed), fp32", most=free_gb)
+        ram_gb = estimate_ram_bytes(config, placement) / 1e9
+        yield Figure(f"{case}.ram", ram_gb, "GB (computed)", most=host_gb)
+        busy = traced.passes_s / traced.seconds
+        yield Figure(f"{case}.busy", busy, "(computed)", least_busy or -math.inf)
+        # The plan of `run create` predicts the slowdown from this estimate.
+        waiting_s = state.micro_batch * estimate_transfer_s(config, placement)
+        ratio = (traced.passes_s + waiting_s) / traced.seconds
+        yield Figure(f"{case}.planned_time", ratio, "times the traced", 0.85, 1.15)
         del state
         gc.collect()
 
