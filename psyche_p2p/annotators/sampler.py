@@ -30,6 +30,10 @@ from psyche_p2p.model.nn.transformer import Transformer
 Ids = npt.NDArray[np.int64]
 _WINDOWS = 1 << 18
 """The number of places in a round's table at which a token's noise can begin."""
+_STATIC_DEVICES = ("cuda", "mps")
+"""The devices with a static cache. A CPU would lose more by attending to its empty places."""
+_STATIC_LAYERS = frozenset({"full_attention", "sliding_attention"})
+"""The layers whose state is keys and values. A model with others keeps transformers' own choice."""
 
 
 @dataclass(frozen=True)
@@ -74,6 +78,8 @@ class Prompt:
     tokens: Ids
     max_new_tokens: int
     count: int = 1
+    first_rollout: int = 0
+    """The number of the first of these rollouts among all of the sample's, for their noise."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +105,8 @@ class Sampler(Protocol):
 class CachedSampler:
     """Batched generation with transformers' KV cache, on the modules of the model in training.
 
-    A prompt is computed once for all its rollouts, and a finished rollout leaves the batch.
+    A prompt is computed once for all its rollouts, and a finished rollout leaves the batch. On a
+    GPU the cache is static: a dynamic one is copied for every token.
     """
 
     def __init__(self, model: Transformer) -> None:
@@ -119,11 +126,12 @@ class CachedSampler:
         windows = [
             decoding.noise.locate(prompt.sample, rollout, prompt.max_new_tokens)
             for prompt in prompts
-            for rollout in range(prompt.count)
+            for rollout in range(prompt.first_rollout, prompt.first_rollout + prompt.count)
         ]
         rollouts: list[list[int]] = [[] for _ in windows]
         feed_bt, mask_bt = (part_bt.to(device) for part_bt in _pad_left(prompts))
-        cache = None
+        length = feed_bt.shape[1] + max(prompt.max_new_tokens for prompt in prompts)
+        cache = _open_cache(decoder.config, length, device)
         live = list(range(len(windows)))  # the rollouts that have not ended
         # The cache row that each live rollout continues. At first, a prompt's rollouts share a row.
         rows = [row for row, prompt in enumerate(prompts) for _ in range(prompt.count)]
@@ -157,6 +165,25 @@ class CachedSampler:
             rows = list(range(len(live)))
             feed_bt = torch.tensor(tokens, device=device)[:, None]
             mask_bt = torch.cat([mask_bt, torch.ones_like(feed_bt)], dim=1)
+
+
+def _open_cache(config: Any, length: int, device: torch.device) -> Any:
+    """Return a static cache for `length` tokens, or None to let the model make a dynamic one."""
+    from transformers import StaticCache  # takes seconds
+
+    layers = getattr(config, "layer_types", None) or ()
+    if device.type not in _STATIC_DEVICES or not _STATIC_LAYERS.issuperset(layers):
+        return None
+    is_autocast = torch.is_autocast_enabled(device.type)
+    dtype = torch.get_autocast_dtype(device.type) if is_autocast else torch.float32
+
+    class CastingCache(StaticCache):
+        """Norms and rotary embeddings give fp32 keys, which attention would cast at each token."""
+
+        def update(self, keys: Tensor, values: Tensor, *args: Any, **kwargs: Any) -> Any:
+            return super().update(keys.to(dtype), values.to(dtype), *args, **kwargs)
+
+    return CastingCache(config=config, max_cache_len=length)
 
 
 def _pad_left(prompts: Sequence[Prompt]) -> tuple[Tensor, Tensor]:

@@ -6,7 +6,7 @@ import math
 import time
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -30,6 +30,7 @@ from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.model.checkpoint.offload import load_on_base
 from psyche_p2p.model.checkpoint.pretrained import take_first_layers, with_first_layers
 from psyche_p2p.model.checkpoint.reader import Checkpoint
+from psyche_p2p.model.nn.hf_decoder import import_transformers
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.precision import best_precision
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
@@ -43,6 +44,7 @@ from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.objective import make_objective
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.runs.progress import Progress
+from psyche_p2p.training.batches import ASSUMED_SAMPLING
 from psyche_p2p.training.devices.memory import (
     choose_placement,
     choose_recomputation,
@@ -53,7 +55,7 @@ from psyche_p2p.training.ipc.messages import Apply, Evaluate, Save, Train
 from psyche_p2p.training.ipc.rounds import open_means
 from psyche_p2p.training.options import TrainingOptions
 from psyche_p2p.training.rollouts import measure_groups, sample_groups, show_rollouts
-from psyche_p2p.training.scoring import Scorer
+from psyche_p2p.training.scoring import RolloutGroup, Scorer
 from psyche_p2p.training.state import TrainingState, make_replica
 from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire import AttestedBlob
@@ -156,25 +158,38 @@ def measure_model(
     part = _shorten(config, _count_measured_layers(config, device))
     with _default_threads(), TemporaryDirectory(prefix="psyche-measure-") as scratch:
         open_state = partial(_open_state, samples, base, device, Path(scratch), scorer)
+        sampling_s = None
         # A model cut to its first layers writes nonsense, so the rewards are tried on the whole
         # model.
         if scorer is not None and part != config:
             progress.on_step("trying the rewards")
             try:
-                progress.on_message("\n".join(_try_rewards(open_state(config))))
+                sampling_s = _try_rewards(open_state(config), progress)
             except ResourceError as error:
                 progress.on_message(f"the rewards were not tried: {error.cause}")
         progress.on_step("measuring the model's speed")
         state, load_s = _time(lambda: open_state(part))
         if scorer is not None and part == config:
-            progress.on_message("\n".join(_try_rewards(state)))
-        return _measure(state, config.model, load_s, Path(scratch))
+            sampling_s = _try_rewards(state, progress)
+        measured = _measure(state, config.model, load_s, Path(scratch))
+    if scorer is None:
+        return measured
+    if sampling_s is None:
+        sampling_s = ASSUMED_SAMPLING * measured.sample_s
+    return replace(measured, sample_s=measured.sample_s + sampling_s, evaluate_s=sampling_s)
 
 
-def _try_rewards(state: TrainingState) -> Iterator[str]:
-    """Describe the rewards of the first prompts; raise ConfigError if they are unusable."""
+def _try_rewards(state: TrainingState, progress: Progress) -> float:
+    """Show the rewards of the first prompts, and return the seconds to sample a prompt's group."""
     samples_bt = state.samples.train_samples(BatchInterval(0, _TRIED_PROMPTS))
-    groups = sample_groups(state, samples_bt, 0, 0, state.precision, state.micro_batch)
+    import_transformers()  # or the sampler would, while it is timed
+    groups, all_s = _time(lambda: sample_groups(state, samples_bt, 0, 0, state.precision))
+    progress.on_message("\n".join(_describe_rewards(state, groups)))
+    return all_s / len(groups)
+
+
+def _describe_rewards(state: TrainingState, groups: Sequence[RolloutGroup]) -> Iterator[str]:
+    """Describe the rewards of some groups; raise ConfigError if they are unusable."""
     assert state.scorer is not None, "it has sampled"
     for group in groups:
         if group.failure:
@@ -240,10 +255,8 @@ def _measure(state: TrainingState, whole: ModelConfig, load_s: float, scratch: P
     """Time the model of `state`, and extrapolate to the `whole` one of which it may be a part."""
     part = state.config.model
     trainer = Trainer(state, lambda _: None)
-    rounds: list[_RoundTimes] = []
-    while len(rounds) < _MAX_ROUNDS and sum(map(sum, rounds)) < _ENOUGH_S:
-        rounds.append(_time_round(trainer, state, len(rounds)))
-    best = _RoundTimes(*map(min, zip(*rounds, strict=True)))  # each part's shortest time
+    time_parts = _time_rounds if state.scorer is None else _time_without_sampling
+    best = time_parts(trainer, state)
     step_s = trainer.measure().step_s if state.config.optimizer.traits.has_local_steps else 0.0
     _, save_s = _time(lambda: trainer.save(Save(str(scratch / "checkpoint"))))
     measured = Measurement(
@@ -267,6 +280,25 @@ def _name_device(device: torch.device) -> str:
         return str(device)
     threads = torch.get_num_threads()
     return "1 CPU thread" if threads == 1 else f"{threads} CPU threads"
+
+
+def _time_rounds(trainer: Trainer, state: TrainingState) -> _RoundTimes:
+    """Return the shortest time of each part in a few rounds."""
+    rounds: list[_RoundTimes] = []
+    while len(rounds) < _MAX_ROUNDS and sum(map(sum, rounds)) < _ENOUGH_S:
+        rounds.append(_time_round(trainer, state, len(rounds)))
+    return _RoundTimes(*map(min, zip(*rounds, strict=True)))
+
+
+def _time_without_sampling(trainer: Trainer, state: TrainingState) -> _RoundTimes:
+    """Time the parts of a GRPO round besides its sampling, which the reward trial has timed."""
+    config = state.config
+    assumed_s = config.data.sequence_length / trainer.measure().tokens_per_s
+    # An update is as large for rollouts of one token.
+    objective = config.objective.model_copy(update={"max_completion_length": 1})
+    short = replace(state, config=config.model_copy(update={"objective": objective}), micro_batch=1)
+    times = _time_round(Trainer(short, lambda _: None), short, 0)
+    return times._replace(sample_s=assumed_s / (1 + ASSUMED_SAMPLING))
 
 
 def _time_round(trainer: Trainer, state: TrainingState, index: int) -> _RoundTimes:

@@ -27,6 +27,7 @@ from psyche_p2p.training.rollouts import (
     HELDOUT_ROUND,
     collect_rollouts,
     evaluate_groups,
+    invent_rollouts,
     make_batch,
     measure_groups,
     rehearse,
@@ -36,6 +37,9 @@ from psyche_p2p.training.rollouts import (
 from psyche_p2p.training.scoring import RolloutGroup
 from psyche_p2p.training.state import TrainingState
 from psyche_p2p.training.targets_io import add_targets
+
+ASSUMED_SAMPLING = 1.0
+"""The time to sample rollouts, as a multiple of their gradient's, until a round has measured it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,9 +117,13 @@ class BatchMaker:
         return ()
 
     def make_trial(self, count: int, index: int = 0) -> Batch:
-        """Return `count` copies of one training sample, to time or to test the device with."""
+        """Return `count` copies of one training sample, to test the device with."""
         sample = self._state.read_batch(BatchInterval(index, index + 1))
         return Batch(sample.objective, sample.tokens_bt[:1].repeat(count, 1))
+
+    def make_timed(self, count: int) -> tuple[Batch, float]:
+        """Return a batch to time the device with, and the assigned samples that take as long."""
+        return self.make_trial(count), count
 
     def evaluate(
         self,
@@ -168,7 +176,12 @@ class RolloutBatchMaker(BatchMaker):
 
     def make_trial(self, count: int, index: int = 0) -> Batch:  # noqa: ARG002
         """Return the rollouts of `count` copies of the run's first prompt, with made-up rewards."""
-        return rehearse(self._state, count, self._gradients.precision, self._gradients.micro_batch)
+        return rehearse(self._state, count, self._gradients.precision)
+
+    def make_timed(self, count: int) -> tuple[Batch, float]:
+        """Return made-up rollouts. Sampling one group takes nearly as long as sampling a round."""
+        prompts = 2 * count / self._state.config.objective.num_generations
+        return invent_rollouts(self._state, count), prompts / (1 + ASSUMED_SAMPLING)
 
     def evaluate(
         self,
@@ -179,15 +192,7 @@ class RolloutBatchMaker(BatchMaker):
         return evaluate_groups(self._sample(samples_bt, first, HELDOUT_ROUND), self._state)
 
     def _sample(self, prompts_bt: Samples, first: int, round_index: int) -> list[RolloutGroup]:
-        state = self._state
-        gradients = self._gradients
-
-        def attempt() -> list[RolloutGroup]:
-            return sample_groups(
-                state, prompts_bt, first, round_index, gradients.precision, gradients.micro_batch
-            )
-
-        return gradients.fit_memory(state.replica.rounds, attempt)
+        return sample_groups(self._state, prompts_bt, first, round_index, self._gradients.precision)
 
     def _count_skipped(self, failure: str) -> None:
         self._skipped_groups += 1

@@ -13,6 +13,8 @@ Shape suffixes: b sample, t position, g rollout of a group, n token, d hidden, v
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
+from itertools import groupby
 from statistics import fmean
 
 import numpy as np
@@ -23,22 +25,26 @@ from psyche_p2p.annotators.sampler import Decoding, Ids, Noise, Prompt
 from psyche_p2p.blobs.rollouts import Rollouts
 from psyche_p2p.common.errors import LocalError
 from psyche_p2p.common.ids import BatchInterval
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.data.prepare.prompts import PromptRow, decode_prompt
 from psyche_p2p.data.samples import Samples
 from psyche_p2p.model.nn.loss import split_tokens
 from psyche_p2p.model.nn.precision import Precision, emulate_if_slow
-from psyche_p2p.model.spec.memory import POSITIONS_AT_ONCE
+from psyche_p2p.model.spec.memory import POSITIONS_AT_ONCE, estimate_rollout_bytes
 from psyche_p2p.objectives.evaluation import TierLoss
 from psyche_p2p.objectives.grpo import count_positions, pack_documents, weigh_rollouts
 from psyche_p2p.objectives.objective import Batch
+from psyche_p2p.training.devices.memory import (
+    count_fitting_rollouts,
+    is_out_of_memory,
+    return_freed_memory,
+)
 from psyche_p2p.training.ipc.messages import Generated
 from psyche_p2p.training.scoring import RolloutGroup
 from psyche_p2p.training.state import TrainingState
 
 HELDOUT_ROUND = 1 << 63
 """Held-out prompts always get the noise of this round, so that evaluations are comparable."""
-_ROLLOUTS_PER_SAMPLE = 16
-"""The number of rollouts whose KV caches take about as much memory as one sample's activations."""
 # A deficit is the size of a negative margin, in nats.
 _MAX_DEFICIT = 1.0
 """The limit on the deficit of any one token, in nats."""
@@ -48,6 +54,7 @@ _SPARE_DEFICIT = 0.5
 """The constant part of the limit on the sum of all deficits, in nats."""
 _SHOWN_CHARACTERS = 400
 _NO_TOKENS = np.empty(0, np.int64)
+_log = get_logger(__name__)
 
 
 def sample_groups(
@@ -56,27 +63,76 @@ def sample_groups(
     first: int,
     round_index: int,
     precision: Precision,
-    micro_batch: int,
 ) -> list[RolloutGroup]:
     """Sample and score a group of rollouts for each prompt, at the working weights."""
     assert state.scorer is not None, "only GRPO has rollouts"
     state.scorer.load_tokenizer(state.read_tokenizer_files())
     rows = _read_rows(state, samples_bt)
-    rollouts = _sample(state, rows, first, round_index, precision, micro_batch)
+    rollouts = _sample(state, rows, first, round_index, precision)
     return [state.scorer.score(*pair) for pair in zip(rows, rollouts, strict=True)]
 
 
-def rehearse(state: TrainingState, count: int, precision: Precision, micro_batch: int) -> Batch:
+def sample_in_batches(
+    state: TrainingState, prompts: Sequence[Prompt], decoding: Decoding, precision: Precision
+) -> list[Ids]:
+    """Return the rollouts of each prompt in turn, sampled in batches that the free memory holds.
+
+    A batch that does not fit after all is halved. A rollout's noise is its own, so its tokens do
+    not depend on its batch.
+    """
+    if not prompts:
+        return []
+    length = max(len(prompt.tokens) + prompt.max_new_tokens for prompt in prompts)
+    rollout_bytes = estimate_rollout_bytes(state.config.model, length, precision.dtype.itemsize)
+    at_once = count_fitting_rollouts(rollout_bytes, state.device)
+    wanted = [(at, number) for at, prompt in enumerate(prompts) for number in range(prompt.count)]
+    rollouts: list[Ids] = []
+    while len(rollouts) < len(wanted):
+        batch = wanted[len(rollouts) :][:at_once]
+        try:
+            with emulate_if_slow(precision.dtype, state.device), precision.autocast(state.device):
+                rollouts += state.sampler.sample(_select_rollouts(prompts, batch), decoding)
+            continue
+        except RuntimeError as error:
+            if len(batch) == 1 or not is_out_of_memory(error):
+                raise
+        # Outside the handler: its traceback holds the failed attempt's cache.
+        return_freed_memory(state.device)
+        at_once = (len(batch) + 1) // 2
+        _log.warning("out of memory; sampling fewer rollouts at once", rollouts=at_once)
+    return rollouts
+
+
+def _select_rollouts(prompts: Sequence[Prompt], batch: Sequence[tuple[int, int]]) -> list[Prompt]:
+    """Return the prompts of consecutive rollouts, each given by its prompt's place and number."""
+    selected = []
+    for at, pairs in groupby(batch, key=lambda pair: pair[0]):
+        numbers = [number for _, number in pairs]
+        selected.append(replace(prompts[at], first_rollout=numbers[0], count=len(numbers)))
+    return selected
+
+
+def rehearse(state: TrainingState, count: int, precision: Precision) -> Batch:
     """Return the rollouts of `count` copies of the run's first prompt, with made-up rewards."""
     rows = _read_rows(state, state.samples.train_samples(BatchInterval(0, 1))) * count
     # The noise does not matter in a trial, so use that of sample 0 onwards in round 0.
-    rollouts = _sample(state, rows, 0, 0, precision, micro_batch)
+    rollouts = _sample(state, rows, 0, 0, precision)
     rewards_g = np.zeros(len(rollouts[0]), np.float32)
     if rows[0] is not None:
         rewards_g[1::2] = 1  # equal rewards would leave nothing to train on
     return make_batch(
         state, [RolloutGroup(*pair, rewards_g) for pair in zip(rows, rollouts, strict=True)]
     )
+
+
+def invent_rollouts(state: TrainingState, count: int) -> Batch:
+    """Return `count` pairs of made-up rollouts of the greatest length, to time a gradient with."""
+    (row,) = _read_rows(state, state.samples.train_samples(BatchInterval(0, 1)))
+    prompt = np.zeros(1, np.int64) if row is None else row.tokens
+    rollout = np.resize(prompt, state.config.objective.max_completion_length)
+    rewards_bg = np.tile(np.arange(2, dtype=np.float32), (count, 1))
+    batch = weigh_rollouts(state.config, [prompt] * count, [rollout] * 2 * count, rewards_bg)
+    return batch.to(state.device)
 
 
 def make_batch(state: TrainingState, groups: Sequence[RolloutGroup]) -> Batch:
@@ -229,19 +285,12 @@ def _sample(
     first: int,
     round_index: int,
     precision: Precision,
-    micro_batch: int,
 ) -> list[list[Ids]]:
     """Return the rollouts of each row; those of an unusable one are empty."""
     size = state.config.objective.num_generations
     longest = state.config.objective.max_completion_length
     prompts = [Prompt(at, row.tokens, longest, size) for at, row in enumerate(rows, first) if row]
-    decoding = _make_decoding(state, round_index)
-    rollouts: list[Ids] = []
-    at_once = max(1, _ROLLOUTS_PER_SAMPLE * micro_batch // size)
-    with emulate_if_slow(precision.dtype, state.device), precision.autocast(state.device):
-        for begin in range(0, len(prompts), at_once):
-            rollouts += state.sampler.sample(prompts[begin : begin + at_once], decoding)
-    drawn = iter(rollouts)
+    drawn = iter(sample_in_batches(state, prompts, _make_decoding(state, round_index), precision))
     return [[next(drawn) if row else _NO_TOKENS for _ in range(size)] for row in rows]
 
 

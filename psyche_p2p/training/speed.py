@@ -32,9 +32,12 @@ def measure_speed(
     state: TrainingState, gradients: GradientAccumulator, batches: BatchMaker
 ) -> Measured:
     """Time the gradient of a few samples and one local step, on the working copy."""
+    samples = 0.0  # the assigned samples that the last timed batch stands for
 
     def compute(count: int) -> None:
-        gradients.compute(0, batches.make_trial(count))
+        nonlocal samples
+        batch, samples = batches.make_timed(count)
+        gradients.compute(0, batch)
 
     def step() -> None:
         work = LocalWork(
@@ -48,6 +51,8 @@ def measure_speed(
         wait_for_device(state.device)
 
     count = len(state.devices)  # a sample for each rank
+    if state.count_offloaded_layers():  # each pass reads them, however few samples it has
+        count = gradients.micro_batch
     gpus = [state.device] if state.device.type == "cuda" else []
     with torch.random.fork_rng(gpus):
         seconds = _time(partial(compute, count))  # the first pass allocates and compiles
@@ -60,7 +65,7 @@ def measure_speed(
             count = min(_GROWTH * count, most)
             seconds = _time_fastest(partial(compute, count))
     with torch.no_grad():
-        return Measured(count * state.config.data.sequence_length / seconds, _time_fastest(step))
+        return Measured(samples * state.config.data.sequence_length / seconds, _time_fastest(step))
 
 
 def _time_fastest(action: Callable[[], None]) -> float:

@@ -53,6 +53,7 @@ from psyche_p2p.model.checkpoint.reader import (
     open_checkpoint,
     plan_load,
 )
+from psyche_p2p.model.nn.hf_decoder import import_transformers
 from psyche_p2p.model.nn.precision import (
     Precision,
     best_precision,
@@ -303,6 +304,8 @@ def _open_state(
     if launch is not None and (setup.teacher or scorer):
         cause = "a peer that samples rollouts needs a single device"
         raise ResourceError(cause, "name one with --device, and start a peer for each other")
+    if scorer is not None:  # for the sampler; the run would wait for it in this trainer's round
+        import_transformers()
     set_threads(setup.threads, count_on_cpu(devices))
     trained_config, trained_tier = as_tier(config, tier, setup.helper)
     refuse_tf32(count_parameters(trained_config.model, trained_tier))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 import torch
@@ -117,6 +118,11 @@ def read_hf_config(config: ModelConfig) -> dict[str, Any]:
     if not config.pretrained.config:
         return to_hugging_face(config, UNIVERSAL, "float32")
     return read_pretrained(config)
+
+
+def import_transformers() -> None:
+    """Spend now the seconds that the first `build_hf_model` would spend on imports."""
+    import_module("transformers.modeling_utils")
 
 
 def build_hf_model(config: ModelConfig, width: int, *, has_head: bool) -> Any:

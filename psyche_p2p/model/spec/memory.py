@@ -251,6 +251,20 @@ def _adjust_for_family(values: Values, length: int, attention: int, ffn: int) ->
     return attention, ffn
 
 
+def estimate_rollout_bytes(model: ModelConfig, length: int, value_bytes: int) -> int:
+    """Estimate the memory to sample one rollout: a KV cache of `length` tokens, and its logits.
+
+    `value_bytes` is the size of a number in the compute precision.
+    """
+    shapes = parameter_shapes(without_adapter(model))
+    names = (f"model.layers.{layer}.self_attn.k_proj.weight" for layer in range(model.num_layers))
+    # A layer with a fused projection or a recurrent state counts as if its keys had full width.
+    widths = [shapes[name][0] if name in shapes else model.hidden_size for name in names]
+    # One layer more, for the copy that is made when rollouts leave the batch.
+    cache = 2 * (sum(widths) + max(widths)) * length * value_bytes
+    return cache + model.vocab_size * (FLOAT_BYTES + 2 * value_bytes)
+
+
 def limit_cpu_micro_batch(config: RunConfig, tier: Tier, batch: int) -> int:
     """Return the micro-batch size on a CPU with ample memory, for a batch of this size."""
     fitting = CPU_ACTIVATION_BYTES // estimate_sample_bytes(config, tier)

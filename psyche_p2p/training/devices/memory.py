@@ -51,6 +51,8 @@ _TOKEN_BYTES = 24
 """The bytes per token of a batch while it is read: three int64 copies."""
 _SAMPLE_BYTES = 512
 """The bytes per sample of the lists that hold a batch while it is read."""
+_SAMPLING_SHARE = 0.9
+"""The fraction of a GPU's free memory that sampling uses. A KV cache's size is known exactly."""
 # The options of glibc's mallopt, from <malloc.h>.
 _M_MXFAST = 1
 _M_TRIM_THRESHOLD = -1
@@ -325,6 +327,15 @@ def largest_micro_batch(
     while size > 1 and not fits(size):
         size = (size + 1) // 2
     return size
+
+
+def count_fitting_rollouts(rollout_bytes: int, device: torch.device) -> int:
+    """Return how many rollouts of this size the free memory holds, and at least one."""
+    if device.type != "cpu":
+        # Torch keeps the last pass's activations cached, and the driver counts them as used.
+        torch.get_device_module(device).empty_cache()
+    share = _SAMPLING_SHARE if device.type == "cuda" else 0.5
+    return max(1, int(available_bytes(device) * share) // rollout_bytes)
 
 
 def return_freed_memory(device: torch.device = _CPU) -> None:

@@ -3,20 +3,36 @@
 from __future__ import annotations
 
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 import torch
 
+from psyche_p2p.annotators import sampler as sampling
 from psyche_p2p.annotators.sampler import CachedSampler, Decoding, Noise, Prompt
 from psyche_p2p.common.ids import RunId
-from psyche_p2p.model.nn.transformer import Transformer, initial_model
+from psyche_p2p.config import LoRAConfig
+from psyche_p2p.model.checkpoint.reader import open_checkpoint
+from psyche_p2p.model.nn.lora import adapted_model
+from psyche_p2p.model.nn.transformer import (
+    Transformer,
+    initial_model,
+    initial_state,
+    model_from_state,
+)
 from psyche_p2p.model.spec.packing import mark_begin
 from psyche_p2p.objectives.cross_entropy import as_text
 from psyche_p2p.objectives.gradients import accumulate_gradients
 from psyche_p2p.training.state import open_training_state
 from tests.support.model.configs import tiny_config
-from tests.support.model.pretrained_models import make_pretrained_run
+from tests.support.model.pretrained_models import (
+    FAMILIES,
+    LORA_FAMILIES,
+    UNTIERED_FAMILIES,
+    make_pretrained_run,
+    store_pretrained_model,
+)
 from tests.support.training.teams import make_setup
 
 RUN, CPU = RunId(bytes(32)), torch.device("cpu")
@@ -84,3 +100,31 @@ def test_cached_rollouts_equal_those_of_plain_forward_passes(kind: str, tmp_path
         expected.append(tokens[len(prompt.tokens) :])
     assert [rollout.tolist() for rollout in rollouts] == expected
     assert len({*map(len, expected)}) > 1, "some have left the batch early"
+
+
+@pytest.mark.parametrize("family", [*FAMILIES, *UNTIERED_FAMILIES, *LORA_FAMILIES, "gemma4"])
+def test_static_cache_gives_the_tokens_of_the_dynamic_one(family: str, tmp_path: Path) -> None:
+    store_pretrained_model(tmp_path, family)
+    base = open_checkpoint(tmp_path)
+    if family in FAMILIES or family in UNTIERED_FAMILIES:
+        model = model_from_state(base.config, base.read_state())
+    else:
+        config = base.config.model_copy(update={"lora": LoRAConfig(rank=4), "max_tier": 0})
+        model = adapted_model(config, initial_state(config, 0), base.read_tensor)
+    sampler, vocab_size = CachedSampler(model), model.config.vocab_size
+    decoding = Decoding(Noise(RUN, 3, vocab_size, CPU), range(vocab_size // 16))
+    # Sliding windows have 8 tokens, so one batch begins inside the window and one beyond it.
+    batches = [
+        [Prompt(at, np.arange(1, shortest + 2 * at), 14 - at, count=3) for at in range(2)]
+        for shortest in (3, 11)
+    ]
+
+    def sample() -> list[list[int]]:
+        return [each.tolist() for prompts in batches for each in sampler.sample(prompts, decoding)]
+
+    dynamic = sample()
+    with patch.object(sampling, "_STATIC_DEVICES", ("cpu",)):
+        assert sample() == dynamic
+        cache = sampling._open_cache(sampler._decoder.config, 4, CPU)
+    assert (cache is None) == family.startswith("qwen3_5"), "only recurrent layers have none"
+    assert len({*map(len, dynamic)}) > 1, "some have left the batch early"

@@ -24,6 +24,7 @@ _READ_BACK = {aten._local_scalar_dense, aten.equal, aten.nonzero, aten.masked_se
 _READ_BACK |= {aten.bincount, aten._unique2}
 _INDEXED = {aten.index, aten.index_put, aten.index_put_, aten._index_put_impl_}
 _LOOKUPS = {aten.embedding, aten.gather, aten.index, aten.index_select, aten.scatter_add_}
+_LOOKUPS |= {aten.index_copy_}
 """They touch only a part of their first argument."""
 _NO_KERNEL = {aten.empty_like, aten.new_empty, aten.new_empty_strided, aten._unsafe_view}
 _GPU_ONLY = get_decompositions([aten._fused_rms_norm, aten._fused_rms_norm_backward])
@@ -184,7 +185,11 @@ class Gpu:
         elif name in _ATTENTION_FLOPS:
             flops = _ATTENTION_FLOPS[name] * inputs[0].numel() * inputs[0].shape[2]
         read = inputs[1:] if name in _LOOKUPS else inputs
-        touched = read if name is aten.scatter_add_ else read + outputs
+        touched = read + outputs
+        if name is aten.scatter_add_:
+            touched = read
+        elif name is aten.index_copy_:  # it writes its source, and leaves the rest of a KV cache
+            touched = [*read, read[-1]]
         is_bfloat16 = inputs[0].dtype == torch.bfloat16
         self.meter.launch(sum(map(_count_bytes, touched)), flops, is_bfloat16=is_bfloat16)
 

@@ -62,18 +62,13 @@ _LLAMA3: dict[str, Any] = {
     "rope_parameters": {"rope_type": "llama3", "rope_theta": 5e5, "factor": 8.0}
     | {"low_freq_factor": 1.0, "high_freq_factor": 4.0, "original_max_position_embeddings": 8192},
 }
-_QWEN3_32B: dict[str, Any] = {
-    "model_type": "qwen3",
-    "vocab_size": 151_936,
-    "num_key_value_heads": 8,
-    "head_dim": 128,
-    "tie_word_embeddings": False,
-}
+_QWEN3 = {"model_type": "qwen3", "vocab_size": 151_936, "num_key_value_heads": 8, "head_dim": 128}
 _MODELS: dict[str, tuple[tuple[int, ...], dict[str, Any]]] = {
     "135M": ((576, 1536, 30, 9), {"vocab_size": 49_152, "num_key_value_heads": 3}),
     "1B": ((2048, 8192, 16, 32), _LLAMA3),
+    "4B": ((2560, 9728, 36, 32), _QWEN3),
     "8B": ((4096, 14_336, 32, 32), _LLAMA3 | {"tie_word_embeddings": False}),
-    "32B": ((5120, 25_600, 64, 64), _QWEN3_32B),
+    "32B": ((5120, 25_600, 64, 64), _QWEN3 | {"tie_word_embeddings": False}),
     "70B": ((8192, 28_672, 80, 64), _LLAMA3 | {"tie_word_embeddings": False}),
 }
 """SmolLM2, Llama 3.2, Llama 3.1 and Qwen3."""

@@ -8,16 +8,18 @@ import math
 import re
 import sys
 import textwrap
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
 from unittest.mock import patch
 
+import numpy as np
 import pytest
 import torch
 
+from psyche_p2p.annotators.sampler import Decoding, Ids, Noise, Prompt
 from psyche_p2p.annotators.targets import TeacherTargets
 from psyche_p2p.api import doctor_gpu
 from psyche_p2p.common.errors import PsycheError, ResourceError
@@ -35,6 +37,7 @@ from psyche_p2p.training.audits.precision import measure_rounding
 from psyche_p2p.training.devices import memory
 from psyche_p2p.training.devices.select import find_device_problem
 from psyche_p2p.training.ipc.messages import Evaluate, Generate, Measure, Reexecute, Work
+from psyche_p2p.training.rollouts import sample_in_batches
 from psyche_p2p.training.step import quantize_update
 from tests.support.training.gpu.scenes import (
     DISTILLATION,
@@ -135,6 +138,36 @@ def retry_smaller(stage: Stage) -> None:
     assert [warning.split()[-1] for warning in peer.warnings] == ["2", "1", "checkpointing"]
     meter.capacity_bytes = capacity
     assert measure_difference(peer.trainer, peer.ask(train), usual) < _SAME
+
+
+def sample_in_less_memory(stage: Stage) -> None:
+    """Another program takes memory after the sampler has sized its batch."""
+    state, meter = Peer(stage, built_in("adamw")(stage)).state, stage.meter
+    decoding = Decoding(Noise(state.run_id, 0, state.config.model.vocab_size, state.device))
+    prompts = [Prompt(at, np.arange(1, 4 + at), 3, count=5) for at in range(2)]
+    sizes: list[int] = []
+    honest = state.sampler.sample
+
+    def count(batch: Sequence[Prompt], decoding: Decoding) -> list[Ids]:
+        sizes.append(sum(prompt.count for prompt in batch))
+        return honest(batch, decoding)
+
+    def sample() -> list[list[int]]:
+        sizes.clear()
+        with patch.object(state.sampler, "sample", count):
+            rollouts = sample_in_batches(state, prompts, decoding, Precision.FLOAT32)
+        return [rollout.tolist() for rollout in rollouts]
+
+    usual = sample()
+    assert sizes == [10], "the training micro-batch of 2 plays no part"
+    meter.reset_peak()
+    sample()
+    meter.capacity_bytes = (meter.held_bytes + meter.peak_bytes) // 2
+    with patch.object(memory, "available_bytes", lambda _: 10**9):
+        assert sample() == usual
+    assert sizes[:2] == [10, 5]
+    assert sample() == usual
+    assert sizes[0] < 10
 
 
 def publish_no_nan(stage: Stage) -> None:
@@ -365,6 +398,7 @@ FAULTS: dict[str, Callable[[Stage], None]] = {
     "shrinking-memory": survive_shrinking_memory,
     "shortage-in-a-pause": survive_shortage_in_a_pause,
     "retry-smaller": retry_smaller,
+    "smaller-cache": sample_in_less_memory,
     "nan": publish_no_nan,
     "full-device": refuse_a_full_device,
     "no-bf16": train_without_bf16,

@@ -3,13 +3,15 @@
     tools/bench gpu memory --check
     tools/bench gpu offload --check
     tools/bench gpu busy --check
+    tools/bench gpu sampling --check
     tools/bench gpu compile --check
 
 `memory` holds a trainer's plan against the peak of its tensors on the simulated GPU. `offload`
 trains models in NF4 on cards that cannot hold them, and confirms an audit there. `busy` is the
 share of a round in forward and backward passes, for three such GPUs on a gigabit LAN: eager kernels
 at assumed speeds, and the host's work as measured on one thread here. It leaves out audits and
-snapshots. `compile` runs torch.compile's Inductor on this CPU, and audits it eagerly.
+snapshots. `sampling` is the time for 128 GRPO rollouts of 512 tokens at 4B. `compile` runs
+torch.compile's Inductor on this CPU, and audits it eagerly.
 """
 
 from __future__ import annotations
@@ -46,6 +48,7 @@ _BUSY = (
 )
 """Model, optimizer, LoRA rank, and the least share by a GPU's samples in each step."""
 _FUSED_GAIN = 1.5
+_ROLLOUTS, _NEW_TOKENS, _MAX_SAMPLING_S = 128, 512, 25.0
 _OFFLOADED = (
     ("8B", 6, 16, None),
     ("32B", 12, 32, None),
@@ -58,7 +61,7 @@ _TAKEN_BYTES = 10**9
 
 
 @click.command(help=__doc__, epilog="Example: tools/bench gpu memory --check")
-@click.argument("part", type=click.Choice(("memory", "offload", "busy", "compile")))
+@click.argument("part", type=click.Choice(("memory", "offload", "busy", "sampling", "compile")))
 @click.option("--json", "as_json", is_flag=True, help="Print each figure as a line of JSON.")
 @check_option
 def bench(part: str, as_json: bool, check: bool) -> ExitCode:
@@ -69,6 +72,8 @@ def bench(part: str, as_json: bool, check: bool) -> ExitCode:
             figures = _plan(_plug_in(), Path(name))
         elif part == "offload":
             figures = _offload(_plug_in(), Path(name))
+        elif part == "sampling":
+            figures = _sample(_plug_in(), Path(name))
         else:
             figures = _busy(_plug_in(), Path(name))
         return print_figures(f"gpu.{part}", figures, as_json, check)
@@ -157,6 +162,17 @@ def _offload(meter: Meter, folder: Path) -> Iterator[Figure]:
         yield Figure(f"{case}.planned_time", ratio, "times the traced", 0.85, 1.15)
         del state
         gc.collect()
+
+
+def _sample(meter: Meter, folder: Path) -> Iterator[Figure]:
+    from lab.gpu import trace
+    from lab.gpu.sampling import trace_sampling
+
+    state = trace.open_traced(trace.make_run("4B", "adamw", _RANK), folder)
+    traced = trace_sampling(state, meter, _ROLLOUTS, _NEW_TOKENS)
+    yield Figure("4B.time", traced.seconds, "s (computed)", most=_MAX_SAMPLING_S)
+    yield Figure("4B.batches", traced.batches)
+    yield Figure("4B.peak", traced.peak_bytes / 1e9, "GB (computed)")
 
 
 def _busy(meter: Meter, folder: Path) -> Iterator[Figure]:
