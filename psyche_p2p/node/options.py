@@ -31,6 +31,7 @@ from psyche_p2p.wire.messages import InviteCode
 RUN_FILE = "run.toml"
 CHECKPOINT_FOLDER = "checkpoint"
 SNAPSHOT_FILE = "snapshot.blob"
+SPEED_FILE = "speed.json"
 TOKENS_FOLDER = "tokens"
 BASE_FOLDER = "base"
 # The result that a peer leaves there.

@@ -46,7 +46,14 @@ from psyche_p2p.model.spec.memory import BF16_BYTES, FLOAT_BYTES
 from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import TokenizerFiles, describe_tokenizer_files
-from psyche_p2p.node.options import BASE_FOLDER, CHECKPOINT_FOLDER, RUN_FILE, TOKENS_FOLDER
+from psyche_p2p.node.jobs.speed import record_created_speed
+from psyche_p2p.node.options import (
+    BASE_FOLDER,
+    CHECKPOINT_FOLDER,
+    RUN_FILE,
+    SPEED_FILE,
+    TOKENS_FOLDER,
+)
 from psyche_p2p.node.run_directory import (
     link_beside,
     make_run_folder,
@@ -64,7 +71,7 @@ from psyche_p2p.runs.lora_defaults import (
     supports_lora,
     with_quantization,
 )
-from psyche_p2p.runs.measure import measure_loss, measure_model
+from psyche_p2p.runs.measure import Measurement, measure_loss, measure_model
 from psyche_p2p.runs.origins import Origin, open_source
 from psyche_p2p.runs.plan import Planner
 from psyche_p2p.runs.progress import SILENT, Progress
@@ -72,7 +79,9 @@ from psyche_p2p.runs.request import QUANTIZATION_KEY, Dataset, Request
 from psyche_p2p.runs.rewards import REWARD_FILE
 from psyche_p2p.runs.summary import RunEstimates, summarize
 from psyche_p2p.training.devices.memory import available_bytes
+from psyche_p2p.training.devices.select import choose_device
 from psyche_p2p.training.ipc.formats import require_possible_size
+from psyche_p2p.training.ipc.messages import Measured
 from psyche_p2p.training.scoring import open_scorer
 
 _MANIFEST = "manifest.txt"
@@ -152,6 +161,7 @@ def make_run(request: Request, progress: Progress = SILENT) -> CreatedRun:
             stack.enter_context(directory)
         progress.on_step("writing the run")
         config, param_root = _write_weights(request, config, base, checkpoint)
+        _write_speed(request.out, config, summary.measured)
         run_file = _write_files(request, config, samples)
     return CreatedRun(config, run_file, param_root, samples.manifest.digest, summary)
 
@@ -334,6 +344,12 @@ def _pin_tokenizer_files(config: RunConfig, tokenizer_files: TokenizerFiles) -> 
     return config.model_copy(update={"model": model})
 
 
+def _write_speed(out: Path, config: RunConfig, measured: Measurement) -> None:
+    """Spare this machine's peer a measurement of its own."""
+    speed = Measured(config.data.sequence_length / measured.sample_s, measured.step_s)
+    record_created_speed(out, str(choose_device("auto")), speed)
+
+
 def _write_files(request: Request, config: RunConfig, samples: SampleSource) -> Path:
     """Write the small files and then the run file, which marks a complete run; return its path."""
     write_atomically(request.out / _MANIFEST, encode_manifest(samples.manifest))
@@ -370,8 +386,8 @@ def _open_directory(out: Path, *, is_resumed: bool) -> Iterator[None]:
 
 
 def _remove_written(out: Path) -> None:
-    """Remove what `_write_weights` and `_write_files` have written."""
+    """Remove what `_write_weights`, `_write_speed` and `_write_files` have written."""
     shutil.rmtree(out / CHECKPOINT_FOLDER, ignore_errors=True)
-    for name in (RUN_FILE, REWARD_FILE, _MANIFEST, BASE_FOLDER):
+    for name in (RUN_FILE, REWARD_FILE, _MANIFEST, SPEED_FILE, BASE_FOLDER):
         with suppress(OSError):  # the first error is the one to report
             (out / name).unlink()

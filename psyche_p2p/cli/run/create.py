@@ -165,6 +165,7 @@ def create(as_json: bool, **options: Any) -> None:
     OUT contains:
       run.toml      the values that differ from the defaults, with the data pinned by hash
       manifest.txt  the data manifest
+      speed.json    this machine's speed, which its peer starts with
       checkpoint/   the initial weights (not with --lora-rank)
       tokens/       the tokenized dataset (with --data)
       base          a link to MODEL (with --lora-rank)

@@ -1,8 +1,14 @@
-"""The trainer's speed: benchmarked once, updated by every round, and kept across restarts."""
+"""The trainer's speed: measured once, updated by every round, and kept across restarts.
+
+The machine that ran `run create` starts with the speed measured there. Any other times a sample
+before it joins. That is quicker than its first rounds would be with a cautious share, and a machine
+that is too slow for the run never holds one up.
+"""
 
 from __future__ import annotations
 
 import json
+import socket
 from collections import deque
 from dataclasses import asdict
 from pathlib import Path
@@ -13,6 +19,7 @@ from psyche_p2p.common.files import write_atomically
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.member.inputs import Speed
 from psyche_p2p.node.jobs.trainer_client import TrainerClient, TrainerFailed, TrainerLost
+from psyche_p2p.node.options import RUN_FILE, SPEED_FILE
 from psyche_p2p.training.ipc.messages import Measure, Measured, Ready, Setup
 
 _WINDOW = 3
@@ -22,11 +29,17 @@ _LARGEST = (1 << 32) - 1
 _log = get_logger(__name__)
 
 
+def record_created_speed(folder: Path, device: str, measured: Measured) -> None:
+    """Keep what `run create` has measured in the run's directory, for this machine's peer."""
+    _write_speeds(folder / SPEED_FILE, {_describe_machine(device): _round_speed(measured)})
+
+
 class SpeedRecord:
     """The current speed of one trainer setup, backed by a file with an entry for each setup."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, run_file: Path | None = None) -> None:
         self._path = path
+        self._run_file = run_file
         self._key: str | None = None
         """The setup's entry in the file; None until the trainer is ready."""
         self._stored: dict[str, Speed] = {}
@@ -35,11 +48,11 @@ class SpeedRecord:
         """None while the speed is unknown."""
 
     async def recall_or_measure(self, trainer: TrainerClient, setup: Setup, ready: Ready) -> None:
-        """Take this setup's speed from the file, or benchmark the trainer if it is not there."""
+        """Take this setup's speed from a file, or benchmark the trainer if none has it."""
         self._key = _describe_setup(setup, ready)
         self._stored = _read_speeds(self._path)
-        if self._key in self._stored:
-            self.current = self._stored[self._key]
+        self.current = self._stored.get(self._key) or self._recall_created(setup, ready)
+        if self.current is not None:
             return
         try:
             measured = await trainer.ask(Measure())
@@ -49,6 +62,14 @@ class SpeedRecord:
         assert isinstance(measured, Measured), f"{measured} to Measure"
         speed = self.on_benchmark(measured)
         _log.debug("speed measured", **asdict(speed))
+
+    def _recall_created(self, setup: Setup, ready: Ready) -> Speed | None:
+        """Return the speed that `run create` has measured, if the trainer is set up as it was."""
+        has_limits = setup.tier or setup.helper or setup.threads or setup.max_memory_bytes
+        if has_limits or self._run_file is None or self._run_file.name != RUN_FILE:
+            return None
+        created = _read_speeds(self._run_file.with_name(SPEED_FILE))
+        return created.get(_describe_machine(ready.device))
 
     def on_round(self, measured: Measured) -> Speed:
         """Add the timing of a real round, and return the new estimate."""
@@ -63,11 +84,7 @@ class SpeedRecord:
         return self._adopt(measured)
 
     def _adopt(self, measured: Measured) -> Speed:
-        speed = Speed(
-            # at least 1, because the log takes 0 for unknown
-            tokens_per_s=min(max(1, round(measured.tokens_per_s)), _LARGEST),
-            step_ms=min(round(1000 * measured.step_s), _LARGEST),
-        )
+        speed = _round_speed(measured)
         self.current = speed
         if self._key is None:
             return speed
@@ -78,11 +95,23 @@ class SpeedRecord:
         return speed
 
     def _write(self) -> None:
-        entries = {key: (speed.tokens_per_s, speed.step_ms) for key, speed in self._stored.items()}
         try:
-            write_atomically(self._path, json.dumps(entries).encode())
+            _write_speeds(self._path, self._stored)
         except StorageError as error:
             _log.warning("the measured speed is not saved", cause=str(error))
+
+
+def _round_speed(measured: Measured) -> Speed:
+    return Speed(
+        # at least 1, because the log takes 0 for unknown
+        tokens_per_s=min(max(1, round(measured.tokens_per_s)), _LARGEST),
+        step_ms=min(round(1000 * measured.step_s), _LARGEST),
+    )
+
+
+def _describe_machine(device: str) -> str:
+    """Return the key of the speed in a run's directory, which may be copied to other machines."""
+    return f"{socket.gethostname()}, {device}"
 
 
 def _describe_setup(setup: Setup, ready: Ready) -> str:
@@ -91,6 +120,11 @@ def _describe_setup(setup: Setup, ready: Ready) -> str:
         f"tier {setup.tier}, {ready.device}, {ready.precision}, "
         f"threads {setup.threads}, compile {setup.compile}, helper {setup.helper}"
     )
+
+
+def _write_speeds(path: Path, speeds: dict[str, Speed]) -> None:
+    entries = {key: (speed.tokens_per_s, speed.step_ms) for key, speed in speeds.items()}
+    write_atomically(path, json.dumps(entries).encode())
 
 
 def _read_speeds(path: Path) -> dict[str, Speed]:

@@ -16,6 +16,7 @@ from lab.trainer.audited_run import AuditedRun, Participant
 from lab.trainer.commands import make_train
 
 from psyche_p2p import create_run
+from psyche_p2p.annotators.sampler import CachedSampler
 from psyche_p2p.blobs import BlobError, read_layout
 from psyche_p2p.blobs.layout import seal_blob
 from psyche_p2p.blobs.rollouts import Rollouts, bound_rollouts_bytes, decode_rollouts
@@ -345,6 +346,22 @@ def test_samples_that_are_no_prompts_are_skipped_alike_by_trainer_and_auditor(
         assert run.audit(0, trained.commitment.blob_hash).outcome == "pass"
     assert trained.metrics["groups_skipped_total"] == 2
     assert run.audit(0, trained.commitment.blob_hash).outcome == "fail", "they were prompts"
+
+
+def test_only_the_reward_trial_samples_before_the_first_round(tmp_path: Path, model: Path) -> None:
+    honest = CachedSampler.sample
+    longest: list[int] = []
+
+    def sample(self: CachedSampler, prompts: Any, decoding: Any) -> Any:
+        longest.append(prompts[0].max_new_tokens)
+        return honest(self, prompts, decoding)
+
+    with patch.object(CachedSampler, "sample", sample):
+        config, places = create_grpo_run(tmp_path, model)
+        state = open_training_state(make_setup(tmp_path, config, 0, **places))
+        assert Trainer(state, lambda _: None).measure().tokens_per_s > 0
+    assert [tokens for tokens in longest if tokens > 1] == [config.objective.max_completion_length]
+    assert (tmp_path / "run" / "speed.json").exists()
 
 
 def test_speed_counts_generation(run: AuditedRun) -> None:

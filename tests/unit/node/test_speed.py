@@ -1,4 +1,4 @@
-"""The trainer's speed is benchmarked once, follows real rounds, and survives restarts."""
+"""The trainer's speed is measured once, follows real rounds, and survives restarts."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from psyche_p2p.member.inputs import Speed
-from psyche_p2p.node.jobs.speed import SpeedRecord
+from psyche_p2p.node.jobs.speed import SpeedRecord, record_created_speed
 from psyche_p2p.node.jobs.trainer_client import TrainerLost
 from psyche_p2p.training.ipc.messages import Measure, Measured, Ready, Setup
 from tests.support.training.messages import make_ready
@@ -34,7 +34,7 @@ class Benchmarked:
 def start(
     path: Path, result: Measured | Exception, setup: Setup = SETUP, ready: Ready = READY
 ) -> SpeedRecord:
-    record = SpeedRecord(path)
+    record = SpeedRecord(path, path.with_name("run.toml"))
     trainer: Any = Benchmarked(result)
     asyncio.run(record.recall_or_measure(trainer, setup, ready))
     return record
@@ -70,6 +70,18 @@ def test_damaged_file_is_ignored(tmp_path: Path, old: str, new: str) -> None:
     start(path, Measured(100.0, 0.5))
     path.write_text(path.read_text().replace(old, new))
     assert start(path, Measured(7.0, 0.0)).current == Speed(7, 0)
+
+
+def test_speed_of_run_create_serves_only_its_machine_and_settings(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    record_created_speed(tmp_path, READY.device, Measured(100.0, 0.5))
+    own = Measured(7.0, 0.0)
+    assert start(tmp_path / "same", own).current == Speed(100, 500)
+    assert start(tmp_path / "threads", own, replace(SETUP, threads=1)).current == Speed(7, 0)
+    assert start(tmp_path / "gpu", own, SETUP, replace(READY, device="mps")).current == Speed(7, 0)
+    monkeypatch.setattr("socket.gethostname", lambda: "another machine")
+    assert start(tmp_path / "copy", own).current == Speed(7, 0)
 
 
 def test_one_disturbed_round_does_not_change_the_speed(tmp_path: Path) -> None:
