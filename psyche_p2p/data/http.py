@@ -49,10 +49,12 @@ _log = get_logger(__name__)
 class MirrorFailed(Exception):
     """A request to a mirror failed. `is_lasting` means that a retry would not help."""
 
-    def __init__(self, reason: str, *, is_lasting: bool) -> None:
+    def __init__(self, reason: str, *, is_lasting: bool, status: int | None = None) -> None:
         super().__init__(reason)
         self.reason = reason
         self.is_lasting = is_lasting
+        self.status = status
+        """The HTTP status, if that is the failure."""
 
 
 class Mirror:
@@ -176,11 +178,17 @@ class Mirrors:
         timeout_s: float = RESPONSE_TIMEOUT_S,
         pause: Callable[[float], None] = time.sleep,
         first: int = 0,
+        *,
+        waits_if_early: bool = False,
     ) -> None:
-        """`first` rotates the addresses, so that peers do not all begin with the same one."""
+        """`first` rotates the addresses, so that peers do not all begin with the same one.
+
+        With `waits_if_early`, retries go on for as long as a mirror answers "425 Too Early".
+        """
         rotated = [addresses[(first + i) % len(addresses)] for i in range(len(addresses))]
         self._records = [_Record(Mirror(address, policy, timeout_s)) for address in rotated]
         self._pause = pause
+        self._waits_if_early = waits_if_early
         self._lock = threading.Lock()
 
     def get_range(self, name: str, start: int, size: int, file_bytes: int, check: Check) -> bytes:
@@ -201,8 +209,9 @@ class Mirrors:
     def _get(self, name: str, what: str, request: Request, check: Check) -> bytes:
         reasons: dict[str, str] = {}
         give_up_s = time.monotonic() + _RETRY_TIMEOUT_S
-        for pause_s in _PAUSES_S:
-            if pause_s:
+        pauses_s = list(_PAUSES_S)
+        while pauses_s:
+            if pause_s := pauses_s.pop(0):
                 self._pause(pause_s)
             for record in self._candidates(name):
                 try:
@@ -210,6 +219,9 @@ class Mirrors:
                 except MirrorFailed as failure:  # noqa: PERF203 - beside a download
                     reasons[record.mirror.address] = failure.reason
                     self._note_failure(record, name, what, failure)
+                    if self._waits_if_early and failure.status == http.client.TOO_EARLY:
+                        give_up_s = time.monotonic() + _RETRY_TIMEOUT_S
+                        pauses_s = list(_PAUSES_S[1:])
             if not self._candidates(name) or time.monotonic() > give_up_s:
                 break
         raise self._exhausted_error(name, what, reasons)
@@ -404,7 +416,8 @@ def _redirected(url: str, response: _Response) -> str:
     target = response.header("Location")
     if not 300 <= response.status < 400 or not target:
         is_lasting = 400 <= response.status < 500 and response.status not in _RETRYABLE_STATUSES
-        raise MirrorFailed(f"status {response.status}", is_lasting=is_lasting)
+        reason = f"status {response.status}"
+        raise MirrorFailed(reason, is_lasting=is_lasting, status=response.status)
     target = urljoin(url, target)
     # A redirect may leave plain HTTP for TLS, but never the other way.
     schemes = ("https",) if urlsplit(url).scheme == "https" else ("http", "https")

@@ -208,7 +208,9 @@ class _Loader:
             if folder is None:
                 folder = Path(tempfile.mkdtemp(prefix="psyche-data-"))
                 cleanup.callback(shutil.rmtree, folder, ignore_errors=True)
-            mirrors = Mirrors(urls, policy, first=os.getpid())  # peers begin with different ones
+            first = os.getpid()  # peers begin with different mirrors
+            is_from_peers = urls == self.downloads.peers
+            mirrors = Mirrors(urls, policy, first=first, waits_if_early=is_from_peers)
             cleanup.callback(mirrors.close)
             manifest, tokens = open_remote_tokens(folder, mirrors, place, self.vocab_size)
             # From here on the connections and a temporary directory live as long as the tokens.

@@ -78,6 +78,8 @@ async def sync_log(services: RunServices) -> SyncedLog:
     directory = services.directory
     others = OtherPeers(served, client, directory)
     replay = ReplayObserver()
+    if folder.read_permit() and not folder.log.exists():
+        _invite_before_founding(services)
     ready = await services.run.model.wait_until_loaded(served)
     commitments = CommitmentFile(folder.commitments)
     wal = open_wal(folder.wal, run_id(config))
@@ -112,6 +114,14 @@ async def sync_log(services: RunServices) -> SyncedLog:
     is_returning = is_founder or has_run_here or has_taken_part(services.local.peer_id, state)
     is_compared = bool(contacts) and not others.silent
     return SyncedLog(state, replay.history, log, wal, commitments, ready, is_returning, is_compared)
+
+
+def _invite_before_founding(services: RunServices) -> None:
+    """Publish the invite code now, so that friends load their models while this peer loads its."""
+    # The log has no block yet, so there is no revocation or ban to catch up with.
+    services.endpoint.gatekeeper.is_synced = True
+    awaited = services.run.config.members.init_min_members - 1
+    services.advertiser.publish_invite_code(None, awaited)
 
 
 async def _open_log(services: RunServices, others: OtherPeers) -> BlockLog:

@@ -60,6 +60,7 @@ class Advertiser:
         self._options = connection.run.options
         self._endpoint = endpoint
         self._record = record
+        self._has_published = False
         self._block: TrustedBlock | None = None
         self._awaited = 0
         """With `_block`, the arguments of the last invite code, for when an address changes."""
@@ -88,7 +89,7 @@ class Advertiser:
                 await self._network.discovery.revise(run_id(self._config), self._record)
             if self._record.addresses != former.addresses:
                 _log.debug("this peer's addresses changed", to=", ".join(self._record.addresses))
-                if self._block is not None:
+                if self._has_published:
                     self.publish_invite_code(self._block, self._awaited)
 
     def warn_if_unreachable(self) -> None:
@@ -101,11 +102,13 @@ class Advertiser:
                 "--announce PUBLIC_IP, or name a peer that can be dialed with --bootstrap"
             )
 
-    def publish_invite_code(self, block: TrustedBlock, awaited: int = 0) -> None:
+    def publish_invite_code(self, block: TrustedBlock | None, awaited: int = 0) -> None:
         """Publish the run's invite code. Only the terminal gets one that holds an invitation.
 
         A new invitation admits the `awaited` peers that round 0 still needs, and at least one.
+        `block` is None before the genesis, which joiners verify by the founder's signature.
         """
+        self._has_published = True
         self._block = block
         self._awaited = awaited
         location = self._network.locate()

@@ -49,6 +49,18 @@ def test_run_waits_for_three_trainers_and_then_survives_its_founder(world: World
     world.expect_one_root()
 
 
+def test_friend_loads_its_model_while_the_founder_does(world: World) -> None:
+    founder = start_on_template(world, "run.toml", "members.init_min_members=2")
+    friend = world.add()
+    founder.device.start_s = friend.device.start_s = 120
+    code = world.until(lambda: find_printed_code(founder))
+    assert not list_geneses(founder)
+    world.join(friend, code)
+    world.until_round(0)
+    assert world.now_s < 150
+    assert set(world.rounds[0].trainers) == {founder.id, friend.id}
+
+
 def test_open_run_invites_anew_when_an_awaited_trainer_vanishes(world: World) -> None:
     changes = ("members.init_min_members=3", "members.open=true", "rounds.warmup_s=10")
     founder = start_on_template(world, "run.toml", *changes)

@@ -48,7 +48,7 @@ from psyche_p2p.net.transport.auth import (
     MemberTrust,
     PassGate,
 )
-from psyche_p2p.net.transport.protocol import NotHeld
+from psyche_p2p.net.transport.protocol import Busy, NotHeld
 from psyche_p2p.node.joining.admission import Gatekeeper, make_pass
 from psyche_p2p.node.joining.knock import Doorman
 from psyche_p2p.node.reporting import report_losses
@@ -79,6 +79,8 @@ class ServedRun:
         self.height = Height(0)
         self.history = RunHistory()
         """The run's history as this peer has observed it."""
+        self.is_loading = False
+        """True while the trainer opens the model and the data, which are served only after that."""
         self.manifest: bytes | None = None
         """The encoded manifest of the local training data; None until a trainer has loaded it."""
         self.data: DataServer | None = None
@@ -106,6 +108,8 @@ class ServedRun:
         return self.manifest or b""
 
     def read_data(self, name: str, start: int) -> bytes:
+        if self.is_loading:
+            raise Busy("this peer is still loading the model")
         server = self.base if self.base is not None and name in self.base else self.data
         if server is not None:
             with suppress(DataError, StorageError):  # their messages name local paths

@@ -3,6 +3,10 @@
 The trainer's HTTP reader already verifies content, fails over between mirrors and bans those that
 send bad data. The proxy therefore presents each of a few peers as one mirror URL, and forwards
 requests over gRPC. The URLs contain a secret that only the trainer is given.
+
+An invite code is out before its founder has loaded the model and serves files. Until then the proxy
+answers "425 Too Early" for the founder, and the trainer waits. It waits so for no other peer: two
+joiners would wait for each other.
 """
 
 from __future__ import annotations
@@ -22,12 +26,13 @@ from urllib.parse import unquote
 from typing_extensions import Self
 
 from psyche_p2p.common.errors import PsycheError, Unavailable
-from psyche_p2p.common.ids import RunId
+from psyche_p2p.common.ids import PeerId, RunId
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.data.http import RESPONSE_TIMEOUT_S
 from psyche_p2p.data.serving import PIECE_BYTES
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.net.transport.protocol import Busy
 
 FindContacts: TypeAlias = Callable[[], Awaitable[Sequence[Contact]]]
 _PEERS = 4
@@ -38,6 +43,10 @@ _MAX_READ_AHEAD = 6
 _QUICK_S = 2.0
 """Seconds within which a response counts as fast: a tenth of the trainer's timeout."""
 _log = get_logger(__name__)
+
+
+class _FounderBusy(Unavailable):
+    """The run's founder will serve its files later."""
 
 
 class _Part(NamedTuple):
@@ -51,9 +60,11 @@ class _Part(NamedTuple):
 class DataMirror:
     """The proxy, as an async context manager. Requests wait until peers are known."""
 
-    def __init__(self, run_id: RunId, sizes: Mapping[str, int]) -> None:
+    def __init__(self, run_id: RunId, founder: PeerId, sizes: Mapping[str, int]) -> None:
         """`sizes` has the size in bytes of each large file, by name. Only these get read-ahead."""
         self._run_id = run_id
+        self._founder = founder
+        self._has_waited = False
         self._sizes = sizes
         self._secret = secrets.token_urlsafe(16)
         self._opened = asyncio.Event()
@@ -133,7 +144,8 @@ class DataMirror:
         """
         assert self._upstream is not None, "`_fetch` waits for `open`"
         client, find_contacts = self._upstream
-        contacts = await find_contacts()
+        # The founder comes first, since all others may be joiners that have no files yet.
+        contacts = sorted(await find_contacts(), key=lambda contact: contact.peer != self._founder)
         clock = asyncio.get_running_loop().time
         source = self._sources.setdefault(part.number, contacts[int(part.number) % len(contacts)])
         began_s = clock()
@@ -144,10 +156,18 @@ class DataMirror:
             self._read_ahead = 1
             if isinstance(error, asyncio.CancelledError):
                 raise
+            if isinstance(error, Busy) and source.peer == self._founder:
+                return self._wait_for_founder(error)
             return error
         is_quick = clock() - began_s < _QUICK_S
         self._read_ahead = min(self._read_ahead + 1, _MAX_READ_AHEAD) if is_quick else 1
         return data
+
+    def _wait_for_founder(self, error: Busy) -> _FounderBusy:
+        if not self._has_waited:
+            self._has_waited = True
+            _log.info("waiting for the run's founder to serve its files", cause=error.cause)
+        return _FounderBusy(error.cause)
 
 
 class _Server(ThreadingHTTPServer):
@@ -170,6 +190,9 @@ class _Handler(BaseHTTPRequestHandler):
         start = int(wanted[1]) if wanted else 0
         try:
             data = self.fetch(unquote(self.path), start)
+        except _FounderBusy:
+            self.send_error(HTTPStatus.TOO_EARLY)
+            return
         except (PsycheError, ValueError) as error:  # the trainer retries, or tries another mirror
             self.log_message("%s", error)
             self.send_error(HTTPStatus.SERVICE_UNAVAILABLE)

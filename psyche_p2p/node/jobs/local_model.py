@@ -85,6 +85,7 @@ class LocalModel:
         """Wait for the trainer's `Ready` and its speed, and serve its files; None on a witness."""
         if self.trainer is None:
             return None
+        served.is_loading = True
         footprint = self.footprint
         steps = (
             ("downloading the base model", footprint.base_bytes, self.folder.base),
@@ -96,6 +97,7 @@ class LocalModel:
         finally:
             await cancel_all(showing)
         self._serve_files(served, ready)
+        served.is_loading = False
         require_checkpoint(self.config, ready)
         await self.speed.recall_or_measure(self.trainer, self.setup, ready)
         return ready
@@ -133,13 +135,15 @@ async def load_model(
     if footprint.data_from_peers or footprint.base_from_peers:
         files = (line.split() for line in config.model.lora.files)
         sizes = {name: int(size) for name, size, _ in files}
-        mirror = await stack.enter_async_context(DataMirror(run_id(config), sizes))
+        founder = PeerId(config.run.founder)
+        mirror = await stack.enter_async_context(DataMirror(run_id(config), founder, sizes))
     log_configuration(config, options, is_returning=folder.log.exists())
     setup = make_setup(config, options, folder, peer, footprint, mirror)
     if trainer is not None:
         require_teacher(config, options, peer)
         trainer.set_up(setup)
-    speed = SpeedRecord(folder.speed)
+    # What `run create` has measured says nothing about another trainer program.
+    speed = SpeedRecord(folder.speed, None if options.trainer_command else options.run_file)
     return LocalModel(config, options, folder, footprint, setup, trainer, mirror, speed)
 
 

@@ -55,6 +55,7 @@ def founding(folder: Path, trainers: int, listen: str = "127.0.0.1") -> Iterator
     with running(folder / "home", "start", str(folder), *words) as process:
         address = read_until(process, "bootstrap=").split("bootstrap=")[1].strip()
         code = read_until(process, "this code admits").split()[-1]
+        read_until(process, "the run is founded")
         yield Founder(process, folder / "home", address, code)
 
 

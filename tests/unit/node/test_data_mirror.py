@@ -1,25 +1,28 @@
-"""The data mirror's read-ahead."""
+"""The data mirror's read-ahead, and its wait for the founder."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from psyche_p2p.common.errors import Unavailable
-from psyche_p2p.common.ids import RunId
+from psyche_p2p.common.ids import PeerId, RunId
 from psyche_p2p.data.hosts import HostPolicy
-from psyche_p2p.data.http import Mirror, MirrorFailed
+from psyche_p2p.data.http import Mirror, MirrorFailed, Mirrors
 from psyche_p2p.data.serving import PIECE_BYTES
 from psyche_p2p.net.bulk.client import Contact
+from psyche_p2p.net.transport.protocol import Busy
 from psyche_p2p.node.endpoints.data_mirror import DataMirror
 
 PIECES = 12
 DATA = b"".join(bytes([number]) * PIECE_BYTES for number in range(PIECES))
 LATENCY_S = 0.05
+FOUNDER, FRIEND = PeerId("founder"), PeerId("friend")
 
 
 class FarPeer:
@@ -49,14 +52,14 @@ def fetch_parts(mirror: Mirror, numbers: Sequence[int]) -> bytes:
 
 
 @asynccontextmanager
-async def mirroring(peer: Any) -> AsyncIterator[Mirror]:
-    """Yield the trainer's HTTP mirror for this single peer."""
+async def mirroring(peer: Any, known: Sequence[PeerId] = (FRIEND,)) -> AsyncIterator[Mirror]:
+    """Yield the trainer's first HTTP mirror; `peer` answers for all the known peers."""
 
     async def find_join_endpoints() -> Sequence[Contact]:
-        contact: Any = "the only one"
-        return [contact]
+        contacts: list[Any] = [SimpleNamespace(peer=each) for each in known]
+        return contacts
 
-    async with DataMirror(RunId(bytes(32)), {"model": len(DATA)}) as served:
+    async with DataMirror(RunId(bytes(32)), FOUNDER, {"model": len(DATA)}) as served:
         served.open(peer, find_join_endpoints)
         mirror = Mirror(f"{served.address}0", HostPolicy.trusting(served.address))
         yield mirror
@@ -81,3 +84,30 @@ async def test_failed_prefetch_is_requested_again() -> None:
         peer.served_bytes = len(DATA)
         rest = await asyncio.to_thread(fetch_parts, mirror, range(given, PIECES))
     assert first + rest == DATA
+
+
+class LoadingPeer:
+    """A peer that is busy for far more requests than a download's retries."""
+
+    def __init__(self) -> None:
+        self._refusals = 30
+
+    async def data(self, *_: object) -> bytes:
+        self._refusals -= 1
+        if self._refusals >= 0:
+            raise Busy("this peer is still loading the model")
+        return b"text"
+
+
+async def download_from_loading(known: Sequence[PeerId]) -> bytes:
+    async with mirroring(LoadingPeer(), known) as mirror:
+        policy = HostPolicy.trusting(mirror.address)
+        mirrors = Mirrors([mirror.address], policy, pause=lambda _: None, waits_if_early=True)
+        return await asyncio.to_thread(mirrors.get_file, "manifest.txt", 4, lambda _: None)
+
+
+@pytest.mark.slow
+async def test_download_waits_for_a_loading_founder_and_for_no_other_peer() -> None:
+    assert await download_from_loading([FRIEND, FOUNDER]) == b"text"
+    with pytest.raises(Unavailable, match="no mirror gives"):
+        await download_from_loading([FRIEND])
