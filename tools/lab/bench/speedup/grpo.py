@@ -1,9 +1,10 @@
-"""Train with GRPO on two real peers, then with TRL on one core, and compare the time to a reward.
+"""Train with GRPO on two real peers, then with TRL on one core, and compare the time for 12 rounds.
 
 SmolLM2-135M learns to count down, in answers of 16 tokens. Both sides have the same prompts and
-hyperparameters, and never see a prompt twice. A reward is reached when the mean of three rounds
-reaches it. The peers are timed from `psyche-peer run create`, with the default audits, and TRL from
-its process's start. Each is pinned to a core, so the machine must be idle. It takes ten minutes.
+hyperparameters, and never see a prompt twice. The peers must also reach a reward of 0.8, as the
+mean of three rounds; how soon is largely chance. They are timed from `psyche-peer run create`, with
+the default audits, and TRL from its process's start. Each is pinned to a core, so the machine must
+be idle. It takes ten minutes.
 """
 
 from __future__ import annotations
@@ -40,8 +41,12 @@ from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.nn.transformer import model_from_state
 
 MIN_SPEEDUP, GOAL = 1.6, 0.8
+MAX_FIRST_ROUND = 0.7 * 89 / 37
+"""The most time to the first round's end, as a multiple of TRL's, which stands for the machine's
+speed. It is 0.7 of what commit 06e6bf00 took: 89 s where TRL took 37.
+"""
 _PROMPTS, _GROUP, _TOKENS, _LENGTH, _RATE = 4, 8, 16, 64, 1e-3
-_ROUNDS, _QUICK_ROUNDS, _WINDOW = 16, 4, 3
+_ROUNDS, _TIMED_ROUNDS, _QUICK_ROUNDS, _WINDOW = 16, 12, 4, 3
 _ROWS = [
     {"prompt": f"{words} {start},", "start": start}
     for words in ("Count down:", "Backwards:", "Countdown:")
@@ -113,6 +118,7 @@ def _summarize(began_s: float, curve: Sequence[Sequence[float]]) -> Result:
         "last_reward": means[-1],
         "round_s": (times_s[-1] - times_s[0]) / (len(curve) - 1),
         "first_round_s": times_s[0] - began_s,
+        "timed_rounds_s": times_s[:_TIMED_ROUNDS][-1] - began_s,
         "goal_rounds": math.inf if last is None else last + 1,
         "goal_s": math.inf if last is None else times_s[last] - began_s,
     }
@@ -156,7 +162,11 @@ def grpo(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) 
         generation = remember(folder, "generation", lambda: compare_generation(trial.base))
     figures = [Figure(f"{side}.{key}", sides[side][key]) for side in sides for key in sides[side]]
     figures.append(Figure("generation", generation["speedup"], least=1))
+    peers, trl = sides["peers"], sides["trl"]
+    first_round = peers["first_round_s"] / trl["first_round_s"]
+    figures.append(Figure("first_round", first_round, "times TRL's", most=MAX_FIRST_ROUND))
     if not quick:
-        speedup = sides["trl"]["goal_s"] / sides["peers"]["goal_s"]
+        figures.append(Figure("rounds_to_goal", peers["goal_rounds"], most=_ROUNDS))
+        speedup = trl["timed_rounds_s"] / peers["timed_rounds_s"]
         figures.append(Figure("speedup", speedup, least=MIN_SPEEDUP))
     return print_figures("speedup.grpo", figures, as_json, check)
