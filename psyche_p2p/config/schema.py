@@ -282,6 +282,8 @@ class PretrainedConfig(ConfigSection):
 
     name: Annotated[str, Field(pattern=r"^([A-Za-z0-9][A-Za-z0-9._-]{0,95}(/|$)){0,2}$")] = ""
     """The model's name on the Hugging Face hub. Empty if it was loaded from a local directory."""
+    revision: Annotated[str, Field(pattern=r"^([0-9a-f]{40})?$")] = ""
+    """The commit on the hub from which a LoRA base model is downloaded. If empty, `main`."""
     config: Annotated[str, Field(max_length=1 << 16), AfterValidator(_require_printable)] = ""
     """The allowlisted keys of the model's config.json, as JSON. Every checkpoint has them."""
     tensors: Annotated[tuple[TensorLine, ...], Field(strict=False, max_length=8192)] = ()

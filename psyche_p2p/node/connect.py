@@ -29,6 +29,7 @@ from psyche_p2p.net.network import Network
 from psyche_p2p.net.tasks import end_tasks
 from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.blocks.stopped_run import resolve_run_file
+from psyche_p2p.node.cached_base import link_cached_base
 from psyche_p2p.node.consent import Prompt, count_pending_bytes, list_terms, obtain_consent
 from psyche_p2p.node.following import Following, read_following, write_following
 from psyche_p2p.node.founding import (
@@ -320,6 +321,7 @@ async def _prepare_run(
     folder = local.home.run_folder(run_id(config))
     write_options(folder, options)
     await asyncio.to_thread(inherit_downloads, local.home, config)
+    link_cached_base(footprint.cached_base, folder.base)
     if options.follows and not folder.consent.exists():  # joined unasked, so within the limits
         await asyncio.to_thread(release_unasked_runs, local.home, folder)
         following = read_following(local.home)
@@ -332,7 +334,7 @@ async def _prepare_run(
             limit_to_disk, footprint.store_bytes, folder.store, reserved_bytes
         )
         options = replace(options, store_bytes=store_bytes)
-    model = await load_model(stack, config, options, folder, local.peer_id, trainer)
+    model = await load_model(stack, config, options, footprint, folder, local.peer_id, trainer)
     return LocalRun(config, options, folder, model)
 
 

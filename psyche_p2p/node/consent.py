@@ -15,6 +15,7 @@ from psyche_p2p.common.text import round_off, show_some
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.data.load import list_places
 from psyche_p2p.model.spec.schema import count_parameters
+from psyche_p2p.node.cached_base import CachedBase, find_cached_base
 from psyche_p2p.node.following import DOWNLOAD_BASE, DOWNLOAD_DATA, Following, read_following
 from psyche_p2p.node.footprint import Footprint, compute_footprint
 from psyche_p2p.node.founding import Lineage, is_announced, locate_owner_key
@@ -81,9 +82,9 @@ async def obtain_consent(
     The run's directory is created only then, and records the answer. The operator is asked again
     only if other options add a host, a download or a local directory to the footprint. A run file,
     or a run that this home's owner key has signed, is the operator's own choice, and needs no
-    confirmation unless it contacts a web server. A follower is not asked about a run within its
-    agreed limits. Any other peer is not asked about the owner's successor of an accepted run, if
-    the successor takes no more than that run did.
+    confirmation unless it contacts a web server or reads the Hugging Face cache. A follower is not
+    asked about a run within its agreed limits. Any other peer is not asked about the owner's
+    successor of an accepted run, if the successor takes no more than that run did.
 
     Args:
         prompt: None if the peer has no terminal.
@@ -92,8 +93,8 @@ async def obtain_consent(
         ConfigError: The operator declined, or cannot be asked and did not give --yes.
         StorageError: The downloads do not fit on the disk.
     """
-    footprint = compute_footprint(config, options)
     home = Home(options.home)
+    footprint = compute_footprint(config, options, await _look_in_cache(config, options, home))
     folder = home.locate_run(run_id(config))
     _require_free_space(config, options, footprint, folder)
     needed = Consent.of(config, options, footprint)
@@ -105,7 +106,9 @@ async def obtain_consent(
     following = read_following(home) if options.follows else None
     is_signed_here = is_announced(config) and locate_owner_key(config, home, None) is not None
     is_own = options.run_file is not None or is_signed_here
-    must_ask = not is_own or options.follows or bool(footprint.hosts.public)
+    must_ask = (
+        not is_own or options.follows or bool(footprint.hosts.public or footprint.cached_base)
+    )
     other_way = "raise --limits" if options.follows else "add --yes"
     # The first case that applies decides: an owner that is newly followed, this run's own consent,
     # a follower's limits, or the consent to a run that this one continues.
@@ -135,6 +138,28 @@ async def obtain_consent(
     if consent != accepted:
         write_record(home.run_folder(run_id(config)).consent, consent)
     return footprint
+
+
+async def _look_in_cache(config: RunConfig, options: PeerOptions, home: Home) -> CachedBase | None:
+    """Find the run's base model in the Hugging Face cache, if this peer needs and may use it.
+
+    A run that is joined on an earlier consent gets the cache only if that consent names the model.
+    Otherwise an unattended peer would stop to ask, which would also show what it has cached.
+    """
+    if options.is_witness or options.base or not config.model.lora.rank:
+        return None
+    following = read_following(home) if options.follows else None
+    agreed = [consent.terms for consent in _list_earlier_consents(home, config)]
+    if following is not None and following.owner == config.run.owner:
+        agreed = [frozenset(following.terms)]
+    term = _name_cache_term(config.model.pretrained.name.rstrip("/"))
+    if agreed and not any(term in terms for terms in agreed):
+        return None
+    return await find_cached_base(config.model, home.locate_run(run_id(config)).base)
+
+
+def _name_cache_term(model: str) -> str:
+    return f"read {model} in the Hugging Face cache"
 
 
 def _is_named(config: RunConfig, options: PeerOptions) -> bool:
@@ -202,6 +227,11 @@ def describe_footprint(
             f"reads:    {shown} in {options.data_dir}, if they have the run's hash; "
             "this peer's updates can reveal their content"
         )
+    if (cached := footprint.cached_base) is not None:
+        yield (
+            f"reads:    {cached.name} in your Hugging Face cache, which has the run's hashes; "
+            "if that model is private, decline: this peer's updates can reveal it"
+        )
     served = []
     if footprint.serves_data:
         served.append("the data")
@@ -242,6 +272,8 @@ def list_terms(options: PeerOptions, footprint: Footprint) -> frozenset[str]:
         terms.append(DOWNLOAD_DATA)
     if footprint.base_bytes:
         terms.append(DOWNLOAD_BASE)
+    if footprint.cached_base is not None:
+        terms.append(_name_cache_term(footprint.cached_base.name))
     if footprint.local_patterns and options.data_dir is not None:
         terms.append(f"read {str(options.data_dir.resolve())!r}")
     return frozenset(terms)

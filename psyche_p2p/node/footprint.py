@@ -31,6 +31,7 @@ from psyche_p2p.model.spec.placement import (
 )
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import bundled_files
+from psyche_p2p.node.cached_base import CachedBase
 from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_update_bytes
 
@@ -67,6 +68,8 @@ class Footprint:
     base_url: str | None = None
     """The directory of the base model on the hub; None if the hub is not contacted."""
     base_from_peers: bool = False
+    cached_base: CachedBase | None = None
+    """The files of the base model that are read from the operator's Hugging Face cache."""
     weights_bytes: int = 0
     """The weights and optimizer moments, which a joining peer downloads from other peers."""
     checkpoint_bytes: int = 0
@@ -85,8 +88,10 @@ class Footprint:
         return self.data_bytes + base_bytes + self.store_bytes + self.checkpoint_bytes
 
 
-def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
-    """Compute the footprint of a run on a peer with these options.
+def compute_footprint(
+    config: RunConfig, options: PeerOptions, cached_base: CachedBase | None = None
+) -> Footprint:
+    """Compute the footprint of a run on a peer with these options, and this cached base model.
 
     Raises:
         ConfigError: The run does not pin its data.
@@ -107,12 +112,15 @@ def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
     name = model.pretrained.name.rstrip("/")
     base_url = None
     if needs_base and name and options.hub:
-        base_url = f"{options.hub}/{name}/resolve/main/"
-    if needs_base and not (base_url or data.serve_to_peers):
+        base_url = f"{options.hub}/{name}/resolve/{model.pretrained.revision or 'main'}/"
+    if needs_base and not (cached_base or base_url or data.serve_to_peers):
         raise ModelError(
             "this run trains LoRA adapters, and neither its peers nor a hub provide the base model",
             "give the model's directory with --base",
         )
+    cached_pins = () if cached_base is None else cached_base.pins
+    missing = [pin for pin in model.lora.files + model.pretrained.files if pin not in cached_pins]
+    is_downloaded = needs_base and cached_base is None
     urls = [url for place in places for url in place.mirrors]
     if base_url is not None:
         urls.append(base_url)
@@ -125,16 +133,17 @@ def compute_footprint(config: RunConfig, options: PeerOptions) -> Footprint:
         local_patterns=tuple(pattern for place in local for pattern in place.files),
         data_bytes=sum(place.size_bytes for place in downloaded),
         data_from_peers=data_from_peers,
-        base_bytes=_sum_sizes(model.lora.files + model.pretrained.files) if needs_base else 0,
+        base_bytes=_sum_sizes(missing) if needs_base else 0,
         quantized_bytes=count_quantized_bytes(model),
         base_url=base_url,
         base_from_peers=needs_base and data.serve_to_peers,
+        cached_base=cached_base,
         weights_bytes=count_state_bytes(config, options.tier),
         checkpoint_bytes=kept_weights_bytes + tokenizers_bytes,
         memory_bytes=_estimate_memory(config, options, options.tier),
         # No run can have the operator's own files served: that takes --share-data or --share-base.
         serves_data=data.serve_to_peers and (data_from_peers or options.share_data),
-        serves_base=data.serve_to_peers and has_lora and (needs_base or options.share_base),
+        serves_base=data.serve_to_peers and has_lora and (is_downloaded or options.share_base),
     )
 
 

@@ -34,6 +34,7 @@ from psyche_p2p.data.prepare.preparation import PREPARE_CHECKPOINT
 from psyche_p2p.data.samples import SampleSource
 from psyche_p2p.model.checkpoint.peft import is_adapter
 from psyche_p2p.model.checkpoint.pretrained import (
+    find_revision,
     require_same_loss,
     sort_ffn_by_importance,
     take_first_layers,
@@ -190,7 +191,8 @@ def _open_pretrained(request: Request, progress: Progress) -> Checkpoint | None:
     base = open_checkpoint(folder)
     _require_memory(base, has_lora=request.lora_rank is not None)
     name = "" if Path(source).expanduser().is_dir() else source
-    pretrained = base.config.pretrained.model_copy(update={"name": name})
+    revision = find_revision(folder) if name else ""
+    pretrained = base.config.pretrained.model_copy(update={"name": name, "revision": revision})
     # A peer that trains a sub-model adds nothing to a pretrained model. So the model has tiers only
     # if the owner asks for them, or if it has a learned gate, which is defined by a tier.
     changes = {"pretrained": pretrained, "max_tier": base.config.learned_gate_tier}

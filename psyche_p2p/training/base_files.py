@@ -2,7 +2,8 @@
 
 Only pinned files are requested, and only their pinned number of bytes. The hub's client library is
 not used: it would send the operator's token, follow any redirect and write outside the run's
-directory. So a gated model comes from peers, or from the operator's --base.
+directory. So a gated model comes from the operator's cache or --base, or from peers. A file that
+the node has linked from the cache (`node/cached_base.py`) is not downloaded.
 
 The configuration pins one hash per file. So a file is fetched from one peer for as long as that
 peer serves it, is verified once complete, and on a mismatch is fetched again from the next peer.
@@ -55,11 +56,12 @@ def download_base(folder: Path, model: ModelConfig, url: str, allowed_hosts: Seq
             for line in model.lora.files:
                 _download_file(folder, line, hub, _HUB_PIECE_BYTES)
         except (DataError, Unavailable) as error:
+            pinned = model.pretrained.revision
+            wanted = model.pretrained.name + (f" --revision {pinned}" if pinned else "")
             raise ModelError(
                 f"cannot download the base model: {error.cause}",
-                f"get it with `hf download {model.pretrained.name}`, and name it with --base",
+                f"get it with `hf download {wanted}`, which uses your token, and start again",
             ) from error
-        _write_file_index(folder, model)
         for line in model.pretrained.files:
             with suppress(DataError, Unavailable):  # training works without the tokenizer
                 _download_file(folder, line, hub, _HUB_PIECE_BYTES)
@@ -80,7 +82,6 @@ def fetch_base(
                 _log.warning("no peer serves the base model yet; give a local copy with --base")
             pause(pause_s)
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
-    _write_file_index(folder, model)
     for line in model.pretrained.files:  # training works without the tokenizer
         files.fetch(line)
 
@@ -160,7 +161,7 @@ def _download_file(folder: Path, line: str, source: Mirrors, piece_bytes: int) -
         raise storage_error("cannot keep what was fetched in", partial, error) from error
 
 
-def _write_file_index(folder: Path, model: ModelConfig) -> None:
+def write_file_index(folder: Path, model: ModelConfig) -> None:
     """Write the index of a model in several files, which the run does not pin."""
     names = (line.split()[0] for line in model.lora.files)
     files = [name for name in names if name != CONFIG_FILE]

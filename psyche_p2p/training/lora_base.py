@@ -21,7 +21,7 @@ from psyche_p2p.model.nn.transformer import Transformer, initial_state
 from psyche_p2p.model.spec.lora import BaseForm, without_adapter
 from psyche_p2p.model.spec.schema import describe_schema_difference, model_schema
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
-from psyche_p2p.training.base_files import download_base, fetch_base
+from psyche_p2p.training.base_files import download_base, fetch_base, write_file_index
 from psyche_p2p.training.devices.memory import choose_placement, return_freed_memory
 from psyche_p2p.training.ipc.messages import Setup
 
@@ -69,7 +69,10 @@ def _require_declared_model(model: ModelConfig, base: Checkpoint) -> None:
 
 
 def _find_base(model: ModelConfig, setup: Setup) -> Checkpoint:
-    """Open the operator's copy of the base model, or else download one into the run's directory."""
+    """Open the operator's copy of the base model, or else complete the one in the run's directory.
+
+    The node has linked what the Hugging Face cache holds. The rest comes from the hub, then peers.
+    """
     if setup.base:
         return open_base(model, locate_base(setup.base))
     folder = Path(setup.base_dir)
@@ -85,11 +88,10 @@ def _find_base(model: ModelConfig, setup: Setup) -> Checkpoint:
         except ModelError as error:
             if not setup.base_peers:
                 raise
-            _log.warning("downloading the base model from the run's peers", cause=error.cause)
-        else:
-            return open_base(model, folder)
+            _log.warning("downloading the base model from the run's peers", cause=str(error))
     if setup.base_peers:
         fetch_base(folder, model, setup.base_peers)
+    write_file_index(folder, model)
     return open_base(model, folder)
 
 

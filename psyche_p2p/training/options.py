@@ -86,11 +86,11 @@ class TrainingOptions:
     """Compile the decoder layers with torch.compile. If that fails, they run eagerly."""
     base: Annotated[str, Flag(metavar="MODEL")] = ""
     """The base model of a LoRA run: its directory, or its name in the local Hugging Face cache. By
-    default it is downloaded from the hub, or else from the run's peers.
+    default it is taken from that cache, or else from the hub, or else from the run's peers.
     """
     share_base: Annotated[bool, Flag()] = False
-    """Serve the LoRA base model in --base to machines that may join, if the run has
-    data.serve_to_peers.
+    """Serve the LoRA base model in --base or in the Hugging Face cache to machines that may join,
+    if the run has data.serve_to_peers.
     """
     reward: Annotated[Path | None, Flag(metavar="FILE")] = None
     """The Python file with the function `reward`, for a GRPO run that pins one by its hash. It runs

@@ -10,6 +10,7 @@ Shape suffixes: b sample, t token, f FFN neuron.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -77,6 +78,12 @@ def find_model(source: str) -> Path:
         with suppress(LocalEntryNotFoundError, ValueError):  # fall back to the local cache
             return Path(snapshot_download(source, allow_patterns=files, local_files_only=True))
         raise _explain_missing(source, error) from error
+
+
+def find_revision(folder: Path) -> str:
+    """Return the hub's commit of a model in the Hugging Face cache; empty for another directory."""
+    is_snapshot = folder.parent.name == "snapshots" and re.fullmatch("[0-9a-f]{40}", folder.name)
+    return folder.name if is_snapshot else ""
 
 
 def _explain_missing(source: str, error: Exception) -> ModelError:

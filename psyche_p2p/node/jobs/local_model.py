@@ -31,7 +31,7 @@ from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.node.consent import count_missing
 from psyche_p2p.node.endpoints.bulk_endpoint import BulkEndpoint, ServedRun
 from psyche_p2p.node.endpoints.data_mirror import DataMirror
-from psyche_p2p.node.footprint import Footprint, compute_footprint, estimate_node_bytes
+from psyche_p2p.node.footprint import Footprint, estimate_node_bytes
 from psyche_p2p.node.jobs.checkpoints import Checkpoints, TrainedModel
 from psyche_p2p.node.jobs.contributions import Contributions
 from psyche_p2p.node.jobs.evaluation import Evaluator
@@ -124,12 +124,12 @@ async def load_model(
     stack: AsyncExitStack,
     config: RunConfig,
     options: PeerOptions,
+    footprint: Footprint,
     folder: RunFolder,
     peer: PeerId,
     trainer: TrainerClient | None,
 ) -> LocalModel:
-    """Ask the trainer to load the model, without waiting for it."""
-    footprint = compute_footprint(config, options)
+    """Ask the trainer to load the model, within the accepted footprint, without waiting for it."""
     require_room(config, options.tier, options.store_bytes, folder.store)
     mirror = None
     if footprint.data_from_peers or footprint.base_from_peers:

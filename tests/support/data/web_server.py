@@ -20,6 +20,7 @@ class Request:
         self, handler: BaseHTTPRequestHandler, folder: Path, over: threading.Event
     ) -> None:
         self.name = handler.path.lstrip("/")
+        self.headers = handler.headers
         self.over = over
         self._handler = handler
         path = folder / self.name

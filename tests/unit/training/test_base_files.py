@@ -19,7 +19,7 @@ from psyche_p2p.model.checkpoint.peft import ADAPTER_CONFIG
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
-from psyche_p2p.training.base_files import download_base, fetch_base
+from psyche_p2p.training.base_files import download_base, fetch_base, write_file_index
 from psyche_p2p.training.lora_base import open_frozen_base
 from tests.support.data.web_server import Request, WebServer
 from tests.support.model.configs import tiny_config
@@ -115,6 +115,7 @@ def test_model_in_several_files_opens_after_download(tmp_path: Path) -> None:
     finally:
         web.close()
     assert len(lora.files) > 2
+    write_file_index(tmp_path / "base", model)
     assert open_base(model, tmp_path / "base").tensors.keys() == given.tensors.keys()
 
 

@@ -177,10 +177,11 @@ class Machine:
             permitted.private_addresses = (PRIVATE_ADDRESS,) * len(options.allowed_hosts)
             return "y"
 
-        await obtain_consent(config, options, confirm, 0)
+        footprint = await obtain_consent(config, options, confirm, 0)
         directory = Home(self.home).run_folder(run_id(config))
         async with AsyncExitStack() as stack:
-            model = await load_model(stack, config, options, directory, identity(2).peer_id, None)
+            peer = identity(2).peer_id
+            model = await load_model(stack, config, options, footprint, directory, peer, None)
         return model.setup
 
     def attempt(
