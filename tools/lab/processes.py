@@ -113,12 +113,27 @@ def take_peaks(pid: int) -> tuple[int, ...]:
     try:
         peak = _field((folder / "status").read_text(), "VmHWM") * _KIB
         (folder / "clear_refs").write_text("5")  # resets VmHWM
-        below = [
-            child for path in folder.glob("task/*/children") for child in path.read_text().split()
-        ]
+        below = _list_children(folder)
     except OSError:  # it has exited
         return ()
-    return (peak, *(size for child in below for size in take_peaks(int(child))))
+    return (peak, *(size for child in below for size in take_peaks(child)))
+
+
+def count_private_bytes(pid: int) -> int:
+    """Return the memory of a process and its descendants that no file on a disk backs."""
+    folder = _PROC / str(pid)
+    try:
+        status = (folder / "status").read_text()
+        below = _list_children(folder)
+    except OSError:  # it has exited
+        return 0
+    own = sum(_field(status, name) for name in ("RssAnon", "RssShmem", "VmSwap")) * _KIB
+    return own + sum(map(count_private_bytes, below))
+
+
+def _list_children(folder: Path) -> list[int]:
+    lists = (path.read_text() for path in folder.glob("task/*/children"))
+    return [int(child) for text in lists for child in text.split()]
 
 
 def _cpu_s(pid: int) -> float:

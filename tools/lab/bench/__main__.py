@@ -23,6 +23,7 @@ BENCHMARKS = {
     "gpu": "Planned memory and utilization of a 24 GB GPU, computed on a simulated one.",
     "home": "Recovery of a few machines from sleep, kills, full disks and floods.",
     "join": "Download speed of 800 MB of weights and momentum for a joining peer.",
+    "large": "Memory and time of every stage with an 8B model in NF4, on two real peers.",
     "sybils": "Held-out loss increase from 100 Sybil identities in an open run.",
     "nat": "Connections, training and recovery across real NAT routers.",
     "pace": "Two real peers against one machine and DDP, at a GPU's pace.",
@@ -55,6 +56,7 @@ _MODULES = {
     "synergy": "training.synergy",
     "home": "home.home",
     "join": "transfer.join",
+    "large": "training.large",
     "restart": "transfer.restart",
 }
 _HARNESSES = {
