@@ -86,7 +86,12 @@ def _list_snapshots(name: str, revision: str) -> list[Path]:
     from huggingface_hub import constants
 
     repository = Path(constants.HF_HUB_CACHE, "--".join(["models", *name.split("/")]))
-    return sorted(repository.glob("snapshots/*"), key=lambda path: (path.name != revision, path))
+    snapshots = repository / "snapshots"
+    try:
+        found = list(snapshots.iterdir()) if snapshots.is_dir() else []
+    except OSError:  # a service's user may be unable to read it
+        return []
+    return sorted(found, key=lambda path: (path.name != revision, path))
 
 
 async def _holds(snapshot: Path, pin: str) -> bool:

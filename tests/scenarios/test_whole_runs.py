@@ -82,16 +82,30 @@ def test_named_teacher_scores_its_students_rollouts(world: World) -> None:
     assert all(student.has_logged("distillation stats") for student in students)
 
 
-def test_lora_on_a_quantized_base(world: World) -> None:
+def test_lora_on_a_quantized_base_that_one_peer_has_cached(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     template = make_pretrained_run(world.folder, "llama", lora=4)
     files: dict[str, Any] = {
         "data_dir": world.folder / "tokens",
         "base": str(world.folder / "known"),
     }
-    trainers = [world.add(**files) for _ in range(3)]
-    changes = {"schedule.learning_rate": 1e-2, "model.lora.quantization": "nf4"}
+    cache = world.folder / "cache"
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(cache))
+    snapshot = cache / "models--acme--known" / "snapshots" / ("0" * 40)
+    shutil.copytree(world.folder / "known", snapshot)
+    (snapshot / "vocab.json").write_text("{}")  # the run does not pin it
+    trainers = [world.add(**files), world.add(**files), world.add(data_dir=files["data_dir"])]
+    changes = {
+        "schedule.learning_rate": 1e-2,
+        "model.lora.quantization": "nf4",
+        "model.pretrained.name": "acme/known",
+    }
     world.start_run(with_changes(_shorten(template), changes))
-    finish(world, trainers)
+    cached = finish(world, trainers)[-1]  # neither a hub nor a peer has offered the model
+    assert (cached.base / "model.safetensors").samefile(snapshot / "model.safetensors")
+    assert (cached.newest / "tokenizer.json").exists()
+    assert not (cached.newest / "vocab.json").exists()
 
 
 def test_joiner_ends_with_a_pretrained_model_that_transformers_loads(world: World) -> None:

@@ -310,6 +310,17 @@ def test_lora_run_of_a_large_model_reads_only_its_first_layers(
     assert "before:" not in result.stdout, "the loss of two layers says nothing"
 
 
+def test_run_pins_the_revision_of_a_hub_model(
+    tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    revision = "1" * 40
+    snapshot = shutil.copytree(model, tmp_path / "snapshots" / revision)
+    monkeypatch.setattr("huggingface_hub.snapshot_download", lambda *_, **__: str(snapshot))
+    chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
+    assert create("acme/model", chats, tmp_path / "run", "--lora-rank", "1").exit_code == 0
+    assert load_run_config(tmp_path / "run" / "run.toml").model.pretrained.revision == revision
+
+
 def test_missing_model_leaves_no_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", True)
     (tmp_path / "a.txt").write_text(TEXT)
