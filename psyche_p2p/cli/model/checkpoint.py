@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any
 
 import click
-from torch import Tensor
 
 from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.cli.options import PATH
@@ -27,11 +26,11 @@ from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import Checkpoint, LoadStrategy, open_checkpoint, plan_load
 from psyche_p2p.model.checkpoint.safetensors import StoredDtype
 from psyche_p2p.model.checkpoint.writer import WriteOptions, stream_checkpoint, write_checkpoint
-from psyche_p2p.model.nn.feed_forward import fold_gate, fold_learned_gate
+from psyche_p2p.model.nn.feed_forward import fold_gate
 from psyche_p2p.model.nn.moe import upcycle
 from psyche_p2p.model.spec.param_root import ParamTree, extend_root
 from psyche_p2p.model.spec.schema import Schema, model_schema, schema_differences, schema_hash
-from psyche_p2p.model.spec.tiers import GATE_SCALAR, UNIVERSAL, merge_prefix, tier_width
+from psyche_p2p.model.spec.tiers import UNIVERSAL, tier_width
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 
 _replace = click.option(
@@ -107,13 +106,9 @@ def merge(sliced: Path, universal: str, out: Path, replace_old: bool) -> None:
         else:
             _require_slice(part, full)
             config = full.config
-            read = partial(_read_with_slice, full, part)
+            read = partial(full.read_with_slice, part=part)
         root = write_merged(out, config, read, full, replace=replace_old, on_progress=relabel)
     _print_written(out, root)
-
-
-def _read_with_slice(full: Checkpoint, part: Checkpoint, name: str) -> Tensor:
-    return merge_prefix({name: full.read_tensor(name)}, {name: part.read_tensor(name)})[name]
 
 
 @checkpoint.command(
@@ -198,22 +193,9 @@ def export(
             plain=True,
             on_progress=relabel,
         )
-        read = partial(_read_without_gates, full, held)
+        read = partial(full.read_without_gates, tier=held)
         root = stream_checkpoint(out, config, read, held, options).param_root
     _print_written(out, root)
-
-
-def _read_without_gates(full: Checkpoint, tier: Tier, name: str) -> Tensor:
-    """Read a tensor, with the suffix gate and the layer's learned scalar folded in."""
-    tensor = full.read_tensor(name, tier)
-    if not name.endswith(".down_proj.weight"):
-        return tensor
-    state = fold_gate({name: tensor.float()}, full.suffix_gate)
-    scalar = name.replace("down_proj.weight", GATE_SCALAR)
-    if scalar in full.tensors:
-        state[scalar] = full.read_tensor(scalar).float()
-    prefix_width = full.config.intermediate_size >> full.config.learned_gate_tier
-    return fold_learned_gate(state, prefix_width)[name]
 
 
 @click.command(epilog="Example: psyche-peer inspect model my-run/model --verify")

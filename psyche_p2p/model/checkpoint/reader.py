@@ -35,7 +35,7 @@ from psyche_p2p.model.checkpoint.safetensors import (
     find_tensors,
     read_tensor,
 )
-from psyche_p2p.model.nn.feed_forward import SuffixGate
+from psyche_p2p.model.nn.feed_forward import SuffixGate, fold_gate, fold_learned_gate
 from psyche_p2p.model.nn.hf_config import (
     CONFIG_FILE,
     StoredConfig,
@@ -47,7 +47,13 @@ from psyche_p2p.model.nn.transformer import Transformer, model_from_state
 from psyche_p2p.model.spec.hf_names import with_canonical_names
 from psyche_p2p.model.spec.param_root import ParamTree
 from psyche_p2p.model.spec.schema import Schema, describe_parameters, model_schema, parameter_shapes
-from psyche_p2p.model.spec.tiers import UNIVERSAL, matformer_prefix_dim, tier_width
+from psyche_p2p.model.spec.tiers import (
+    GATE_SCALAR,
+    UNIVERSAL,
+    matformer_prefix_dim,
+    merge_prefix,
+    tier_width,
+)
 
 _FIRST_GATE = "model.layers.0.mlp.gate_proj.weight"
 _FIRST_SHARED_GATE = "model.layers.0.mlp.shared_experts.gate_proj.weight"
@@ -94,6 +100,22 @@ class Checkpoint:
     def read_tensor(self, name: str, tier: Tier | None = None) -> Tensor:
         """Read one tensor in its stored dtype, at the held tier or sliced to a smaller one."""
         return self._read(name, tier_width(self.config, self.held_tier if tier is None else tier))
+
+    def read_with_slice(self, name: str, part: Checkpoint) -> Tensor:
+        """Read one tensor, overwritten with what a slice of this model holds of it."""
+        return merge_prefix({name: self.read_tensor(name)}, {name: part.read_tensor(name)})[name]
+
+    def read_without_gates(self, name: str, tier: Tier) -> Tensor:
+        """Read one tensor, with the suffix gate and its layer's learned scalar folded in."""
+        tensor = self.read_tensor(name, tier)
+        if not name.endswith(".down_proj.weight"):
+            return tensor
+        state = fold_gate({name: tensor.float()}, self.suffix_gate)
+        scalar = name.replace("down_proj.weight", GATE_SCALAR)
+        if scalar in self.tensors:
+            state[scalar] = self.read_tensor(scalar).float()
+        prefix_width = self.config.intermediate_size >> self.config.learned_gate_tier
+        return fold_learned_gate(state, prefix_width)[name]
 
     def compute_roots(self, model: ModelConfig) -> tuple[ParamRoot, ...]:
         """Compute the parameter root of each stored tier, smallest first.

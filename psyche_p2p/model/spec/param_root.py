@@ -68,7 +68,9 @@ class ParamTree:
         """Hash a checkpoint's tensor of any dtype as float32, without a whole float32 copy."""
         for group, span in self._list_spans(name):
             part = tensor[_locate(name, span)]
-            pieces = part.reshape(-1).split(_UPCAST_VALUES)
+            flat = part.reshape(-1)
+            starts = range(0, len(flat), _UPCAST_VALUES)
+            pieces = (flat[start : start + _UPCAST_VALUES] for start in starts)
             digest = hash_pieces(piece.float().numpy().data.cast("B") for piece in pieces)
             self._groups[group][name] = _digest_leaf(name, span, part.shape, digest)
 

@@ -92,6 +92,16 @@ def test_only_changed_tensors_are_hashed_again() -> None:
         assert digest.call_count == 1
 
 
+def test_stored_tensors_hash_in_pieces_as_their_float32_values() -> None:
+    stored = {name: tensor.bfloat16() for name, tensor in initial_state(CONFIG, 1).items()}
+    whole, in_pieces = ParamTree(CONFIG), ParamTree(CONFIG)
+    whole.update({name: tensor.float() for name, tensor in stored.items()})
+    with mock.patch.object(param_root_module, "_UPCAST_VALUES", 300):
+        for name, tensor in stored.items():
+            in_pieces.update_stored(name, tensor)
+    assert in_pieces.list_roots() == whole.list_roots()
+
+
 def test_leaves_cover_every_weight_once() -> None:
     for name, tensor in initial_state(CONFIG, 1).items():
         spans = [leaf_span(CONFIG, name, Tier(tier)) for tier in (2, 1, 0)]
