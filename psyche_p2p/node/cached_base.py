@@ -65,7 +65,8 @@ def link_cached_base(cached: CachedBase | None, downloads: Path) -> None:
     """
     try:
         for path in downloads.glob("*"):
-            if path.is_symlink():
+            # The cache's own links are relative, and stay if a user has linked a snapshot here.
+            if path.is_symlink() and path.readlink().is_absolute():
                 path.unlink()
         if cached is None:
             return

@@ -42,6 +42,7 @@ from lab.text import read_speeches
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.errors import ExitCode, LocalError
 from psyche_p2p.common.events import Audited
+from psyche_p2p.common.files import FileStamp, stamp_file
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER
@@ -202,11 +203,13 @@ class Trial:
         yield from self._end_stage("round_1")
         # Of two machines the founder decides, so the run waits for it and cannot end meanwhile.
         founder.kill()
+        quantized = self._stamp_quantized()
         self._start_peer(founder, "start", str(self._run))
         self._wait(lambda: bool(founder.tally.phase))
         yield from self._end_stage("restart")
         self._wait(lambda: len(founder.tally.accepted) >= 2)
         yield from self._end_stage("round_2")
+        yield Figure("restart.quantized_again", quantized != self._stamp_quantized(), most=0)
         self._wait(lambda: len(founder.tally.accepted) >= _ROUNDS)
         yield from self._end_stage("round_3")
         self._wait((self._run / ADAPTER_FOLDER).exists)
@@ -261,6 +264,10 @@ class Trial:
     def _start(self, process: Peer, *words: str) -> None:
         process.start((*PSYCHE_PEER, *words))
         self._meter.pids[process.home.name] = process.pid
+
+    def _stamp_quantized(self) -> FileStamp:
+        (path,) = self._founder.home.glob("runs/*/quantized/base.nf4")
+        return stamp_file(path)
 
     def _find_invitation(self) -> str:
         found = _INVITATION.search(self._founder.log_path.read_text(errors="replace"))
