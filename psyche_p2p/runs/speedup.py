@@ -49,6 +49,8 @@ class Prediction:
     """The factor on a round's samples, and with `muloco` on its local steps."""
     round_bytes: int
     """The bytes that each machine sends in a round. It receives as many."""
+    round_s: float
+    """The duration of a round."""
 
 
 def parse_machines(text: str) -> tuple[float, ...]:
@@ -143,7 +145,8 @@ def predict_speedup(
             break
         growth += 1
     rounds = config.run.total_tokens / (batch * config.data.sequence_length)
-    together_s = rounds / growth * estimate_s(bits, growth)[1]
+    _, round_s = estimate_s(bits, growth)
+    together_s = rounds / growth * round_s
     # Machines that take local steps need more tokens than one machine to reach the same loss.
     if rules.has_local_steps:
         machines = sum(speeds) / max(speeds)
@@ -151,4 +154,4 @@ def predict_speedup(
     alone_s = estimate_work_s(config, measured, (1,), batch) * speeds[0] / max(speeds)
     speedup = (overhead_s + rounds * alone_s) / (overhead_s + together_s)
     round_bytes = estimate_round_bytes(config, len(speeds), bits)
-    return Prediction(speeds, link_mbit, speedup, bits, growth, round_bytes)
+    return Prediction(speeds, link_mbit, speedup, bits, growth, round_bytes, round_s)

@@ -19,7 +19,7 @@ from psyche_p2p.model.spec.memory import FLOAT_BYTES, estimate_replay_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.footprint import estimate_peer_bytes
-from psyche_p2p.node.storage.capacity import choose_store_bytes
+from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_written_bytes
 from psyche_p2p.runs.defaults import LORA_OPTIMIZER
 from psyche_p2p.runs.lora_defaults import DEFAULT_RANK
 from psyche_p2p.runs.measure import InitialLoss, Measurement
@@ -41,6 +41,9 @@ _SHORTER_MINUTES = (60, 10)
 """Budgets in minutes, of which the largest below half of the run's duration is suggested."""
 _STEP_BYTES = 50_000_000
 """The multiple of bytes to which printed memory sizes are rounded up."""
+_WEARING_BYTES = 100e9
+"""The writes of a day that are worth a line. A consumer SSD of 1 TB is rated for about 300 GB."""
+_DAY_S = 86400
 _WORTHWHILE = 0.9
 """An option is suggested if it lowers the memory below this fraction of the usual need."""
 
@@ -72,6 +75,7 @@ def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -
         *_describe_audits(config),
         *_describe_memory(config),
         ("disk", _describe_disk(config)),
+        *_describe_wear(config, predicted),
     ]
     lines = tuple(_format_row(label, text) for label, text in rows)
     return RunEstimates(
@@ -230,3 +234,17 @@ def _describe_disk(config: RunConfig) -> str:
         f"up to {round_off(choose_store_bytes(config) / 1e9)} GB of updates and weights "
         f"(--store-gb), and {round_off(checkpoints_gb)} GB of checkpoints"
     )
+
+
+def _describe_wear(config: RunConfig, predicted: Prediction) -> Iterator[tuple[str, str]]:
+    """Warn of rounds so short that storing their updates and snapshots wears an SSD."""
+    machines = len(predicted.speeds)
+    round_bytes = estimate_written_bytes(config, machines, predicted.bits)
+    daily_bytes = round_bytes * _DAY_S / predicted.round_s
+    if daily_bytes > _WEARING_BYTES:
+        total_bytes = round_bytes * count_rounds(config) / predicted.growth
+        rate = f"each of {machines} machines writes up to {round_off(daily_bytes / 1e9)} GB a day"
+        yield (
+            "",
+            f"{rate} ({round_off(total_bytes / 1e9)} GB in all); less with a larger --batch-size",
+        )

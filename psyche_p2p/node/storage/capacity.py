@@ -16,7 +16,7 @@ from psyche_p2p.common.text import round_off
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import rules_of
 from psyche_p2p.coordinator.rewinds import KEPT_ROUNDS, MAX_POINTS
-from psyche_p2p.model.spec.memory import count_state_bytes
+from psyche_p2p.model.spec.memory import FLOAT_BYTES, count_state_bytes
 from psyche_p2p.model.spec.schema import count_parameters
 
 SNAPSHOT_ROUNDS = 16
@@ -55,6 +55,20 @@ def estimate_round_bytes(config: RunConfig, members: int, bits: int = 0) -> int:
         return (members - 1) * update_bytes
     sum_bytes = max(update_bytes, estimate_update_bytes(config, _COARSEST_SUM_BITS))
     return group_size * update_bytes + sum_bytes
+
+
+def estimate_written_bytes(config: RunConfig, members: int, bits: int) -> int:
+    """Estimate the bytes that each of `members` trainers writes to its disk in a mean round.
+
+    This is an upper bound where rounds are so short that every other snapshot is skipped.
+    """
+    updates_bytes = estimate_update_bytes(config, bits) + estimate_round_bytes(
+        config, members, bits
+    )
+    snapshots_bytes = count_state_bytes(config) // SNAPSHOT_ROUNDS
+    every = config.checkpoint.every_rounds
+    checkpoints_bytes = FLOAT_BYTES * count_parameters(config.model) // every if every else 0
+    return updates_bytes + snapshots_bytes + checkpoints_bytes
 
 
 def choose_store_bytes(config: RunConfig) -> int:

@@ -32,6 +32,7 @@ RUN = {
     "committee.audit_fraction": 0.0,
     "rounds.max_round_train_s": 900.0,
 }
+RUN_OF_48 = {"rounds.global_batch_size": 48, "committee.audit_fraction": 0.0}
 MULOCO = {"optimizer.name": "muloco"}
 
 
@@ -108,3 +109,14 @@ def test_summary_says_when_a_second_machine_will_not_help_and_what_would() -> No
 def test_summary_warns_of_too_few_rounds_for_local_steps() -> None:
     assert "muloco needs 64 rounds" in advise(passes=2, changes=MULOCO)
     assert "warning" not in advise(passes=3, changes=MULOCO) + advise(passes=2)
+
+
+def test_summary_states_the_writes_of_a_day_only_above_100_gb() -> None:
+    def describe_disk(sample_s: float) -> str:
+        planner = make_planner(changes=RUN_OF_48, link_mbit=1e6, tokens=100 * 48 * 1024)
+        planner = replace(planner, measured=replace(IDEAL, sample_s=sample_s))
+        return summarize(planner.plan_fine_tuning(), planner, None).lines[-1]
+
+    # A round writes two updates of 70 MB, a 16th of a snapshot of 1.6 GB, and a tenth of 540 MB.
+    assert "each of 2 machines writes up to 110 GB a day (29 GB in all)" in describe_disk(9.6)
+    assert describe_disk(11).startswith("disk:")
