@@ -140,7 +140,7 @@ class BatchMaker:
         size = min(state.micro_batch, self._gradients.micro_batch)  # ranks count theirs together
         return [
             row
-            for part_bt in torch.as_tensor(samples_bt).to(state.device).split(size)
+            for part_bt in torch.split(torch.as_tensor(samples_bt).to(state.device), size)
             for row in evaluate_each(state.model, part_bt, precision, tiers, state.objective)
         ]
 

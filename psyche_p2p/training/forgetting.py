@@ -77,7 +77,7 @@ def measure_general_loss(state: TrainingState, canary: str | None = None) -> flo
     # Rows overlap by one token, so that every token but the first is predicted once.
     rows = [ids[start : start + length + 1] for start in range(0, len(ids) - 1, length)]
     rows[-1] += [_PADDING] * (len(rows[0]) - len(rows[-1]))
-    batches = torch.tensor(rows, device=state.device).split(state.micro_batch)
+    batches = torch.split(torch.tensor(rows, device=state.device), state.micro_batch)
     return evaluate(state.model, batches, state.precision, (state.model.held_tier,))[0].loss
 
 

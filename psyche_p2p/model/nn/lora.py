@@ -5,7 +5,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 import torch.nn.functional as F
@@ -180,7 +180,8 @@ def _freeze_table(layer: nn.Module, table_vd: Tensor, *, is_offloaded: bool) -> 
         layer.register_buffer("weight", table_vd, persistent=False)
     if isinstance(layer, nn.Embedding):
         # A proxy, since a cycle would keep the table in memory after its last use.
-        layer.forward = partial(_look_up, weakref.proxy(layer))
+        proxy: Any = weakref.proxy(layer)
+        proxy.forward = partial(_look_up, proxy)
 
 
 def _look_up(embedding: nn.Embedding, ids: Tensor) -> Tensor:

@@ -157,7 +157,7 @@ def test_too_little_disk_is_said_before_quantizing(
 async def test_truncated_base_file_stops_the_peer_with_one_line_after_sigbus(stage: Stage) -> None:
     """A real trainer process, which offloads because of its --max-memory."""
     sizes = {"hidden_size": 1024, "intermediate_size": 4096, "num_hidden_layers": 6}
-    config, options = make_run(stage, "qwen2", Quantization.NONE, **sizes)
+    config, options = make_run(stage, "qwen2", Quantization.NONE, torch.bfloat16, **sizes)
     setup = replace(make_setup(stage.folder, config, 0, **options), max_memory_bytes=740 * 10**6)
     path = stage.folder / "model" / "model.safetensors"
     async with TrainerClient(TrainerProcess, setup) as trainer:
