@@ -231,8 +231,10 @@ class Transformer(nn.Module):
     def project(self, hidden_nd: Tensor) -> Tensor:
         """Return the logits of final hidden states, soft-capped if the model's are."""
         weight_vd = self.output_weight
-        # A trained head is left to autocast, which keeps its cast for the next token.
-        logits_nv = compute_logits(hidden_nd, cast_head(weight_vd, weight_vd.dtype))
+        # Autocast would cast a trained head by itself, and keep that copy for the next token.
+        is_autocast = torch.is_autocast_enabled(hidden_nd.device.type)
+        dtype = weight_vd.dtype if is_autocast else hidden_nd.dtype
+        logits_nv = compute_logits(hidden_nd, cast_head(weight_vd, dtype))
         return (logits_nv / self.softcap).tanh() * self.softcap if self.softcap else logits_nv
 
     def hidden(
