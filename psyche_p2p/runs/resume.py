@@ -42,6 +42,8 @@ from psyche_p2p.runs.request import QUANTIZATION_KEY, Dataset
 from psyche_p2p.runs.rewards import measure_prompts
 
 _NEW_DATA_PASSES = 3
+_KEPT_DATA_KEYS = {"answer_token_id", "answer_weight", "shuffle_seed"}
+"""The keys of `[data]` that do not describe the files, and so carry over to other data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -194,6 +196,7 @@ def _replace_data(
     old = config.data
     is_private = bool(old.files) and not old.serve_to_peers
     values = describe_tokens(dataset, length, bos_token_id, is_served=not is_private)
+    values |= old.model_dump(include=_KEPT_DATA_KEYS)
     # The description that `run create` writes names the old data.
     description = config.model.pretrained.name if old.title else config.run.description
     config = config.model_copy(update={"data": DataConfig.model_validate(values)})

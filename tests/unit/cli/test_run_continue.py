@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 from lab.virtual.machine import Machine
@@ -17,6 +18,7 @@ from lab.virtual.world import World, open_world
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config import load_run_config
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.node.run_directory import add_files_beside
 from tests.support.cli import shell
 
@@ -30,11 +32,11 @@ def world() -> Iterator[World]:
         yield opened
 
 
-def finish(world: World, *tiers: int) -> list[Machine]:
+def finish(world: World, *tiers: int, changes: Mapping[str, Any] | None = None) -> list[Machine]:
     machines = [world.add(tier, device="cpu") for tier in tiers]
     machines[0].options = replace(machines[0].options, result_dir=world.folder)
     machines[0].device = Device(tokens_per_s=1000)
-    world.start_run(tiny_run(*ADAMW, lasting(4)))
+    world.start_run(with_changes(tiny_run(*ADAMW, lasting(4)), changes or {}))
     for machine in machines:
         world.until_exit(machine)
     return machines
@@ -43,7 +45,9 @@ def finish(world: World, *tiers: int) -> list[Machine]:
 def test_model_of_a_run_directory_goes_on_with_new_data(
     world: World, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    (founder,), out, text = finish(world, 0), world.folder / "more", world.folder / "new.txt"
+    kept = {"answer_token_id": 10, "answer_weight": 0.25, "shuffle_seed": 7}
+    (founder,) = finish(world, 0, changes={f"data.{key}": value for key, value in kept.items()})
+    out, text = world.folder / "more", world.folder / "new.txt"
     text.write_text("".join(f"Line {number} of other data.\n" for number in range(500)))
     options = ("--home", founder.options.home, "--out", out, "--data", text, "--passes", 2)
     assert run(world.folder / "model", *options, "--no-start", "--json") == ExitCode.OK
@@ -52,6 +56,7 @@ def test_model_of_a_run_directory_goes_on_with_new_data(
     more = values["total_tokens"] - values["tokens"]
     assert more == pytest.approx(2 * text.stat().st_size * (1 - config.data.heldout_fraction), 0.01)
     assert (config.resume.sample, config.data.serve_to_peers) == (0, True)
+    assert config.data.model_dump(include=set(kept)) == kept
     founder.options = add_files_beside(founder.options, out / "run.toml")
     founder.start(run_file=out / "run.toml")
     world.until(lambda: founder.seen(events.Trained, round=4, batch_start=0))
