@@ -17,6 +17,7 @@ from psyche_p2p.api.status import fetch_report, read_local_report
 from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.common.errors import ConfigError, IdentityError, Rejected, Unavailable
 from psyche_p2p.common.ids import PeerId, RoundIndex
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.state.invitations import ANY_RUN
@@ -32,6 +33,7 @@ from psyche_p2p.node.options import RUN_FILE, TrustedBlock
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS, OWNER_KEY, Home, RunFolder
 from psyche_p2p.node.storage.issued import Issued, IssuedInvitation
+from psyche_p2p.runs.datasets import REST_IS_UNUSED
 from psyche_p2p.runs.resume import count_pass_tokens
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import Amendment, InviteCode, OwnerAction, OwnerOrder
@@ -39,6 +41,7 @@ from psyche_p2p.wire.messages import Amendment, InviteCode, OwnerAction, OwnerOr
 START_FIRST = "start the run's peer and repeat this, or name a running one: --home or --bootstrap"
 _DAY_MS = 86_400_000
 _POLL_S = 0.1
+_log = get_logger(__name__)
 ResultT = TypeVar("ResultT")
 Target = tuple[tuple[Multiaddr, ...], str | None]
 """The peers to contact, and the name or id of the run to request."""
@@ -155,7 +158,10 @@ class Run:
             return _count_tokens_within(state, minutes) if minutes else tokens
 
         def make_order(config: RunConfig, state: State) -> OwnerOrder:
-            amendment = Amendment(epoch, count(config, state), learning_rate)  # type: ignore[arg-type]
+            total_tokens = count(config, state)
+            if config.data.truncated and (total_tokens or 0) > config.run.total_tokens:
+                _log.warning(REST_IS_UNUSED)
+            amendment = Amendment(epoch, total_tokens, learning_rate)  # type: ignore[arg-type]
             return OwnerOrder(OwnerAction.AMEND, SystemClock().time_ms(), amendment=amendment)
 
         if finished := self.find_finished():

@@ -431,6 +431,10 @@ class DataConfig(DataPlace):
     """The number of tokens per training sample. For `grpo` it bounds a prompt with its rollout."""
     title: Annotated[str, Field(max_length=500), AfterValidator(_require_printable)] = ""
     """The dataset's name, which is only shown. `run create` sets it, unless the data is private."""
+    truncated: bool = False
+    """Whether the files hold only the part of a large dataset that the first budget needed, which
+    is only shown. `run create` sets it.
+    """
     row_bytes: Annotated[int, Field(ge=0, le=MAX_ROW_BYTES)] = 0
     """For `grpo`: the room beside each prompt for its row as JSON, which only the rewards read.
     `run create` sets it.

@@ -91,6 +91,7 @@ def describe_tokens(
         "sequence_length": length,
         "row_bytes": slot_length - length,
         "bos_token_id": bos_token_id,
+        "truncated": dataset.is_truncated,
         "serve_to_peers": is_served,
         "heldout_fraction": _choose_heldout(dataset.tokens // slot_length),
     }

@@ -228,6 +228,8 @@ class DatasetInfo:
     """The sample length in tokens to which chats were aligned, so that none spans two samples; 0 if
     the tokens were not aligned.
     """
+    is_truncated: bool = False
+    """Whether reading stopped before the input's end, because there were enough tokens."""
 
 
 def describe_skipped(skipped: Skipped, length_remedy: str | None = None) -> Iterator[str]:

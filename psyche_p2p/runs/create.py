@@ -153,7 +153,7 @@ def make_run(request: Request, progress: Progress = SILENT) -> CreatedRun:
         config = pin_data(config, samples)
         if base is not None and request.lora_rank is not None:
             _check_first_layers(base, samples, progress)
-        config, summary = _plan(request, origin, config, samples, base, progress)
+        config, samples, summary = _plan(request, origin, config, samples, base, progress)
         checkpoint = None
         if request.with_checkpoint and request.lora_rank is None:
             state = _make_initial_weights(config, base, samples, progress)
@@ -261,19 +261,19 @@ def _plan(
     samples: SampleSource,
     base: Checkpoint | None,
     progress: Progress,
-) -> tuple[RunConfig, RunEstimates]:
-    """Measure the model, and return the planned run with its estimates."""
+) -> tuple[RunConfig, SampleSource, RunEstimates]:
+    """Measure the model, and return the planned run with its final samples and its estimates."""
     blob_bytes = max(config.network.max_blob_bytes, _UPDATE_MARGIN * estimate_update_bytes(config))
     config = request.choices.fill(config, {"network.max_blob_bytes": blob_bytes})
     if request.lora_rank is not None and not request.choices.is_given(QUANTIZATION_KEY):
         config = with_quantization(config, choose_quantization(config))
     scorer = open_scorer(config, request.reward_source)
     measured = measure_model(config, samples, base, progress, scorer)
-    planner = Planner(config, samples, measured, request.choices)
+    planner = origin.complete_data(Planner(config, samples, measured, request.choices), progress)
     # A planned value can contradict a given one: the budget may be shorter than the warm-up.
     planned = check_run_config(origin.plan(planner).model_dump(), origin.label)
-    before = measure_loss(planned, samples, base, measured, progress)
-    return planned, summarize(planned, planner, before)
+    before = measure_loss(planned, planner.samples, base, measured, progress)
+    return planned, planner.samples, summarize(planned, planner, before)
 
 
 def _check_first_layers(base: Checkpoint, samples: SampleSource, progress: Progress) -> None:

@@ -1,17 +1,36 @@
-"""A user's dataset on its way into a run directory, for `run create` and `run continue`."""
+"""A user's dataset on its way into a run directory, for `run create` and `run continue`.
+
+Of a large dataset, a run with a budget takes only what it needs: files in a seeded order, up to
+twice the budget. The held-out samples are then drawn from that part, like the samples to train on.
+"""
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from pathlib import Path
 
 from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.text import round_off
+from psyche_p2p.config import RunConfig
+from psyche_p2p.data.prepare.documents import LARGE_BYTES
 from psyche_p2p.data.prepare.encoders import Encoder
 from psyche_p2p.data.prepare.preparation import Preparation, plan_preparation, plan_prompts, prepare
 from psyche_p2p.data.prepare.records import Content
+from psyche_p2p.data.samples import Permutation
 from psyche_p2p.data.tokens import DatasetInfo, read_dataset_info
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.runs.request import Dataset
+
+_BUDGETS_READ = 2
+"""The tokens that are read of a large dataset, as a multiple of the budget. The surplus supplies
+the held-out samples, and lets the owner raise the budget without a second pass.
+"""
+REST_IS_UNUSED = (
+    "this run holds only the part of its dataset that was read for twice its first budget; the "
+    "rest stays unused, and a budget beyond that part repeats it"
+)
+"""The warning to an owner who raises the budget of a run with `data.truncated`."""
 
 
 def plan_dataset(
@@ -36,18 +55,48 @@ def plan_dataset(
     return plan
 
 
+def is_large(plan: Preparation) -> bool:
+    """Return whether a budget limits how much of a dataset is read."""
+    return plan.size_bytes > LARGE_BYTES
+
+
+def limit_to_budget(plan: Preparation, budget_tokens: int | None, config: RunConfig) -> Preparation:
+    """Plan to read of a large dataset only what a budget needs; without one, all of it."""
+    if budget_tokens is None or not is_large(plan):
+        return plan
+    # Files are often sorted by source or date, so the first ones would be a biased part. A
+    # successor gets an order of its own, and so not just the files that its predecessor had.
+    label = f"files after {config.resume.tokens} tokens"
+    order = Permutation(len(plan.sources), config.data.shuffle_seed, label)
+    sources = [plan.sources[order[index]] for index in range(order.size)]
+    return replace(plan, sources=sources, enough_tokens=_BUDGETS_READ * budget_tokens)
+
+
 def tokenize_dataset(
-    plan: Preparation, folder: Path, length: int, progress: Progress
+    plan: Preparation, folder: Path, length: int, row_bytes: int, progress: Progress
 ) -> DatasetInfo:
     """Tokenize a dataset into `folder`, resuming earlier work.
 
-    Chats, pairs and prompts are aligned to samples of `length` positions. Plain text is not.
+    Chats, pairs and prompts are aligned to samples of `length` tokens. Plain text is not.
+    `row_bytes` is the room for a prompt's row beside them.
     """
     if plan.content is not Content.TEXT:
-        plan = replace(plan, sample_tokens=length)
+        plan = replace(plan, sample_tokens=length + row_bytes)
+    if plan.content is Content.PROMPT and plan.enough_tokens is not None:
+        # A prompt counts as `length` tokens of the budget, and is encoded with its row.
+        prompts = math.ceil(plan.enough_tokens / length)
+        plan = replace(plan, enough_tokens=prompts * plan.sample_tokens)
+    size = f"{round_off(plan.size_bytes / 1e9)} GB"
     progress.report_skipped(plan.left_out)
+    if is_large(plan) and plan.enough_tokens is None:
+        progress.on_message(f"the data has {size}; with a budget in --tokens, less of it is read")
     with progress.track_bytes("preparing", plan.size_bytes) as on_done:
         prepare(plan, folder, on_done=on_done)
     dataset = read_dataset_info(folder)
     progress.report_lost_rows(dataset.skipped)
+    if dataset.is_truncated:
+        progress.on_message(
+            f"stopped reading after {dataset.text_bytes / 1e6:,.1f} MB of text, which covers twice "
+            f"the budget; the rest of the {size} is unused, also if the budget is raised later"
+        )
     return dataset

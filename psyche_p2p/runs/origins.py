@@ -8,6 +8,7 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, Protocol
 
 from psyche_p2p.common.ids import BatchInterval
@@ -15,7 +16,14 @@ from psyche_p2p.common.text import is_printable
 from psyche_p2p.config import OptimizerConfig, RunConfig
 from psyche_p2p.config.load import read_run_values
 from psyche_p2p.config.schema import MAX_INTEGER
-from psyche_p2p.data.load import PREPARED_TOKENS, Downloads, describe_tokens, load_samples
+from psyche_p2p.data.load import (
+    PREPARED_TOKENS,
+    Downloads,
+    describe_tokens,
+    load_samples,
+    pin_data,
+    unpin_data,
+)
 from psyche_p2p.data.prepare.encoders import (
     ByteEncoder,
     find_answer_end,
@@ -38,7 +46,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
 )
 from psyche_p2p.model.spec.tokenizer_settings import sanitize_settings
 from psyche_p2p.node.options import TOKENS_FOLDER
-from psyche_p2p.runs.datasets import plan_dataset, tokenize_dataset
+from psyche_p2p.runs.datasets import is_large, limit_to_budget, plan_dataset, tokenize_dataset
 from psyche_p2p.runs.defaults import (
     FULL_OPTIMIZER,
     choose_chat_length,
@@ -47,11 +55,13 @@ from psyche_p2p.runs.defaults import (
     choose_text_length,
 )
 from psyche_p2p.runs.plan import Planner
-from psyche_p2p.runs.progress import Progress
+from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.request import LENGTH_KEY, OBJECTIVE_KEY, Dataset, Request, RunFile
 from psyche_p2p.runs.rewards import find_stop_tokens, measure_prompts
 
 _MAX_DESCRIPTION_LENGTH = 500
+_TRIAL_TOKENS = 100_000
+"""The budget for which a large dataset is read first, to measure the model on."""
 
 
 class Origin(Protocol):
@@ -70,6 +80,9 @@ class Origin(Protocol):
 
     def load_data(self, config: RunConfig, progress: Progress) -> tuple[RunConfig, SampleSource]:
         """Return the run with the keys that follow from its data, and its samples."""
+
+    def complete_data(self, planner: Planner, progress: Progress, /) -> Planner:
+        """Return the planner with all the run's data, if its amount depends on the speed."""
 
     def plan(self, planner: Planner) -> RunConfig:
         """Return the run with its budget, and whatever else is planned for this origin."""
@@ -131,6 +144,9 @@ class _FromFile:
         with progress.track_reading() as on_progress:
             return config, load_samples(config, self.file.data_dir, on_progress, downloads)
 
+    def complete_data(self, planner: Planner, _progress: Progress) -> Planner:
+        return planner
+
     def plan(self, planner: Planner) -> RunConfig:
         return planner.plan_budget()
 
@@ -183,14 +199,41 @@ class _FromDataset:
         }
 
     def load_data(self, config: RunConfig, progress: Progress) -> tuple[RunConfig, SampleSource]:
+        if not self._awaits_speed:
+            folder = self.request.out / TOKENS_FOLDER
+            return self._tokenize(config, self.request.choices.tokens, folder, progress)
+        progress.on_step("reading the first rows")
+        with TemporaryDirectory(prefix="psyche-trial-") as trial:  # the samples stay mapped
+            return self._tokenize(config, _TRIAL_TOKENS, Path(trial), SILENT)
+
+    def complete_data(self, planner: Planner, progress: Progress) -> Planner:
+        if not self._awaits_speed:
+            return planner
+        budget_tokens = self.plan(planner).run.total_tokens
+        # Undo what followed from the first rows: later prompts, for one, may be longer.
+        bound = {LENGTH_KEY: self._choose_length()}
+        config = self.request.choices.fill(unpin_data(planner.config), bound)
+        folder = self.request.out / TOKENS_FOLDER
+        config, samples = self._tokenize(config, budget_tokens, folder, progress)
+        return replace(planner, config=pin_data(config, samples), samples=samples)
+
+    @property
+    def _awaits_speed(self) -> bool:
+        """Whether the amount to read is known only once the model has been measured."""
+        return bool(self.request.choices.minutes) and is_large(self.preparation)
+
+    def _tokenize(
+        self, config: RunConfig, budget_tokens: int | None, folder: Path, progress: Progress
+    ) -> tuple[RunConfig, SampleSource]:
+        """Tokenize what a budget needs into `folder`, and fill in the keys that follow from it."""
         choices = self.request.choices
         tokenizer = self.base.folder / TOKENIZER
-        folder = self.request.out / TOKENS_FOLDER
-        plan = self.preparation
+        plan = limit_to_budget(self.preparation, budget_tokens, config)
         if plan.content is Content.PROMPT:
             length, row_bytes = measure_prompts(plan, config, config.data.sequence_length)
             config = choices.fill(config, {LENGTH_KEY: length, "data.row_bytes": row_bytes})
-        dataset = tokenize_dataset(plan, folder, config.data.slot_length, progress)
+        length = config.data.sequence_length
+        dataset = tokenize_dataset(plan, folder, length, config.data.row_bytes, progress)
         bos_token_id = 0  # a chat's template adds its own
         if plan.content is Content.TEXT:
             length = choose_text_length(self.base.config, dataset)

@@ -36,7 +36,7 @@ from psyche_p2p.node.options import (
 )
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.succession.successor import Predecessor, Successor, make_successor
-from psyche_p2p.runs.datasets import plan_dataset, tokenize_dataset
+from psyche_p2p.runs.datasets import REST_IS_UNUSED, limit_to_budget, plan_dataset, tokenize_dataset
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.request import QUANTIZATION_KEY, Dataset
 from psyche_p2p.runs.rewards import measure_prompts
@@ -146,6 +146,8 @@ def _change(
             base = Path(options.base) if is_own_copy else earlier.folder.base
         config = _replace_data(config, wish, base, out, progress)
         passes = passes or _NEW_DATA_PASSES
+    elif config.data.truncated:
+        progress.on_message(REST_IS_UNUSED)
     tokens = wish.tokens
     if passes and not tokens:
         tokens = count_pass_tokens(config, passes)
@@ -185,12 +187,13 @@ def _replace_data(
         source = Dataset(str(wish.data), wish.selection, wish.field)
         has_lora = bool(config.model.lora.rank)
         plan = plan_dataset(source, encoder, config.objective.name, has_lora=has_lora)
+        plan = limit_to_budget(plan, wish.tokens, config)
         length = config.data.sequence_length
         row_bytes = 0
         if plan.content is Content.PROMPT:
             needed, row_bytes = measure_prompts(plan, config, config.model.max_seq_len)
             length = max(length, needed)
-        dataset = tokenize_dataset(plan, out / TOKENS_FOLDER, length + row_bytes, progress)
+        dataset = tokenize_dataset(plan, out / TOKENS_FOLDER, length, row_bytes, progress)
         needs_bos = path.exists() and plan.content is Content.TEXT  # a chat's template adds it
         bos_token_id = find_bos_token(path) if needs_bos else 0
     old = config.data

@@ -130,7 +130,7 @@ class PromptSizes(NamedTuple):
 
 
 def measure_prompts(plan: Preparation, config: RunConfig, most_tokens: int) -> PromptSizes:
-    """Read all prompts, and return the sequence length and row size that they need.
+    """Read the prompts of a plan, and return the sequence length and row size that they need.
 
     A prompt and its longest completion may together have at most `most_tokens` tokens.
 
@@ -140,24 +140,27 @@ def measure_prompts(plan: Preparation, config: RunConfig, most_tokens: int) -> P
     objective = config.objective
     longest = 0
     row_bytes = 0
-    rows = (
-        pair
-        for pieces, _ in group_pieces(plan, Cursor(0, 0))
-        for pair in zip(pieces, read_prompts(pieces, plan.encoder), strict=True)
-    )
-    for piece, row in rows:
-        longest = max(longest, len(row.tokens) + objective.max_completion_length)
-        if longest > most_tokens:
-            is_models = most_tokens == config.model.max_seq_len
-            whose = "the model's" if is_models else "the sequence length of"
-            cause = f"{piece.place}: a prompt of {len(row.tokens)} tokens and its completion exceed"
-            cure = "shorten or remove it, or lower --max-completion-length"
-            raise DataError(f"{cause} {whose} {most_tokens} positions", cure)
-        row_bytes = max(row_bytes, len(row.encode()) - len(row.tokens))
-        if row_bytes > MAX_ROW_BYTES:
-            cause = f"{piece.place}: the row has {row_bytes} bytes, and may have {MAX_ROW_BYTES}"
-            raise DataError(cause, "remove the columns that no reward needs")
-        _require_answer(row, objective.rewards, piece.place)
+    prompts = 0
+    for pieces, _ in group_pieces(plan, Cursor(0, 0)):
+        for piece, row in zip(pieces, read_prompts(pieces, plan.encoder), strict=True):
+            longest = max(longest, len(row.tokens) + objective.max_completion_length)
+            if longest > most_tokens:
+                is_models = most_tokens == config.model.max_seq_len
+                whose = "the model's" if is_models else "the sequence length of"
+                cause = f"a prompt of {len(row.tokens)} tokens and its completion exceed {whose}"
+                cure = "shorten or remove it, or lower --max-completion-length"
+                raise DataError(f"{piece.place}: {cause} {most_tokens} positions", cure)
+            row_bytes = max(row_bytes, len(row.encode()) - len(row.tokens))
+            if row_bytes > MAX_ROW_BYTES:
+                cause = f"the row has {row_bytes} bytes, and may have {MAX_ROW_BYTES}"
+                raise DataError(
+                    f"{piece.place}: {cause}", "remove the columns that no reward needs"
+                )
+            _require_answer(row, objective.rewards, piece.place)
+        prompts += len(pieces)
+        # A sample has at least `longest` tokens, so tokenizing stops at this batch or before it.
+        if plan.is_enough(prompts * longest):
+            break
     group_tokens = min(objective.num_generations * longest, _PACKED_TOKENS, most_tokens)
     return PromptSizes(max(longest, group_tokens), row_bytes)
 

@@ -84,7 +84,12 @@ _POSITIVE = click.FloatRange(0, 1e9, min_open=True)
     help="The budget in passes over the data.  [default: 3, but at least 30 rounds and at most a "
     "week; or the budget in FILE]",
 )
-@click.option("--tokens", type=click.IntRange(1), help="The budget in tokens.")
+@click.option(
+    "--tokens",
+    type=click.IntRange(1),
+    help="The budget in tokens. With it or --minutes, data above 100 MB is read only up to twice "
+    "the budget.",
+)
 @click.option(
     "--learning-rate",
     type=_POSITIVE,

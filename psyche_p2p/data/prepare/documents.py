@@ -60,6 +60,8 @@ from psyche_p2p.data.prepare.splits import (
     list_hub_files,
 )
 
+LARGE_BYTES = 100_000_000
+"""The size of its files above which a dataset is read no further than necessary."""
 PIECE_BYTES = 64 << 10
 _MAX_PIECE_BYTES = 1 << 20
 """The largest piece, in bytes. A piece ends at the first line break after `PIECE_BYTES`, failing
@@ -68,6 +70,8 @@ that at the first space, and failing that at this size.
 _SNIFFED_BYTES = 4 << 20
 """The number of bytes at the beginning of a file from which its encoding is guessed."""
 _ROWS_AT_ONCE = 256
+_PARQUET_READ_BYTES = 16 << 20
+"""The most bytes of a parquet column that are read at once. A row group can be the whole file."""
 _JSON_LINES = (".jsonl", ".ndjson")
 _PARQUET = ".parquet"
 _RECORD_READERS = {".json": read_json_values, ".csv": read_table, ".tsv": read_table}
@@ -335,21 +339,20 @@ def _find_unusable(files: Sequence[InputFile], field: str | None) -> dict[InputF
     errors: dict[InputFile, DataError] = {}
     texts: list[InputFile] = []
     chats: list[InputFile] = []
-    parquet_has_chats = None  # one parquet file stands for all: a row group is a large download
+    is_large = sum(source.size_bytes for source in files) > LARGE_BYTES
+    has_chats_by_suffix: dict[str, bool] = {}
     for source in files:
+        # A try costs megabytes. Where that would add up, one file stands for all of its format.
+        is_costly = source.suffix == _PARQUET or (is_large and not source.is_local)
         try:
-            if source.suffix != _PARQUET:
-                has_chats = _begins_with_chat(source, field)
-            else:
-                if parquet_has_chats is None:
-                    parquet_has_chats = _begins_with_chat(source, field)
-                has_chats = parquet_has_chats
+            if not is_costly or source.suffix not in has_chats_by_suffix:
+                has_chats_by_suffix[source.suffix] = _begins_with_chat(source, field)
         except DataError as error:
             if not isinstance(error, InputError) and not source.is_local:
                 raise  # the network may be at fault
             errors[source] = error
             continue
-        (chats if has_chats else texts).append(source)
+        (chats if has_chats_by_suffix[source.suffix] else texts).append(source)
     if len(errors) == len(files):
         first, *others = errors.values()
         also = f" (no other of the {len(files)} files is usable either)" if others else ""
@@ -545,15 +548,20 @@ def read_parquet_rows(
     """Yield numbered rows from `first` on, with the columns that `choose` picks from the schema."""
     from pyarrow import parquet
 
-    with parquet_errors(name), parquet.ParquetFile(file) as table:
+    with (
+        parquet_errors(name),
+        parquet.ParquetFile(file, buffer_size=_PARQUET_READ_BYTES, pre_buffer=False) as table,
+    ):
         columns = choose(table.schema_arrow)
         begin = 0
         for group in range(table.num_row_groups):
             end = begin + table.metadata.row_group(group).num_rows
             if end > first:
-                rows = table.read_row_group(group, columns=columns)
-                for row in range(max(first, begin), end, _ROWS_AT_ONCE):
-                    yield from enumerate(rows.slice(row - begin, _ROWS_AT_ONCE).to_pylist(), row)
+                row = begin
+                for rows in table.iter_batches(_ROWS_AT_ONCE, [group], columns):
+                    skipped = min(len(rows), max(0, first - row))
+                    yield from enumerate(rows.slice(skipped).to_pylist(), row + skipped)
+                    row += len(rows)
             begin = end
 
 

@@ -73,9 +73,12 @@ MEGATRON = "megatron"
 """The subdirectory of the optional Megatron export."""
 _NO_ANSWER = "without an answer"
 _SAVE_EVERY_S = 2.0
-_BATCH_BYTES = (512 << 10) * (os.cpu_count() or 1)  # eight pieces a core; under a second on most
 _OPEN_SAMPLES = 32
 """The samples among which a chat looks for room. With one, a quarter of all tokens are padding."""
+_BATCH_BYTES = 2 << 20
+"""The input that is encoded at once: 32 pieces, and about a second of one core. It is the same on
+every machine, because `Preparation.enough_tokens` ends the output after a whole batch.
+"""
 _READ_BYTES = 4 << 20
 _TOKEN_FILES = ("shard-*.bin", "shard-*.bin.part", "shard-*.bin.blocks")
 _START_OVER = "choose another --out, or start over with --again"
@@ -101,6 +104,10 @@ class EncodingBatch:
     skipped: Sequence[tuple[str, str]] = ()
     """The reason and location of each skipped row."""
 
+    @property
+    def token_count(self) -> int:
+        return sum(map(len, self.tokens))
+
 
 @dataclass(frozen=True, slots=True)
 class Preparation:
@@ -122,6 +129,12 @@ class Preparation:
     is set, chats are packed so that none spans two samples. Longer chats are cut; longer pairs and
     SYNTH rows are skipped.
     """
+    enough_tokens: int | None = None
+    """Reading stops after the batch that reaches this number of tokens; None reads everything."""
+
+    def is_enough(self, tokens: int) -> bool:
+        """Return whether reading stops once so many tokens are encoded."""
+        return self.enough_tokens is not None and tokens >= self.enough_tokens
 
     @property
     def objective(self) -> str:
@@ -139,7 +152,11 @@ class Preparation:
 
     @property
     def fingerprint(self) -> str:
-        """A hash of every input and setting that could change the files."""
+        """A hash of every input and setting that could change the tokens, but not where they end.
+
+        `enough_tokens` is left out so that work resumes although it differs: with a budget in
+        minutes, it follows from a speed that is measured anew.
+        """
         files = (f"{s.name}/{s.size_bytes}/{s.changed}".encode() for s in self.sources)
         column = "*" if self.field is None else self.field
         settings = [self.encoder.digest, column.encode(), str(self.file_bytes).encode()]
@@ -184,6 +201,8 @@ class PrepareCheckpoint:
     part_bytes: int = 0
     """The length of the incomplete file."""
     tokens: int = 0
+    encoded_tokens: int = 0
+    """The tokens of all batches, without the padding between chats."""
     documents: int = 0
     text_bytes: int = 0
     highest_token: int = 0
@@ -208,7 +227,7 @@ def prepare(
     nothing behind, since a preparation cannot resume once an input has been corrected.
     """
     with _locked(folder):
-        if again:
+        if again or _is_too_short(plan, folder):
             _remove(folder, (MANIFEST, PREPARE_CHECKPOINT, DATASET_INFO, TOKENIZER, *_TOKEN_FILES))
         if (folder / MANIFEST).exists():
             return _read_finished(plan, folder)
@@ -352,12 +371,13 @@ def _write_all(
     before = [0, *accumulate(source.size_bytes for source in plan.sources)]
     saved_s = clock.monotonic_s()
     on_done(before[progress.cursor.input] + progress.cursor.position)
-    for batch in _encoded(plan, progress.cursor):
+    for batch in _encoded(plan, progress.cursor, progress.encoded_tokens):
         parts = batch.tokens
         if plan.sample_tokens:
             parts = _fit_first(parts, progress.open_samples, plan.sample_tokens)
         _write_tokens(plan, parts, progress, writer)
         progress.cursor = batch.after
+        progress.encoded_tokens += batch.token_count
         progress.documents += sum(piece.ends_document for piece in batch.pieces)
         progress.text_bytes += sum(len(piece.data) for piece in batch.pieces)
         for reason, place in batch.skipped:
@@ -365,7 +385,11 @@ def _write_all(
             progress.skipped[reason] = (count + 1, first)
         # A position in a compressed or converted file can lie beyond the file's size.
         end = before[min(progress.cursor.input + 1, len(plan.sources))]
-        on_done(min(before[progress.cursor.input] + progress.cursor.position, end))
+        done_bytes = min(before[progress.cursor.input] + progress.cursor.position, end)
+        if plan.enough_tokens is not None:  # the work ends with the input or the limit
+            share = min(1.0, progress.encoded_tokens / plan.enough_tokens)
+            done_bytes = max(done_bytes, round(share * before[-1]))
+        on_done(done_bytes)
         if clock.monotonic_s() - saved_s >= _SAVE_EVERY_S:
             _save(folder, progress, writer)
             saved_s = clock.monotonic_s()
@@ -428,13 +452,21 @@ def _save(folder: Path, progress: PrepareCheckpoint, writer: TokenFileWriter) ->
     write_atomically(folder / PREPARE_CHECKPOINT, json.dumps(values).encode())
 
 
-def _encoded(plan: Preparation, start: Cursor) -> Iterator[EncodingBatch]:
-    """Yield the batches in order, encoding the next while the caller writes the current one."""
+def _encoded(plan: Preparation, start: Cursor, tokens: int) -> Iterator[EncodingBatch]:
+    """Yield the batches in order, encoding the next while the caller writes the current one.
+
+    `tokens` were encoded before `start`. Nothing is read beyond the batch that makes them enough.
+    """
     batches = (plan.make_batches or _make_batches)(plan, start)
+
+    def encode_next(tokens: int) -> EncodingBatch | None:
+        return None if plan.is_enough(tokens) else next(batches, None)
+
     with ThreadPoolExecutor(1) as worker:
-        ahead = worker.submit(next, batches, None)
+        ahead = worker.submit(encode_next, tokens)
         while (batch := ahead.result()) is not None:
-            ahead = worker.submit(next, batches, None)
+            tokens += batch.token_count
+            ahead = worker.submit(encode_next, tokens)
             yield batch
 
 
@@ -532,6 +564,7 @@ def _finish(
         cause = "; ".join(["the input holds no text", *describe_skipped(progress.skipped)])
         raise InputError(cause, "check the files, and --field")
     manifest = Manifest(encoding_of(plan.token_bytes), tuple(entries))
+    has_input_left = progress.cursor.input < len(plan.sources)
     info = DatasetInfo(
         tokens=progress.tokens,
         documents=progress.documents,
@@ -544,12 +577,22 @@ def _finish(
         fingerprint=plan.fingerprint,
         skipped=progress.skipped,
         sample_tokens=plan.sample_tokens,
+        is_truncated=has_input_left and plan.is_enough(progress.encoded_tokens),
     )
     if plan.encoder.source:
         write_atomically(folder / TOKENIZER, plan.encoder.source)
     write_corpus(folder, manifest, info)
     (folder / PREPARE_CHECKPOINT).unlink(missing_ok=True)
     return manifest
+
+
+def _is_too_short(plan: Preparation, folder: Path) -> bool:
+    """Return whether `folder` holds this plan's tokens, but only as many as a lower limit took."""
+    if not (folder / MANIFEST).exists():
+        return False
+    made = read_dataset_info(folder)
+    is_same = made.fingerprint == plan.fingerprint
+    return is_same and made.is_truncated and not plan.is_enough(made.tokens)
 
 
 def _read_finished(plan: Preparation, folder: Path) -> Manifest:

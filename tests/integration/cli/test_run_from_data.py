@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,9 @@ from psyche_p2p.common.errors import (
 )
 from psyche_p2p.config import Quantization, load_run_config
 from psyche_p2p.data.load import load_samples
+from psyche_p2p.data.prepare.documents import Piece
+from psyche_p2p.data.prepare.encoders import Ids, TokenizerEncoder
+from psyche_p2p.data.tokens import read_dataset_info
 from psyche_p2p.model.checkpoint import reader as checkpoint
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_tensor
@@ -84,6 +88,57 @@ def test_text_becomes_a_run_that_can_be_started(tmp_path: Path, model: Path) -> 
     assert load_samples(config, beside.data_dir).manifest.digest.hex() == config.data.manifest
     again = create(model, tmp_path / "books", out)
     assert isinstance(again.exception, StorageError), "the run is not overwritten"
+
+
+def write_large(path: Path, line: str) -> Path:
+    """Write a file of just over 100 MB."""
+    megabyte = (line * (1_000_000 // len(line) + 1)).encode()
+    with path.open("wb") as file:
+        for _ in range(101):
+            file.write(megabyte)
+    return path
+
+
+@pytest.mark.parametrize("budget", ["--tokens 600000", "--minutes 0.5"])
+def test_large_data_is_tokenized_up_to_twice_the_budget_and_one_batch(
+    tmp_path: Path, model: Path, monkeypatch: pytest.MonkeyPatch, budget: str
+) -> None:
+    def count_tokens(encoder: TokenizerEncoder, pieces: Sequence[Piece]) -> Ids:
+        ids = encode(encoder, pieces)
+        batches.append(len(ids))
+        return ids
+
+    batches: list[int] = []
+    encode = TokenizerEncoder.encode
+    monkeypatch.setattr(TokenizerEncoder, "encode", count_tokens)
+    large, out = write_large(tmp_path / "large.txt", TEXT), tmp_path / "run"
+    result = create(model, large, out, *budget.split())
+    large.unlink()
+    assert result.exit_code == 0, result.output + repr(result.exception)
+    config = load_run_config(out / "run.toml")
+    made = read_dataset_info(out / "tokens")
+    if "--tokens" in budget:
+        assert sum(batches[:-1]) < 2 * 600_000 <= sum(batches) == made.tokens
+    assert 2 * config.run.total_tokens <= made.tokens < 3 * config.run.total_tokens + batches[-1]
+    assert config.data.truncated
+    assert "the rest of the 0.1 GB is unused" in result.stderr
+    assert load_samples(config, out / "tokens").heldout_count >= 32
+
+
+def test_large_file_of_prompts_is_measured_and_tokenized_only_as_far_as_needed(
+    tmp_path: Path, model: Path
+) -> None:
+    row = json.dumps({"question": "Who?", "answer": "7", "source": "x" * 4000}) + "\n"
+    large, out = write_large(tmp_path / "large.jsonl", row), tmp_path / "run"
+    with large.open("a") as file:
+        file.write("a damaged line, which is never read\n")
+    options = "--lora-rank 2 --reward last-number --max-completion-length 2 --tokens 50000"
+    result = create(model, large, out, *options.split())
+    large.unlink()
+    assert result.exit_code == 0, result.output + repr(result.exception)
+    needed = 2 * 50_000 / load_run_config(out / "run.toml").data.sequence_length
+    batch = (2 << 20) / len(row) + 1
+    assert needed <= read_dataset_info(out / "tokens").documents <= needed + batch
 
 
 @pytest.mark.parametrize("is_asked", [False, True])

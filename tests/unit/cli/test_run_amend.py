@@ -14,6 +14,7 @@ import pytest
 from psyche_p2p.api.run import Run
 from psyche_p2p.common.errors import ConfigError, ExitCode
 from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator import State
 from psyche_p2p.node.blocks.orders import sign_order
 from psyche_p2p.node.blocks.stopped_run import read_local_state
@@ -30,13 +31,24 @@ def stopped(tmp_path: Path) -> StoppedRun:
 
 
 @pytest.fixture
-def logged(stopped: StoppedRun, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Amendment]]:
+def is_truncated() -> bool:
+    return False
+
+
+@pytest.fixture
+def logged(
+    stopped: StoppedRun, monkeypatch: pytest.MonkeyPatch, is_truncated: bool
+) -> Iterator[list[Amendment]]:
     """The amendments that reach the run, whose peer is up again. Only the gossip is left out."""
     home, amendments = Home(stopped.home), []
 
     def submit(target: Run, make: Callable[[RunConfig, State], OwnerOrder]) -> Mock:
         state = read_local_state(home.locate_run(run_id(CONFIG)))
-        signed = sign_order(state, target.load_key(), make(CONFIG, state))
+        signed = sign_order(
+            state,
+            target.load_key(),
+            make(with_changes(CONFIG, {"data.truncated": is_truncated}), state),
+        )
         amendments.append(signed.message.amendment)
         return Mock(envelope=signed)
 
@@ -84,6 +96,17 @@ def test_other_edits_must_be_undone_or_get_a_new_name(stopped: StoppedRun) -> No
 
 def test_run_file_may_change_until_a_round_is_trained(tmp_path: Path) -> None:
     assert StoppedRun.create(tmp_path, Phase.TRAIN, 0).start_edited("run", seed=7).run.seed == 7
+
+
+@pytest.mark.usefixtures("logged")
+@pytest.mark.parametrize("is_truncated", [True])
+def test_raised_budget_says_that_the_rest_of_the_data_stays_unused(
+    stopped: StoppedRun, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert stopped.call("amend", "--tokens", 5 * ROUND) == ExitCode.OK
+    assert "unused" not in capsys.readouterr().err
+    assert stopped.call("amend", "--tokens", 9 * ROUND) == ExitCode.OK
+    assert "the rest stays unused" in capsys.readouterr().err
 
 
 def test_passes_and_minutes_become_tokens(

@@ -63,6 +63,14 @@ def test_model_of_a_run_directory_goes_on_with_new_data(
     assert not founder.seen(events.Continued), "losses on other data are another curve"
 
 
+def test_successor_says_that_the_rest_of_a_large_dataset_stays_unused(
+    world: World, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (founder,) = finish(world, 0, changes={"data.truncated": True})
+    assert run("--home", founder.options.home, "--tokens", 10_000, "--no-start") == ExitCode.OK
+    assert "the rest stays unused" in capsys.readouterr().err
+
+
 def test_what_cannot_go_on_is_refused_with_a_remedy(
     world: World, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -273,3 +274,18 @@ def test_empty_input_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a.jsonl").write_text("\n")
     with pytest.raises(DataError, match="the input holds no text"):
         prepare(bytes_plan(tmp_path / "a.jsonl"), tmp_path / "out")
+
+
+def test_limited_preparation_resumes_to_the_same_end_and_a_higher_limit_reads_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(module, "_BATCH_BYTES", 100_000)
+    plan = replace(bytes_plan(write_texts(tmp_path / "texts")), enough_tokens=300_000)
+    out = tmp_path / "out"
+    with pytest.raises(KeyboardInterrupt):
+        prepare(replace(plan, encoder=StoppingEncoder(2)), out, clock=FastForwardClock())
+    assert prepare(plan, out) == prepare(plan, tmp_path / "at once")
+    assert read_dataset_info(out).is_truncated
+    whole = replace(plan, enough_tokens=plan.size_bytes)
+    assert prepare(whole, out) == prepare(replace(plan, enough_tokens=None), tmp_path / "all")
+    assert not read_dataset_info(out).is_truncated
