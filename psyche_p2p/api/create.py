@@ -81,7 +81,7 @@ def create_run(
         model: The model to fine-tune: a hub name, or the directory of a model, adapter or run.
         data: A hub name, file, directory or URL of text, chats or preference pairs.
         run_file: In place of `data`, a TOML file or the name of a preset such as `nano`.
-        split: The dataset's split. Default: `train`.
+        split: The dataset's split, or a slice of it such as `train[:10%]`. Default: `train`.
         subset: The dataset's subset, if it has several.
         field: The column of the text or chats, if it has no usual name.
         objective: `cross_entropy`, `dpo` or `grpo`. Default: by `reward` and the data's columns.

@@ -130,7 +130,10 @@ allow_host_option = make_options(TrainingOptions)["allowed_hosts"]
 
 selection_options = with_options(
     click.option(
-        "--split", default="", help="The dataset's split, such as train_sft.  [default: train]"
+        "--split",
+        default="",
+        help="The dataset's split, such as train_sft, or a slice of its rows, such as "
+        "'train[:10%]'.  [default: train]",
     ),
     click.option("--subset", default="", help="The dataset's subset, if it has several."),
     click.option(

@@ -14,6 +14,7 @@ from __future__ import annotations
 import io
 import json
 import lzma
+import sys
 import zlib
 from codecs import BOM_UTF8
 from collections.abc import Callable, Iterator, Sequence
@@ -21,6 +22,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import cache
 from gzip import BadGzipFile
+from itertools import islice
 from pathlib import Path, PurePosixPath
 from typing import Any, BinaryIO, NamedTuple
 from zipfile import BadZipFile
@@ -38,6 +40,7 @@ from psyche_p2p.data.prepare.formats import (
     MAX_RECORD_BYTES,
     UTF8,
     InputError,
+    Records,
     detect_encoding,
     extract_docx,
     extract_pdf,
@@ -134,6 +137,10 @@ class InputFile:
     changed: str
     files: Any
     """The fsspec file system that holds it."""
+    begin: int = 0
+    """The position, as in a `Cursor`, from which it is read. Only `slices.py` moves it."""
+    end: int | None = None
+    """The position after the last row that is read; None for the file's end."""
 
     @property
     def name(self) -> str:
@@ -146,6 +153,10 @@ class InputFile:
     @property
     def is_local(self) -> bool:
         return isinstance(self.files, LocalFileSystem)
+
+    def is_past_end(self, position: int) -> bool:
+        """Return whether a slice of its rows ends at or before a position."""
+        return self.end is not None and position >= self.end
 
     def open(self) -> BinaryIO:
         """Open the file, decompressing it if needed."""
@@ -218,16 +229,44 @@ def read_pieces(sources: Sequence[InputFile], start: Cursor, field: str | None) 
     """
     for number in range(start.input, len(sources)):
         source = sources[number]
-        cursor = Cursor(number, start.position if number == start.input else 0)
+        position = max(source.begin, start.position if number == start.input else 0)
+        if source.is_past_end(position):
+            continue
         with _reading(source), source.open() as file:
-            if source.suffix == _PARQUET:
-                yield from _parquet_pieces(file, source.name, cursor, field)
-            elif source.suffix in _RECORD_READERS:
-                yield from _record_pieces(_as_utf8(source, file), source, cursor, field)
-            elif source.suffix in _JSON_LINES:
-                yield from _json_pieces(_as_utf8(source, file), source.name, cursor, field)
-            else:
-                yield from _text_pieces(_as_utf8(source, file), cursor)
+            for piece in _file_pieces(file, source, Cursor(number, position), field):
+                yield piece
+                if piece.after is not None and source.is_past_end(piece.after.position):
+                    break
+
+
+def count_rows(source: InputFile, most: int | None = None) -> int:
+    """Count a file's rows, up to `most`. Of a parquet file only the footer is read."""
+    if source.suffix != _PARQUET:
+        return sum(1 for _ in islice(_read_row_ends(source), most))
+    from pyarrow import parquet
+
+    with _reading(source), source.open() as file, parquet_errors(source.name):
+        count: int = parquet.ParquetFile(file).metadata.num_rows
+    return count if most is None else min(count, most)
+
+
+def find_row_end(source: InputFile, rows: int) -> int:
+    """Return the position, as in a `Cursor`, after a file's first `rows` rows."""
+    if source.suffix == _PARQUET or not rows:
+        return rows
+    return next(islice(_read_row_ends(source), rows - 1, None))
+
+
+def _read_row_ends(source: InputFile) -> Iterator[int]:
+    """Yield the position after each row of a file. As in `datasets`, a row of text is a line."""
+    with _reading(source), source.open() as file:
+        if source.suffix in _RECORD_READERS:
+            yield from (end for end, _ in _read_records(_as_utf8(source, file), source))
+        else:
+            text = _as_utf8(source, file)
+            while line := text.readline(MAX_RECORD_BYTES):
+                if line.strip() or source.suffix not in _JSON_LINES:
+                    yield text.tell()
 
 
 def read_first(sources: Sequence[InputFile], field: str | None) -> Piece:
@@ -252,8 +291,9 @@ def _find(place: str, selection: Selection) -> _Place:
         urls = list_hub_files(name, selection)
         return _Place([source for url in urls for source in _find_remote(url).files], folder=None)
     found = _find_remote(place) if "://" in place else _find_local(place)
-    if found.folder is None and selection != Selection():
-        raise DataError(f"{place!r} is one file", "leave out --split and --subset")
+    if found.folder is None and not selection.is_whole_dataset:
+        cure = "leave out --subset, and give no --split but train or a slice of it"
+        raise DataError(f"{place!r} is one file", cure)
     return found
 
 
@@ -466,12 +506,24 @@ def _seek(file: BinaryIO, position: int) -> int:
     return position
 
 
-def _text_pieces(file: BinaryIO, cursor: Cursor) -> Iterator[Piece]:
-    """Yield the pieces of a text file, which is one document."""
+def _file_pieces(
+    file: BinaryIO, source: InputFile, start: Cursor, field: str | None
+) -> Iterator[Piece]:
+    if source.suffix == _PARQUET:
+        return _parquet_pieces(file, source.name, start, field)
+    if source.suffix in _RECORD_READERS:
+        return _record_pieces(_as_utf8(source, file), source, start, field)
+    if source.suffix in _JSON_LINES:
+        return _json_pieces(_as_utf8(source, file), source.name, start, field)
+    return _text_pieces(_as_utf8(source, file), start, source.end or sys.maxsize)
+
+
+def _text_pieces(file: BinaryIO, cursor: Cursor, stop: int) -> Iterator[Piece]:
+    """Yield the pieces of a text file up to the position `stop`, as one document."""
     position = _seek(file, cursor.position)
     data = b""
     start = 0  # of the next piece within `data`
-    while more := file.read(_MAX_PIECE_BYTES):
+    while more := file.read(min(_MAX_PIECE_BYTES, stop - file.tell())):
         data = data[start:] + more
         start = 0
         # Cut only with a whole piece in view, or the cut would depend on where reading began.
@@ -502,12 +554,15 @@ def _record_pieces(
     """Yield the pieces of a JSON array or a table, parsing but skipping those before `start`."""
     is_table = source.suffix != ".json"
     key = field.lower() if field and is_table else field  # `read_table` lowers the column names
+    for number, (end, record) in enumerate(_read_records(file, source), 1):
+        if end > start.position:
+            place = f"{source.name} record {number}"
+            yield from _to_pieces(record, key, place, Cursor(start.input, end))
+
+
+def _read_records(file: BinaryIO, source: InputFile) -> Records:
     with io.TextIOWrapper(file, "utf-8-sig", newline="") as text:
-        records = _RECORD_READERS[source.suffix](text, source.name)
-        for number, (end, record) in enumerate(records, 1):
-            if end > start.position:
-                place = f"{source.name} record {number}"
-                yield from _to_pieces(record, key, place, Cursor(start.input, end))
+        yield from _RECORD_READERS[source.suffix](text, source.name)
 
 
 def _to_pieces(record: Any, field: str | None, place: str, after: Cursor) -> Iterator[Piece]:

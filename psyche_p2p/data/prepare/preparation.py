@@ -38,6 +38,7 @@ from psyche_p2p.data.prepare.documents import (
     Cursor,
     InputFile,
     Piece,
+    SourceListing,
     find_sources,
     read_first,
     read_pieces,
@@ -46,6 +47,7 @@ from psyche_p2p.data.prepare.encoders import Encoder, Ids, TokenizerEncoder
 from psyche_p2p.data.prepare.formats import InputError
 from psyche_p2p.data.prepare.prompts import read_prompts
 from psyche_p2p.data.prepare.records import TEXT_FIELD, Content
+from psyche_p2p.data.prepare.slices import slice_rows
 from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.data.samples import PADDING, without_prediction
 from psyche_p2p.data.tokens import (
@@ -157,7 +159,9 @@ class Preparation:
         `enough_tokens` is left out so that work resumes although it differs: with a budget in
         minutes, it follows from a speed that is measured anew.
         """
-        files = (f"{s.name}/{s.size_bytes}/{s.changed}".encode() for s in self.sources)
+        files = (
+            f"{s.name}/{s.size_bytes}/{s.changed}/{s.begin}/{s.end}".encode() for s in self.sources
+        )
         column = "*" if self.field is None else self.field
         settings = [self.encoder.digest, column.encode(), str(self.file_bytes).encode()]
         if self.sample_tokens:
@@ -176,7 +180,7 @@ def plan_preparation(
     selection: Selection | None = None,
 ) -> Preparation:
     """Plan the tokenization of the text, chats or pairs at these paths, URLs or hub names."""
-    sources, left_out = find_sources(places, field, selection=selection)
+    sources, left_out = _select(places, field, selection)
     content = read_first(sources, field).content
     return Preparation(
         sources, field, encoder, DEFAULT_FILE_BYTES, content=content, left_out=left_out
@@ -187,9 +191,18 @@ def plan_prompts(
     places: Sequence[str | Path], encoder: Encoder, selection: Selection | None = None
 ) -> Preparation:
     """Plan the tokenization of GRPO's prompts, which keep their rows for the rewards."""
-    sources, left_out = find_sources(places, field=None, selection=selection)
+    sources, left_out = _select(places, None, selection)
     read_first(sources, field=None)  # refuses an unreadable file now
     return Preparation(sources, None, encoder, content=Content.PROMPT, left_out=left_out)
+
+
+def _select(
+    places: Sequence[str | Path], field: str | None, selection: Selection | None
+) -> SourceListing:
+    """List the files of a split, or those parts of them that its slice selects."""
+    rows = None if selection is None else selection.parse_rows()
+    listing = find_sources(places, field, selection=selection)
+    return listing if rows is None else listing._replace(sources=slice_rows(listing.sources, rows))
 
 
 @dataclass(slots=True)

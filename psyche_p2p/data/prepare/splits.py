@@ -16,11 +16,37 @@ from pathlib import Path
 
 from psyche_p2p.common.errors import DataError, PsycheError
 from psyche_p2p.common.text import make_printable
+from psyche_p2p.data.prepare.formats import LAUNCH
 
 _HUB_NAME = re.compile(r"(?:hf://datasets/)?(\w[\w.-]*/\w[\w.-]*)/?")
 _MAY_NAME_SPLIT = re.compile(r"train|test|val|dev|\d-of-\d")
 """If no path matches this pattern, `datasets` would find no separate splits."""
 _TRAIN = "train"
+_SLICE = re.compile(r"[\w.-]+\[(?:(-?\d+(?:_\d+)*)(%)?)?:(?:(-?\d+(?:_\d+)*)(%)?)?\]")
+"""A split with a slice. Its groups are the start, its percent sign, the stop and its sign."""
+
+
+@dataclass(frozen=True, slots=True)
+class RowSlice:
+    """The rows in the brackets of `train[:10%]`, which mean what they do in `datasets`."""
+
+    start: int
+    stop: int | None
+    is_percent: bool
+
+    @property
+    def rows_to_count(self) -> int | None:
+        """The number of leading rows after which counting can end; None if all must be counted."""
+        if self.is_percent or self.start < 0 or (self.stop or 0) < 0:
+            return None
+        return self.start + 1 if self.stop is None else self.stop
+
+    def resolve(self, total: int) -> range:
+        """Return the numbers of the selected rows among `total` rows."""
+        if not self.is_percent:
+            return range(total)[self.start : self.stop]
+        stop = None if self.stop is None else round(self.stop * total / 100)
+        return range(total)[round(self.start * total / 100) : stop]
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,7 +54,36 @@ class Selection:
     """The part of a dataset to read; by default the split `train` of its only subset."""
 
     split: str = ""
+    """A split's name, perhaps with a slice of its rows, as in `train[:10%]`."""
     subset: str = ""
+
+    @property
+    def split_name(self) -> str:
+        return self.split.partition("[")[0] or _TRAIN
+
+    @property
+    def is_whole_dataset(self) -> bool:
+        """Whether data without splits and subsets, such as one file, has this part."""
+        return self.split_name == _TRAIN and not self.subset
+
+    def parse_rows(self) -> RowSlice | None:
+        """Return the slice of the split, or None if it has none.
+
+        Raises:
+            DataError: The split is neither a name nor a name with a slice.
+        """
+        if "[" not in self.split and "+" not in self.split:
+            return None
+        found = _SLICE.fullmatch(self.split)
+        if found is None:
+            cure = f"give one, such as train[:10%] or train[1000:2000]; to join several, {LAUNCH}"
+            raise DataError(f"{self.split!r} is neither a split nor a slice of one", cure)
+        start = int(found[1] or 0)
+        stop = None if found[3] is None else int(found[3])
+        is_percent = bool(found[2] or found[4])  # one sign holds for both bounds
+        if is_percent and max(abs(start), abs(stop or 0)) > 100:
+            raise DataError(f"{self.split!r} has a bound beyond 100%", "correct --split")
+        return RowSlice(start, stop, is_percent)
 
 
 def find_hub_name(place: str) -> str | None:
@@ -100,7 +155,7 @@ def _guess_splits(folder: str) -> dict[str, Sequence[str]]:
 
 
 def _choose_split(place: str, splits: Mapping[str, object], selection: Selection) -> str:
-    wanted = selection.split or _TRAIN
+    wanted = selection.split_name
     if wanted not in splits:
         listed = make_printable(", ".join(sorted(splits)))[:200]
         raise DataError(f"{place!r} has no split {wanted!r}, but {listed}", "choose one: --split")
