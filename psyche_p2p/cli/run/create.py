@@ -24,6 +24,7 @@ from psyche_p2p.cli.options import (
 from psyche_p2p.config import Quantization, RunConfig
 from psyche_p2p.config.load import parse_changes
 from psyche_p2p.config.schema import ObjectiveConfig
+from psyche_p2p.data.prepare.formats import LAUNCH
 from psyche_p2p.node.storage.capacity import estimate_update_bytes
 from psyche_p2p.runs.progress import Progress, Tracker
 
@@ -34,9 +35,25 @@ QUANTIZATIONS = click.Choice([quantization.value for quantization in Quantizatio
 _POSITIVE = click.FloatRange(0, 1e9, min_open=True)
 
 
+class _CreateCommand(click.Command):
+    """A command that points to `launch` for an option or an objective that it does not have."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            return super().parse_args(ctx, args)
+        except (click.NoSuchOption, click.BadParameter) as error:
+            is_option = isinstance(error, click.NoSuchOption)
+            parameter = error.param if isinstance(error, click.BadParameter) else None
+            if is_option or (parameter is not None and parameter.name == "objective"):
+                message = f"{error.format_message()} For what `run create` cannot do, {LAUNCH}."
+                raise click.UsageError(message, ctx) from error
+            raise
+
+
 @click.command(
+    cls=_CreateCommand,
     epilog="Example: psyche-peer run create --from HuggingFaceTB/SmolLM2-135M-Instruct "
-    "--data books/ --minutes 30 --out my-run"
+    "--data books/ --minutes 30 --out my-run",
 )
 @click.argument("run_file", metavar="[FILE]", type=PATH, required=False)
 @click.option(
@@ -164,7 +181,8 @@ def create(as_json: bool, **options: Any) -> None:
 
     It measures the model on this machine, fits the rounds to the budget, and prints the time and
     memory that the run will take, and the speedup of more machines. Chat data is trained with a
-    completion-only loss.
+    completion-only loss. For other losses, models or shapes of data, run your own script with
+    `psyche-peer launch`.
 
     \b
     OUT contains:

@@ -37,6 +37,7 @@ from psyche_p2p.common.log import get_logger
 from psyche_p2p.common.text import make_printable
 from psyche_p2p.data.parquet import parquet_errors
 from psyche_p2p.data.prepare.formats import (
+    LAUNCH,
     MAX_RECORD_BYTES,
     UTF8,
     InputError,
@@ -208,7 +209,7 @@ def find_sources(
             reasons = other_splits | _find_unwanted(files, endings)
         wanted = [source for source in files if source not in reasons]
         if not wanted:
-            cure = f"files in a directory must end in {' '.join(endings)}"
+            cure = f"files in a directory must end in {' '.join(endings)}; for others, {LAUNCH}"
             raise DataError(f"{place!r} holds no text", cure)
         if folder is not None and tries_files:
             reasons |= _find_unusable(wanted, field)

@@ -17,10 +17,13 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from psyche_p2p.data.prepare.formats import InputError
+from psyche_p2p.data.prepare.formats import LAUNCH, InputError
 
 TEXT_FIELD = "text"
-NO_FIELD = "name it `text`, or `question` and `answer` for chats, or choose a column with --field"
+NO_FIELD = (
+    "name it `text`, or `question` and `answer` for chats, or choose a column with --field; for "
+    f"other data, {LAUNCH}"
+)
 _SYSTEM_COLUMNS = ("system", "system_prompt")
 EXTRA_COLUMNS = (*_SYSTEM_COLUMNS, "tools", "label", "prompt", "question", "instruction")
 """Columns that are read beside those that `choose_keys` returns."""
@@ -92,7 +95,7 @@ def read_record(record: Any, place: str, field: str) -> str | Example:
     if keys == _COMPLETION and isinstance(record.get("label"), bool | int | str):
         raise InputError(
             f"{place}: `label` marks completions as good or bad, as for KTO, which is no objective",
-            "keep only the good rows, without that column",
+            f"keep only the good rows, without that column; or {LAUNCH}",
         )
     is_incomplete = None in values[:2]  # a third value, an instruction's context, may be missing
     example = None if is_incomplete else _make_example(record, keys, values)

@@ -176,5 +176,5 @@ def _asking(cause: str) -> Iterator[None]:
         reason = make_printable(" ".join(str(error).partition("Example of usage")[0].split()))
         cure = "check the name and --subset; a gated dataset needs `hf auth login`"
         if type(error) is RuntimeError:  # `datasets` has no class of its own for a loading script
-            cure = "no loading script is ever run: use a copy in parquet or JSON"
+            cure = f"no loading script is ever run: use a copy in parquet or JSON, or {LAUNCH}"
         raise DataError(f"{cause}: {reason[:300] or type(error).__name__}", cure) from error
