@@ -218,7 +218,7 @@ class _Loader:
             weakref.finalize(tokens, cleanup.pop_all().close)
         if self.downloads.peers and manifest.size_bytes <= _ALL_BYTES:
             tokens.fetch_rest()
-        return TokenSamples(manifest, tokens, self.data, tokens.fetch)
+        return TokenSamples(manifest, tokens, self.data, downloader=tokens)
 
     def _require_folder(self, kind: str) -> Path:
         if self.data_dir is None:

@@ -15,6 +15,8 @@ import unicodedata
 from collections import deque
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
 from pathlib import Path, PurePosixPath
 
 import numpy as np
@@ -48,6 +50,7 @@ from psyche_p2p.data.tokens import (
 )
 
 _PARALLEL_DOWNLOADS = 8
+_PARALLEL_PREFETCHES = 4
 _RETRY_DELAY_S = 30.0
 _MAX_NAME_BYTES = 512  # also bounds the depth of directories, which mkdir and rmtree recurse over
 _FREE_PATHS = 4096
@@ -140,6 +143,8 @@ class RemoteTokens:
         self._files = files
         self._joined = JoinedTokens([file.tokens for file in files])
         self._pool = ThreadPoolExecutor(_PARALLEL_DOWNLOADS, thread_name_prefix="fetch")
+        self._ahead: deque[tuple[int, int]] = deque()
+        """The chunks of the last `prefetch` whose download has not begun."""
 
     def __len__(self) -> int:
         return len(self._joined)
@@ -157,6 +162,26 @@ class RemoteTokens:
 
         wanted = {chunk for span in spans for chunk in self._missing(span)}
         list(self._pool.map(require, sorted(wanted)))  # waits, and raises the first error
+
+    def prefetch(self, spans: Sequence[slice]) -> None:
+        """Download these spans in the background, in place of those of the last call.
+
+        Those are no longer ahead, and on a slow link they would pile up.
+        """
+        self._ahead.clear()
+        self._ahead = deque(dict.fromkeys(chunk for span in spans for chunk in self._missing(span)))
+        # Not in the pool: a read must not queue behind these, and the process must not wait for
+        # them to exit.
+        for _ in range(min(_PARALLEL_PREFETCHES, len(self._ahead))):
+            work = partial(self._fetch_ahead, self._ahead)
+            threading.Thread(target=work, name="prefetch", daemon=True).start()
+
+    def _fetch_ahead(self, wanted: deque[tuple[int, int]]) -> None:
+        # IndexError: no chunk is left. After a failure, the chunk's reader tries again and reports.
+        with suppress(IndexError, PsycheError):
+            while True:
+                part, number = wanted.popleft()
+                self._files[part].require(number)
 
     def fetch_rest(self) -> None:
         """Download all remaining chunks in the background, pausing three quarters of the time."""

@@ -20,7 +20,7 @@ import sys
 import sysconfig
 from abc import ABC, abstractmethod
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, lru_cache
 from itertools import accumulate
@@ -68,6 +68,9 @@ class SampleSource(Protocol):
 
     def heldout_samples(self, start: int, count: int) -> Samples: ...
 
+    def prefetch(self, batch: BatchInterval) -> None:
+        """Begin to download the missing training samples of a batch, and return at once."""
+
 
 class NoSamples:
     """An empty sample source, for a trainer process that never trains."""
@@ -80,6 +83,9 @@ class NoSamples:
 
     def heldout_samples(self, start: int, count: int) -> Samples:
         raise DataError(f"no data was loaded here for samples {start} to {start + count}")
+
+    def prefetch(self, batch: BatchInterval) -> None:
+        pass
 
 
 class SlotSamples(ABC):
@@ -110,6 +116,9 @@ class SlotSamples(ABC):
         end = min(start + count, self.heldout_count)
         return self._gather([self._slots[self.train_count + index] for index in range(start, end)])
 
+    def prefetch(self, batch: BatchInterval) -> None:  # noqa: B027 - most corpora are local
+        """Begin to download the missing training samples of a batch, and return at once."""
+
     def list_heldout_slots(self) -> list[int]:
         """Return the places of the held-out samples in the corpus."""
         return [self._slots[self.train_count + index] for index in range(self.heldout_count)]
@@ -134,8 +143,14 @@ class TokenSequence(Protocol):
     def __getitem__(self, span: slice, /) -> npt.NDArray[np.integer]: ...
 
 
-Fetch = Callable[[Sequence[slice]], None]
-"""A prefetch callback; it receives all spans that are about to be read."""
+class Downloader(Protocol):
+    """The downloads of a remote token sequence."""
+
+    def fetch(self, spans: Sequence[slice]) -> None:
+        """Download spans that are about to be read, and wait for them."""
+
+    def prefetch(self, spans: Sequence[slice]) -> None:
+        """Download spans in the background."""
 
 
 class TokenSamples(SlotSamples):
@@ -146,22 +161,30 @@ class TokenSamples(SlotSamples):
         manifest: Manifest,
         tokens: TokenSequence,
         config: DataConfig,
-        fetch: Fetch = lambda _: None,
+        downloader: Downloader | None = None,
     ) -> None:
         length = config.slot_length
         cause = f"{len(tokens)} tokens are too few for samples of {length}"
         too_few = DataError(cause, "use more text or a shorter data.sequence_length")
         super().__init__(manifest, (len(tokens) - 1) // length, config, too_few)
         self._tokens = tokens
-        self._fetch = fetch
+        self._downloader = downloader
         self._bos_token_id = config.bos_token_id
 
+    def prefetch(self, batch: BatchInterval) -> None:
+        if self._downloader is not None:
+            slots = map(self._train_slot, range(batch.start, batch.end))
+            self._downloader.prefetch([self._find_span(slot) for slot in slots])
+
+    def _find_span(self, slot: int) -> slice:
+        return slice(slot * self.slot_length, (slot + 1) * self.slot_length + 1)
+
     def _gather(self, slots: Sequence[int]) -> Samples:
-        length = self.slot_length
-        spans = [slice(slot * length, slot * length + length + 1) for slot in slots]
+        spans = [self._find_span(slot) for slot in slots]
         if not spans:
-            return np.empty((0, length + 1), dtype=np.int64)
-        self._fetch(spans)
+            return np.empty((0, self.slot_length + 1), dtype=np.int64)
+        if self._downloader is not None:
+            self._downloader.fetch(spans)
         tokens = np.stack([self._tokens[span] for span in spans]).astype(np.int64)
         if self._bos_token_id:
             tokens[:, 0] = self._bos_token_id  # the first position is never a target
@@ -212,6 +235,13 @@ class MixedSamples:
         """Return up to `count` held-out samples, which are never trained on."""
         end = min(start + count, self.heldout_count)
         return self._gather(range(start, max(start, end)), is_heldout=True)
+
+    def prefetch(self, batch: BatchInterval) -> None:
+        places = [self._mixing.place(index) for index in range(batch.start, batch.end)]
+        for number, part in enumerate(self.parts):
+            # A part's indices are shuffled only within a cycle, so few lie between the wanted ones.
+            if wanted := [within for owner, within in places if owner == number]:
+                part.samples.prefetch(BatchInterval(min(wanted), max(wanted) + 1))
 
     def _gather(self, indices: range, *, is_heldout: bool) -> Samples:
         mixing = self._heldout_mixing if is_heldout else self._mixing

@@ -10,8 +10,9 @@ from typing import NoReturn
 
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import AuditFailed, ExitCode
-from psyche_p2p.common.ids import RoundIndex
+from psyche_p2p.common.ids import BatchInterval, RoundIndex
 from psyche_p2p.common.log import get_logger
+from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import find_clean_round
 from psyche_p2p.coordinator.rewinds import find_point
 from psyche_p2p.coordinator.state.budget import is_spent
@@ -28,10 +29,33 @@ from psyche_p2p.node.jobs.weights import RECOVERABLE, Dispatch, Weights
 from psyche_p2p.observe.run_history import advise_ban
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire import Commitment, Verdict
+from psyche_p2p.wire.records import OpenRound, Slot
 
 _GENERATE_S = 3.0
 """Seconds that the trainer may spend on generating a text sample."""
+_NEIGHBOURS = 3
+"""The batches on either side of its own that a trainer downloads ahead. This covers the whole round
+of up to four equal trainers, and bounds the traffic of a larger run.
+"""
 _log = get_logger(__name__)
+
+
+def predict_next_samples(state: State, opened: OpenRound, own: Slot) -> BatchInterval:
+    """Return the samples among which a trainer's batch after `own` will probably lie.
+
+    The next round deals the samples from `data_index` on, to the largest share first, and to equal
+    shares in a random order. So a trainer keeps its place, except among its equals.
+    """
+    for later in state.open_rounds:
+        for slot in later.slots:
+            if later.round > opened.round and slot.trainer == own.trainer:
+                return slot.batch
+    total = sum(slot.batch.size for slot in opened.slots)
+    before = sum(slot.batch.size for slot in opened.slots if slot.batch.start < own.batch.start)
+    margin = _NEIGHBOURS * own.batch.size
+    start = max(0, before - margin)
+    end = min(total, before + own.batch.size + margin)
+    return BatchInterval(state.data_index + start, state.data_index + end)
 
 
 class RoundWork:
@@ -72,6 +96,7 @@ class RoundWork:
             bits=opened.bits,
             previous=self._find_previous(train),
             shard_count=opened.shard_count,
+            upcoming=predict_next_samples(self._member.state, opened, train.slot),
         )
         made = await self._weights.ask(command, messages.Trained)
         self._evaluator.on_trained()

@@ -108,6 +108,10 @@ class Train:
     """The round's number of shards. With more than one, the update is stored as an index blob and
     one piece for each shard.
     """
+    upcoming: BatchInterval | None = None
+    """The samples among which this peer's next batch is expected. Any that are missing are
+    downloaded while this batch is trained.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -74,6 +74,9 @@ class UnevenlyMasked:
     def heldout_samples(self, start: int, count: int) -> Samples:
         return self._masked(self._samples.heldout_samples(start, count))
 
+    def prefetch(self, batch: BatchInterval) -> None:
+        self._samples.prefetch(batch)
+
     def _masked(self, samples: Samples) -> Samples:
         kept = np.resize(self._KEPT, len(samples))
         is_masked = np.arange(samples.shape[1]) > kept[:, None]

@@ -42,6 +42,9 @@ class TamperedSamples:
     def heldout_samples(self, start: int, count: int) -> Samples:
         return self.original.heldout_samples(start, count)
 
+    def prefetch(self, batch: BatchInterval) -> None:
+        self.original.prefetch(batch)
+
     def train_samples(self, batch: BatchInterval) -> Samples:
         attack = read_attack(self._home)
         if attack is Attack.OTHER_TEXT:
