@@ -153,9 +153,8 @@ def measure_prompts(plan: Preparation, config: RunConfig, most_tokens: int) -> P
             row_bytes = max(row_bytes, len(row.encode()) - len(row.tokens))
             if row_bytes > MAX_ROW_BYTES:
                 cause = f"the row has {row_bytes} bytes, and may have {MAX_ROW_BYTES}"
-                raise DataError(
-                    f"{piece.place}: {cause}", "remove the columns that no reward needs"
-                )
+                cure = "remove the columns that no reward needs"
+                raise DataError(f"{piece.place}: {cause}", cure)
             _require_answer(row, objective.rewards, piece.place)
         prompts += len(pieces)
         # A sample has at least `longest` tokens, so tokenizing stops at this batch or before it.

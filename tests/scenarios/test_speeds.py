@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import (
@@ -12,6 +14,8 @@ from lab.virtual.scenes import (
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
+from psyche_p2p.training.ipc.messages import Train, Trained
+from psyche_p2p.training.trainer import Trainer
 
 
 def count_samples(machine: Machine, index: int) -> int:
@@ -26,6 +30,31 @@ def test_shares_follow_speed_and_a_machine_that_is_too_slow_is_told_why(world: W
     assert [count_samples(machine, 8) for machine in world.machines] == [9, 3, 0]
     assert [event.reason for event in laptop.seen(events.Idle)] == ["too slow"]
     assert not list_dropped(world)
+
+
+@pytest.mark.parametrize("optimizer", ["adamw", "muloco"])
+@pytest.mark.parametrize("speeds", [(100, 100, 100), (800, 300, 100)])
+def test_trainer_is_told_a_round_ahead_which_samples_to_download(
+    world: World, monkeypatch: pytest.MonkeyPatch, optimizer: str, speeds: tuple[int, ...]
+) -> None:
+    def record(trainer: Trainer, command: Train) -> Trained:
+        commands.setdefault(trainer, []).append(command)
+        return train(trainer, command)
+
+    commands: dict[Trainer, list[Train]] = {}
+    train = Trainer.train
+    monkeypatch.setattr(Trainer, "train", record)
+    machines = start_run(world, (0, 0, 0), f"optimizer.name={optimizer}")
+    for machine, speed in zip(machines, speeds, strict=True):
+        machine.device.tokens_per_s = speed
+    world.until_round(5)
+    assert len(commands) == 3
+    for own in commands.values():
+        for earlier, later in pairwise(own):
+            assert earlier.upcoming is not None
+            assert earlier.upcoming.start <= later.batch.start
+            assert later.batch.end <= earlier.upcoming.end
+            assert earlier.upcoming.size <= 7 * earlier.batch.size
 
 
 def test_trainer_that_slows_down_gets_fewer_samples_and_stays(world: World) -> None:

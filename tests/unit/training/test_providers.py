@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,6 +14,7 @@ import pytest
 from lab.trainer.commands import make_apply, make_train
 
 from psyche_p2p.common.errors import DataError
+from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
@@ -127,3 +130,30 @@ def test_trainer_that_only_applies_needs_no_data(folder: Path, tmp_path: Path) -
     trainer = Replicator(open_replica_state(setup))
     applied = trainer.apply(make_apply(0, (), BITS))
     assert applied.roots == trainer.ready(0.0).roots
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_mixture", [False, True])
+def test_trainer_does_not_wait_for_the_samples_that_it_expected(
+    tmp_path: Path, is_mixture: bool
+) -> None:
+    (tmp_path / "text.txt").write_bytes(b"So many chunks. " * 400_000)
+    plan = Preparation(find_sources([tmp_path / "text.txt"]).sources, "text", ByteEncoder())
+    prepare(plan, tmp_path / "tokens")
+    with closing(WebServer(tmp_path / "tokens")) as server:
+        data = http(tmp_path, server.address)
+        if is_mixture:
+            parts = tuple({"name": name, "weight": 3, **data} for name in ("one", "other"))
+            data = {"provider": "mixture", "parts": parts}
+        setup = make_setup(tmp_path, run_config(data), tier=2, micro_batch=4)
+        setup = replace(setup, download_dir=str(tmp_path / "data"), allowed_hosts=(server.host,))
+        trainer = Trainer(open_training_state(setup), lambda _: None)
+        trainer.train(replace(make_train(0, 100, 104, BITS), upcoming=BatchInterval(104, 112)))
+        for thread in threading.enumerate():
+            if thread.name == "prefetch":
+                thread.join(60)
+        server.asked.clear()
+        trainer.train(make_train(0, 108, 112, BITS))
+        assert not server.asked
+        trainer.train(make_train(0, 112, 116, BITS))
+        assert server.asked, "other samples are still missing"
