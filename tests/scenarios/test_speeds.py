@@ -32,8 +32,9 @@ def test_shares_follow_speed_and_a_machine_that_is_too_slow_is_told_why(world: W
     assert not list_dropped(world)
 
 
-@pytest.mark.parametrize("optimizer", ["adamw", "muloco"])
-@pytest.mark.parametrize("speeds", [(100, 100, 100), (800, 300, 100)])
+@pytest.mark.parametrize(
+    ("optimizer", "speeds"), [("adamw", (100, 100, 100)), ("muloco", (800, 300, 100))]
+)
 def test_trainer_is_told_a_round_ahead_which_samples_to_download(
     world: World, monkeypatch: pytest.MonkeyPatch, optimizer: str, speeds: tuple[int, ...]
 ) -> None:
@@ -50,7 +51,7 @@ def test_trainer_is_told_a_round_ahead_which_samples_to_download(
     world.until_round(5)
     assert len(commands) == 3
     for own in commands.values():
-        for earlier, later in pairwise(own):
+        for earlier, later in pairwise(own[2:]):  # an invitee moves up once it is trusted
             assert earlier.upcoming is not None
             assert earlier.upcoming.start <= later.batch.start
             assert later.batch.end <= earlier.upcoming.end

@@ -280,10 +280,10 @@ def test_limited_preparation_resumes_to_the_same_end_and_a_higher_limit_reads_on
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "_BATCH_BYTES", 100_000)
-    plan = replace(bytes_plan(write_texts(tmp_path / "texts")), enough_tokens=300_000)
+    plan = replace(bytes_plan(write_texts(tmp_path / "texts")), enough_tokens=500_000)
     out = tmp_path / "out"
     with pytest.raises(KeyboardInterrupt):
-        prepare(replace(plan, encoder=StoppingEncoder(2)), out, clock=FastForwardClock())
+        prepare(replace(plan, encoder=StoppingEncoder(1)), out, clock=FastForwardClock())
     assert prepare(plan, out) == prepare(plan, tmp_path / "at once")
     assert read_dataset_info(out).is_truncated
     whole = replace(plan, enough_tokens=plan.size_bytes)

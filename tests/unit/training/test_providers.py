@@ -18,6 +18,7 @@ from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
+from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder
 from psyche_p2p.data.prepare.preparation import Preparation, prepare
@@ -145,9 +146,11 @@ def test_trainer_does_not_wait_for_the_samples_that_it_expected(
         if is_mixture:
             parts = tuple({"name": name, "weight": 3, **data} for name in ("one", "other"))
             data = {"provider": "mixture", "parts": parts}
-        setup = make_setup(tmp_path, run_config(data), tier=2, micro_batch=4)
-        setup = replace(setup, download_dir=str(tmp_path / "data"), allowed_hosts=(server.host,))
-        trainer = Trainer(open_training_state(setup), lambda _: None)
+        downloads = Downloads(tmp_path / "data", (server.host,))
+        samples = load_samples(run_config(data), downloads=downloads)
+        # A new model's start-up reads thousands of samples, which here would be all chunks.
+        setup = make_setup(tmp_path, run_config({}), tier=2, micro_batch=4)
+        trainer = Trainer(replace(open_training_state(setup), samples=samples), lambda _: None)
         trainer.train(replace(make_train(0, 100, 104, BITS), upcoming=BatchInterval(104, 112)))
         for thread in threading.enumerate():
             if thread.name == "prefetch":
