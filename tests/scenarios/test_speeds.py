@@ -51,11 +51,13 @@ def test_trainer_is_told_a_round_ahead_which_samples_to_download(
     world.until_round(5)
     assert len(commands) == 3
     for own in commands.values():
-        for earlier, later in pairwise(own[2:]):  # an invitee moves up once it is trusted
-            assert earlier.upcoming is not None
-            assert earlier.upcoming.start <= later.batch.start
-            assert later.batch.end <= earlier.upcoming.end
-            assert earlier.upcoming.size <= 7 * earlier.batch.size
+        for earlier, later in pairwise(own):
+            if earlier.upcoming is None:
+                assert earlier.batch.size == 1, "only a share below an eighth of 12 is not told"
+            else:
+                assert earlier.upcoming.start <= later.batch.start
+                assert later.batch.end <= earlier.upcoming.end
+                assert earlier.upcoming.size <= 8 * earlier.batch.size
 
 
 def test_trainer_that_slows_down_gets_fewer_samples_and_stays(world: World) -> None:

@@ -33,29 +33,27 @@ from psyche_p2p.wire.records import OpenRound, Slot
 
 _GENERATE_S = 3.0
 """Seconds that the trainer may spend on generating a text sample."""
-_NEIGHBOURS = 3
-"""The batches on either side of its own that a trainer downloads ahead. This covers the whole round
-of up to four equal trainers, and bounds the traffic of a larger run.
+_MAX_PREFETCHED_BATCHES = 8
+"""The most samples that a trainer downloads ahead, as a multiple of its own batch. Without a bound,
+the traffic of a run would grow with the square of its trainers.
 """
 _log = get_logger(__name__)
 
 
-def predict_next_samples(state: State, opened: OpenRound, own: Slot) -> BatchInterval:
-    """Return the samples among which a trainer's batch after `own` will probably lie.
+def _predict_next_samples(state: State, opened: OpenRound, own: Slot) -> BatchInterval | None:
+    """Return the samples among which a trainer's batch after `own` will lie; None if too many.
 
-    The next round deals the samples from `data_index` on, to the largest share first, and to equal
-    shares in a random order. So a trainer keeps its place, except among its equals.
+    A round that has not opened yet will deal the samples from `data_index` on, in a random order of
+    its trainers. It is taken to be as large as this one.
     """
     for later in state.open_rounds:
         for slot in later.slots:
             if later.round > opened.round and slot.trainer == own.trainer:
                 return slot.batch
     total = sum(slot.batch.size for slot in opened.slots)
-    before = sum(slot.batch.size for slot in opened.slots if slot.batch.start < own.batch.start)
-    margin = _NEIGHBOURS * own.batch.size
-    start = max(0, before - margin)
-    end = min(total, before + own.batch.size + margin)
-    return BatchInterval(state.data_index + start, state.data_index + end)
+    if total > _MAX_PREFETCHED_BATCHES * own.batch.size:
+        return None
+    return BatchInterval(state.data_index, state.data_index + total)
 
 
 class RoundWork:
@@ -96,7 +94,7 @@ class RoundWork:
             bits=opened.bits,
             previous=self._find_previous(train),
             shard_count=opened.shard_count,
-            upcoming=predict_next_samples(self._member.state, opened, train.slot),
+            upcoming=_predict_next_samples(self._member.state, opened, train.slot),
         )
         made = await self._weights.ask(command, messages.Trained)
         self._evaluator.on_trained()

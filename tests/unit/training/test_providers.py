@@ -18,7 +18,6 @@ from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.config import RunConfig, canonical_bytes, load_run_config
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
-from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.prepare.documents import find_sources
 from psyche_p2p.data.prepare.encoders import ByteEncoder
 from psyche_p2p.data.prepare.preparation import Preparation, prepare
@@ -136,8 +135,10 @@ def test_trainer_that_only_applies_needs_no_data(folder: Path, tmp_path: Path) -
 @pytest.mark.slow
 @pytest.mark.parametrize("is_mixture", [False, True])
 def test_trainer_does_not_wait_for_the_samples_that_it_expected(
-    tmp_path: Path, is_mixture: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_mixture: bool
 ) -> None:
+    # The first step counts tokens in thousands of samples, which lie in all of these few chunks.
+    monkeypatch.setattr("psyche_p2p.training.state._COUNTED_TOKENS", LENGTH)
     (tmp_path / "text.txt").write_bytes(b"So many chunks. " * 400_000)
     plan = Preparation(find_sources([tmp_path / "text.txt"]).sources, "text", ByteEncoder())
     prepare(plan, tmp_path / "tokens")
@@ -146,11 +147,9 @@ def test_trainer_does_not_wait_for_the_samples_that_it_expected(
         if is_mixture:
             parts = tuple({"name": name, "weight": 3, **data} for name in ("one", "other"))
             data = {"provider": "mixture", "parts": parts}
-        downloads = Downloads(tmp_path / "data", (server.host,))
-        samples = load_samples(run_config(data), downloads=downloads)
-        # A new model's start-up reads thousands of samples, which here would be all chunks.
-        setup = make_setup(tmp_path, run_config({}), tier=2, micro_batch=4)
-        trainer = Trainer(replace(open_training_state(setup), samples=samples), lambda _: None)
+        setup = make_setup(tmp_path, run_config(data), tier=2, micro_batch=4)
+        setup = replace(setup, download_dir=str(tmp_path / "data"), allowed_hosts=(server.host,))
+        trainer = Trainer(open_training_state(setup), lambda _: None)
         trainer.train(replace(make_train(0, 100, 104, BITS), upcoming=BatchInterval(104, 112)))
         for thread in threading.enumerate():
             if thread.name == "prefetch":
