@@ -99,21 +99,20 @@ class FrozenExperts(nn.Module):
 def adapted_model(
     config: ModelConfig,
     adapters: Mapping[str, Tensor],
-    read: ReadTensor | None,
+    read: ReadTensor,
     form: BaseForm = IN_FLOAT32,
     device: torch.device | None = None,
     mapped: MappedWeights = NOTHING_MAPPED,
 ) -> Transformer:
-    """Build a LoRA model. Without `read` its base is on the meta device and it cannot run.
+    """Build a LoRA model on a device, reading its base one tensor at a time.
 
     `mapped` must have all that `form` offloads. What it lacks is read, and quantized here.
     """
     require_state(parameter_shapes(config), adapters)
     model = empty_model(config)
-    shapes = parameter_shapes(without_adapter(config))
 
     def load(name: str) -> Tensor:
-        return torch.empty(shapes[name], device="meta") if read is None else read(name).to(device)
+        return read(name).to(device)
 
     def freeze_matrices(name: str) -> list[nn.Module]:
         """Return the layer of a matrix, or one for each of its experts."""
@@ -124,7 +123,7 @@ def adapted_model(
         weights = load(name).unbind() if is_experts(name) else [load(name)]
         return [QuantizedLinear(quantize(weight, form.precision)) for weight in weights]
 
-    for name, shape in shapes.items():
+    for name, shape in parameter_shapes(without_adapter(config)).items():
         path, _, kind = name.rpartition(".")
         layer = model.get_submodule(path)
         if is_adapted(name, shape):
@@ -150,7 +149,7 @@ def adapted_model(
     if form.recomputes:
         recompute_activations(model)
     model.saves_on_host = form.saves_on_host
-    return model if read is None else model.to(device)
+    return model.to(device)
 
 
 def _copy_to(matrix: Matrix, device: torch.device | None) -> Matrix:
