@@ -10,7 +10,8 @@ their pages. Only `merge.peak_rss` counts them, and is the kernel's own peak.
 
 With --check, the exit code is 11 unless each peer stays within 8 GB and all files within 45 GB, the
 peers agree on every root, an audit passes and none finds a difference, and the merged model is
-whole and differs from the base. --quick takes Llama 3.2 1B, where the merge may take 1.5 GB.
+whole and differs from the base. --quick takes Llama 3.2 1B, with 2.5 GB for each peer and 1.5 GB
+for the merge.
 """
 
 from __future__ import annotations
@@ -71,14 +72,14 @@ class Size:
 
     llama: Llama
     memory_gb: float
-    """Each peer's --max-memory."""
+    """Each peer's --max-memory. At 8B and at 1B, a part of the layers must be offloaded for it."""
     disk_gb: float
     merge_gb: float
 
 
 SIZES = {
     "8b": Size(Llama(4096, 14336, 32, is_tied=False), memory_gb=8, disk_gb=45, merge_gb=8),
-    "1b": Size(Llama(2048, 8192, 16, is_tied=True), memory_gb=8, disk_gb=9, merge_gb=1.5),
+    "1b": Size(Llama(2048, 8192, 16, is_tied=True), memory_gb=2.5, disk_gb=9, merge_gb=1.5),
     "tiny": Size(
         Llama(128, 256, 2, is_tied=False, vocab_size=512), memory_gb=2, disk_gb=1, merge_gb=1.5
     ),
@@ -170,13 +171,14 @@ class Trial:
         self._canary.write_text(_CANARY)
         yield from self._end_stage("model")
         self._create()
-        yield from self._end_stage("create")
+        # `run create` has no --max-memory, so only the machine of the full size bounds it.
+        yield from self._end_stage("create", most_gb=SIZES["8b"].memory_gb)
         yield from self._train()
         yield from self._judge_training()
         yield from self._merge()
         self._meter.pids["transformers"] = os.getpid()
         yield from judge_merged(self._run / MODEL_FOLDER, self._base)
-        yield from self._end_stage("open", is_bounded=False)
+        yield from self._end_stage("open", most_gb=math.inf)
         disk_bytes = max(self._meter.disk_bytes, count_disk_bytes(self._base.parent))
         yield Figure("disk", disk_bytes / _GB, "GB", most=self._size.disk_gb)
         yield from self._judge_result()
@@ -288,11 +290,11 @@ class Trial:
                     cause = f"the {process.home.name} ended with exit code {process.exit_code}"
                     raise LocalError(cause, "see its log above")
 
-    def _end_stage(self, stage: str, *, is_bounded: bool = True) -> Iterator[Figure]:
+    def _end_stage(self, stage: str, *, most_gb: float | None = None) -> Iterator[Figure]:
         now_s = time.monotonic()
         yield Figure(f"{stage}.time", now_s - self._stage_began_s, "s")
         self._stage_began_s = now_s
-        most = self._size.memory_gb if is_bounded else math.inf
+        most = self._size.memory_gb if most_gb is None else most_gb
         for name, size in self._meter.take_peaks().items():
             yield Figure(f"{stage}.memory.{name}", size / _GB, "GB", most=most)
 
