@@ -49,6 +49,7 @@ def create_run(
     split: str = "",
     subset: str = "",
     field: str = TEXT_FIELD,
+    chat_template: str | Path | None = None,
     objective: str | None = None,
     reward: Reward | list[Reward] | tuple[Reward, ...] = (),
     reward_weights: Sequence[float] = (),
@@ -84,6 +85,7 @@ def create_run(
         split: The dataset's split, or a slice of it such as `train[:10%]`. Default: `train`.
         subset: The dataset's subset, if it has several.
         field: The column of the text or chats, if it has no usual name.
+        chat_template: A Jinja file, or another model, whose chat template `model` is to learn.
         objective: `cross_entropy`, `dpo` or `grpo`. Default: by `reward` and the data's columns.
         reward: For GRPO, one or more: the name of a built-in reward, a function with TRL's
             signature, or a file that defines `reward`. Every trainer must be given your own too.
@@ -120,11 +122,17 @@ def create_run(
     """
     if private_data and data is None:
         raise ConfigError("`private_data` is for `data`", "a run file has data.serve_to_peers")
+    if chat_template is not None and data is None:
+        raise ConfigError("`chat_template` is for `data`", "a run file's data is tokenized already")
     if data is not None and (data_dir is not None or not with_checkpoint):
         raise ConfigError("`data_dir` and `with_checkpoint` are for `run_file`")
     source: RunFile | Dataset
     if run_file is None and model is not None and data is not None:
-        source = Dataset(str(data), Selection(split, subset), field, is_private=private_data)
+        template = None if chat_template is None else str(chat_template)
+        selection = Selection(split, subset)
+        source = Dataset(
+            str(data), selection, field, is_private=private_data, chat_template=template
+        )
     elif run_file is not None and data is None:
         source = RunFile(Path(run_file), data_dir, tuple(allowed_hosts))
     else:

@@ -110,6 +110,11 @@ def find_model_contradictions(model: ModelConfig) -> Iterator[Problem]:
     if model.lora.quantization is not Quantization.NONE and not model.lora.rank:
         allowed = "must be none without LoRA: only a frozen model can be quantized"
         yield Problem("model.lora.quantization", model.lora.quantization.value, allowed)
+    if (model.lora.chat_template or model.lora.eos_tokens) and not model.lora.rank:
+        allowed = (
+            "needs a rank for its chat_template or eos_tokens; a whole model has its own files"
+        )
+        yield Problem("model.lora", None, allowed)
     yield from _experts(model)
     yield from _learned_gate(model)
     if model.architecture == "custom":

@@ -27,6 +27,7 @@ MAX_FLOAT = 1e18
 MAX_GRAD_NORM = 1e6
 MAX_CREDITS = 4096
 MAX_BLOB_BYTES = 1 << 40
+MAX_TEMPLATE_CHARACTERS = 1 << 16
 MAX_SETTING_CHARACTERS = 200
 MAX_ROW_BYTES = 1 << 20
 CUSTOM_PREFIX = "custom.layers."
@@ -77,6 +78,13 @@ def _require_printable(value: str) -> str:
     return value
 
 
+def _require_printable_lines(value: str) -> str:
+    if not is_printable(value.replace("\n", "").replace("\t", "")):
+        raise PydanticCustomError("printable", "must have no control or invisible characters")
+    return value
+
+
+TokenId = Annotated[int, Field(ge=0, lt=1 << 24)]
 Count = Annotated[int, Field(ge=0, le=MAX_INTEGER)]
 Positive = Annotated[int, Field(ge=1, le=MAX_INTEGER)]
 Fraction = Annotated[float, Field(ge=0, le=1, allow_inf_nan=False)]
@@ -318,6 +326,16 @@ class LoRAConfig(ConfigSection):
     """The name, size and BLAKE3 hash of each file of the base model, which every trainer needs."""
     multimodal: bool = False
     """Name the adapter's tensors as in the whole multimodal model, whose text tower is the base."""
+    chat_template: Annotated[
+        str, Field(max_length=MAX_TEMPLATE_CHARACTERS), AfterValidator(_require_printable_lines)
+    ] = ""
+    """The Jinja template that the adapter and the merged model have in place of the base model's.
+    Written by `run create --chat-template`.
+    """
+    eos_tokens: Annotated[tuple[TokenId, ...], Field(strict=False, max_length=16)] = ()
+    """The token ids at which the result stops generating, besides those of the base model.
+    `run create` sets the one with which the chat template ends a reply.
+    """
 
 
 class ModelConfig(ConfigSection):

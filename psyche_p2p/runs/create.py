@@ -231,7 +231,8 @@ def _settle(
     values = origin.describe()
     if base is not None and request.lora_rank is not None:
         progress.on_step("checking the model")
-        values["model"] |= {"lora": describe_lora(base, request.lora_rank), "max_tier": 0}
+        values["model"]["lora"] |= describe_lora(base, request.lora_rank)
+        values["model"]["max_tier"] = 0
         values.setdefault("optimizer", {})["name"] = LORA_OPTIMIZER
     members = values.setdefault("members", {})
     # An open run begins with the fewest members allowed, since only invitees are awaited.

@@ -49,10 +49,12 @@ from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.model.spec.tokenizer_files import (
-    has_chat_template,
+    TokenizerFiles,
     is_byte_level,
+    read_chat_template,
     read_eos_tokens,
     read_tokenizer_files,
+    with_chat_format_of,
 )
 from psyche_p2p.node.options import (
     ADAPTER_FOLDER,
@@ -82,6 +84,8 @@ class LoadedModel:
 
     model: Transformer
     folder: Path
+    template_from: Path | None = None
+    """An adapter or a model whose chat template and EOS tokens apply, if not those of `folder`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,6 +106,8 @@ class FoundModel:
     """The directory of an adapter's base model, to pass as `base` to `load_checkpoint`. None if the
     adapter names its base model itself.
     """
+    template_from: Path | None = None
+    """For a base model: the model trained from it, whose chat template it takes in a comparison."""
 
     def merge_into(self, out: Path, progress: Progress = SILENT) -> Path:
         """Merge this adapter into its base model, write that to `out`, and return `out`."""
@@ -109,7 +115,13 @@ class FoundModel:
         is_earlier_merge = (out / MANIFEST_FILE).exists()
         config, read = merge_adapter(self.folder, base)
         write_merged(
-            out, config, read, base, replace=is_earlier_merge, on_progress=progress.on_step
+            out,
+            config,
+            read,
+            base,
+            replace=is_earlier_merge,
+            adapter=self.folder,
+            on_progress=progress.on_step,
         )
         return out
 
@@ -191,10 +203,11 @@ def load_checkpoint(
     is_quantized = precision is not BasePrecision.FLOAT32
     if tier and (is_quantized or is_adapter(folder)):
         raise ModelError("adapters and quantized models have no tiers", "omit --matformer-tier")
+    adapter = folder if is_adapter(folder) else None
     if is_quantized or not merges:
-        return LoadedModel(load_quantized(folder, precision, place, base), base or folder)
-    if is_adapter(folder):
-        return LoadedModel(load_merged(folder, base).to(place), base or folder)
+        return LoadedModel(load_quantized(folder, precision, place, base), base or folder, adapter)
+    if adapter is not None:
+        return LoadedModel(load_merged(folder, base).to(place), base or folder, adapter)
     plan = plan_load(open_checkpoint(folder), None if tier is None else Tier(tier), strategy)
     on_plan(plan)
     return LoadedModel(load_model(plan).to(place), folder)
@@ -270,7 +283,8 @@ def _tokenize(loaded: LoadedModel, source: str, progress: Progress) -> Iterator[
     path = _require_tokenizer(loaded)
     listing = find_sources([source])
     progress.report_skipped(listing.left_out)
-    encoder = load_encoder(path, separator="")
+    template = read_chat_template(_read_files(loaded, path))
+    encoder = load_encoder(path, separator="", chat_template=template)
     bos_id = find_bos_token(path)
     length = min(loaded.model.config.max_seq_len, _MAX_SAMPLE_TOKENS)
     for piece in read_pieces(listing.sources, Cursor(0, 0), TEXT_FIELD):
@@ -347,10 +361,11 @@ def chat(
         DataError: The model has no chat template.
     """
     path = tokenizer or _require_tokenizer(loaded)
-    if not has_chat_template(read_tokenizer_files(path.parent)):
+    source = read_chat_template(_read_files(loaded, path))
+    if source is None:
         cure = "give it a text to continue: --prompt, without --chat"
         raise DataError("this model has no chat template", cure)
-    template = ChatTemplate(path.parent)
+    template = ChatTemplate(path.parent, source)
     history = []
     for message in messages:
         history.append({"role": "user", "content": message})
@@ -384,7 +399,7 @@ def _complete(
         on_text("".join([*unsent, stream.step(tokenizer, token) or ""]))
         unsent.clear()
 
-    eos_ids = read_eos_tokens(read_tokenizer_files(path.parent))
+    eos_ids = read_eos_tokens(_read_files(loaded, path))
     ids = echoed + generate_tokens(loaded.model, prompt_ids, sampling, limit, eos_ids, send)
     on_text("".join(unsent))
     return Generation(tokenizer.decode(ids), tuple(ids))
@@ -395,6 +410,11 @@ def as_harness_model(loaded: LoadedModel) -> Any:
     from psyche_p2p.runs.harness_model import HarnessModel
 
     return HarnessModel(loaded.model, _require_tokenizer(loaded))
+
+
+def _read_files(loaded: LoadedModel, tokenizer: Path) -> TokenizerFiles:
+    """Return the files beside a tokenizer.json, with the model's chat template and EOS tokens."""
+    return with_chat_format_of(read_tokenizer_files(tokenizer.parent), loaded.template_from)
 
 
 def _require_tokenizer(loaded: LoadedModel) -> Path:

@@ -11,6 +11,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Protocol
 
+from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.ids import BatchInterval
 from psyche_p2p.common.text import is_printable
 from psyche_p2p.config import OptimizerConfig, RunConfig
@@ -42,10 +43,15 @@ from psyche_p2p.model.spec.tokenizer_files import (
     has_chat_template,
     make_tokenizer_files,
     read_tokenizer_files,
-    with_eos_token,
+    with_chat_format,
 )
 from psyche_p2p.model.spec.tokenizer_settings import sanitize_settings
 from psyche_p2p.node.options import TOKENS_FOLDER
+from psyche_p2p.runs.chat_template import (
+    describe_frozen_tokens,
+    find_chat_template,
+    require_answer_end,
+)
 from psyche_p2p.runs.datasets import is_large, limit_to_budget, plan_dataset, tokenize_dataset
 from psyche_p2p.runs.defaults import (
     FULL_OPTIMIZER,
@@ -105,13 +111,35 @@ def open_source(request: Request, progress: Progress) -> Callable[[Checkpoint | 
     objective = request.choices.changes.get(OBJECTIVE_KEY)
     # The ByteEncoder is a placeholder, which `add_model` replaces with the model's tokenizer.
     plan = plan_dataset(source, ByteEncoder(), objective, has_lora=bool(request.lora_rank))
+    template = None
+    if source.chat_template is not None:
+        if plan.content is Content.TEXT:
+            raise DataError("the data is plain text, and has no chats", "omit --chat-template")
+        template = find_chat_template(source.chat_template)
 
     def add_model(base: Checkpoint | None) -> Origin:
         assert base is not None, "a request with a dataset has a model"
-        encoder = load_encoder(base.folder / TOKENIZER, separator=None)
-        return _FromDataset(request, source, replace(plan, encoder=encoder), base)
+        encoder = load_encoder(base.folder / TOKENIZER, separator=None, chat_template=template)
+        answer_end = None
+        if plan.content is not Content.TEXT:
+            answer_end = _check_template(request, base.folder, template, progress)
+        preparation = replace(plan, encoder=encoder)
+        return _FromDataset(request, source, preparation, base, template, answer_end)
 
     return add_model
+
+
+def _check_template(
+    request: Request, model: Path, template: str | None, progress: Progress
+) -> int | None:
+    """Check the given template or the model's; return the token with which it ends a reply."""
+    if template is not None:
+        require_answer_end(model, template)
+    elif not has_chat_template(read_tokenizer_files(model)):
+        return None  # prompts and completions of plain text need none
+    if request.lora_rank and (warning := describe_frozen_tokens(model, template)):
+        progress.on_message(warning)
+    return find_answer_end(model / TOKENIZER, template)
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +200,10 @@ class _FromDataset:
     dataset: Dataset
     preparation: Preparation
     base: Checkpoint
+    chat_template: str | None
+    """The template that replaces the model's own."""
+    answer_end: int | None
+    """The special token with which the chat template ends a reply, if the data has replies."""
 
     @property
     def label(self) -> str:
@@ -184,7 +216,13 @@ class _FromDataset:
     def describe(self) -> dict[str, Any]:
         objective: dict[str, Any] = {"name": self.preparation.objective}
         if self.preparation.content is Content.PROMPT:
-            objective["stop_tokens"] = find_stop_tokens(self.base.folder)
+            objective["stop_tokens"] = find_stop_tokens(self.base.folder, self.answer_end)
+        model = self.base.config.model_dump()
+        # A LoRA run's tokenizer files are the base model's, which each peer gets in its own way. So
+        # what `find_tokenizer` changes in them must travel in the configuration.
+        if self.request.lora_rank:
+            model["lora"]["chat_template"] = self.chat_template or ""
+            model["lora"]["eos_tokens"] = self._list_eos_tokens()
         data = {"sequence_length": self._choose_length(), "title": self._name_data() or ""}
         return {
             "run": {
@@ -192,7 +230,7 @@ class _FromDataset:
                 "description": self._describe_run(),
                 "total_tokens": MAX_INTEGER,  # until the planner sets the budget
             },
-            "model": self.base.config.model_dump(),
+            "model": model,
             "data": PREPARED_TOKENS | data,
             "objective": objective,
             "optimizer": {"name": FULL_OPTIMIZER},
@@ -259,12 +297,11 @@ class _FromDataset:
 
     def find_tokenizer(self, _config: RunConfig) -> TokenizerFiles:
         """Return the model's tokenizer. After chats, generation must stop where a reply ends."""
-        published = read_tokenizer_files(self.base.folder)
-        files = sanitize_settings(published)
-        if self.preparation.content is Content.TEXT or not has_chat_template(published):
-            return files
-        eos_id = find_answer_end(self.base.folder / TOKENIZER)
-        return files if eos_id is None else with_eos_token(files, eos_id)
+        files = sanitize_settings(read_tokenizer_files(self.base.folder))
+        return with_chat_format(files, self.chat_template, self._list_eos_tokens())
+
+    def _list_eos_tokens(self) -> tuple[int, ...]:
+        return () if self.answer_end is None else (self.answer_end,)
 
     def _choose_length(self) -> int:
         """Choose the sequence length for chats and pairs, or its upper bound for text and prompts.

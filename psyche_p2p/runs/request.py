@@ -93,6 +93,8 @@ class Dataset:
     """The column of the text or chats, if it has no usual name."""
     is_private: bool = False
     """Do not let peers serve the data and the base model to each other."""
+    chat_template: str | None = None
+    """A file, directory or hub name with the template for the chats, in place of the model's."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -190,6 +190,7 @@ def _merge(
     from psyche_p2p.model.checkpoint.reader import open_checkpoint
 
     base = open_checkpoint(base_folder)
-    write_merged(target, *merge_adapter(adapter, base), base, replace=True, on_progress=on_progress)
+    config, read = merge_adapter(adapter, base)
+    write_merged(target, config, read, base, replace=True, adapter=adapter, on_progress=on_progress)
     if (readme := adapter / MODEL_CARD_FILE).exists():
         write_atomically(target / MODEL_CARD_FILE, as_merged(readme.read_text()).encode())

@@ -183,7 +183,8 @@ def _replace_data(
     """
     with TemporaryDirectory() as temporary:
         path = (base or _unpack_tokenizer(out / SNAPSHOT_FILE, Path(temporary))) / TOKENIZER
-        encoder: Encoder = load_encoder(path, None) if path.exists() else ByteEncoder()
+        template = config.model.lora.chat_template or None
+        encoder: Encoder = load_encoder(path, None, template) if path.exists() else ByteEncoder()
         source = Dataset(str(wish.data), wish.selection, wish.field)
         has_lora = bool(config.model.lora.rank)
         plan = plan_dataset(source, encoder, config.objective.name, has_lora=has_lora)

@@ -15,15 +15,11 @@ from psyche_p2p.common.errors import ConfigError, DataError
 from psyche_p2p.config.schema import MAX_ROW_BYTES, RunConfig
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.prepare.documents import Cursor
-from psyche_p2p.data.prepare.encoders import ChatTemplate, find_answer_end, load_tokenizer
+from psyche_p2p.data.prepare.encoders import ChatTemplate, load_tokenizer
 from psyche_p2p.data.prepare.preparation import Preparation, group_pieces
 from psyche_p2p.data.prepare.prompts import PromptRow, read_prompts
 from psyche_p2p.data.tokens import TOKENIZER
-from psyche_p2p.model.spec.tokenizer_files import (
-    has_chat_template,
-    read_eos_tokens,
-    read_tokenizer_files,
-)
+from psyche_p2p.model.spec.tokenizer_files import read_eos_tokens, read_tokenizer_files
 
 Reward: TypeAlias = str | Path | Callable[..., Any]
 """A built-in reward's name, a file that defines `reward`, or a function with TRL's signature."""
@@ -111,14 +107,12 @@ def _read_definition(name: str, function: FunctionType) -> str:
     return source
 
 
-def find_stop_tokens(model: Path) -> tuple[int, ...]:
-    """Return the tokens with which a model ends a reply."""
+def find_stop_tokens(model: Path, answer_end: int | None) -> tuple[int, ...]:
+    """Return the tokens with which a model ends a reply; `answer_end` is its chat template's."""
     files = read_tokenizer_files(model)
     path = model / TOKENIZER
     eos_id = load_tokenizer(path).token_to_id(ChatTemplate(model).eos_token)
-    ends = {*read_eos_tokens(files), eos_id}
-    if has_chat_template(files):
-        ends.add(find_answer_end(path))
+    ends = {*read_eos_tokens(files), eos_id, answer_end}
     return tuple(sorted(token for token in ends if token is not None))
 
 

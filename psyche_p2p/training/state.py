@@ -85,6 +85,7 @@ from psyche_p2p.model.spec.tokenizer_files import (
     pack_tokenizer_files,
     read_tokenizer_files,
     split_tokenizer_files,
+    with_chat_format,
 )
 from psyche_p2p.model.spec.tokenizer_settings import require_sanitized
 from psyche_p2p.objectives.objective import Batch, Objective, make_objective
@@ -207,7 +208,9 @@ class TrainingState(ReplicaState):
         """Return the model's tokenizer files, which a LoRA run has in its base model."""
         if self.base is None:
             return self.tokenizer_files
-        return read_tokenizer_files(self.base.checkpoint.folder)
+        lora = self.config.model.lora
+        files = read_tokenizer_files(self.base.checkpoint.folder)
+        return with_chat_format(files, lora.chat_template, lora.eos_tokens)
 
     def read_batch(self, samples: BatchInterval) -> Batch:
         """Put training samples on the device, as a batch of the run's objective."""

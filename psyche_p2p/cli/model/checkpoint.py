@@ -107,7 +107,10 @@ def merge(sliced: Path, universal: str, out: Path, replace_old: bool) -> None:
             _require_slice(part, full)
             config = full.config
             read = partial(full.read_with_slice, part=part)
-        root = write_merged(out, config, read, full, replace=replace_old, on_progress=relabel)
+        adapter = sliced if part is None else None
+        root = write_merged(
+            out, config, read, full, replace=replace_old, adapter=adapter, on_progress=relabel
+        )
     _print_written(out, root)
 
 

@@ -6,6 +6,7 @@ import json
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from typing import Any, TypeVar
@@ -309,7 +310,9 @@ def _find_models(args: dict[str, Any]) -> dict[str, infer.FoundModel]:
         base = infer.find_checkpoint(args["base"]).folder if args["base"] else found.base
     if base is None:
         return {"model": found}
-    return {"base": infer.FoundModel(base), "model": found}
+    # The model's own base may have no chat template, and is compared on the same tokens.
+    template_from = None if args["base"] else found.folder
+    return {"base": infer.FoundModel(base, template_from=template_from), "model": found}
 
 
 def _load(found: infer.FoundModel, args: dict[str, Any]) -> infer.LoadedModel:
@@ -329,6 +332,8 @@ def _load(found: infer.FoundModel, args: dict[str, Any]) -> infer.LoadedModel:
     for plan in plans:
         if args["tier"] is not None or plan.checkpoint.is_sliced:
             click.echo(summarize_load(plan, in_box=sys.stderr.isatty()), err=True)
+    if found.template_from is not None:
+        return replace(loaded, template_from=found.template_from)
     return loaded
 
 

@@ -71,6 +71,12 @@ class _CreateCommand(click.Command):
 )
 @selection_options
 @click.option(
+    "--chat-template",
+    metavar="FILE|MODEL",
+    help="Write the chats with this Jinja template, or with that of another model. The result "
+    "keeps it.  [default: the template of --from]",
+)
+@click.option(
     "--objective",
     type=click.Choice(get_args(ObjectiveConfig.model_fields["name"].annotation)),
     help="The loss; dpo needs --lora-rank.  [default: by --reward and the data's columns]",
@@ -225,6 +231,8 @@ def _require_consistent(options: dict[str, Any]) -> None:
         raise click.UsageError("give either FILE, or --from MODEL and --data SOURCE")
     if (options["private_data"] and not has_data) or (options["data_dir"] is not None and has_data):
         raise click.UsageError("--private-data is for --data SOURCE, --data-dir for FILE")
+    if options["chat_template"] is not None and not has_data:
+        raise click.UsageError("--chat-template is for --data SOURCE")
     if has_model and options["no_checkpoint"]:
         raise click.UsageError("--no-checkpoint: the founder needs the checkpoint of --from.")
 

@@ -33,7 +33,11 @@ from psyche_p2p.data.prepare.template_sandbox import (
 )
 from psyche_p2p.data.samples import without_prediction
 from psyche_p2p.model.spec.packing import mark_begin, to_ids
-from psyche_p2p.model.spec.tokenizer_files import TEMPLATE_FILE, read_tokenizer_files
+from psyche_p2p.model.spec.tokenizer_files import (
+    TEMPLATE_FILE,
+    read_chat_template,
+    read_tokenizer_files,
+)
 from psyche_p2p.model.spec.tokenizer_settings import (
     NAMED_TOKENS,
     SPECIAL_TOKENS,
@@ -226,16 +230,20 @@ def _mask_prompts(encoding: Any, chat: Chat) -> Ids:
 
 
 class ChatTemplate:
-    """The chat template in a model's directory, rendered in a sandbox."""
+    """The chat template in a model's directory, or `source` in its place, rendered in a sandbox."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, source: str | None = None) -> None:
         self._folder = folder
+        self._given = source
 
     @property
     def digest(self) -> bytes:
-        """A hash of the files that may hold the template."""
+        """A hash of the template, and of the files that may hold it and its tokens."""
         paths = [self._folder / name for name in _TEMPLATE_FILES]
-        return hash_parts("chat template", *(path.read_bytes() for path in paths if path.exists()))
+        parts = [path.read_bytes() for path in paths if path.exists()]
+        if self._given:
+            parts.append(self._given.encode())
+        return hash_parts("chat template", *parts)
 
     @property
     def eos_token(self) -> str:
@@ -245,11 +253,11 @@ class ChatTemplate:
         """Render a batch of conversations; see `render_chats`."""
         if not conversations:  # plain text needs no template
             return []
-        template, tokens = self._source
+        template = self._source
         for conversation in conversations:
             _require_tool_support(template, conversation.messages, conversation.tools)
         try:
-            return render_chats(template, tokens, conversations)
+            return render_chats(template, self.named_tokens, conversations)
         except TemplateFailed as error:
             shown = str(conversations[error.number or 0].messages)[:_SHOWN]
             if error.number is None and len(conversations) > 1:
@@ -263,30 +271,35 @@ class ChatTemplate:
         ((chat,),) = self.write([Conversation(messages)])
         return chat.text
 
-    def answer(self, words: str, answer: str) -> str:
-        """Render a complete single-turn conversation."""
-        messages = [{"role": "user", "content": words}, {"role": "assistant", "content": answer}]
+    def write_example(self) -> tuple[str, str]:
+        """Render a chat of one turn; return its text up to the reply's end, and what follows."""
+        messages = [{"role": "user", "content": "no?"}, {"role": "assistant", "content": "yes"}]
         (chats,) = self.write([Conversation(messages, first_answer=0)])
-        return "".join(chat.text for chat in chats)
+        before, reply, ending = "".join(chat.text for chat in chats).rpartition("yes")
+        return before + reply, ending.strip()
 
     @cached_property
-    def _source(self) -> tuple[str, dict[str, Any]]:
-        """The template and the special tokens that it can name, found as transformers does."""
+    def _source(self) -> str:
+        template = self._given or read_chat_template(read_tokenizer_files(self._folder))
+        if template is None:
+            raise DataError(
+                "the model has no chat template",
+                "take a model made for chats, often named -Instruct or -it; or give it a template "
+                "with `run create --chat-template`",
+            )
+        return template
+
+    @cached_property
+    def named_tokens(self) -> dict[str, str]:
+        """The special tokens that the template can name, found as transformers does."""
         files = read_tokenizer_files(self._folder)
         settings = read_settings(files, TOKENIZER_SETTINGS)
         legacy = read_settings(files, SPECIAL_TOKENS)
-        own_file = files.get(TEMPLATE_FILE, b"").decode(errors="replace")
-        template = own_file or settings.get("chat_template")
-        if isinstance(template, list):
-            template = {item.get("name"): item.get("template") for item in template}.get("default")
-        if not template:
-            cure = "take a model made for chats, often named -Instruct or -it"
-            raise DataError("the model has no chat template", cure)
         # special_tokens_map.json (`legacy`) overrides the settings only if they are in the older
         # format, which has no `added_tokens_decoder`. The right operand of `|` wins.
         named = legacy | settings if "added_tokens_decoder" in settings else settings | legacy
         tokens = {name: named[name] for name in NAMED_TOKENS if named.get(name)}
-        return template, {
+        return {
             name: token.get("content", "") if isinstance(token, dict) else token
             for name, token in tokens.items()
         }
@@ -302,11 +315,17 @@ def _require_tool_support(template: str, messages: Messages, tools: Any) -> None
         )
 
 
-def load_encoder(path: Path, separator: str | None) -> TokenizerEncoder:
-    """Load a tokenizer.json as an encoder; a `separator` of None is auto-detected."""
+def load_encoder(
+    path: Path, separator: str | None, chat_template: str | None = None
+) -> TokenizerEncoder:
+    """Load a tokenizer.json as an encoder; a `separator` of None is auto-detected.
+
+    A `chat_template` replaces the one beside the tokenizer.
+    """
     tokenizer = load_tokenizer(path)
     chosen = _choose_separator(tokenizer, path.parent, separator)
-    return TokenizerEncoder(tokenizer, path.read_bytes(), chosen, ChatTemplate(path.parent))
+    template = ChatTemplate(path.parent, chat_template)
+    return TokenizerEncoder(tokenizer, path.read_bytes(), chosen, template)
 
 
 def find_bos_token(path: Path) -> int:
@@ -315,11 +334,11 @@ def find_bos_token(path: Path) -> int:
     return int(ids[0]) if len(ids) == 1 else 0
 
 
-def find_answer_end(path: Path) -> int | None:
+def find_answer_end(path: Path, chat_template: str | None = None) -> int | None:
     """Return the special token that the chat template puts after an assistant turn, or None."""
     tokenizer = load_tokenizer(path)
-    _, _, rest = ChatTemplate(path.parent).answer("no?", "yes").rpartition("yes")
-    after = tokenizer.encode(rest, add_special_tokens=False).ids
+    _, ending = ChatTemplate(path.parent, chat_template).write_example()
+    after = tokenizer.encode(ending, add_special_tokens=False).ids
     token = tokenizer.get_added_tokens_decoder().get(after[0]) if after else None
     return int(after[0]) if token is not None and token.special else None
 

@@ -25,7 +25,11 @@ from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_fr
 from psyche_p2p.model.spec.hf_names import has_other_names
 from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.schema import parameter_shapes
-from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE, read_tokenizer_files
+from psyche_p2p.model.spec.tokenizer_files import (
+    TOKENIZER_FILE,
+    read_tokenizer_files,
+    with_chat_format_of,
+)
 
 _EMBEDDING = "model.embed_tokens.weight"
 _HEAD = "lm_head.weight"
@@ -119,13 +123,17 @@ def write_merged(
     base: Checkpoint,
     *,
     replace: bool,
+    adapter: Path | None = None,
     on_progress: Callable[[str], None] = lambda _: None,
 ) -> ParamRoot:
-    """Write merged weights with the dtype, tier and tokenizer of `base`, and return their root."""
+    """Write merged weights with the dtype, tier and tokenizer of `base`, and return their root.
+
+    The chat template and the EOS tokens are those of the directory `adapter`, if it has any.
+    """
     options = WriteOptions(
         base.dtype,
         replace=replace,
-        tokenizer_files=read_tokenizer_files(base.folder),
+        tokenizer_files=with_chat_format_of(read_tokenizer_files(base.folder), adapter),
         suffix_gate=base.suffix_gate,
         on_progress=on_progress,
     )

@@ -25,7 +25,7 @@ from psyche_p2p.model.checkpoint.safetensors import StoredTensor, read_header, r
 from psyche_p2p.model.spec.json_file import read_json_object
 from psyche_p2p.model.spec.param_root import param_root
 from psyche_p2p.model.spec.schema import Shape, model_schema, schema_hash
-from psyche_p2p.model.spec.tokenizer_files import TokenizerFiles
+from psyche_p2p.model.spec.tokenizer_files import TokenizerFiles, with_chat_format
 from psyche_p2p.model.spec.tokenizer_settings import sanitize_settings
 
 ADAPTER_CONFIG = "adapter_config.json"
@@ -64,6 +64,7 @@ def write_adapter(
     folder: Path, config: ModelConfig, state: Mapping[str, Tensor], base: str, files: TokenizerFiles
 ) -> CheckpointManifest:
     """Write a run's LoRA weights and tokenizer files; `base` is a directory or a hub name."""
+    files = with_chat_format(files, config.lora.chat_template, config.lora.eos_tokens)
     stored = {name: tensor.detach().cpu().contiguous() for name, tensor in sorted(state.items())}
     with new_folder(folder, replace=True) as partial:
         text = json.dumps(_describe(config, state, base), indent=2) + "\n"

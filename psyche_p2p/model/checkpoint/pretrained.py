@@ -11,7 +11,7 @@ Shape suffixes: b sample, t token, f FFN neuron.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from http import HTTPStatus
@@ -40,13 +40,14 @@ from psyche_p2p.model.spec.tokenizer_files import TOKENIZER_FILE_NAMES
 _LOSS_TOLERANCE = 1e-3
 """Tolerance in nats per token: above float32 reordering noise, below a real difference."""
 _FIRST_LAYERS = 2
+_MODEL_FILES = (CONFIG_FILE, "model*.safetensors", INDEX_FILE, *TOKENIZER_FILE_NAMES)
 _NOT_FOUND = frozenset({401, 404})
 """Without a token, the hub answers 401 both for a private model and for a wrong name."""
 _SEARCH = "https://huggingface.co/models?search="
 
 
-def find_model(source: str) -> Path:
-    """Resolve a local directory or a Hugging Face hub name, downloading the model if needed."""
+def find_model(source: str, files: Sequence[str] = _MODEL_FILES) -> Path:
+    """Resolve a local directory or a Hugging Face hub name, downloading these files if needed."""
     folder = Path(source).expanduser()
     if folder.is_dir():
         return folder
@@ -66,9 +67,9 @@ def find_model(source: str) -> Path:
         def __init__(self, *arguments: Any, **options: Any) -> None:
             super().__init__(*arguments, **options, delay=1)
 
-    files = [CONFIG_FILE, "model*.safetensors", INDEX_FILE, *TOKENIZER_FILE_NAMES]
+    wanted = list(files)
     try:
-        return Path(snapshot_download(source, allow_patterns=files, tqdm_class=DelayedBar))
+        return Path(snapshot_download(source, allow_patterns=wanted, tqdm_class=DelayedBar))
     except GatedRepoError as error:
         raise ModelError(
             f"{source!r} is a gated model on the Hugging Face hub",
@@ -76,7 +77,7 @@ def find_model(source: str) -> Path:
         ) from error
     except Exception as error:  # huggingface_hub lets its HTTP client's errors through
         with suppress(LocalEntryNotFoundError, ValueError):  # fall back to the local cache
-            return Path(snapshot_download(source, allow_patterns=files, local_files_only=True))
+            return Path(snapshot_download(source, allow_patterns=wanted, local_files_only=True))
         raise _explain_missing(source, error) from error
 
 

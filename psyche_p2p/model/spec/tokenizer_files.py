@@ -7,7 +7,7 @@ peer that joined without them can write them into its checkpoints too.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,7 @@ from psyche_p2p.model.spec.tokenizer_settings import (
     GENERATION_FILE,
     SPECIAL_TOKENS,
     TOKENIZER_SETTINGS,
+    read_settings,
 )
 from psyche_p2p.wire import TensorEntry
 
@@ -114,13 +115,46 @@ def read_eos_tokens(files: TokenizerFiles) -> frozenset[int]:
     return frozenset(token for token in ends if isinstance(token, int))
 
 
-def with_eos_token(files: TokenizerFiles, token: int) -> TokenizerFiles:
-    """Return the files with `token` added to the EOS tokens of the generation settings."""
+def read_chat_template(files: TokenizerFiles) -> str | None:
+    """Return the default chat template, found as transformers does; None if there is none."""
+    own_file = files.get(TEMPLATE_FILE, b"").decode(errors="replace")
+    template = own_file or read_settings(files, TOKENIZER_SETTINGS).get("chat_template")
+    if isinstance(template, list):
+        template = {item.get("name"): item.get("template") for item in template}.get("default")
+    return template or None
+
+
+def with_chat_format(
+    files: TokenizerFiles, template: str | None, eos_tokens: Iterable[int]
+) -> TokenizerFiles:
+    """Return the files with this chat template, if one is given, and with these further EOS tokens.
+
+    A file that needs no change keeps its bytes.
+    """
+    changed = dict(files)
+    if template and template != read_chat_template(files):
+        changed[TEMPLATE_FILE] = template.encode()
+        if TOKENIZER_SETTINGS in files:  # older tools read only this copy
+            changed[TOKENIZER_SETTINGS] = _set(files, TOKENIZER_SETTINGS, "chat_template", template)
     ends = read_eos_tokens(files)
-    if token in ends:
+    if further := set(eos_tokens) - ends:
+        all_ends = [*sorted(ends), *sorted(further)]
+        changed[GENERATION_FILE] = _set(files, GENERATION_FILE, "eos_token_id", all_ends)
+    return changed
+
+
+def with_chat_format_of(files: TokenizerFiles, trained: Path | None) -> TokenizerFiles:
+    """Return a base model's files with the template and EOS tokens of a model trained from it."""
+    if trained is None:
         return files
-    settings = json.loads(files.get(GENERATION_FILE, b"{}")) | {"eos_token_id": [*ends, token]}
-    return {**files, GENERATION_FILE: (json.dumps(settings, indent=2) + "\n").encode()}
+    theirs = read_tokenizer_files(trained)
+    return with_chat_format(files, read_chat_template(theirs), read_eos_tokens(theirs))
+
+
+def _set(files: TokenizerFiles, name: str, key: str, value: Any) -> bytes:
+    """Return the allowed settings of one file, with a key set."""
+    settings = read_settings(files, name) | {key: value}
+    return (json.dumps(settings, indent=2) + "\n").encode()
 
 
 def describe_tokenizer_files(files: TokenizerFiles) -> tuple[str, ...]:

@@ -22,7 +22,7 @@ from psyche_p2p.model.spec.json_file import parse_json_object
 GENERATION_FILE = "generation_config.json"
 TOKENIZER_SETTINGS = "tokenizer_config.json"
 SPECIAL_TOKENS = "special_tokens_map.json"
-_MAX_BYTES = 4 << 20  # Gemma 3 lists its added tokens in 1.2 MB
+MAX_SETTINGS_BYTES = 4 << 20  # Gemma 3 lists its added tokens in 1.2 MB
 
 _Text = Annotated[str, Field(max_length=1024)]
 _TokenId = Annotated[int, Field(ge=-1, le=1 << 24)]
@@ -133,8 +133,8 @@ def require_sanitized(files: Mapping[str, bytes]) -> None:
 
 
 def _parse(name: str, data: bytes) -> dict[str, Any]:
-    if len(data) > _MAX_BYTES:
-        raise ModelError(f"{name} is larger than {_MAX_BYTES} bytes", "use another model")
+    if len(data) > MAX_SETTINGS_BYTES:
+        raise ModelError(f"{name} is larger than {MAX_SETTINGS_BYTES} bytes", "use another model")
     return parse_json_object(data, name)
 
 
