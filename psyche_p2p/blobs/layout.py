@@ -54,8 +54,11 @@ _ENTRY_BYTES = 64
 """The most header bytes that describe one tensor and its section, not counting their names."""
 _VALUE_BITS = 32
 """The most bits that any codec spends on one element of a tensor."""
-_CACHED_HEADER_BYTES = 16 << 10
-"""The size of the largest header whose decoding is cached, which bounds the cache's memory."""
+_SHORT_HEADER_BYTES = 16 << 10
+_LONG_HEADER_BYTES = 128 << 10
+"""The largest headers in the two caches of decoded ones, which bounds their memory. The header of
+an 8B model's adapter has 40 KB.
+"""
 _UNSEALED = BlobHash(bytes(32))
 """The placeholder for a draft header's payload hash, which `seal_blob` replaces."""
 _FROM_A_BATCH = (BlobKind.UPDATE, BlobKind.TEACHER_TARGETS)
@@ -248,9 +251,8 @@ def read_layout(data: Buffer, most_header_bytes: int = max_encoded_bytes(BlobHea
     """Parse an untrusted blob's header and section bounds, or raise BlobError."""
     view = memoryview(data).cast("B")
     begin, end = _find_header(view, most_header_bytes)
-    decode_header = _decode_cached if end - begin <= _CACHED_HEADER_BYTES else _decode_header
     try:
-        header = decode_header(bytes(view[begin:end]))
+        header = _recall_header(bytes(view[begin:end]))
     except WireError as error:
         raise BlobError(f"the header: {error}") from error
     if header.version != PROTOCOL_VERSION:
@@ -265,8 +267,20 @@ def _decode_header(data: bytes) -> BlobHeader:
     return decode(BlobHeader, data)
 
 
-# A reducer reads the header of every update about eight times a round.
-_decode_cached = lru_cache(maxsize=256)(_decode_header)
+_decode_short = lru_cache(maxsize=256)(_decode_header)
+_decode_long = lru_cache(maxsize=32)(_decode_header)
+
+
+def _recall_header(data: bytes) -> BlobHeader:
+    """Decode a header only once, although a round reads it many times.
+
+    The key is the header's own bytes, and each caller still compares it with its commitment.
+    """
+    if len(data) <= _SHORT_HEADER_BYTES:
+        return _decode_short(data)
+    if len(data) <= _LONG_HEADER_BYTES:
+        return _decode_long(data)
+    return _decode_header(data)
 
 
 def check_kind(header: BlobHeader) -> Iterator[str]:

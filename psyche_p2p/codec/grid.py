@@ -11,8 +11,8 @@ would cost local steps much of their gain, and none is dithered. A sequence of b
 
     b (1 byte) | the steps' codes (1 byte a block) | one zstd frame of the packed integers
 
-Reducers must produce equal bytes. So `quantize` uses only correctly rounded operations in a fixed
-order, and the version of zstd is part of the protocol.
+Reducers must produce equal bytes. So by default `quantize` uses only correctly rounded operations
+in a fixed order, and the version of zstd is part of the protocol.
 
 Shape suffixes, which are unrelated to the b above: b block, k value in a block.
 """
@@ -22,6 +22,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cached_property
 from types import ModuleType
 from typing import Any
 
@@ -56,7 +57,7 @@ The integers are noise, in which encoding a repeated sequence costs more than it
 """
 
 
-@dataclass(frozen=True, slots=True, eq=False)
+@dataclass(frozen=True, eq=False)
 class Quantized:
     """Quantized blocks of an update or a sum. A value is its integer times its block's step."""
 
@@ -101,7 +102,7 @@ class Quantized:
         packed = fields[:, 0]
         for index in range(1, per_byte):
             packed = (packed * np.uint8(1 << width)) | (fields[:, index] & low_bits)
-        frame = zstandard.ZstdCompressor(compression_params=_ZSTD).compress(packed.tobytes())
+        frame = zstandard.ZstdCompressor(compression_params=_ZSTD).compress(packed.ravel().data)
         return b"".join((bytes([self.bits]), self.codes_b.tobytes(), frame))
 
     def expand(self, factor: float = 1.0) -> NDArray[np.float32]:
@@ -112,10 +113,16 @@ class Quantized:
 
     def compute_squared_norm(self) -> float:
         """Return the values' sum of squares, which is the same on every machine."""
+        steps_b = STEPS[self.codes_b]
+        return math.fsum((np.square(steps_b, dtype=np.float64) * self.squares_b).tolist())
+
+    @cached_property
+    def squares_b(self) -> NDArray[np.float32]:
+        """The sum of each block's squared integers."""
         integers_bk = self.integers_bk.astype(np.float32)
         # A block's sum is at most 256 * 128^2 = 2^22, which float32 adds exactly in any order.
-        squares_b = np.einsum("bk,bk->b", integers_bk, integers_bk)
-        return math.fsum((np.square(STEPS[self.codes_b], dtype=np.float64) * squares_b).tolist())
+        squares_b: NDArray[np.float32] = np.vecdot(integers_bk, integers_bk)
+        return squares_b
 
 
 def quantize(
@@ -124,10 +131,14 @@ def quantize(
     bits: int,
     xp: ModuleType = np,
     to_host: Callable[[Any], Any] = np.asarray,
+    *,
+    is_portable: bool = True,
 ) -> Quantized:
     """Quantize blocks. Block b holds `counts_b[b]` values, and is padded with zeros after them.
 
     The values are float32, in an array of the library `xp`: numpy, or torch on any device.
+    Unless `is_portable`, squares are added in the library's own order. That is several times as
+    fast, but another machine may round a step the other way.
     """
     steps = xp.asarray(STEPS, device=values_bk.device)
     counts = xp.asarray(counts_b, device=values_bk.device)
@@ -135,16 +146,28 @@ def quantize(
     if bits == 1:
         least_b = _sum_rows(abs(values_bk)) / counts * _HALF_A_CODE
     else:
-        rms_b = xp.sqrt(_sum_rows(values_bk * values_bk)) / xp.sqrt(counts)
-        wanted_b = rms_b * math.ldexp(_HALF_A_CODE, 2 - bits)
-        # A block with an outlier gets a coarser step, so that the outlier is not clipped.
-        least_b = xp.maximum(wanted_b, xp.amax(abs(values_bk), 1) / largest)
+        if is_portable:
+            squares_b = _sum_rows(values_bk * values_bk)
+        else:
+            squares_b = xp.linalg.vecdot(values_bk, values_bk)
+        step_per_rms = math.ldexp(_HALF_A_CODE, 2 - bits)
+        least_b = xp.sqrt(squares_b) / xp.sqrt(counts) * step_per_rms
+        # A block with an outlier gets a coarser step, so that the outlier is not clipped. No value
+        # exceeds sqrt(BLOCK) times the RMS, so with 3 or 4 bits there is no need to look for one.
+        if largest * step_per_rms <= math.sqrt(BLOCK):
+            least_b = xp.maximum(least_b, xp.amax(abs(values_bk), 1) / largest)
     # The first step that is at least `least_b`. Leaving out the last one caps the code at 255.
     codes_b = xp.searchsorted(steps[:-1], least_b)
-    rounded_bk = xp.sign(values_bk) if bits == 1 else xp.round(values_bk / steps[codes_b][:, None])
-    integers_bk = xp.asarray(xp.clip(rounded_bk, -largest, largest), dtype=xp.int8)
-    host_b, host_bk = (np.asarray(to_host(array)) for array in (codes_b, integers_bk))
-    return Quantized(bits, host_b.astype(np.uint8), host_bk)
+    if bits == 1:
+        rounded_bk = xp.sign(values_bk)
+    else:
+        rounded_bk = values_bk / steps[codes_b][:, None]
+        xp.round(rounded_bk, out=rounded_bk)
+    host_b = np.asarray(to_host(codes_b)).astype(np.uint8)
+    if (host_b == len(STEPS) - 1).any():  # only a capped step can be too fine for its block
+        rounded_bk = xp.clip(rounded_bk, -largest, largest)
+    integers_bk = xp.asarray(rounded_bk, dtype=xp.int8)
+    return Quantized(bits, host_b, np.asarray(to_host(integers_bk)))
 
 
 def max_encoded_bytes(blocks: int, bits: int) -> int:

@@ -110,13 +110,27 @@ class Stripe:
                 target[...] = source
 
     def unpack(self, blocks_bk: NDArray[np.float32], tier: int) -> NDArray[np.float32]:
-        """Return a tier's slice of the vector, from the blocks of that tier or a larger model."""
+        """Return a tier's slice of the vector, from the blocks of that tier or a larger model.
+
+        The result may share the blocks' memory.
+        """
+        if self._is_in_vector_order[tier]:
+            return blocks_bk.reshape(-1)[: self.layouts[tier].size]
         values_n = np.empty(self.layouts[tier].size, np.float32)
         strips = self.layouts[tier].split(values_n)
         for segment in self._segments[tier]:
             target, source = segment.pair(strips[segment.name], blocks_bk)
             target[...] = source
         return values_n
+
+    @cached_property
+    def _is_in_vector_order(self) -> dict[int, bool]:
+        """For each tier, whether its blocks hold each strip whole, at its place in the vector."""
+        by_tier = {}
+        for tier, segments in self._segments.items():
+            places = {segment.name: slice(segment.begin, segment.end) for segment in segments}
+            by_tier[tier] = places == self.layouts[tier].parts
+        return by_tier
 
     @cached_property
     def _segments(self) -> dict[int, list[_Segment]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import lru_cache
 
 from blake3 import blake3
 
@@ -29,8 +30,14 @@ def hash_parts(context: str, *parts: bytes) -> bytes:
     The context keys the hash (BLAKE3's `derive_key` mode) and every part is preceded by its length
     as eight bytes, least significant first.
     """
-    hasher = blake3(derive_key_context=f"psyche-p2p/v1/{context}")
+    hasher = _derive_hasher(context).copy()
     for part in parts:
         hasher.update(len(part).to_bytes(8, "little"))
         hasher.update(part)
     return hasher.digest()
+
+
+@lru_cache(maxsize=256)
+def _derive_hasher(context: str) -> blake3:
+    """Return a context's hasher, to be copied: deriving its key takes as long as a short hash."""
+    return blake3(derive_key_context=f"psyche-p2p/v1/{context}")

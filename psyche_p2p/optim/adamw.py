@@ -52,9 +52,7 @@ class AdamW:
         beta1 = self._config.adam_beta1
         beta2 = self._config.adam_beta2
         f32 = np.float32
-        # Both bias corrections are folded into scalars: the rate, and epsilon below.
-        root = math.sqrt(1 - _power(beta2, count))
-        rate = step.learning_rate * root / (1 - _power(beta1, count))
+        rate, epsilon = self._correct_bias(step, count)
         for weights, first, second, gradient in in_chunks(*state, mean_n):
             first *= f32(beta1)
             first += gradient * f32(1 - beta1)
@@ -65,11 +63,34 @@ class AdamW:
             second *= f32(beta2)
             second += gradient
             move = np.sqrt(second, out=gradient)
-            move += f32(self._config.adam_epsilon * root)
+            move += f32(epsilon)
             np.divide(first, move, out=move)
             move *= f32(rate)
             weights -= move
             flush_tiny_(weights)
+
+    def predict(self, state: Sequence[Vector], mean_n: Vector, step: Step, count: int) -> None:
+        beta1 = self._config.adam_beta1
+        beta2 = self._config.adam_beta2
+        f32 = np.float32
+        rate, epsilon = self._correct_bias(step, count)
+        # Both moments are divided by their (1 - beta), so that the gradient needs no scaling.
+        root = math.sqrt(1 - beta2)
+        for weights, first, second, gradient in in_chunks(*state, mean_n):
+            divisor = second * f32(beta2 / (1 - beta2))
+            divisor += np.square(gradient)
+            np.sqrt(divisor, out=divisor)
+            divisor += f32((epsilon + math.sqrt(_LEAST_VARIANCE)) / root)
+            gradient += first * f32(beta1 / (1 - beta1))
+            gradient /= divisor
+            gradient *= f32(rate * (1 - beta1) / root)
+            weights -= gradient
+
+    def _correct_bias(self, step: Step, count: int) -> tuple[float, float]:
+        """Return the learning rate and epsilon, with both bias corrections folded into them."""
+        root = math.sqrt(1 - _power(self._config.adam_beta2, count))
+        rate = step.learning_rate * root / (1 - _power(self._config.adam_beta1, count))
+        return rate, self._config.adam_epsilon * root
 
 
 def _power(base: float, exponent: int) -> float:

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Protocol, TypeAlias, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -84,6 +84,17 @@ class Optimizer(Protocol):
 
         `state` holds that slice of the weights, and then of each moment in the order of
         `moment_names`. `mean_n` is the same slice of the round's mean update, and is overwritten.
+        """
+
+
+@runtime_checkable
+class Overlapping(Protocol):
+    """What an `Optimizer` without local steps needs besides, since its rounds may overlap."""
+
+    def predict(self, state: Sequence[Vector], mean_n: Vector, step: Step, count: int) -> None:
+        """Move the weights as `step` would, up to fp32's rounding, and only read the moments.
+
+        The device waits for this, and no root depends on it, so it should take the fewest passes.
         """
 
 

@@ -9,7 +9,8 @@ So "a smaller tier" below means a smaller model, and a higher number.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -25,7 +26,7 @@ from psyche_p2p.model.spec.param_root import ParamTree, bind_roots
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.optim.adamw import AdamW
 from psyche_p2p.optim.muloco import MuLoCo
-from psyche_p2p.optim.optimizer import Optimizer, Step, Vector
+from psyche_p2p.optim.optimizer import Optimizer, Overlapping, Step, Vector
 
 Means: TypeAlias = Iterable[tuple[Stripe, Vector]]
 """A round's mean update, stripe by stripe, at the replica's tier. The stripes of a void shard (one
@@ -75,19 +76,27 @@ class Replica:
             stripe, mean_n = pair
             part = stripe.parts[self._tier]
             state = [vector[part] for vector in (self._weights_n, *self._moments.values())]
-            self._step_stripe(stripe, mean_n, state, step, self._step_count)
+            if self._weight_decay:
+                self._decay(stripe, step, out_n=state[0])
+            self.optimizer.step(state, mean_n, step, self._step_count)
 
         list(map_in_threads(take, means, threads))  # stripes do not overlap, so any order will do
 
     def look_ahead(self, means: Means, step: Step, threads: int = 1) -> dict[str, Vector]:
-        """Return the weights that `step` would give, and change nothing."""
-        ahead_n = self._weights_n.copy()
+        """Return the weights that `step` would give, up to rounding, and change nothing.
+
+        `means` must have every stripe.
+        """
+        optimizer = self.optimizer
+        assert isinstance(optimizer, Overlapping), "only its rounds overlap"
+        ahead_n = np.empty_like(self._weights_n)
 
         def take(pair: tuple[Stripe, Vector]) -> None:
             stripe, mean_n = pair
             part = stripe.parts[self._tier]
-            state = [ahead_n[part], *(vector[part].copy() for vector in self._moments.values())]
-            self._step_stripe(stripe, mean_n, state, step, self._step_count + 1)
+            state = [vector[part] for vector in (ahead_n, *self._moments.values())]
+            self._decay(stripe, step, out_n=state[0])
+            optimizer.predict(state, mean_n, step, self._step_count + 1)
 
         list(map_in_threads(take, means, threads))
         return self._layout.split(ahead_n)
@@ -124,14 +133,14 @@ class Replica:
         self._step_count = int(arrays[STEP_COUNT][0])
         self.rounds = rounds
 
-    def _step_stripe(
-        self, stripe: Stripe, mean_n: Vector, state: Sequence[Vector], step: Step, count: int
-    ) -> None:
-        if self._weight_decay:  # as in transformers, not of norms and biases
-            kept = max(0.0, 1 - step.learning_rate * step.local_steps * self._weight_decay)
-            for tensor in stripe.layouts[self._tier].split(state[0]).values():
-                tensor *= np.float32(kept if tensor.ndim > 1 else 1)
-        self.optimizer.step(state, mean_n, step, count)
+    def _decay(self, stripe: Stripe, step: Step, out_n: Vector) -> None:
+        """Write a stripe's decayed weights. As in transformers, norms and biases do not decay."""
+        kept = max(0.0, 1 - step.learning_rate * step.local_steps * self._weight_decay)
+        weights_n = self._weights_n[stripe.parts[self._tier]]
+        layout = stripe.layouts[self._tier]
+        for name, part in layout.parts.items():
+            factor = np.float32(kept if len(layout.shapes[name]) > 1 else 1)
+            np.multiply(weights_n[part], factor, out=out_n[part])
 
 
 def compute_optimizer_roots(
@@ -158,6 +167,7 @@ def compute_optimizer_roots(
     )
 
 
+@lru_cache(maxsize=8)
 def _find_layout(model: ModelConfig, tier: Tier) -> VectorLayout:
     return VectorLayout.of(parameter_shapes(model, tier))
 

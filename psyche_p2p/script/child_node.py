@@ -106,7 +106,7 @@ class Turn:
             yield find_start(state, self.command)
 
     def store(self, gradient: Mapping[str, Tensor], weight: int, loss: float) -> Commitment:
-        """Store a gradient, which is overwritten, as this round's update."""
+        """Store a gradient as this round's update."""
         assert isinstance(self.command, Train), "a measurement's gradient is discarded"
         parts = clip_and_quantize(self.replica.state, self.command, gradient)
         replicator = self.replica.replicator

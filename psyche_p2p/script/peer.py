@@ -364,12 +364,13 @@ class ScriptPeer:
 
     @torch.no_grad()
     def _read_gradient(self) -> dict[str, Tensor]:
-        """Copy the gradients to one device, in fp32. A parameter that was not used has zeros."""
+        """Return the gradients on one device, in fp32. A parameter that was not used has zeros."""
+        device = self._get_device()
         gradient = {}
         for name, parameter in self.recipe.parameters.items():
             found = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
-            copy = found.to(self._get_device(), torch.float32, copy=True)
-            gradient[name] = copy.view(found.shape or (1,))  # the run has no scalars
+            found = found.to(device, torch.float32)
+            gradient[name] = found if found.ndim else found.view(1)  # the run has no scalars
         return gradient
 
     def _warn_of_buffers(self) -> None:

@@ -50,7 +50,7 @@ from psyche_p2p.training.replicator import Replicator
 from psyche_p2p.training.sampling import generate_sample
 from psyche_p2p.training.speed import measure_speed
 from psyche_p2p.training.state import TrainingState
-from psyche_p2p.training.step import compute_update, quantize_for_round
+from psyche_p2p.training.step import clip_and_quantize, compute_update
 from psyche_p2p.training.targets_io import teach
 
 
@@ -151,7 +151,7 @@ class Trainer(Replicator):
         self.gradients.terms.clear()
         make_batch = partial(self._make_batch, command)
         batch, update = compute_update(state, command, self.gradients, make_batch)
-        parts = quantize_for_round(state, command, update)
+        parts = clip_and_quantize(state, command, update)
         report = self._batches.report(command, batch)
         sealed = self.store_update(
             command, parts, batch.samples.count(), report.loss, param_round, report.attachment

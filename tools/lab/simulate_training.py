@@ -53,8 +53,8 @@ from psyche_p2p.optim.optimizer import LocalWork, Step, Tensors
 from psyche_p2p.optim.replica import Means, Replica
 from psyche_p2p.optim.working import HelperCopy, WorkingCopy, compute_clip_scale
 from psyche_p2p.training.gradients import GradientAccumulator
+from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.state import count_frequencies
-from psyche_p2p.training.step import quantize_update
 
 DEFAULT_BITS = {"adamw": 4, "muloco": 2}
 """The size of an update where `optimizer.bits` leaves it to the run."""

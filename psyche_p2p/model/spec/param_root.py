@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
@@ -55,9 +56,11 @@ class ParamTree:
         self._held_tier = held_tier
         self._threads = threads
         self._names = frozenset(parameter_shapes(config, held_tier))
-        self._groups: dict[int, dict[str, bytes]] = {
-            group: {} for group in range(held_tier, config.max_tier + 1)
+        self._spans = {
+            group: _find_spans(config, Tier(group))
+            for group in range(held_tier, config.max_tier + 1)
         }
+        self._groups: dict[int, dict[str, bytes]] = {group: {} for group in self._spans}
         """For each tier, the digests of the leaves that it adds, by tensor name."""
 
     def update(self, tensors: Mapping[str, Values]) -> None:
@@ -86,8 +89,7 @@ class ParamTree:
         """List the leaves of a tensor, each with its group."""
         if name not in self._names:
             raise ModelError(f"tensor {name!r} is not part of this model", "check its config")
-        spans = ((group, leaf_span(self._config, name, Tier(group))) for group in self._groups)
-        return [(group, span) for group, span in spans if span is not None]
+        return [(group, spans[name]) for group, spans in self._spans.items() if name in spans]
 
     def root(self, tier: Tier | None = None) -> ParamRoot:
         """Return the parameter root at `tier`, by default the held tier."""
@@ -116,7 +118,7 @@ class ParamTree:
     def leaves(self, tier: Tier) -> list[bytes]:
         """Return a tier's leaf digests, ordered by tensor name."""
         digests = self._groups[tier]
-        names = group_names(self._config, tier)
+        names = self._spans[tier]
         if len(digests) != len(names):
             missing = next(name for name in names if name not in digests)
             raise ModelError(f"tensor {missing!r} was never hashed", "update the tree with all")
@@ -153,11 +155,11 @@ def bind_roots(
     return tuple(ParamRoot(hash_parts("trained root", *pair)) for pair in pairs)
 
 
-def group_names(config: ModelConfig, tier: Tier) -> tuple[str, ...]:
-    """Return the sorted names of the tensors that have a leaf in a tier's group."""
-    return tuple(
-        name for name in parameter_shapes(config) if leaf_span(config, name, tier) is not None
-    )
+@lru_cache(maxsize=16)
+def _find_spans(config: ModelConfig, tier: Tier) -> Mapping[str, LeafSpan]:
+    """Return the leaves of a tier's group, by the sorted names of their tensors."""
+    spans = {name: leaf_span(config, name, tier) for name in parameter_shapes(config)}
+    return {name: span for name, span in spans.items() if span is not None}
 
 
 def leaf_span(config: ModelConfig, name: str, tier: Tier) -> LeafSpan | None:
@@ -189,11 +191,12 @@ def merkle_root(leaves: Sequence[bytes]) -> bytes:
 
 def _as_array(name: str, values: Values) -> NDArray[np.float32]:
     """Return float32 values in host memory; tensors are duck-typed to avoid importing torch."""
+    if isinstance(values, np.ndarray) and values.dtype == np.float32:
+        return values  # naming numpy's dtype takes as long as hashing a small tensor
     dtype = str(values.dtype).removeprefix("torch.")
     if dtype != "float32":
         raise ModelError(f"tensor {name!r} is {dtype}", "pass the fp32 master weights")
-    if isinstance(values, np.ndarray):
-        return values
+    assert not isinstance(values, np.ndarray), "returned or refused above"
     array: NDArray[np.float32] = values.detach().cpu().numpy()
     return array
 

@@ -26,7 +26,7 @@ from psyche_p2p.codec.grid import STEPS
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.common.threads import map_in_threads
 from psyche_p2p.optim.optimizer import Tensors
-from psyche_p2p.training.step import pack_stripes
+from psyche_p2p.training.quantizing import pack_stripe
 
 FAR = 10.0
 """The largest distance reported. Work that is plainly false, such as an update whose header
@@ -44,11 +44,11 @@ def measure_distance(
     published: Iterable[tuple[Stripe, Quantized]], replayed: Tensors, tier: Tier
 ) -> float:
     """Return how far a published update is from a replay in host memory, beyond its rounding."""
+    arrays = {name: tensor.numpy() for name, tensor in replayed.items()}
 
     def compare(pair: tuple[Stripe, Quantized]) -> NDArray[np.float64]:
         stripe, part = pair
-        values_bk = pack_stripes(replayed, [stripe], tier).numpy()
-        return _compare_blocks(part, values_bk, stripe.count_values(tier))
+        return _compare_blocks(part, pack_stripe(arrays, stripe, tier), stripe.count_values(tier))
 
     columns = list(map_in_threads(compare, published, torch.get_num_threads()))
     excess_b, squares_b = np.concatenate(columns, axis=1)

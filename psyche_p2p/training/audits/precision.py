@@ -13,9 +13,9 @@ from psyche_p2p.training.audits.distance import measure_distance
 from psyche_p2p.training.batches import BatchMaker
 from psyche_p2p.training.gradients import Emit, GradientAccumulator
 from psyche_p2p.training.ipc.messages import Train, Warned
+from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.ranks.sharded import ShardedModel
 from psyche_p2p.training.state import TrainingState
-from psyche_p2p.training.step import quantize_update
 
 MAX_ROUNDING = 0.1
 """The largest acceptable distance (`distance.py`) between a sample's gradient and its eager fp32

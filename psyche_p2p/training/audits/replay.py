@@ -51,9 +51,10 @@ from psyche_p2p.training.devices.memory import (
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import Previous, Reexecute, Reexecuted, Suspended, Train, Work
 from psyche_p2p.training.ipc.rounds import read_update
+from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.rollouts import compare_margins, make_batch, measure_margins, recall_groups
 from psyche_p2p.training.state import TrainingState, open_beside
-from psyche_p2p.training.step import apply_round, compute_update, find_start, quantize_update
+from psyche_p2p.training.step import apply_round, clip, compute_update, find_start
 from psyche_p2p.wire import BlobHeader
 
 MIN_LIMIT = 0.2
@@ -262,7 +263,7 @@ class Replay:
             _, update = compute_update(
                 state, command, gradients, lambda: RoundBatch(batch), rebuild
             )
-            return {name: tensor.cpu() for name, tensor in update.items()}
+            return {name: tensor.cpu() for name, tensor in clip(state, command, update).items()}
 
         def measure(theirs: Tensors | None, ours: Tensors) -> float:
             parts: Iterable[tuple[Stripe, Quantized]]

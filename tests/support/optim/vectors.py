@@ -26,7 +26,7 @@ from psyche_p2p.training.batches import RoundBatch
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import Train
 from psyche_p2p.training.state import open_training_state
-from psyche_p2p.training.step import compute_update
+from psyche_p2p.training.step import clip, compute_update
 from tests.support.optim.rounds import Way, take_steps
 from tests.support.training.teams import make_setup
 
@@ -86,7 +86,7 @@ def _compute_update(name: str) -> Mapping[str, Tensor]:
         _, update = compute_update(
             state, command, gradients, lambda: RoundBatch(as_text(tokens_bt))
         )
-        return update
+        return clip(state, command, update)
 
 
 class _Samples(NoSamples):

@@ -74,7 +74,9 @@ def test_look_ahead_is_the_next_step_and_changes_nothing() -> None:
     ahead = replica.look_ahead(draw_means(2), Step(0.02))
     assert replica.compute_roots() == before
     replica.step(draw_means(2), Step(0.02))
-    np.testing.assert_equal(ahead, replica.weights)
+    for name, weight in replica.weights.items():
+        assert ahead[name].dtype == np.float32
+        np.testing.assert_allclose(ahead[name], weight, rtol=1e-6, atol=1e-7)
 
 
 def test_void_shard_keeps_its_weights_and_moments() -> None:

@@ -46,8 +46,8 @@ from psyche_p2p.training.ipc.messages import (
     Warned,
 )
 from psyche_p2p.training.ipc.rounds import make_commitment, read_update
+from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.state import open_beside
-from psyche_p2p.training.step import quantize_update
 from psyche_p2p.training.targets_io import seal_targets
 
 pytestmark = pytest.mark.slow

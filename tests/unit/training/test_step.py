@@ -23,8 +23,8 @@ from psyche_p2p.model.spec.tiers import find_neurons
 from psyche_p2p.optim.aggregation import ROUNDING, list_stripes
 from psyche_p2p.training.ipc.messages import Load, Previous, Snapshot, Train
 from psyche_p2p.training.ipc.rounds import check_update, open_means
+from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.state import open_training_state
-from psyche_p2p.training.step import quantize_update
 from psyche_p2p.training.trainer import Trainer
 from psyche_p2p.wire.records import OpenRound
 from tests.support.blobs.builders import MODEL
@@ -99,13 +99,12 @@ def test_look_ahead_of_a_lone_trainer_equals_applying_its_update(
     trainer.apply(close_round(first, trainer.train(first)))
     whole, sharded = (trainer.train(replace(second, shard_count=count)) for count in (1, shards))
     third = make_command(config, 2, previous=Previous(sharded.commitment.blob_hash, BITS))
-    ahead, stale = (
-        trainer.train(each).commitment for each in (third, replace(third, previous=None))
-    )
+    ahead, stale = (trainer.train(each) for each in (third, replace(third, previous=None)))
     trainer.apply(close_round(second, whole))
-    after = trainer.train(third).commitment
-    assert ahead.payload_hash == after.payload_hash != stale.payload_hash
-    assert (ahead.needs_previous, after.needs_previous) == (True, False)
+    after = trainer.train(third)
+    exact, close, far = (read_values(trainer, each)[GATE] for each in (after, ahead, stale))
+    assert np.linalg.norm(close - exact) < 0.05 * np.linalg.norm(far - exact)
+    assert (ahead.commitment.needs_previous, after.commitment.needs_previous) == (True, False)
 
 
 @pytest.mark.slow

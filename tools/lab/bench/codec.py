@@ -23,7 +23,7 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import Step
 from psyche_p2p.optim.replica import Replica
-from psyche_p2p.training.step import quantize_update
+from psyche_p2p.training.quantizing import quantize_update
 
 _PEERS, _MAX_APPLY_NS, _UNBOUNDED = 3, 10.0, 1e9
 

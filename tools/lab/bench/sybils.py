@@ -34,7 +34,7 @@ from psyche_p2p.optim.aggregation import PeerUpdate, WeightedMean, list_stripes
 from psyche_p2p.optim.optimizer import Step, Tensors
 from psyche_p2p.optim.replica import Replica
 from psyche_p2p.optim.working import WorkingCopy, compute_clip_scale
-from psyche_p2p.training.step import quantize_update
+from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.wire.records import ClosedRound
 
 HONEST, MAX_COST = 4, 0.01

@@ -53,6 +53,7 @@ from psyche_p2p.training.devices import memory
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import Previous
 from psyche_p2p.training.ipc.rounds import list_shards
+from psyche_p2p.training.quantizing import quantize_update, require_finite
 from psyche_p2p.training.replicator import Replicator
 
 _SIZES = ("hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads")
@@ -201,7 +202,8 @@ def trace_round(
     make_batch = partial(BatchMaker(state, gradients).make, command)
     with patch.object(quantized, "choose_nf4_backend", lambda *_: partial(_dequantize_nf4, meter)):
         _, update = step.compute_update(state, command, gradients, make_batch)
-    step.quantize_update(update, list_stripes(state.config.model), UNIVERSAL, _BITS, math.inf)
+    update = step.clip(state, command, update)
+    quantize_update(update, list_stripes(state.config.model), UNIVERSAL, _BITS, math.inf)
     return Traced(meter.host_s - began_s, passes_s, meter.peak_bytes)
 
 
@@ -228,12 +230,12 @@ def measure_host(config: RunConfig, folder: Path) -> dict[str, float]:
     state = states.open_replica_state(make_setup(folder, config, 0, only_applies=True))
     replicator, model = Replicator(state), config.model
     noise = {name: torch.randn(shape) for name, shape in parameter_shapes(model).items()}
-    parts = step.quantize_update(noise, list_stripes(model), UNIVERSAL, _BITS, math.inf)
+    parts = quantize_update(noise, list_stripes(model), UNIVERSAL, _BITS, math.inf)
     rounds = iter(range(1 + _TRIES))  # the store would skip a blob that it has
 
     def publish() -> SealedBlob:
         sum(map(Quantized.compute_squared_norm, parts))  # as after quantizing
-        step.require_finite(parts)
+        require_finite(parts)
         return replicator.store_update(make_train(next(rounds), 0, 1, _RATE_BITS), parts, 1, 1.0, 0)
 
     blob = (sealed := publish()).blob_hash

@@ -37,8 +37,8 @@ from psyche_p2p.training.audits.precision import measure_rounding
 from psyche_p2p.training.devices import memory
 from psyche_p2p.training.devices.select import find_device_problem
 from psyche_p2p.training.ipc.messages import Evaluate, Generate, Measure, Reexecute, Work
+from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.rollouts import sample_in_batches
-from psyche_p2p.training.step import quantize_update
 from tests.support.training.gpu.scenes import (
     DISTILLATION,
     SCENES,

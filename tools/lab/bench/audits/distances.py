@@ -47,8 +47,9 @@ from psyche_p2p.training.audits.distance import measure_distance
 from psyche_p2p.training.batches import RoundBatch
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import Reexecuted, Save, Warned
+from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.state import TrainingState, open_training_state
-from psyche_p2p.training.step import compute_update, quantize_update
+from psyche_p2p.training.step import clip, compute_update
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MAX_HONEST, MIN_REPLACED = 0.08, 0.3
@@ -120,7 +121,7 @@ def _measure_pretrained(folder: Path, seed: int, *, has_lora: bool) -> Result:
         _, update = compute_update(
             state, command, gradients, lambda: RoundBatch(as_text(tokens_bt))
         )
-        return update
+        return clip(state, command, update)
 
     exact, stripes = compute(Precision.FLOAT32, samples_bt[:-1]), list_stripes(state.config.model)
     bound, result = state.replica.optimizer.compute_norm_bound(1), {}
