@@ -13,7 +13,6 @@ from psyche_p2p.coordinator.state.committee import get_present
 from psyche_p2p.coordinator.state.ledger import Ledger
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.member.inputs import Roots
-from psyche_p2p.wire import Commitment
 from psyche_p2p.wire.records import ClosedRound, RewindPoint, RewindRound, Slot
 
 _KEPT_ROOTS = 512
@@ -149,10 +148,10 @@ class RoundHistory:
         """Return a closed round, or None if it is still open or was pruned."""
         return self._rounds.get(index)
 
-    def may_hold(self, commitment: Commitment, trainer: PeerId) -> bool:
-        """Return False if a closed round lacks this update, or the one that it builds on."""
-        first = commitment.round - 1 if commitment.needs_previous else commitment.round
-        for index in range(first, min(commitment.round + 1, self.closed_count)):
+    def may_hold(self, trainer: PeerId, last: RoundIndex, *, needs_previous: bool) -> bool:
+        """Return False if the log omits an update of round `last`, or the one it builds on."""
+        first = last - 1 if needs_previous else last
+        for index in range(first, min(last + 1, self.closed_count)):
             closed = self.round(RoundIndex(index))
             if closed is None or all(blob.trainer != trainer for blob in closed.work):
                 return False

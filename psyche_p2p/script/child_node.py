@@ -17,7 +17,8 @@ import socket
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -26,6 +27,7 @@ from tempfile import TemporaryDirectory
 from torch import Tensor
 from tqdm import tqdm
 
+from psyche_p2p.codec import Quantized
 from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import ExitCode, LocalError, PsycheError, local_error
 from psyche_p2p.common.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER
@@ -33,12 +35,13 @@ from psyche_p2p.config import RunConfig, decode_run_config
 from psyche_p2p.script.recipe import Recipe
 from psyche_p2p.training.devices.awake import keep_awake
 from psyche_p2p.training.dispatcher import respond
-from psyche_p2p.training.ipc.messages import Apply, Failed, Measure, Setup, Train
+from psyche_p2p.training.ipc.messages import Apply, Failed, Measure, Setup, Train, Trained
 from psyche_p2p.training.ipc.pipe import MessagePipe
 from psyche_p2p.training.ipc.rounds import make_commitment
+from psyche_p2p.training.pipeline import Start, Unstored, UpdatePipeline
 from psyche_p2p.training.replicator import Replicator
 from psyche_p2p.training.state import ReplicaState, open_replica_state
-from psyche_p2p.training.step import clip_and_quantize, find_start
+from psyche_p2p.training.step import clip_and_quantize
 from psyche_p2p.wire import Commitment
 from psyche_p2p.wire.records import ClosedRound
 
@@ -66,6 +69,7 @@ class SharedReplica:
     def __init__(self, state: ReplicaState) -> None:
         self.state = state
         self.replicator = Replicator(state)
+        self.pipeline = UpdatePipeline(state, self.replicator)
         self.lock = threading.Lock()
         """Held while the weights change or are read."""
         self.applied = queue.SimpleQueue[ClosedRound]()
@@ -92,32 +96,45 @@ class Turn:
         self.command = command
         self.replica = replica
         self._pipe = pipe
-        self._param_round = 0
+        self._start: Start | None = None
 
     @contextmanager
     def open_start(self) -> Iterator[Mapping[str, Tensor]]:
         """Yield the weights at which this round's gradient is due, valid within the block."""
         assert isinstance(self.command, Train), "any weights do for measuring"
-        state = self.replica.state
         with self.replica.lock:
-            self._param_round = self.replica.rounds
-            if self._param_round != self.command.round - 1:  # there is no step to predict
-                self.command = replace(self.command, previous=None)
-            yield find_start(state, self.command)
+            self._start = self.replica.pipeline.begin(self.command)
+            yield self.replica.pipeline.find_weights(self._start)
 
-    def store(self, gradient: Mapping[str, Tensor], weight: int, loss: float) -> Commitment:
-        """Store a gradient as this round's update."""
+    def quantize(self, gradient: Mapping[str, Tensor]) -> list[Quantized]:
+        """Make this round's update of a gradient, which the script may then overwrite."""
         assert isinstance(self.command, Train), "a measurement's gradient is discarded"
-        parts = clip_and_quantize(self.replica.state, self.command, gradient)
-        replicator = self.replica.replicator
-        sealed = replicator.store_update(self.command, parts, weight, loss, self._param_round)
-        return make_commitment(sealed)
+        return clip_and_quantize(self.replica.state, self.command, gradient)
+
+    def publish(
+        self,
+        parts: Sequence[Quantized],
+        weight: int,
+        loss: float,
+        describe: Callable[[Commitment], Trained],
+    ) -> Future[Trained]:
+        """Have an update stored, and the node told of it, beside the next passes."""
+        start = self._start
+        assert start is not None, "the gradient was computed at the weights of `open_start`"
+        store = self.replica.pipeline.hold(start, parts, weight, loss)
+
+        def finish() -> Trained:
+            sealed = store()
+            return replace(describe(make_commitment(sealed)), previous=sealed.header.previous)
+
+        return self.replica.pipeline.publish(Unstored(start, finish), self.answer)
 
     def answer(self, response: object) -> None:
         with suppress(BrokenPipeError, ValueError):  # the node has left, or begins again
             self._pipe.send(response)
 
     def fail(self, error: PsycheError) -> None:
+        self.replica.pipeline.drain()
         self.answer(Failed.by(type(self.command).__name__, error))
 
 

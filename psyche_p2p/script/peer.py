@@ -15,8 +15,11 @@ from __future__ import annotations
 
 import shutil
 import time
+from collections import deque
 from collections.abc import Mapping
-from dataclasses import dataclass
+from concurrent.futures import Future
+from dataclasses import dataclass, replace
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -66,6 +69,16 @@ class Share:
     parts: range
     is_rehearsal: bool = False
     """True if the gradient only serves to measure this machine's speed."""
+
+
+@dataclass(frozen=True, slots=True)
+class _UnstoredStep:
+    """A step whose update is being stored, and is reported afterwards."""
+
+    stored: Future[Trained]
+    times: StepTimes
+    """Its `update_bytes` are not known yet."""
+    is_zero: bool
 
 
 class OwnData:
@@ -146,6 +159,7 @@ class ScriptPeer:
         self._tail = tail
         self._report = Report(PeerId(replica.state.peer))
         self._turn: Turn | None = None
+        self._unstored = deque[_UnstoredStep]()
         self._is_run_finished = False
         self._is_new_run = is_new_run
         self._is_closed = False
@@ -187,7 +201,7 @@ class ScriptPeer:
             applied = self._replica.rounds
             is_passed_over = self._has_caught_up and self.steps_done < applied < self.steps
             match self._node.receive(_POLL_S):
-                # A node awaits each answer. If it sends more, it has restarted and voided the turn.
+                # A node awaits each gradient. If it sends more, it has restarted and voided this.
                 case Turn() as turn if not self._node.has_message:
                     self._begin(turn)
                 case Connected(replica):
@@ -237,15 +251,16 @@ class ScriptPeer:
         is_zero = not any(tensor.any() for tensor in gradient.values())
         factor = 1.0 if self.own_data is None else self.own_data.weigh(parts)
         scaled = min(max(1, round(weight * factor * _WEIGHT_UNIT)), MAX_SCRIPT_WEIGHT)
-        commitment = turn.store(gradient, scaled, loss)
+        update = turn.quantize(gradient)
         if weight or self._speed is None:  # a share without rows says nothing about the speed
             fixed_s = self._loading_s + time.monotonic() - ended_s
             self._speed = Measured(parts * PART_TOKENS / passes_s, fixed_s)
-        turn.answer(Trained(commitment, loss, round(weight), passes_s, self._speed))
-        if is_zero:
-            self._report.on_zero_gradient(commitment.payload_hash)
-        times = StepTimes(command.round, parts, passes_s, self._waited_s, commitment.size_bytes)
-        self._report.on_step(times, may_wait=bool(self.own_data and self.own_data.is_smaller))
+        describe = partial(
+            Trained, loss=loss, tokens=round(weight), seconds=passes_s, speed=self._speed
+        )
+        stored = turn.publish(update, scaled, loss, describe)
+        times = StepTimes(command.round, parts, passes_s, self._waited_s, update_bytes=0)
+        self._unstored.append(_UnstoredStep(stored, times, is_zero))
         self._passes_ended_s = ended_s
         self._steps_trained += 1
         if self._steps_trained == 1:
@@ -335,7 +350,18 @@ class ScriptPeer:
         else:
             self.share = Share(self.own_data.take(command.round, command.batch.size))
 
+    def _report_stored(self) -> None:
+        """Report the steps whose updates are stored; raise the error of one that cannot be."""
+        while self._unstored and self._unstored[0].stored.done():
+            step = self._unstored.popleft()
+            commitment = step.stored.result().commitment
+            if step.is_zero:
+                self._report.on_zero_gradient(commitment.payload_hash)
+            times = replace(step.times, update_bytes=commitment.size_bytes)
+            self._report.on_step(times, may_wait=bool(self.own_data and self.own_data.is_smaller))
+
     def _follow_run(self) -> None:
+        self._report_stored()
         while not self._replica.applied.empty():
             self._report.on_applied(self._replica.applied.get())
         for recorded in self._tail.follow():

@@ -1,8 +1,8 @@
-"""Command dispatch on two threads: one trains, the other maintains the master weights.
+"""Command dispatch on several threads: one trains, and the others do what needs no device.
 
 A batch reads the master weights once, at its start. After that they can be updated, hashed, stored
-and saved while the device computes, each of which takes seconds for a large model. All other
-commands run in the order received.
+and saved while the device computes, each of which takes seconds for a large model. So can the last
+update be stored (`pipeline.py`). All other commands run in the order received.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from psyche_p2p.training.ipc.messages import (
     Snapshot,
     Train,
 )
+from psyche_p2p.training.pipeline import Unstored
 from psyche_p2p.training.trainer import Trainer
 
 MASTER_WEIGHT_COMMANDS = (Apply, Save, Snapshot)
@@ -67,9 +68,14 @@ class CommandDispatcher:
 
     def _respond(self, command: object) -> None:
         try:
-            response = respond(partial(execute_command, self._trainer, self._audits), command)
+            response = respond(partial(_start_command, self._trainer, self._audits), command)
         finally:
             self._trainer.has_begun.set()  # the command may have failed before it did so
+        if isinstance(response, Unstored):
+            self._trainer.pipeline.publish(response, self._send).add_done_callback(_end_if_broken)
+            return
+        if isinstance(command, Train):  # its failure must not pass for the previous round's
+            self._trainer.pipeline.drain()
         self._send(response)
 
 
@@ -83,6 +89,12 @@ def respond(execute: Callable[[Any], object], command: object) -> object:
 
 def execute_command(trainer: Trainer, audits: AuditExecutor, command: object) -> object:
     """Run one command on the caller's thread, and return its response."""
+    response = _start_command(trainer, audits, command)
+    return response.store() if isinstance(response, Unstored) else response
+
+
+def _start_command(trainer: Trainer, audits: AuditExecutor, command: object) -> object:
+    """Do as `execute_command`, but leave an update `Unstored`."""
     if isinstance(command, (*MASTER_WEIGHT_COMMANDS, Load)):
         # These run on the host, outside `use_device`. Running out of memory here must end the
         # process, because it may leave the master weights half changed.
@@ -99,7 +111,7 @@ def execute_command(trainer: Trainer, audits: AuditExecutor, command: object) ->
 def _compute(trainer: Trainer, audits: AuditExecutor, command: object) -> object:
     match command:
         case Train():
-            return trainer.train(command)
+            return trainer.compute(command)
         case MakeTargets():
             return trainer.make_targets(command)
         case Reexecute():
@@ -125,7 +137,7 @@ def _end_if_broken(future: Future[Any]) -> None:
     error = future.exception()
     if isinstance(error, BrokenPipeError):
         os._exit(0)  # the peer has closed the pipe
-    if error is not None:
+    if error is not None and not isinstance(error, PsycheError):  # which the peer has been sent
         traceback.print_exception(error)
         sys.stderr.flush()
         os._exit(1)

@@ -82,6 +82,7 @@ class Replicator:
         loss: float,
         param_round: int,
         rollouts: bytes = b"",
+        threads: int = 1,
     ) -> SealedBlob:
         """Put the quantized stripes of an update into the store, and return its blob."""
         state = self._replicated
@@ -98,7 +99,7 @@ class Replicator:
             max_tier=model.max_tier,
         )
         shards = list_shards(model, command.shard_count)
-        sealed, pieces = seal_update(draft, shards, parts, torch.get_num_threads(), rollouts)
+        sealed, pieces = seal_update(draft, shards, parts, threads, rollouts)
         for blob in (*pieces, sealed):  # an index goes in after the pieces that it names
             state.store.add(blob)
         return sealed

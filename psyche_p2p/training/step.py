@@ -7,14 +7,15 @@
 
 With overlap, round r trains while round r - 1 is exchanged. The trainer then *looks ahead*: it
 predicts the step of round r - 1 from its own published gradient. The new update counts only if the
-log has accepted that gradient.
+log has accepted that gradient. `pipeline.py` stores it beside the next round's passes.
 
 A stripe is a slice of the model that is quantized as a unit, in blocks (`codec/stripes.py`).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 
 import torch
 
@@ -38,11 +39,12 @@ def compute_update(
     command: Train,
     gradients: GradientAccumulator,
     make_batch: Callable[[], RoundBatch],
-    rebuild: Callable[[], ReplicaState] | None = None,
+    find_weights: Callable[[], Tensors] | None = None,
 ) -> tuple[RoundBatch, Tensors]:
-    """Return a round's batch and its update. An auditor can `rebuild` a past state."""
-    # 1. The start weights. A rebuilt state is large, so nothing holds on to it afterwards.
-    state.working.load(find_start(rebuild() if rebuild else state, command), command.round)
+    """Return a round's batch and its update. `find_weights` stands in for `find_start`."""
+    # 1. The start weights. They may be a copy of the model, so nothing here holds on to them.
+    find_weights = find_weights or partial(find_start, state, command)
+    state.working.load(find_weights(), command.round)
 
     # 2. The batch (`batches.py`). It comes second because it may be sampled from those weights.
     batch = make_batch()
@@ -92,12 +94,19 @@ def apply_round(state: ReplicaState, closed: ClosedRound) -> None:
     state.replica.rounds = closed.round + 1
 
 
-def find_start(state: ReplicaState, command: Train) -> Tensors:
-    """Return a round's weights: the replicated ones, or a step ahead of them."""
+def find_start(
+    state: ReplicaState, command: Train, own: Iterable[tuple[Stripe, Quantized]] | None = None
+) -> Tensors:
+    """Return a round's weights: the replicated ones, or a step ahead of them.
+
+    `own` is the previous update if it is in memory. Those must be the published values, and not the
+    gradient before rounding: an auditor has only the former.
+    """
     if command.previous is None:
         return state.masters
-    # The published values, not the gradient before rounding: an auditor has only the former.
-    own = read_update(state.config, state.store, command.previous.blob)
+    if own is None:
+        assert command.previous.blob is not None, "it is in memory or in the store"
+        own = read_update(state.config, state.store, command.previous.blob)
 
     def expand(pair: tuple[Stripe, Quantized]) -> tuple[Stripe, Vector]:
         stripe, part = pair

@@ -45,6 +45,7 @@ from psyche_p2p.training.ipc.messages import (
     Trained,
 )
 from psyche_p2p.training.ipc.rounds import make_commitment
+from psyche_p2p.training.pipeline import Unstored, UpdatePipeline
 from psyche_p2p.training.ranks.sharded import ShardedAccumulator, ShardedModel
 from psyche_p2p.training.replicator import Replicator
 from psyche_p2p.training.sampling import generate_sample
@@ -63,6 +64,7 @@ class Trainer(Replicator):
         super().__init__(state)
         self._state = state
         self._emit = emit
+        self.pipeline = UpdatePipeline(state, self)
         self._canary = read_canary(state.options.canary)
         kind = ShardedAccumulator if isinstance(state.model, ShardedModel) else GradientAccumulator
         self.gradients = gradients or kind(
@@ -138,40 +140,56 @@ class Trainer(Replicator):
         return measure_speed(self._state, self.gradients, self._batches)
 
     def train(self, command: Train) -> Trained:
-        """Take the training step (`step.py`), put its update into the store, and time it."""
+        """Take the training step (`step.py`), and put its update into the store at once."""
+        return self.compute(command).store()
+
+    def compute(self, command: Train) -> Unstored:
+        """Take the training step, and time it. Storing its update needs no device."""
         began_s = time.monotonic()
         state = self._state
-        param_round = state.replica.rounds  # read now: a round may be applied while we train
-        if param_round != command.round - 1:  # looking ahead bridges exactly one round
-            command = replace(command, previous=None)
+        start = self.pipeline.begin(command)  # now: a round may be applied while we train
+        command = start.command
         self._precision_test.run_if_due(command)
 
         step_began_s = time.monotonic()
         earlier_passes_s = self.gradients.seconds
         self.gradients.terms.clear()
         make_batch = partial(self._make_batch, command)
-        batch, update = compute_update(state, command, self.gradients, make_batch)
+        find_weights = partial(self.pipeline.find_weights, start)
+        batch, update = compute_update(state, command, self.gradients, make_batch, find_weights)
         parts = clip_and_quantize(state, command, update)
         report = self._batches.report(command, batch)
-        sealed = self.store_update(
-            command, parts, batch.samples.count(), report.loss, param_round, report.attachment
+        store = self.pipeline.hold(
+            start, parts, batch.samples.count(), report.loss, report.attachment
         )
-        ended_s = time.monotonic()
+        computed_s = time.monotonic()
 
-        # The passes take longer with more samples. The rest is charged to the optimizer's steps.
+        # All of this is read now, since `finish` may run beside the next round.
         passes_s = self.gradients.seconds - earlier_passes_s
-        rest_s = ended_s - step_began_s - batch.reading_s - passes_s
+        reading_s = batch.reading_s
         steps = min(command.local_steps, len(batch.samples))
         tokens = command.batch.size * state.config.data.sequence_length
-        return Trained(
-            commitment=make_commitment(sealed),
-            loss=report.loss,
-            tokens=tokens,
-            seconds=ended_s - began_s,
-            speed=Measured(tokens_per_s=tokens / passes_s, step_s=rest_s / steps),
-            examples=self._batches.show(batch),
-            metrics=self.measure_steps() | report.metrics,
-        )
+        examples = self._batches.show(batch)
+        metrics = self.measure_steps() | report.metrics
+
+        def finish() -> Trained:
+            with translate_out_of_memory(state.config, state.tier):
+                sealed = store()
+            ended_s = computed_s if self.pipeline.overlaps else time.monotonic()
+            # The passes take longer with more samples. The rest counts as the optimizer's steps.
+            rest_s = ended_s - step_began_s - reading_s - passes_s
+            return Trained(
+                commitment=make_commitment(sealed),
+                loss=report.loss,
+                tokens=tokens,
+                seconds=ended_s - began_s,
+                speed=Measured(tokens_per_s=tokens / passes_s, step_s=rest_s / steps),
+                examples=examples,
+                previous=sealed.header.previous,
+                metrics=metrics,
+            )
+
+        return Unstored(start, finish)
 
     def make_targets(self, command: MakeTargets) -> TargetsMade:
         """Compute teacher targets for a student's batch, and put them into the store."""

@@ -75,6 +75,21 @@ def test_trainer_is_killed_in_mid_round(world: World) -> None:
     assert len(victim.seen(events.Restarted, what="trainer")) == 1
 
 
+def test_trainer_is_killed_with_an_update_in_memory(world: World) -> None:
+    """The next round has looked ahead by that update, which never gets a hash."""
+    auditor, victim = start_run(world, (0, 0), *ADAMW, "committee.audit_fraction=0.25")
+    victim.device.storing_s = 0.5
+    world.until_round(3)
+    victim.device.dies_while_storing = True
+    world.until(lambda: victim.seen(events.Restarted, what="trainer"))
+    killed_in = world.last_round
+    world.until(lambda: [each for each in auditor.seen(events.Audited) if each.round > killed_in])
+    world.until_training(victim)
+    world.expect_one_root()
+    assert {each.verdict for each in auditor.seen(events.Audited)} == {"pass"}
+    assert sum(victim.id not in closed.trainers for closed in world.rounds.values()) <= 2
+
+
 def test_proposer_is_killed_before_its_proposal_leaves(world: World) -> None:
     _, victim, _ = start_run(world, (0, 0, 0))
     world.until_round(1)

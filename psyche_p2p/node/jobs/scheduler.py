@@ -2,13 +2,16 @@
 
 Jobs run in the order in which the log closed and opened rounds, so a round's update is applied
 before the training that should see it. A training job reads the weights when it starts; later jobs
-overlap with it, up to the next training job. The jobs themselves are in `weights.py` and `work.py`.
+overlap with it. The next training job waits only until it has left the device, and not until its
+update is stored. The jobs themselves are in `weights.py` and `work.py`.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
@@ -40,6 +43,8 @@ from psyche_p2p.wire.records import ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
 
 Job: TypeAlias = Callable[[], Awaitable[None]]
+TrainingJob: TypeAlias = Callable[[Callable[[], None]], Awaitable[None]]
+"""A job that may call its argument to say that the rest of it needs no device."""
 ParameterWork: TypeAlias = (
     ApplyRounds
     | Train
@@ -54,11 +59,12 @@ ParameterWork: TypeAlias = (
 
 @dataclass(frozen=True, slots=True)
 class _Training:
-    """The job that is training beside the queue."""
+    """A job that is training beside the queue."""
 
     job: Job
     task: asyncio.Task[bool]
     """The task that runs `JobQueue._try_job`. Its result is False if the job must be retried."""
+    has_left_device: asyncio.Event
 
 
 class JobQueue:
@@ -71,16 +77,17 @@ class JobQueue:
         self._restore = restore
         self._on_trainer_failed = on_trainer_failed
         self._jobs: asyncio.Queue[Job] = asyncio.Queue()
-        self._training: _Training | None = None
+        self._trainings = deque[_Training]()
+        """At most two, oldest first: one whose update is being stored, and one on the device."""
 
     @property
     def is_training(self) -> bool:
-        return self._training is not None
+        return bool(self._trainings)
 
     def add(self, job: Job) -> None:
         self._jobs.put_nowait(job)
 
-    def add_training(self, job: Job) -> None:
+    def add_training(self, job: TrainingJob) -> None:
         """Queue a job that runs concurrently with the non-training jobs after it."""
         self.add(partial(self._begin_training, job))
 
@@ -89,7 +96,8 @@ class JobQueue:
         done = asyncio.Event()
 
         async def job() -> None:
-            await self._finish_training()
+            while self._trainings:
+                await self._finish_training()
             done.set()
 
         self.add(job)
@@ -107,32 +115,36 @@ class JobQueue:
                     await self._try_again(job)
                 after_job()
         finally:
-            if self._training is not None:
-                self._training.task.cancel()
+            for training in self._trainings:
+                training.task.cancel()
 
-    async def _begin_training(self, job: Job) -> None:
-        await self._finish_training()
+    async def _begin_training(self, training: TrainingJob) -> None:
+        if len(self._trainings) > 1:  # a stalled disk must not fill the memory with updates
+            await self._finish_training()
+        if self._trainings:
+            await self._trainings[0].has_left_device.wait()
+        await self._settle_training()
         if not self._weights.in_sync:
             await self._restore()
+        has_left_device = asyncio.Event()
+        job = partial(training, has_left_device.set)
         task = asyncio.create_task(self._try_job(job), name="training")
+        task.add_done_callback(lambda _: has_left_device.set())
         # Without this, an interrupted job would be retried only when the next training begins.
         task.add_done_callback(lambda _: self.add(self._settle_training))
-        self._training = _Training(job, task)
+        self._trainings.append(_Training(job, task, has_left_device))
         # Let the task start, so that the trainer gets its command before those of later jobs.
         await asyncio.sleep(0)
 
     async def _settle_training(self) -> None:
-        """Collect the training job if it has ended, without waiting for one that still runs."""
-        if self._training is not None and self._training.task.done():
+        """Collect the training jobs that have ended, without waiting for one that still runs."""
+        while self._trainings and self._trainings[0].task.done():
             await self._finish_training()
 
     async def _finish_training(self) -> None:
-        """Wait for the running training job, and retry it if it was interrupted."""
-        if self._training is None:
-            return
-        job = self._training.job
-        is_over = await self._training.task
-        self._training = None
+        """Wait for the oldest training job, and retry it if it was interrupted."""
+        is_over = await self._trainings[0].task
+        job = self._trainings.popleft().job
         if not is_over:
             await self._try_again(job)
 
@@ -214,7 +226,7 @@ class TrainerScheduler:
             case Train():
                 self._queue_round(partial(self._work.train, effect), effect.opened.round)
             case MakeTargets():
-                self._queue_round(partial(self._work.make_targets, effect), effect.round)
+                self._queue_round(lambda _: self._work.make_targets(effect), effect.round)
             case AuditAtOnce():
                 self._jobs.add(partial(self._queue_audit, effect))
             case ReplaceParameters():
@@ -233,7 +245,7 @@ class TrainerScheduler:
         A busy trainer skips it: waiting for its turn would hold up the rounds to be applied.
         """
         if not self._jobs.is_training:
-            self._jobs.add_training(self._work.measure)
+            self._jobs.add_training(lambda _: self._work.measure())
 
     def request_sample(self) -> None:
         """Queue a text sample of the current weights, unless one is queued already."""
@@ -248,16 +260,19 @@ class TrainerScheduler:
             self._is_sample_queued = True
             self._jobs.add(generate)
 
-    def _queue_round(self, job: Job, round_index: RoundIndex) -> None:
+    def _queue_round(self, job: TrainingJob, round_index: RoundIndex) -> None:
         """Queue work for a round, after which an audit may get a turn."""
         if round_index == self._member.history.start_round:
             self._jobs.add(self.results.evaluate_initial)
 
-        async def work() -> None:
-            async with self._auditor.device:
+        async def work(on_left_device: Callable[[], None]) -> None:
+            await self._auditor.device.acquire()
+            with ExitStack() as on_device:
+                on_device.callback(on_left_device)
+                on_device.callback(self._auditor.device.release)
                 # A due audit then waits for the device lock, and so runs right after this job.
                 self._auditor.on_round(round_index)
-                await job()
+                await job(on_device.close)
 
         self._jobs.add_training(work)
 

@@ -27,6 +27,7 @@ from psyche_p2p.common.log import Activity, activity, get_logger
 from psyche_p2p.training.ipc.messages import (
     COMMAND_OF_RESPONSE,
     Command,
+    Computed,
     Event,
     Failed,
     Progressed,
@@ -221,6 +222,8 @@ class TrainerClient:
         """A crash that no caller has seen yet, or an error that prevents a restart."""
         self._training: Activity | None = None
         """The terminal's line for the last `Train`, to which `Progressed` events belong."""
+        self._on_computed: Callable[[Computed], None] | None = None
+        """Of the last `Train`. The next is sent only once that has left the device."""
         self._deaths = 0
         self._started_at = 0.0
         self.ready: Ready | None = None
@@ -290,8 +293,10 @@ class TrainerClient:
         """The trainer's process id, for memory monitoring."""
         return None if self._process is None else self._process.pid
 
-    async def ask(self, command: Command) -> Event:
-        """Send a command and wait for its response.
+    async def ask(
+        self, command: Command, on_computed: Callable[[Computed], None] | None = None
+    ) -> Event:
+        """Send a command and wait for its response. A `Train` may report `on_computed` before.
 
         Raises:
             TrainerFailed: The command failed.
@@ -304,6 +309,8 @@ class TrainerClient:
         response: asyncio.Future[Event] = asyncio.get_running_loop().create_future()
         name = type(command).__name__
         self._pending[name].append(response)
+        if isinstance(command, Train):
+            self._on_computed = on_computed
         if self._process is not None:  # else a restart is under way, which fails this call
             with suppress(Unavailable):  # `_listen` will detect the crash
                 await self._process.send(command)
@@ -353,6 +360,9 @@ class TrainerClient:
             if self._training is not None:
                 self._training.done = event.done
                 self._training.total = event.total
+        elif isinstance(event, Computed):
+            if self._on_computed is not None:
+                self._on_computed(event)
         elif isinstance(event, Warned):
             _log.warning(event.text)
         else:

@@ -62,11 +62,16 @@ class Weights:
         self._reported_restarts = 0
         self._last_logged_error: str | None = None
 
-    async def ask(self, command: messages.Command, expected: type[EventT]) -> EventT:
+    async def ask(
+        self,
+        command: messages.Command,
+        expected: type[EventT],
+        on_computed: Callable[[messages.Computed], None] | None = None,
+    ) -> EventT:
         """Run a command, unless the trainer has been restarted since the last restore began."""
         if self._restarts != self._trainer.restarts:  # another job got the TrainerLost
             raise TrainerLost("the trainer was restarted and has lost its weights")
-        response = await self._trainer.ask(command)
+        response = await self._trainer.ask(command, on_computed)
         assert isinstance(response, expected), f"{response} to {type(command).__name__}"
         return response
 

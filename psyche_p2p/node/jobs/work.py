@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import AuditFailed, ExitCode
-from psyche_p2p.common.ids import BatchInterval, RoundIndex
+from psyche_p2p.common.ids import BatchInterval, BlobHash, RoundIndex
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import find_clean_round
@@ -28,7 +29,7 @@ from psyche_p2p.node.jobs.trainer_client import TrainerFailed
 from psyche_p2p.node.jobs.weights import RECOVERABLE, Dispatch, Weights
 from psyche_p2p.observe.run_history import advise_ban
 from psyche_p2p.training.ipc import messages
-from psyche_p2p.wire import Commitment, Verdict
+from psyche_p2p.wire import Verdict
 from psyche_p2p.wire.records import OpenRound, Slot
 
 _GENERATE_S = 3.0
@@ -56,6 +57,17 @@ def _predict_next_samples(state: State, opened: OpenRound, own: Slot) -> BatchIn
     return BatchInterval(state.data_index, state.data_index + total)
 
 
+@dataclass(slots=True)
+class _OwnUpdate:
+    """An update that the trainer has computed. With overlap, the next one looks ahead by it."""
+
+    round: RoundIndex
+    learning_rate_bits: int
+    needs_previous: bool
+    blob: BlobHash | None = None
+    """None until this peer has committed to it."""
+
+
 class RoundWork:
     """Computes this peer's updates, its students' targets, its speed and text samples."""
 
@@ -74,19 +86,21 @@ class RoundWork:
         self._evaluator = evaluator
         self._speed = speed
         self._dispatch = dispatch
-        self._last_update: tuple[Commitment, int] | None = None
-        """This peer's last commitment, and the learning rate bits of its round."""
+        self._last_update: _OwnUpdate | None = None
 
-    async def train(self, train: Train) -> None:
-        """Train a batch and commit to its update, if the round is still open."""
+    async def train(self, train: Train, leave_device: Callable[[], None]) -> None:
+        """Train a batch and commit to its update, if the round is still open.
+
+        With overlap, `leave_device` is called before the update is stored. So the next round's call
+        may begin before this one has ended.
+        """
         if not self._member.is_open(train.opened.round):
             return
-        batch = train.slot.batch
         opened = train.opened
         command = messages.Train(
             epoch=train.epoch,
             round=opened.round,
-            batch=batch,
+            batch=train.slot.batch,
             learning_rate_bits=opened.learning_rate_bits,
             teacher=train.slot.teacher,
             targets_commitment=train.targets_commitment,
@@ -96,7 +110,33 @@ class RoundWork:
             shard_count=opened.shard_count,
             upcoming=_predict_next_samples(self._member.state, opened, train.slot),
         )
-        made = await self._weights.ask(command, messages.Trained)
+        before = self._last_update
+        own: _OwnUpdate | None = None
+
+        def on_computed(computed: messages.Computed) -> None:
+            nonlocal own
+            own = _OwnUpdate(opened.round, opened.learning_rate_bits, computed.needs_previous)
+            self._last_update = own
+            leave_device()
+
+        try:
+            made = await self._weights.ask(command, messages.Trained, on_computed)
+            # An update that we did not commit to may be computed again, with other bits. If the log
+            # accepted that one, an auditor would convict us for naming the first.
+            if made.previous is not None and (before is None or before.blob != made.previous):
+                _log.warning("an update is dropped with the one before it", round=opened.round)
+                return
+            self._commit(train, made)
+            if own is not None:
+                own.blob = made.commitment.blob_hash
+        finally:
+            if own is not None and own.blob is None and own is self._last_update:
+                self._last_update = None
+
+    def _commit(self, train: Train, made: messages.Trained) -> None:
+        """Report a round's work, and have the member commit to its stored update."""
+        batch = train.slot.batch
+        opened = train.opened
         self._evaluator.on_trained()
         self._report(opened.round, made)
         self._dispatch(
@@ -109,8 +149,6 @@ class RoundWork:
         self._dispatch(speed)
         commitment = replace(made.commitment, tokens_per_s=speed.tokens_per_s)
         self._contributions.keep_own(commitment)
-        # With overlap, the next update looks ahead by this one, and names it for its auditors.
-        self._last_update = commitment, opened.learning_rate_bits
         self._dispatch(UpdateTrained(commitment))
 
     def _find_previous(self, train: Train) -> messages.Previous | None:
@@ -118,14 +156,13 @@ class RoundWork:
 
         An update that builds on an omitted one cannot be audited, so it would be omitted too.
         """
-        if self._last_update is None:
+        last = self._last_update
+        if last is None or last.round != train.opened.round - 1:
             return None
-        last, rate_bits = self._last_update
-        if last.round != train.opened.round - 1:
+        history = self._member.history
+        if not history.may_hold(train.slot.trainer, last.round, needs_previous=last.needs_previous):
             return None
-        if not self._member.history.may_hold(last, train.slot.trainer):
-            return None
-        return messages.Previous(last.blob_hash, rate_bits)
+        return messages.Previous(last.blob, last.learning_rate_bits)
 
     async def make_targets(self, request: MakeTargets) -> None:
         """Compute a student's targets, if the round is still open and we have its weights."""

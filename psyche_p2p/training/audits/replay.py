@@ -259,7 +259,7 @@ class Replay:
                 pause=self._on_micro_batch,
             )
             state.working.dtype = precision.dtype
-            rebuild = partial(self._rebuild, header.param_round)
+            rebuild = lambda: find_start(self._rebuild(header.param_round), command)  # noqa: E731
             _, update = compute_update(
                 state, command, gradients, lambda: RoundBatch(batch), rebuild
             )

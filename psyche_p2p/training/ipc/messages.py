@@ -76,12 +76,10 @@ class Setup(TrainingOptions):
 
 @dataclass(frozen=True, slots=True)
 class Previous:
-    """A trainer's own update of the previous round, and that round's learning rate.
+    """A trainer's own update of the previous round, and that round's learning rate."""
 
-    The update is in the store.
-    """
-
-    blob: BlobHash
+    blob: BlobHash | None
+    """In the store; None for the update that was `Computed` last, and is still being stored."""
     learning_rate_bits: int
 
 
@@ -285,6 +283,17 @@ class Generated:
 
 
 @dataclass(frozen=True, slots=True)
+class Computed:
+    """With overlap: a `Train` has left the device, and its update is in memory.
+
+    The next command may begin. This one's response follows once the update is stored.
+    """
+
+    needs_previous: bool
+    """True if it has looked ahead."""
+
+
+@dataclass(frozen=True, slots=True)
 class Trained(WithMetrics):
     """The contribution is in the store."""
 
@@ -294,9 +303,11 @@ class Trained(WithMetrics):
     tokens: int
     seconds: float
     speed: Measured
-    """Its `step_s` also covers encoding the update, divided among the round's local steps."""
+    """Its `step_s` covers all that the device waits for, divided among the round's local steps."""
     examples: tuple[Generated, ...] = ()
     """Texts that the model generated in this round, to show."""
+    previous: BlobHash | None = None
+    """The update that this one has looked ahead by, as its header names it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -456,6 +467,7 @@ Command: TypeAlias = (
 Event: TypeAlias = (
     Ready
     | Progressed
+    | Computed
     | Trained
     | TargetsMade
     | Applied

@@ -51,7 +51,9 @@ class TrainerTimeline:
 
     def _train(self, index: RoundIndex, fate: str) -> None:
         last = self.commitments.get(index - 1)
-        needs_previous = last is not None and self.history.may_hold(last, self.me)
+        needs_previous = last is not None and self.history.may_hold(
+            self.me, last.round, needs_previous=last.needs_previous
+        )
         if fate != "failed":
             (opened,) = (opened for opened in self.world.state.open_rounds if opened.round == index)
             (slot,) = (slot for slot in opened.slots if slot.trainer == self.me)

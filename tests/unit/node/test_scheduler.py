@@ -147,7 +147,11 @@ class Harness:
     def ready(self) -> messages.Ready:
         return make_ready(roots=param_roots(0))
 
-    async def ask(self, command: messages.Command) -> messages.Event:
+    async def ask(
+        self,
+        command: messages.Command,
+        on_computed: Callable[[messages.Computed], None] | None = None,
+    ) -> messages.Event:
         self.commands.append(command)
         failure = self.errors.pop(0) if self.errors else None
         if failure is not None:
@@ -165,6 +169,8 @@ class Harness:
                 self.trains.set()
                 if self.is_slow:
                     await self.has_applied.wait()
+                assert on_computed is not None
+                on_computed(messages.Computed(needs_previous=command.previous is not None))
                 speed = messages.Measured(400.0, 0.5)
                 return messages.Trained(commit(command), 2.5, 600, 2.0, speed, **self.seen)
             case MakeTargets():
@@ -418,6 +424,49 @@ def test_trainer_looks_ahead_with_its_last_update_unless_the_log_omits_that(
     harness.play(act)
     asked = [command for command in harness.commands if isinstance(command, messages.Train)]
     assert [command.previous is not None for command in asked] == [False, True, is_accepted]
+
+
+@pytest.mark.parametrize("is_first_lost", [False, True])
+def test_next_round_trains_while_an_update_is_stored_and_is_dropped_with_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_first_lost: bool
+) -> None:
+    """A full disk refuses the first update's pin, so it is computed again, with another hash."""
+    harness = Harness(tmp_path)
+    has_second_begun = asyncio.Event()
+    blobs = (BlobHash(bytes([number]) * 32) for number in range(9))
+    first_blob = next(blobs)
+
+    async def ask(command: messages.Train, on_computed: Any) -> messages.Trained:
+        is_first = not harness.commands
+        harness.commands.append(command)
+        on_computed(messages.Computed(needs_previous=command.previous is not None))
+        if is_first:
+            await has_second_begun.wait()
+        else:
+            has_second_begun.set()
+            await asyncio.sleep(0)  # responses keep their order
+        made = replace(commit(command), blob_hash=first_blob if is_first else next(blobs))
+        previous = None if command.previous is None else first_blob
+        return messages.Trained(made, 2.5, 600, 2.0, messages.Measured(1, 1), previous=previous)
+
+    def keep_own(commitment: Commitment) -> None:
+        if is_first_lost and commitment.blob_hash == first_blob:
+            raise StorageError("no room")
+
+    async def act() -> None:
+        monkeypatch.setattr(harness, "ask", ask)
+        monkeypatch.setattr(harness, "keep_own", keep_own)
+        for opened in harness.world.state.open_rounds:
+            harness.scheduler.perform(replace(train(harness), opened=opened))
+        await asyncio.wait_for(has_second_begun.wait(), 60)
+
+    harness.play(act)
+    second = harness.commands[1]
+    assert isinstance(second, messages.Train)
+    assert second.previous == messages.Previous(None, head(harness.world).learning_rate_bits)
+    sent = [each.commitment for each in harness.dispatched if isinstance(each, UpdateTrained)]
+    assert [each.round for each in sent] == ([0] if is_first_lost else [0, 1])
+    assert (sent[0].blob_hash != first_blob) == is_first_lost
 
 
 def test_trained_batch_is_committed_with_its_throughput(tmp_path: Path) -> None:

@@ -27,6 +27,7 @@ from psyche_p2p.node.jobs.trainer_client import (
     TrainerProcess,
 )
 from psyche_p2p.training.ipc.messages import (
+    Computed,
     Evaluate,
     Evaluated,
     Event,
@@ -52,7 +53,7 @@ def setup_in(folder: Path, tier: int = 0) -> Setup:
 
 
 async def result_of(trainer: TrainerProcess) -> Event:
-    while isinstance(event := await trainer.receive(), Progressed):
+    while isinstance(event := await trainer.receive(), Progressed | Computed):
         pass
     return event
 

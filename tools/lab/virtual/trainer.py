@@ -21,6 +21,7 @@ from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.dispatcher import MASTER_WEIGHT_COMMANDS, execute_command
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.training.ipc.pipe import decode_message, encode_message
+from psyche_p2p.training.pipeline import Unstored
 from psyche_p2p.training.replicator import Replicator
 from psyche_p2p.training.state import (
     ReplicaState,
@@ -43,10 +44,14 @@ class Device:
     """The time of one optimizer step."""
     weights_s: float = 0.02
     """The time to apply a round, or to save or load the weights."""
+    storing_s: float = 0.0
+    """With overlap: the time to store an update, beside the next round. Less than a round's."""
     start_s: float = 3.0
     """The time to import torch and to load the model."""
     bit_flips: float = 0
     """The number of coming rounds after each of which a bit of the weights flips."""
+    dies_while_storing: bool = False
+    """True to have the process killed once, between an update's computation and its storing."""
     gradient_error: float = 0.0
     """The relative error of all its gradients, also in audits, from its next start on."""
     environment: str = ""
@@ -94,7 +99,13 @@ class _Engine:
             case messages.Measure():
                 return speed
             case messages.Train():
-                return replace(self.trainer.train(command), speed=speed)
+                update = self.trainer.compute(command)
+                seconds = self.compute_cost_s(command)
+
+                def store() -> messages.Trained:
+                    return replace(update.store(), speed=speed, seconds=seconds)
+
+                return replace(update, store=store) if self.trainer.pipeline.overlaps else store()
             case messages.Evaluate():
                 self._device.evaluated_samples += command.samples
         response = execute_command(self.trainer, self._audits, command)
@@ -176,10 +187,30 @@ class VirtualTrainer:
             is_on_masters = isinstance(command, MASTER_WEIGHT_COMMANDS)
             await asyncio.sleep((masters_free_s if is_on_masters else both_free_s) - loop.time())
             response, seconds = _respond(engine, command)
-            loop.call_at(done_s := loop.time() + seconds, self._responses.put_nowait, response)
+            loop.call_at(done_s := loop.time() + seconds, self._deliver, response)
             both_free_s = max(both_free_s, done_s)
             if is_on_masters:
                 masters_free_s = done_s
+
+    def _deliver(self, response: Any) -> None:
+        if not isinstance(response, Unstored):
+            self._responses.put_nowait(response)
+            return
+        needs_previous = response.start.command.previous is not None
+        self._responses.put_nowait(messages.Computed(needs_previous))
+        asyncio.get_running_loop().call_later(self._device.storing_s, self._store, response)
+
+    def _store(self, update: Unstored) -> None:
+        if self._serving is None or self._serving.done():  # killed, with the update in memory
+            return
+        if self._device.dies_while_storing:
+            self._device.dies_while_storing = False
+            self.kill()
+            return
+        try:
+            self._responses.put_nowait(update.store())
+        except PsycheError as error:
+            self._responses.put_nowait(TrainerFailed(messages.Failed.by("Train", error)))
 
     def _on_exit(self, serving: asyncio.Task[None]) -> None:
         """Report a kill as a dead process. A bug is passed on as it is, and ends the peer."""

@@ -48,7 +48,7 @@ def draw_scales(seed: int, tensors: int) -> Tensor:
 
 def record_quantizing(trace: Path) -> None:
     """Trace the work on an update that runs on the gradient's device."""
-    record_calls(trace, "quantize", step, "clip")
+    record_calls(trace, "quantize", step, "compute_clip_scale")
     record_calls(trace, "quantize", step, "quantize_update")
 
 

@@ -1,0 +1,163 @@
+"""Storing an update while the next one is computed, for a run's trainer and for a script.
+
+    device:   passes r | quantize r | look ahead | passes r + 1 ...
+    storing:                                     | compress, hash, write r | Trained
+
+Round r + 1 looks ahead by the integers of round r in memory, before they have a hash. Its header
+must name that hash, so updates are stored in order, and one whose predecessor was not stored is
+dropped. A commitment is made only from a durable blob, so a kill loses these two updates at most.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from dataclasses import dataclass, replace
+
+import torch
+
+from psyche_p2p.blobs import SealedBlob
+from psyche_p2p.codec import Quantized, Stripe
+from psyche_p2p.common.errors import PsycheError, StorageError
+from psyche_p2p.common.ids import BlobHash
+from psyche_p2p.optim.aggregation import list_stripes
+from psyche_p2p.optim.optimizer import Tensors
+from psyche_p2p.training.ipc.messages import Computed, Failed, Train, Trained
+from psyche_p2p.training.replicator import Replicator
+from psyche_p2p.training.state import ReplicaState
+from psyche_p2p.training.step import find_start
+
+_HANDOVER_S = 0.01
+"""The seconds in which the node answers `Computed` with the next round, if that is open."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Held:
+    """An update in memory, for the next round's look-ahead."""
+
+    round: int
+    parts: Iterator[tuple[Stripe, Quantized]]
+    """It is read once, which frees it before the passes need the memory."""
+    blob: Future[BlobHash]
+    """Done once the update is in the store, and never if that fails."""
+
+
+@dataclass(frozen=True, slots=True)
+class Start:
+    """What a round begins from."""
+
+    command: Train
+    """Its `previous` is set only if the round looks ahead."""
+    param_round: int
+    held: _Held | None
+    """The update to look ahead by; None if there is none, or it must be read from the store."""
+
+
+@dataclass(frozen=True, slots=True)
+class Unstored:
+    """A round that has left the device."""
+
+    start: Start
+    store: Callable[[], Trained]
+
+
+class UpdatePipeline:
+    """A trainer's updates between the device and the store. Call it from one thread."""
+
+    def __init__(self, state: ReplicaState, replicator: Replicator) -> None:
+        self._state = state
+        self._replicator = replicator
+        self.overlaps = state.config.optimizer.pipeline_depth > 0
+        self._held: _Held | None = None
+        self._looking_ahead = threading.Lock()
+        self._lane = ThreadPoolExecutor(1, "storing")
+        self._last: Future[Trained] | None = None
+
+    def begin(self, command: Train) -> Start:
+        """Begin a round. The replica must not change until `find_weights` has been used."""
+        param_round = self._state.replica.rounds
+        held = self._held
+        self._held = None
+        previous = command.previous
+        # Looking ahead bridges exactly one round.
+        if previous is None or param_round != command.round - 1:
+            return Start(replace(command, previous=None), param_round, held=None)
+        if held is not None and held.round == param_round:
+            is_named = held.blob.done() and held.blob.result() == previous.blob
+            if is_named or previous.blob is None:
+                return Start(command, param_round, held)
+        if previous.blob is None:  # it was lost with an earlier process
+            command = replace(command, previous=None)
+        return Start(command, param_round, held=None)
+
+    def find_weights(self, start: Start) -> Tensors:
+        """Return the weights at which a round's update is computed. Call it once for a start."""
+        with self._looking_ahead:
+            own = None if start.held is None else start.held.parts
+            return find_start(self._state, start.command, own)
+
+    def hold(
+        self,
+        start: Start,
+        parts: Sequence[Quantized],
+        tokens: int,
+        loss: float,
+        rollouts: bytes = b"",
+    ) -> Callable[[], SealedBlob]:
+        """Keep an update for the next look-ahead, and return the function that stores it."""
+        blob = Future[BlobHash]()
+        threads = torch.get_num_threads()  # another thread would use torch's default
+        if self.overlaps:
+            stripes = list_stripes(self._state.config.model, start.command.shard_count)
+            self._held = _Held(start.command.round, zip(stripes, parts, strict=True), blob)
+
+        def store() -> SealedBlob:
+            sealed = self._replicator.store_update(
+                _name_previous(start), parts, tokens, loss, start.param_round, rollouts, threads
+            )
+            blob.set_result(sealed.blob_hash)
+            return sealed
+
+        return store
+
+    def publish(self, update: Unstored, send: Callable[[object], None]) -> Future[Trained]:
+        """Store an update and send the response to its command; with overlap, in the background."""
+        if self.overlaps:
+            send(Computed(needs_previous=update.start.command.previous is not None))
+        self._last = self._lane.submit(self._store, update, send)
+        if not self.overlaps:
+            self.drain()
+        return self._last
+
+    def drain(self) -> None:
+        """Wait until all published updates have had their responses, which keep their order."""
+        if self._last is not None:
+            wait([self._last])
+
+    def _store(self, update: Unstored, send: Callable[[object], None]) -> Trained:
+        if self.overlaps:
+            # The next look-ahead goes first: the device waits for it, and it would have to share
+            # the GIL, the memory's bandwidth and perhaps a core with this thread.
+            time.sleep(_HANDOVER_S)
+            with self._looking_ahead:
+                pass
+        try:
+            trained = update.store()
+        except PsycheError as error:
+            send(Failed.by("Train", error))
+            raise
+        send(trained)
+        return trained
+
+
+def _name_previous(start: Start) -> Train:
+    """Return a round's command with the hash of the very update that it has looked ahead by."""
+    command = start.command
+    if command.previous is None or start.held is None:
+        return command
+    if not start.held.blob.done():
+        cause = f"the update of round {command.round} builds on one that could not be stored"
+        raise StorageError(cause, "see the error before this one")
+    return replace(command, previous=replace(command.previous, blob=start.held.blob.result()))

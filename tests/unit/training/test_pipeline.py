@@ -1,0 +1,88 @@
+"""An update is stored beside the next round's passes, and is announced only once it is durable."""
+
+from __future__ import annotations
+
+import queue
+import threading
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from psyche_p2p.blobs import BlobStore, SealedBlob
+from psyche_p2p.common.errors import StorageError
+from psyche_p2p.training import step
+from psyche_p2p.training.audits.replay import AuditExecutor
+from psyche_p2p.training.dispatcher import CommandDispatcher
+from psyche_p2p.training.ipc.messages import Computed, Failed, Previous, Trained
+from tests.support.blobs.store import list_blobs
+from tests.unit.training.test_distillation import BITS
+from tests.unit.training.test_step import make_command, make_config, open_trainer
+
+pytestmark = pytest.mark.slow
+CONFIG = make_config("adamw")
+FIRST = make_command(CONFIG, 0)
+SECOND = make_command(CONFIG, 1, previous=Previous(None, BITS))
+
+
+class SlowDisk:
+    """A trainer behind its dispatcher, whose first write waits for `release`."""
+
+    def __init__(self, folder: Path, monkeypatch: pytest.MonkeyPatch, *, is_full: bool) -> None:
+        trainer = open_trainer(folder, CONFIG)
+        self.store = trainer._state.store
+        self.release = threading.Event()
+        self._is_full = is_full
+        self._events = queue.SimpleQueue[Any]()
+        monkeypatch.setattr(self.store, "add", self._add)
+        audits = AuditExecutor(trainer._state)
+        self.submit = CommandDispatcher(trainer, audits, self._events.put).submit
+
+    def receive(self) -> Any:
+        return self._events.get(timeout=60)
+
+    def _add(self, sealed: SealedBlob) -> None:
+        assert self.release.wait(60)
+        if self._is_full:
+            self._is_full = False
+            raise StorageError("no room")
+        BlobStore.add(self.store, sealed)
+
+
+def test_next_update_is_computed_from_memory_before_the_last_is_stored(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trainer = SlowDisk(tmp_path, monkeypatch, is_full=False)
+    with monkeypatch.context() as patch:
+        patch.delattr(step, "read_update")
+        for command, needs_previous in ((FIRST, False), (SECOND, True)):
+            trainer.submit(command)
+            assert trainer.receive() == Computed(needs_previous)
+    assert list_blobs(trainer.store) == []
+    trainer.release.set()
+    first, second = trainer.receive(), trainer.receive()
+    assert second.previous == first.commitment.blob_hash
+    # An auditor has only the blob, and must get the same weights from it.
+    from_blob = replace(SECOND, previous=Previous(second.previous, BITS))
+    assert open_trainer(tmp_path, CONFIG).train(from_blob).commitment == second.commitment
+
+
+def test_full_disk_drops_an_update_and_the_one_that_looked_ahead_by_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trainer = SlowDisk(tmp_path, monkeypatch, is_full=True)
+    for command in (FIRST, SECOND):
+        trainer.submit(command)
+        assert isinstance(trainer.receive(), Computed)
+    trainer.release.set()
+    assert [type(trainer.receive()) for _ in range(2)] == [Failed, Failed]
+    assert list_blobs(trainer.store) == []
+    trainer.submit(replace(SECOND, previous=None))
+    assert [type(trainer.receive()) for _ in range(2)] == [Computed, Trained]
+
+
+def test_restarted_trainer_does_not_look_ahead_by_an_update_that_it_has_lost(
+    tmp_path: Path,
+) -> None:
+    assert not open_trainer(tmp_path, CONFIG).train(SECOND).commitment.needs_previous
