@@ -20,6 +20,7 @@ from psyche_p2p.node.jobs.snapshots import find_parameters_fault, read_offers
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.runs.progress import SILENT, Progress
+from psyche_p2p.training.audits.past import PastWeights
 from psyche_p2p.training.audits.replay import Replay
 from psyche_p2p.training.ipc.messages import Reexecuted, Setup, Work
 from psyche_p2p.training.state import open_training_state
@@ -146,7 +147,8 @@ def _reexecute(setup: Setup, work: Work, progress: Progress) -> Reexecuted | Non
             progress.on_message(f"{name} trains tier {header.tier}: audit it from such a peer")
             return None
         theirs = replace(setup, peer=work.update.trainer, tier=header.tier, helper=header.helper)
-        return Replay(open_training_state(theirs), work).check()
+        state = open_training_state(theirs)
+        return Replay(state, PastWeights(state, work)).check()
     except (ModelError, StorageError) as error:
         progress.on_message(f"{name} cannot be audited: {error}")
         return None

@@ -2,7 +2,8 @@
 
 A batch reads the master weights once, at its start. After that they can be updated, hashed, stored
 and saved while the device computes, each of which takes seconds for a large model. So can the last
-update be stored (`pipeline.py`). All other commands run in the order received.
+update be stored (`pipeline.py`), and an audit's weights be rebuilt. All other commands run in the
+order received.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from psyche_p2p.training.ipc.messages import (
     Generate,
     Load,
     Measure,
+    Rebuild,
     Reexecute,
     Save,
     Snapshot,
@@ -49,6 +51,7 @@ class CommandDispatcher:
         self._send = send
         self._training = _open_lane("training")
         self._masters = _open_lane("masters")
+        self._rebuilding = _open_lane("rebuilding")
         self._last: dict[ThreadPoolExecutor, Future[None]] = {}
         """The latest command of each lane. A lane is an executor with one thread, so once this
         command has ended, all earlier commands of the lane have too.
@@ -56,6 +59,9 @@ class CommandDispatcher:
 
     def submit(self, command: object) -> None:
         """Schedule a command, blocking until the commands that it depends on allow that."""
+        if isinstance(command, Rebuild):  # it has a replica of its own, so nothing waits for it
+            self._rebuilding.submit(self._rebuild, command).add_done_callback(_end_if_broken)
+            return
         if isinstance(command, MASTER_WEIGHT_COMMANDS):
             self._trainer.has_begun.wait()  # an earlier command may still be reading the weights
             lane = self._masters
@@ -65,6 +71,9 @@ class CommandDispatcher:
             lane = self._training
         self._last[lane] = lane.submit(self._respond, command)
         self._last[lane].add_done_callback(_end_if_broken)
+
+    def _rebuild(self, command: Rebuild) -> None:
+        self._send(self._audits.rebuild(command))
 
     def _respond(self, command: object) -> None:
         try:

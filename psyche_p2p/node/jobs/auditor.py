@@ -37,7 +37,14 @@ from psyche_p2p.member.member import MemberCore
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.jobs.suspicion import Suspicion, measure_cosines
 from psyche_p2p.node.jobs.trainer_client import TrainerFailed
-from psyche_p2p.training.ipc.messages import Reexecute, Reexecuted, Suspended, Work
+from psyche_p2p.training.ipc.messages import (
+    Rebuild,
+    Rebuilt,
+    Reexecute,
+    Reexecuted,
+    Suspended,
+    Work,
+)
 from psyche_p2p.wire import AttestedBlob, Verdict
 from psyche_p2p.wire.messages import Difference
 from psyche_p2p.wire.records import WHOLE_PERMILLE, ClosedRound
@@ -105,8 +112,8 @@ class AuditTrainer(Protocol):
 
     restarts: int
 
-    async def ask(self, command: Reexecute) -> object:
-        """Run a replay for some time."""
+    async def ask(self, command: Rebuild | Reexecute) -> object:
+        """Prepare or run a replay for some time."""
 
 
 class AuditInputs(Protocol):
@@ -393,7 +400,7 @@ class Auditor:
         micro_batch = max(1, own_samples * _TURN_PERMILLE // WHOLE_PERMILLE)
         # The trainer's restart count at the last turn. A new process has lost the suspended replay.
         last_restarts = None
-        seconds = 0.0
+        seconds = await self._rebuild(verdict, work, request)
         while not self._is_needless(verdict, request):
             is_hurried = request is not None or self._is_confirming
             turn_s = self._find_longest_turn_s() if is_hurried else await self._wait_for_turn()
@@ -403,16 +410,34 @@ class Auditor:
                 response = await self._trainer.ask(Reexecute(work, turn_s, micro_batch, is_resumed))
             assert isinstance(response, Reexecuted | Suspended), f"{response} to Reexecute"
             seconds += response.seconds
-            # The charge is capped: a process that was stopped during its turn must not owe that
-            # time.
             if not is_hurried:
-                self._credit_s -= min(
-                    response.seconds, _MAX_CHARGED_TURNS * self._find_longest_turn_s()
-                )
+                self._charge(response.seconds)
             if isinstance(response, Reexecuted):
                 return replace(response, seconds=seconds)
             self._is_confirming = response.is_confirming and not self._is_harmless(verdict.peer)
         return None
+
+    async def _rebuild(self, verdict: Verdict, work: Work, request: AuditAtOnce | None) -> float:
+        """Have a replay's weights rebuilt, without the device's lock; return the device's time.
+
+        Raises _Displaced if this is a routine audit, and an urgent one is waiting.
+        """
+        device_s = 0.0
+        while not self._is_needless(verdict, request):
+            if request is None and self._urgent:
+                raise _Displaced
+            response = await self._trainer.ask(Rebuild(work, self._find_longest_turn_s()))
+            assert isinstance(response, Rebuilt), f"{response} to Rebuild"
+            device_s += response.device_s
+            if request is None:
+                self._charge(response.device_s)
+            if response.is_done:
+                break
+        return device_s
+
+    def _charge(self, seconds: float) -> None:
+        # The charge is capped: a process that was stopped during its turn must not owe that time.
+        self._credit_s -= min(seconds, _MAX_CHARGED_TURNS * self._find_longest_turn_s())
 
     async def _wait_for_turn(self) -> float:
         """Wait until routine audits have a turn and some credit, and return the credit in seconds.

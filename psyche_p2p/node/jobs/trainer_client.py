@@ -51,6 +51,7 @@ _STEADY_S = 300.0
 _ACTIVITIES = {
     "Train": "training",
     "MakeTargets": "computing a student's targets",
+    "Rebuild": "preparing an audit",
     "Reexecute": "auditing another peer",
     "Apply": "applying the round's updates",
     "Measure": "measuring this machine's speed",

@@ -1,7 +1,7 @@
 """Replaying a round of another trainer: its update, or its targets, must follow from the log.
 
-The auditor rebuilds the replicated state of that round, and runs the training step (`step.py`) in
-its own precision. If the result is further than `MIN_LIMIT` from the published one, it confirms:
+The auditor rebuilds that round's weights (`past.py`), and runs the training step (`step.py`) in its
+own precision. If the result is further than `MIN_LIMIT` from the published one, it confirms:
 
     distance = published against the fp32 replay
     limit    = max(MIN_LIMIT, 4 * the bf16 replay against the fp32 one)
@@ -24,10 +24,10 @@ from typing import TypeVar
 from torch import Tensor
 
 from psyche_p2p.annotators.targets import TeacherTargets, make_targets
-from psyche_p2p.blobs import read_dense, read_layout
+from psyche_p2p.blobs import read_layout
 from psyche_p2p.blobs.rollouts import decode_rollouts
 from psyche_p2p.codec import Quantized, Stripe
-from psyche_p2p.common.errors import LocalError, ResourceError, StorageError
+from psyche_p2p.common.errors import LocalError, PsycheError, ResourceError, StorageError
 from psyche_p2p.common.events import AuditOutcome
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.model.nn.feed_forward import compute_gate
@@ -37,10 +37,10 @@ from psyche_p2p.objectives.distillation import get_targets
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.optimizer import Tensors
-from psyche_p2p.optim.replica import Replica
 from psyche_p2p.optim.working import WorkingCopy
 from psyche_p2p.training.audits.coroutine import Coroutine
 from psyche_p2p.training.audits.distance import FAR, measure_distance
+from psyche_p2p.training.audits.past import PastWeights, read_header, recall_command
 from psyche_p2p.training.batches import RoundBatch, read_batch
 from psyche_p2p.training.devices.memory import (
     choose_audit_device,
@@ -49,12 +49,20 @@ from psyche_p2p.training.devices.memory import (
     translate_out_of_memory,
 )
 from psyche_p2p.training.gradients import GradientAccumulator
-from psyche_p2p.training.ipc.messages import Previous, Reexecute, Reexecuted, Suspended, Train, Work
+from psyche_p2p.training.ipc.messages import (
+    Rebuild,
+    Rebuilt,
+    Reexecute,
+    Reexecuted,
+    Suspended,
+    Train,
+    Work,
+)
 from psyche_p2p.training.ipc.rounds import read_update
 from psyche_p2p.training.quantizing import quantize_update
 from psyche_p2p.training.rollouts import compare_margins, make_batch, measure_margins, recall_groups
 from psyche_p2p.training.state import TrainingState, open_beside
-from psyche_p2p.training.step import apply_round, clip, compute_update, find_start
+from psyche_p2p.training.step import clip, compute_update
 from psyche_p2p.wire import BlobHeader
 
 MIN_LIMIT = 0.2
@@ -82,12 +90,34 @@ class AuditExecutor:
         self._clock = clock
         self._call = Coroutine[Reexecuted](state.device, clock)
         self._replay: Replay | None = None
+        self._past: PastWeights | None = None
+        """The weights that `rebuild` prepares for the next replay."""
         self._earlier_samples = 0
 
     @property
     def samples(self) -> int:
         """The samples replayed so far, from which a simulation computes the time."""
         return self._earlier_samples + (self._replay.samples if self._replay else 0)
+
+    def rebuild(self, command: Rebuild) -> Rebuilt:
+        """Prepare a replay on the host. This may run while another thread uses the device."""
+        # A replay that was given up holds the memory, and only the device's thread can unwind it.
+        if self._call.is_suspended:
+            return Rebuilt(is_done=True)
+        own = self._state
+        began_s = self._clock()
+        try:
+            past = self._take_past(command.work)
+            with translate_out_of_memory(own.config, own.tier):
+                while not past.is_rebuilt:
+                    past.advance()
+                    if self._clock() - began_s >= command.seconds:
+                        break
+        except PsycheError:  # the replay meets it again, unless it has a verdict before that
+            return Rebuilt(is_done=True)
+        self._past = past
+        seconds = self._clock() - began_s
+        return Rebuilt(past.is_rebuilt, seconds if own.device.type == "cpu" else 0.0)
 
     def run(self, command: Reexecute, precision: Precision) -> Reexecuted | Suspended:
         """Run a replay for about `command.seconds`.
@@ -109,27 +139,40 @@ class AuditExecutor:
     def abandon(self) -> None:
         """Drop the suspended replay, if any, and free its memory."""
         self._call.cancel()
+        self._past = None
         gc.collect()
 
     def _run_whole(self, command: Reexecute, precision: Precision) -> Reexecuted:
-        state = self._open(read_header(self._state, command.work))
+        past = self._take_past(command.work)
+        state = self._open(past.header)
         state = replace(state, micro_batch=min(state.micro_batch, command.micro_batch))
-        self._replay = Replay(state, command.work, partial(self._pause, state))
+        self._replay = Replay(state, past, partial(self._pause, state))
         try:
             return self._replay.check(precision)
         finally:
             self._earlier_samples = self.samples
             self._replay = None
 
+    def _take_past(self, work: Work) -> PastWeights:
+        """Return the weights that are being rebuilt for this work, or else begin with them."""
+        past = self._past
+        self._past = None
+        if past is not None and past.work == work:
+            return past
+        own = self._state
+        past = PastWeights(own, work)  # which frees those of other work
+        tier = past.header.tier
+        # A lower tier is a larger model.
+        if tier < own.tier:
+            raise ResourceError(f"work at tier {tier} takes more of the model than we hold")
+        require_replay_memory(own.config, tier)
+        return past
+
     def _open(self, header: BlobHeader) -> TrainingState:
         """Return a model like that of the work's producer; in a LoRA run, that is our own."""
         own = self._state
         tier = header.tier
         helper = header.helper
-        # A lower tier is a larger model.
-        if tier < own.tier:
-            raise ResourceError(f"work at tier {tier} takes more of the model than we hold")
-        require_replay_memory(own.config, tier)
         is_plain = helper is None and type(own.working) is WorkingCopy  # no helper, and no ranks
         if tier == own.tier and is_plain:
             # Our parameters, but a momentum of its own, which must outlast our rounds.
@@ -166,16 +209,6 @@ class AuditExecutor:
         state.model.suffix_gate = gate
 
 
-def read_header(state: TrainingState, work: Work) -> BlobHeader:
-    """Return the header of the update to replay, or of its targets."""
-    header = read_layout(state.store.read(work.update.blob_hash)).header
-    if not work.is_targets:
-        return header
-    if header.targets_commitment is None:
-        raise StorageError(f"the update of round {work.round} had no targets")
-    return read_layout(state.store.read(header.targets_commitment.commitment.blob_hash)).header
-
-
 class Replay:
     """One round's replay on a model like its producer's, which is overwritten.
 
@@ -183,10 +216,11 @@ class Replay:
     """
 
     def __init__(
-        self, state: TrainingState, work: Work, pause: Callable[[], None] = lambda: None
+        self, state: TrainingState, past: PastWeights, pause: Callable[[], None] = lambda: None
     ) -> None:
         self._state = state
-        self._work = work
+        self._past = past
+        self._work = past.work
         self._pause = pause
         self._has_experts = any("experts" in name for name, _ in state.model.named_modules())
         self.samples = 0
@@ -196,11 +230,11 @@ class Replay:
 
     def check(self, precision: Precision = Precision.FLOAT32) -> Reexecuted:
         """Replay the work in this precision, and in the other too if the result is too far off."""
-        header = read_header(self._state, self._work)
+        header = self._past.header
         if self._work.is_targets:
             return self._check_targets(header, precision)
         state = self._state
-        command = _recall_command(state, self._work, header)
+        command = recall_command(state, self._work, header)
         if state.scorer is not None:
             return self._check_rollouts(header, command, precision)
         return self._check_update(header, command, read_batch(state, command), precision)
@@ -218,7 +252,7 @@ class Replay:
             return Reexecuted(work.round, FAR, MIN_LIMIT)
 
         def compute(precision: Precision) -> Tensor:
-            state.working.load(find_start(self._rebuild(header.param_round), command), work.round)
+            state.working.load(self._read_weights(), work.round)
             return measure_margins(
                 state, groups, first, work.round, precision, self._on_micro_batch
             )
@@ -259,9 +293,8 @@ class Replay:
                 pause=self._on_micro_batch,
             )
             state.working.dtype = precision.dtype
-            rebuild = lambda: find_start(self._rebuild(header.param_round), command)  # noqa: E731
             _, update = compute_update(
-                state, command, gradients, lambda: RoundBatch(batch), rebuild
+                state, command, gradients, lambda: RoundBatch(batch), self._read_weights
             )
             return {name: tensor.cpu() for name, tensor in clip(state, command, update).items()}
 
@@ -286,7 +319,7 @@ class Replay:
         if not 0 <= lag <= config.optimizer.pipeline_depth:  # it taught with stale weights
             return Reexecuted(work.round, FAR, MIN_LIMIT)
         student = read_header(state, replace(work, is_targets=False))
-        command = _recall_command(state, work, student)
+        command = recall_command(state, work, student)
         data = state.read_batch(command.batch)
         batch = read_batch(replace(state, tier=student.tier), command)
         if not batch.columns:
@@ -294,7 +327,7 @@ class Replay:
         published = get_targets(batch)
 
         def compute(precision: Precision) -> TeacherTargets:
-            state.working.load(self._rebuild(header.param_round).masters)
+            state.working.load(self._read_weights())
             state.model.suffix_gate = compute_gate(config, work.round)
             return make_targets(
                 state.model,
@@ -338,49 +371,9 @@ class Replay:
             self._work.round, measure(None, exact), min(limit, FAR), tolerance=self._work.tolerance
         )
 
-    def _rebuild(self, rounds: int) -> TrainingState:
-        """Return the state with a replica of its own, to which `rounds` rounds are applied."""
-        config = self._state.config
-        view = read_layout(self._state.store.read(self._work.snapshot))
-        replica = Replica(config.optimizer, config.model, self._state.tier)
-        replica.load(read_dense(view), view.header.tier, view.header.round)
-        state = replace(self._state, replica=replica)
-        for closed in self._work.earlier:
-            if closed.round == replica.rounds and closed.round < rounds:
-                self._pause()
-                apply_round(state, closed)
-        if replica.rounds != rounds:
-            raise StorageError(f"the state after {rounds} rounds cannot be rebuilt here")
-        return state
+    def _read_weights(self) -> Tensors:
+        return self._past.read(self._pause)
 
     def _on_micro_batch(self) -> None:
         self.samples += self._state.micro_batch
         self._pause()
-
-
-def _recall_command(state: TrainingState, work: Work, header: BlobHeader) -> Train:
-    """Return the command that the trainer had, with the teacher targets that its header names."""
-    closed = work.closed
-    signed = header.targets_commitment
-    teacher = None
-    if signed is not None:
-        teacher = read_layout(state.store.read(signed.commitment.blob_hash)).header.producer
-    previous = None
-    if header.previous is not None:
-        # From the log, not from the header: the trainer must not choose what it looked ahead by.
-        before = next((past for past in work.earlier if past.round == closed.round - 1), None)
-        if before is None:
-            raise StorageError(f"round {closed.round - 1} is no longer in the local history")
-        own = (blob.blob_hash for blob in before.work if blob.trainer == header.producer)
-        previous = next((Previous(blob, before.learning_rate_bits) for blob in own), None)
-    return Train(
-        work.epoch,
-        closed.round,
-        work.update.batch,
-        closed.learning_rate_bits,
-        teacher,
-        signed,
-        local_steps=closed.local_steps,
-        bits=closed.bits,
-        previous=previous,
-    )

@@ -146,6 +146,17 @@ class Work:
 
 
 @dataclass(frozen=True, slots=True)
+class Rebuild:
+    """Rebuild the weights that some work began from, for about `seconds`, beside the training.
+
+    A `Reexecute` of that work then has only the passes left. It rebuilds whatever is missing.
+    """
+
+    work: Work
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
 class Reexecute:
     """Replay a round of another trainer for about `seconds`; `Suspended` if it needs longer."""
 
@@ -327,6 +338,15 @@ class Applied(WithMetrics):
 
 
 @dataclass(frozen=True, slots=True)
+class Rebuilt:
+    """The response to `Rebuild`, which is to be repeated until it `is_done`."""
+
+    is_done: bool
+    device_s: float = 0.0
+    """The time that it has taken from the device: none, unless that is the CPU."""
+
+
+@dataclass(frozen=True, slots=True)
 class Suspended:
     """A replay has used its time, and waits."""
 
@@ -456,6 +476,7 @@ Command: TypeAlias = (
     | Train
     | MakeTargets
     | Apply
+    | Rebuild
     | Reexecute
     | Measure
     | Evaluate
@@ -471,6 +492,7 @@ Event: TypeAlias = (
     | Trained
     | TargetsMade
     | Applied
+    | Rebuilt
     | Suspended
     | Reexecuted
     | Measured
@@ -486,6 +508,7 @@ COMMAND_OF_RESPONSE: Mapping[type[Event], str] = {
     Trained: "Train",
     TargetsMade: "MakeTargets",
     Applied: "Apply",
+    Rebuilt: "Rebuild",
     Suspended: "Reexecute",
     Reexecuted: "Reexecute",
     Measured: "Measure",
@@ -496,6 +519,6 @@ COMMAND_OF_RESPONSE: Mapping[type[Event], str] = {
     Loaded: "Load",
 }
 """The command that each response belongs to. Commands of one kind complete in the order sent, but
-`Apply`, `Save` and `Snapshot` may overtake training.
+`Apply`, `Save`, `Snapshot` and `Rebuild` may overtake training.
 """
 RankMessage: TypeAlias = RankSetup | RankReady

@@ -23,7 +23,14 @@ from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.member.inputs import AuditEnded, Input
 from psyche_p2p.node.jobs.auditor import Auditor
 from psyche_p2p.node.jobs.trainer_client import TrainerFailed, TrainerLost
-from psyche_p2p.training.ipc.messages import Failed, Reexecute, Reexecuted, Suspended
+from psyche_p2p.training.ipc.messages import (
+    Failed,
+    Rebuild,
+    Rebuilt,
+    Reexecute,
+    Reexecuted,
+    Suspended,
+)
 from psyche_p2p.wire import AttestedBlob, Phase, Verdict
 from psyche_p2p.wire.records import ClosedRound
 from psyche_p2p.wire.requests import ParameterOffer
@@ -56,6 +63,8 @@ class Harness:
         self.peer, self.entropy, self.restarts = ME, Random(0), 0
         self.replay_s = self.spent_s = self._left_s = 0.0
         """The time that a replay takes, and that all have taken."""
+        self.rebuild_s = 0.0
+        """The time that rebuilding the first replay's weights still takes."""
         self.result: tuple[float, float] | Exception = 0.01, 0.2
         """The distance and the limit of every replay."""
         self.has_snapshot = self.has_work = True
@@ -134,7 +143,12 @@ class Harness:
             raise Unavailable("no peer has it")
         self.fetched.append(("work", closed.round))
 
-    async def ask(self, command: Reexecute) -> Reexecuted | Suspended:
+    async def ask(self, command: Rebuild | Reexecute) -> Rebuilt | Reexecuted | Suspended:
+        if isinstance(command, Rebuild):
+            seconds = min(self.rebuild_s, command.seconds)
+            await asyncio.sleep(seconds)
+            self.rebuild_s -= seconds
+            return Rebuilt(is_done=not self.rebuild_s)
         self.commands.append(command)
         if isinstance(self.result, Exception):
             raise self.result
@@ -257,6 +271,15 @@ async def test_replay_gets_the_rounds_since_its_snapshot_and_the_look_ahead() ->
     (work,) = (command.work for command in harness.commands)
     assert (work.closed.round, work.update.trainer) == (4, THIRD)
     assert harness.fetched == [("accepted", 2), ("accepted", 3), ("work", 3), ("work", 4)]
+
+
+async def test_weights_are_rebuilt_while_a_round_has_the_device() -> None:
+    harness = Harness()
+    harness.rebuild_s = 3 * ROUND_S
+    async with harness.running(), harness.auditor.device:
+        harness.auditor.add(AuditAtOnce(THIRD, work_of(THIRD)))
+        await asyncio.sleep(4 * ROUND_S)
+        assert (harness.rebuild_s, harness.commands) == (0, [])
 
 
 async def test_replay_begins_anew_after_a_trainer_restart() -> None:

@@ -175,6 +175,8 @@ class Harness:
                 return messages.Trained(commit(command), 2.5, 600, 2.0, speed, **self.seen)
             case MakeTargets():
                 return messages.TargetsMade(commit(command), **self.seen)
+            case messages.Rebuild():
+                return messages.Rebuilt(is_done=True)
             case messages.Reexecute():
                 self.replays.set()
                 await asyncio.sleep(0)

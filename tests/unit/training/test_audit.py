@@ -40,6 +40,7 @@ from psyche_p2p.training.ipc.messages import (
     Evaluate,
     Load,
     Previous,
+    Rebuild,
     Reexecute,
     Snapshot,
     Suspended,
@@ -195,6 +196,22 @@ def test_suspended_replay_and_the_peers_own_work_do_not_disturb_each_other(
     tmp_path: Path, name: str
 ) -> None:
     check_interleaving(AuditedRun(tmp_path, make_config(name, 2), (FP32, BF16), samples=4))
+
+
+@each_optimizer
+def test_replay_of_rebuilt_weights_applies_no_round_and_finds_the_same(
+    tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = AuditedRun(tmp_path, make_config(name), (BF16, FP32), samples=4)
+    run.play(3)
+    unprepared = run.audit()
+    run.audits.rebuild(Rebuild(run.describe(1), math.inf))  # of an audit that is displaced
+    slices = 1
+    while not run.audits.rebuild(Rebuild(run.describe(0), 0.0)).is_done:
+        slices += 1
+    assert slices > 2
+    monkeypatch.delattr("psyche_p2p.training.audits.past.apply_round")
+    assert run.audit().distance == unprepared.distance > 0
 
 
 @each_optimizer

@@ -90,6 +90,8 @@ class StandIn:
                 return self._train(command)
             case messages.Apply():
                 return self._apply(command)
+            case messages.Rebuild():
+                return messages.Rebuilt(is_done=True)
             case messages.Reexecute():
                 return self._replay(command)
             case messages.Measure():

@@ -106,6 +106,8 @@ class _Engine:
                     return replace(update.store(), speed=speed, seconds=seconds)
 
                 return replace(update, store=store) if self.trainer.pipeline.overlaps else store()
+            case messages.Rebuild():
+                return self._audits.rebuild(command)
             case messages.Evaluate():
                 self._device.evaluated_samples += command.samples
         response = execute_command(self.trainer, self._audits, command)
@@ -131,7 +133,7 @@ class _Engine:
 
 
 class VirtualTrainer:
-    """A `TrainerLink` with the two lanes of `CommandDispatcher`, and the pipe's encoding."""
+    """A `TrainerLink` with the lanes of `CommandDispatcher`, and the pipe's encoding."""
 
     pid = 0
 
@@ -184,6 +186,9 @@ class VirtualTrainer:
         masters_free_s = both_free_s = 0.0
         while True:
             command = await self._commands.get()
+            if isinstance(command, messages.Rebuild):  # beside both lanes
+                self._responses.put_nowait(engine.execute(command))
+                continue
             is_on_masters = isinstance(command, MASTER_WEIGHT_COMMANDS)
             await asyncio.sleep((masters_free_s if is_on_masters else both_free_s) - loop.time())
             response, seconds = _respond(engine, command)
