@@ -254,7 +254,8 @@ class ScriptPeer:
         update = turn.quantize(gradient)
         if weight or self._speed is None:  # a share without rows says nothing about the speed
             fixed_s = self._loading_s + time.monotonic() - ended_s
-            self._speed = Measured(parts * PART_TOKENS / passes_s, fixed_s)
+            step_s = turn.replica.pipeline.estimate_step_s(fixed_s)
+            self._speed = Measured(parts * PART_TOKENS / passes_s, step_s)
         describe = partial(
             Trained, loss=loss, tokens=round(weight), seconds=passes_s, speed=self._speed
         )

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
@@ -31,6 +32,7 @@ from psyche_p2p.training.step import find_start
 
 _HANDOVER_S = 0.01
 """The seconds in which the node answers `Computed` with the next round, if that is open."""
+_TIMED_ROUNDS = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +66,7 @@ class Unstored:
 
 
 class UpdatePipeline:
-    """A trainer's updates between the device and the store. Call it from one thread."""
+    """A trainer's updates between the device and the store."""
 
     def __init__(self, state: ReplicaState, replicator: Replicator) -> None:
         self._state = state
@@ -74,6 +76,7 @@ class UpdatePipeline:
         self._looking_ahead = threading.Lock()
         self._lane = ThreadPoolExecutor(1, "storing")
         self._last: Future[Trained] | None = None
+        self._steps_s = deque[float](maxlen=_TIMED_ROUNDS)
 
     def begin(self, command: Train) -> Start:
         """Begin a round. The replica must not change until `find_weights` has been used."""
@@ -121,6 +124,18 @@ class UpdatePipeline:
             return sealed
 
         return store
+
+    def estimate_step_s(self, measured_s: float) -> float:
+        """Return what a step costs this machine beside its passes, given the last round's time.
+
+        With overlap that is the least of some rounds. A trainer that is ahead of the others takes
+        its step while it applies their round, which slows it. If it stated that time, it would get
+        fewer samples, and so stay ahead for good.
+        """
+        if not self.overlaps:
+            return measured_s
+        self._steps_s.append(measured_s)
+        return min(self._steps_s)
 
     def publish(self, update: Unstored, send: Callable[[object], None]) -> Future[Trained]:
         """Store an update and send the response to its command; with overlap, in the background."""

@@ -178,12 +178,13 @@ class Trainer(Replicator):
             ended_s = computed_s if self.pipeline.overlaps else time.monotonic()
             # The passes take longer with more samples. The rest counts as the optimizer's steps.
             rest_s = ended_s - step_began_s - reading_s - passes_s
+            step_s = self.pipeline.estimate_step_s(rest_s / steps)
             return Trained(
                 commitment=make_commitment(sealed),
                 loss=report.loss,
                 tokens=tokens,
                 seconds=ended_s - began_s,
-                speed=Measured(tokens_per_s=tokens / passes_s, step_s=rest_s / steps),
+                speed=Measured(tokens_per_s=tokens / passes_s, step_s=step_s),
                 examples=examples,
                 previous=sealed.header.previous,
                 metrics=metrics,
