@@ -282,6 +282,7 @@ class ScriptPeer:
         while turn.replica.rounds < turn.command.round:
             if self._node.has_message:  # the node has failed or begun again
                 return
+            self._report_stored()  # the round would wait for an update that was not stored
             time.sleep(_POLL_S)
         with turn.open_start() as weights:
             self._load(weights)
