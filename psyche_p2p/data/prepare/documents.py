@@ -29,6 +29,7 @@ from zipfile import BadZipFile
 
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
+from fsspec.spec import AbstractBufferedFile
 from fsspec.utils import infer_compression
 
 from psyche_p2p.common.errors import DataError, PsycheError, require_library
@@ -162,6 +163,8 @@ class InputFile:
     def open(self) -> BinaryIO:
         """Open the file, decompressing it if needed."""
         file: BinaryIO = self.files.open(self.path, "rb", compression="infer")
+        if isinstance(file, AbstractBufferedFile):  # a remote file's `readline` takes no limit
+            return io.BufferedReader(file)
         return file
 
 
@@ -335,8 +338,12 @@ def _find_remote(place: str) -> _Place:
         listing = files.find(path, detail=True)
         if not listing and protocol in _STORES:
             files.ls(path)  # `find` may hide a refusal
+        sizes = {  # the listing of a web server has none
+            name: details["size"] if "size" in details else files.size(name)
+            for name, details in listing.items()
+        }
         sources = [
-            InputFile(name, int(listing[name]["size"] or 0), str(files.ukey(name)), files)
+            InputFile(name, int(sizes[name] or 0), str(files.ukey(name)), files)
             for name in sorted(listing, key=str.encode)
             if not _is_hidden(PurePosixPath(name.removeprefix(path)).parts)
             and not name.endswith("/")  # an object that stands for a directory

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from psyche_p2p.data.prepare.encoders import ByteEncoder
 from psyche_p2p.data.prepare.preparation import plan_preparation
 from psyche_p2p.runs.datasets import limit_to_budget, tokenize_dataset
 from psyche_p2p.runs.progress import SILENT
+from tests.support.data.web_server import Request, WebServer
 from tests.support.paths import ROOT
 
 CONFIG = load_run_config(ROOT / "configs" / "nano.toml")
@@ -88,3 +90,19 @@ def test_parquet_file_of_one_row_group_is_not_downloaded_whole(
     store.add("rows.parquet", file.getvalue())
     assert tokenize(tmp_path, MB).split()[:3] == [b"0\0", b"1\0", b"2\0"]
     assert store.read_bytes < 60 * MB
+
+
+def test_file_on_a_web_server_is_downloaded_only_as_far_as_it_is_read(tmp_path: Path) -> None:
+    def answer(request: Request) -> None:
+        # Without a range the client asks only for the headers, and hangs up.
+        sent.append(len(request.part) if request.span else 0)
+        request.answer(request.part, Content_Type="text/plain")
+
+    sent: list[int] = []
+    (tmp_path / "large.jsonl").write_bytes((b'{"text": "%1000d"}\n' % 7) * 100_000)
+    with closing(WebServer(tmp_path, answer)) as server:
+        plan = plan_preparation([f"{server.address}large.jsonl"], ByteEncoder())
+        made = tokenize_dataset(limit_to_budget(plan, MB, CONFIG), tmp_path / "out", 0, 0, SILENT)
+    (tmp_path / "large.jsonl").unlink()
+    assert made.is_truncated
+    assert 2 * MB <= sum(sent) < 30 * MB
