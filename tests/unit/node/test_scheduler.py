@@ -492,6 +492,7 @@ def test_trained_batch_is_committed_with_its_throughput(tmp_path: Path) -> None:
         targets_commitment=targets_commitment,
         local_steps=4,
         bits=3,
+        upcoming=command.upcoming,  # tests/scenarios/test_speeds.py checks it
     )
     commitment = Commitment(asked.epoch, RoundIndex(0), batch, BLOB, 1000, PAYLOAD, 400)
     assert harness.dispatched[-3:] == [
