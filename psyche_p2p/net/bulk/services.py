@@ -21,12 +21,12 @@ from psyche_p2p.net.transport.protocol import (
     MAX_BLOCKS_PER_CALL,
     MAX_CHUNKS_PER_CALL,
     MAX_HASHES_PER_CALL,
-    MAX_PULLED_BYTES,
     MAX_PULLED_STATEMENTS,
     MEMBER_SERVICE,
     MIB,
     NotHeld,
     UnknownRun,
+    limit_statements,
 )
 from psyche_p2p.wire import MAX_ENVELOPE_BYTES, AntiEntropyDigest, DecidedBlock, decode, encode
 from psyche_p2p.wire.framing import encode_frame
@@ -265,11 +265,7 @@ class StatementMethods:
     async def pull(self, call: Call, request: bytes) -> None:
         query = decode(PullRequest, request)
         await call.send(encode(self._statements.wanted(query)))
-        sent = 0
-        for envelope in self._statements.lacking(query):
-            sent += len(envelope)
-            if sent > MAX_PULLED_BYTES:
-                return
+        for envelope in limit_statements(self._statements.lacking(query)):
             await call.send(envelope)
 
     async def push(self, call: Call) -> bytes:

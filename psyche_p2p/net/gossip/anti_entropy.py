@@ -17,6 +17,7 @@ from psyche_p2p.common.ids import Height, PeerId, short_id
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.gossip.statement_pool import StatementPool
+from psyche_p2p.net.transport.protocol import limit_statements
 from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock
 from psyche_p2p.wire.requests import PullRequest
 
@@ -83,7 +84,7 @@ class AntiEntropy:
             block_count=min(behind, MAX_BLOCKS_AT_ONCE),
         )
 
-    def on_pulled(self, wanted: PullRequest, envelopes: Sequence[bytes]) -> list[bytes]:
+    def on_pulled(self, wanted: PullRequest, envelopes: Sequence[bytes]) -> Sequence[bytes]:
         """Add the pulled statements, and return the envelopes that the member wants pushed.
 
         Raises WireError if the member sent an invalid statement. An honest member relays only
@@ -91,7 +92,7 @@ class AntiEntropy:
         """
         for envelope in envelopes:
             self._pool.accept(envelope)
-        return self._pool.named(wanted)
+        return limit_statements(self._pool.named(wanted))
 
     def on_failure(self, peer: PeerId, now: float) -> None:
         """Count a failed exchange; repeated failures put the member in exponential backoff."""

@@ -10,6 +10,7 @@ sharded update. A limit on a response's pieces thus bounds its size.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Any
 
 import grpc
@@ -48,7 +49,7 @@ MAX_EXCERPT_PIECES = 4
 MAX_OFFERS = 64
 """The most parameter snapshots that one description of a run may offer."""
 MAX_PULLED_BYTES = 8 * MIB
-"""The most bytes of statements in one anti-entropy pull; the next pull fetches the rest."""
+"""The most bytes of statements in one anti-entropy pull or push."""
 MAX_PULLED_STATEMENTS = 4096
 """The most statements that a peer accepts in one pull, and also in one push."""
 
@@ -168,3 +169,13 @@ def channel_options() -> list[Any]:
         ("grpc.enable_retries", 0),
         ("grpc.enable_http_proxy", 0),
     ]
+
+
+def limit_statements(envelopes: Sequence[bytes]) -> Sequence[bytes]:
+    """Return as many of the statements as one pull or push may carry; the next has the rest."""
+    size_bytes = 0
+    for count, envelope in enumerate(envelopes):
+        size_bytes += len(envelope)
+        if count == MAX_PULLED_STATEMENTS or size_bytes > MAX_PULLED_BYTES:
+            return envelopes[:count]
+    return envelopes

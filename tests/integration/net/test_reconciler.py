@@ -312,3 +312,18 @@ async def test_pull_returns_missing_statements_and_wanted_ids(tmp_path: Path) ->
         wanted, given = await ours.client.pull(theirs.host.contact(), PullRequest((named,)))
         assert given == [raw]
         assert wanted.sets == (named,)
+
+
+async def test_pull_and_push_carry_no_more_statements_than_the_receiver_allows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("transport.protocol", "bulk.client", "bulk.services"):
+        monkeypatch.setattr(f"psyche_p2p.net.{module}.MAX_PULLED_STATEMENTS", 4)
+    async with network(tmp_path, PEOPLE[:2]) as (ours, theirs):
+        for index in range(6):
+            ours.pool.accept(make_statement(PEOPLE[0].identity, index))
+            theirs.pool.accept(make_statement(PEOPLE[1].identity, index))
+        reconciler = ours.reconciler({})
+        for expected in (10, 12):
+            await reconciler._exchange(theirs.host.contact())
+            assert (count_held(ours.pool), count_held(theirs.pool)) == (expected, expected)

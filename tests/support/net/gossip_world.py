@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count
 from random import Random
@@ -161,7 +161,7 @@ class GossipWorld:
             offered = peer.core.on_pulled(wanted, envelopes)
             self._at(self.now + DELAY_S, lambda: push(offered))
 
-        def push(offered: list[bytes]) -> None:
+        def push(offered: Sequence[bytes]) -> None:
             for raw in offered:
                 other.pool.accept(raw)
 
