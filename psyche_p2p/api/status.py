@@ -16,6 +16,7 @@ from psyche_p2p.coordinator.state.payouts import count_points, get_paid_epoch
 from psyche_p2p.node.blocks.catch_up import replay_own
 from psyche_p2p.node.blocks.light_client import LightClient
 from psyche_p2p.node.reporting import report_losses, run_event
+from psyche_p2p.node.slowdown import explain_slowdown
 from psyche_p2p.node.stalls import MOVING, explain_stall
 from psyche_p2p.node.storage.block_log import copied_log
 from psyche_p2p.node.storage.home import Home, RunFolder
@@ -53,6 +54,7 @@ def report_run(
 
 
 def _report_state(state: State, stall: Stalled) -> dict[str, Any]:
+    slowdown = explain_slowdown(state)
     return {
         "phase": state.phase.name,
         "standstill": stall.cause or None,
@@ -68,6 +70,7 @@ def _report_state(state: State, stall: Stalled) -> dict[str, Any]:
         "amendments": [asdict(amendment) for amendment in state.amendments],
         "bits": state.sizing.bits,
         "growth": state.sizing.growth,
+        "slowdown": None if slowdown is None else asdict(slowdown),
         "param_round": state.param_round,
         "param_root": state.param_root.hex(),
         "paid_until_epoch": get_paid_epoch(state),

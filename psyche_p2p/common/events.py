@@ -146,7 +146,7 @@ class RoundClosed(Event):
 
 @dataclass(frozen=True, slots=True)
 class RoundResized(Event):
-    """A round opened with other bits, growth or local steps than the round before."""
+    """From this round on, rounds have other bits, growth or local steps than before."""
 
     NAME: ClassVar[str] = "round_resized"
     round: int
@@ -154,6 +154,25 @@ class RoundResized(Event):
     """The approximate size of an update, in bits per parameter."""
     samples: int
     local_steps: int
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Slowdown(Event):
+    """The run's steady rounds take longer than its fastest machine would need alone."""
+
+    NAME: ClassVar[str] = "slowdown"
+    factor: float
+    """A round's time, divided by that machine's time for the same samples."""
+    cause: str
+    remedy: str
+
+
+@dataclass(frozen=True, slots=True)
+class SlowdownEnded(Event):
+    """The run is no longer slower than its fastest machine alone."""
+
+    NAME: ClassVar[str] = "slowdown_ended"
 
 
 @dataclass(frozen=True, slots=True)

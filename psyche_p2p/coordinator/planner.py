@@ -7,9 +7,11 @@
 up* means fewer bits or more growth, and a *step down* undoes one. The *head round* is the oldest
 open one, `open_rounds[0]`.
 
-If trainers wait in three rounds in a row, updates get fewer bits, provided that it helps. If they
-are still not busy enough, rounds grow: in samples, and with MuLoCo in local steps too. Where there
-is room, these steps are undone in reverse order (docs/concepts/round.md, "The size of a round").
+If trainers wait in three rounds in a row, and the witnesses' clocks show updates in transit for
+much of that time, updates get fewer bits, provided that it helps. Waits alone prove nothing about
+the link: a busy CPU, a machine that slows down and a pause cause them too. If trainers are still
+not busy enough, rounds grow: in samples, and with MuLoCo in local steps too. Where there is room,
+these steps are undone in reverse order (docs/concepts/round.md, "The size of a round").
 
 The turnaround is the witnesses' median and ignores the f slowest trainers, so neither a straggler
 nor a proposer can change the size.
@@ -20,16 +22,17 @@ So the same steps are taken for it by a schedule, for a bounded number of rounds
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
-from statistics import median_low
 
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.coordinator.membership import with_accounts
 from psyche_p2p.coordinator.state.integers import ceil_div
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import Rules
+from psyche_p2p.coordinator.timing import JUDGED_ROUNDS, is_alone, judge_slowdown, measure_round
 from psyche_p2p.wire.messages import Role
-from psyche_p2p.wire.records import WHOLE_PERMILLE, SealedRound, Sizing
+from psyche_p2p.wire.records import WHOLE_PERMILLE, RoundTiming, SealedRound, SizeReason, Sizing
 
 MIN_ROUNDS = 64
 """The minimum number of rounds that growth must leave a run.
@@ -43,13 +46,15 @@ _MEASURED_ROUNDS = 3
 
 Two would be too few: with overlap, one slow round prolongs the turnaround of two.
 """
-_RARE_AUDITS_PERMILLE = 66
-"""The audit fraction, in permille, up to which `busy` is not corrected for audits.
-
-Up to this fraction, audits delay at most every third round, and the rule ignores one slow round.
-"""
 _MIN_GAIN_PERCENT = 4
 """The gain in `busy`, in percent, that fewer bits must bring to be kept: they cost quality."""
+_HIDDEN_TRANSFER_PERCENT = 40
+"""With overlap, the part of a round up to which a transfer is taken to delay nothing.
+
+It hides behind the next round's training, together with encoding, consensus and applying.
+"""
+_MAX_AIM_PERMILLE = 950
+"""The highest aim for `busy`. Beyond it a little more would take much larger rounds."""
 MAX_HELPED_ROUNDS = 128
 """The maximum number of rounds that are sized for one member's machines to catch up.
 
@@ -70,17 +75,19 @@ def resize(state: State, sealed: SealedRound) -> State:
     joiners = list_catching_up(state)
     state = _account_for_help(state, joiners, sealed)
     new = replace(old, catch_up_rounds=old.catch_up_rounds + 1 if joiners else 0)
+    timing = measure_round(state, sealed)
     if is_helping(new) and sealed.closed.accepted:
-        new = _help_catch_up(state, new, sealed)
-    elif not opened.planned_ms:  # nothing is measured, so nothing else would undo the help
-        new = replace(new, bits=new.bits_to_restore or new.bits, bits_to_restore=None)
-    elif opened.round >= old.since_round:  # earlier rounds were opened at another size
+        new = _help_catch_up(state, new, timing)
+    else:
+        if opened.round >= old.since_round:  # earlier rounds were opened at another size
+            new = replace(new, timings=(*old.timings, timing)[-JUDGED_ROUNDS:])
         new = _follow_waits(state, new, sealed)
+    state = replace(state, slowdown=judge_slowdown(state, new.timings))
     if (new.bits, new.growth) == (old.bits, old.growth):
-        return replace(state, sizing=new)
+        return replace(state, sizing=replace(new, reason=old.reason))
     return replace(
         state,
-        sizing=replace(new, since_round=state.next_round, busy_permilles=()),
+        sizing=replace(new, since_round=state.next_round, timings=()),
         usual_round_ms=_foresee_round_ms(state, new),
     )
 
@@ -141,84 +148,111 @@ def _account_for_help(state: State, joiners: list[PeerId], sealed: SealedRound) 
     return with_accounts(state, changed)
 
 
-def _help_catch_up(state: State, sizing: Sizing, sealed: SealedRound) -> Sizing:
+def _help_catch_up(state: State, sizing: Sizing, timing: RoundTiming) -> Sizing:
     """Take the fewest bits at once, and then double the growth every few rounds."""
     growth = sizing.growth
     is_step_due = (sizing.catch_up_rounds - _UNHELPED_ROUNDS) % _HELP_STEP_ROUNDS == 0
-    if is_step_due and state.open_rounds[0].planned_ms:
-        growth = min(2 * growth, _find_fitting_growth(state, _measure_busy(state, sealed)))
+    if is_step_due and timing.planned_ms:
+        growth = min(2 * growth, _find_fitting_growth(state, _compute_busy(state, timing)))
     # no measurement or deferred probe is kept, so the steps are undone as soon as there is room
     return Sizing(
         bits=state.rules.min_bits,
         growth=growth,
         since_round=sizing.since_round,
+        reason=SizeReason.JOINER,
         catch_up_rounds=sizing.catch_up_rounds,
-        bits_to_restore=sizing.bits_to_restore or sizing.bits,
     )
 
 
 def _follow_waits(state: State, sizing: Sizing, sealed: SealedRound) -> Sizing:
-    """Add the head round to the measurements, and take the step that they call for."""
-    recent = (*sizing.busy_permilles, _measure_busy(state, sealed))
-    sizing = replace(sizing, busy_permilles=recent[-_MEASURED_ROUNDS:])
+    """Take the step that the timings up to the head round call for."""
+    if not state.open_rounds[0].planned_ms:  # no wait is known, so only a joiner takes bits
+        return replace(sizing, bits=state.rules.max_bits, reason=SizeReason.ROOM)
+    if not sizing.timings:
+        return sizing
     # No update came in time. More such rounds would drop the trainers, so shrink at once.
-    if not sealed.closed.accepted and not _is_alone(state):
-        least = replace(sizing, bits=state.rules.min_bits, growth=_halve(sizing.growth))
-        return _defer_probe(state, replace(least, before_permille=0))
-    return _choose(state, sizing) if len(recent) >= _MEASURED_ROUNDS else sizing
+    if not sealed.closed.accepted and not is_alone(state):
+        is_link_slow = _is_link_slow(state, sizing.timings[-1])
+        bits = state.rules.min_bits if is_link_slow else sizing.bits
+        least = replace(sizing, bits=bits, growth=_halve(sizing.growth), before=None)
+        return _defer_probe(state, replace(least, reason=SizeReason.DEADLINE))
+    recent = sizing.timings[-_MEASURED_ROUNDS:]
+    return _choose(state, sizing, recent) if len(recent) == _MEASURED_ROUNDS else sizing
 
 
-def _measure_busy(state: State, sealed: SealedRound) -> int:
-    """Return the part of the head round that its trainers spent training, in permille."""
-    if _is_alone(state):
+def _compute_busy(state: State, timing: RoundTiming) -> int:
+    """Return the part of a round that its trainers spent training, in permille."""
+    if is_alone(state):
         return WHOLE_PERMILLE
-    planned_ms = state.open_rounds[0].planned_ms
-    took_ms = state.time_ms - state.head_since_ms
-    # With overlap a turnaround spans several rounds. It is 0 if the witnesses do not know it.
-    round_ms = sealed.turnaround_ms // (state.rules.pipeline_depth + 1) or took_ms
-    if state.rules.audit_permille > _RARE_AUDITS_PERMILLE:  # auditing is not waiting
-        round_ms -= round_ms * state.rules.audit_permille // WHOLE_PERMILLE
-    return max(1, WHOLE_PERMILLE * planned_ms // max(round_ms, planned_ms))
+    return max(1, WHOLE_PERMILLE * timing.planned_ms // max(timing.round_ms, timing.planned_ms))
 
 
-def _is_alone(state: State) -> bool:
-    return sum(Role.TRAINER in member.join.roles for member in state.active_members) == 1
+def _is_link_slow(state: State, timing: RoundTiming, factor: int = 1) -> bool:
+    """Return True if halving updates of `factor` times the present size could shorten a round."""
+    if is_alone(state):
+        return False
+    # Without overlap, half the bits save half of the transfer.
+    percent = _HIDDEN_TRANSFER_PERCENT if state.rules.pipeline_depth else 2 * _MIN_GAIN_PERCENT
+    return 100 * factor * timing.transfer_ms >= percent * timing.round_ms
 
 
-def _choose(state: State, sizing: Sizing) -> Sizing:
-    """Take at most one step, given the measurements of enough rounds of one size."""
-    rules = state.rules
+def _choose(state: State, sizing: Sizing, recent: Sequence[RoundTiming]) -> Sizing:
+    """Take at most one step, given the timings of enough rounds of one size."""
+    *_, typical, busiest = sorted(recent, key=lambda timing: _compute_busy(state, timing))
+    busy = _compute_busy(state, typical)
     # A step up goes by the busiest round, so trainers must have waited in all of them.
-    best = max(sizing.busy_permilles)
-    # A script's evaluation holds up two rounds. With the median, the end of that pause would be
-    # mistaken for a gain from fewer bits.
-    busy = best if rules.is_scripted else median_low(sizing.busy_permilles)
+    best = _compute_busy(state, busiest)
+    aim = _find_aim(state, recent)
     most = _find_fitting_growth(state, busy)
 
-    # If the last step lowered the bits and trainers got no busier, it is taken back. After any
-    # other step `before` is 0, which always counts as a gain.
-    before = sizing.before_permille
-    sizing = replace(sizing, before_permille=0)
-    if not _is_gain(before, busy):
-        return replace(sizing, bits=sizing.before_bits, futile_permille=before)
+    before = sizing.before
+    sizing = replace(sizing, before=None)
+    if before is not None and not _have_fewer_bits_helped(state, before, typical):
+        futile = _compute_busy(state, before)
+        return replace(
+            sizing, bits=sizing.before_bits, futile_permille=futile, reason=SizeReason.NO_GAIN
+        )
     if sizing.growth > most:
-        return replace(sizing, growth=most)
+        return replace(sizing, growth=most, reason=SizeReason.DEADLINE)
 
     # After such a failure, fewer bits are tried again only once trainers are a tenth less busy.
     is_futile = sizing.futile_permille > 0 and 10 * best > 9 * sizing.futile_permille
-    is_busy_under_two_thirds = 3 * busy < 2 * WHOLE_PERMILLE
-    bits = rules.min_bits if is_busy_under_two_thirds else sizing.bits // 2
-    # A machine that slows down looks like short waits. Those are not worth the quality that updates
-    # of 1 bit (signs only) lose, so that step needs trainers to be below the aim.
-    is_waiting = (best < rules.min_busy_permille) if bits == 1 else _is_gain(best, WHOLE_PERMILLE)
-    if sizing.bits > rules.min_bits and is_waiting and not is_futile:
-        tried = replace(sizing, bits=bits, before_bits=sizing.bits, before_permille=busy)
-        return _defer_probe(state, tried)
+    # If the link is never idle, and trainers wait a third of the time, halving will not be enough.
+    is_saturated = all(timing.transfer_ms >= timing.round_ms for timing in recent)
+    is_far_off = is_saturated and 3 * busy < 2 * WHOLE_PERMILLE
+    bits = state.rules.min_bits if is_far_off else sizing.bits // 2
+    # Short waits are not worth the quality that updates of 1 bit (signs only) lose.
+    is_waiting = (best < aim) if bits == 1 else _is_gain(best, WHOLE_PERMILLE)
+    is_link_slow = all(_is_link_slow(state, timing) for timing in recent)
+    if sizing.bits > state.rules.min_bits and is_waiting and is_link_slow and not is_futile:
+        tried = replace(sizing, bits=bits, before=typical, before_bits=sizing.bits)
+        return _defer_probe(state, replace(tried, reason=SizeReason.SLOW_LINK))
 
-    if best < rules.min_busy_permille and sizing.growth < most:
-        growth = min(most, _find_needed_growth(state, busy))
-        return _defer_probe(state, replace(sizing, growth=growth))
-    return _step_down(state, sizing, busy)
+    if best < aim and sizing.growth < most:
+        growth = min(most, _find_needed_growth(state, busy, aim))
+        return _defer_probe(state, replace(sizing, growth=growth, reason=SizeReason.WAITS))
+    return _step_down(state, sizing, recent, busy, aim)
+
+
+def _find_aim(state: State, recent: Sequence[RoundTiming]) -> int:
+    """Return how busy trainers should be: also enough to keep up with the fastest of them alone.
+
+    That takes more than the usual aim where the other machines are much slower.
+    """
+    needed = min(
+        0 if timing.alone_ms is None else WHOLE_PERMILLE * timing.planned_ms // timing.alone_ms
+        for timing in recent
+    )
+    return max(state.rules.min_busy_permille, min(needed, _MAX_AIM_PERMILLE))
+
+
+def _have_fewer_bits_helped(state: State, before: RoundTiming, after: RoundTiming) -> bool:
+    """Return True if trainers are busier, and the link accounts for it.
+
+    A transfer that fewer bits do not shorten by a fifth is mostly latency.
+    """
+    is_busier = _is_gain(_compute_busy(state, before), _compute_busy(state, after))
+    return is_busier and 5 * after.transfer_ms <= 4 * before.transfer_ms
 
 
 def _is_gain(before: int, after: int) -> bool:
@@ -229,28 +263,33 @@ def _defer_probe(state: State, sizing: Sizing) -> Sizing:
     return replace(sizing, probe_round=state.next_round + PROBE_INTERVAL_ROUNDS)
 
 
-def _step_down(state: State, sizing: Sizing, busy: int) -> Sizing:
-    """Undo a step if there may be room. Without overlap, the waits show if there is."""
-    aim = state.rules.min_busy_permille
+def _step_down(
+    state: State, sizing: Sizing, recent: Sequence[RoundTiming], busy: int, aim: int
+) -> Sizing:
+    """Undo a step if the timings show room for that, and now and then try it if they cannot."""
     may_probe = busy >= aim and state.next_round >= sizing.probe_round
     if sizing.growth > 1:
+        smaller = replace(sizing, growth=_halve(sizing.growth))
         # Half the growth doubles the ratio of waiting to training. For a margin, even 2.5 times the
-        # present ratio must not exceed the ratio at the aim.
+        # present ratio must not exceed the ratio at the aim. Overlap hides how much room there is.
         has_room = 5 * (WHOLE_PERMILLE - busy) * aim <= 2 * (WHOLE_PERMILLE - aim) * busy
-        is_due = may_probe if state.rules.pipeline_depth else has_room
-        return replace(sizing, growth=_halve(sizing.growth)) if is_due else sizing
-    if may_probe and sizing.bits < state.rules.max_bits:
-        raised = replace(sizing, bits=2 * sizing.bits, futile_permille=0)
-        # Bits that were lowered only for a joiner come back without the wait between probes.
-        if sizing.bits_to_restore is not None and raised.bits < sizing.bits_to_restore:
-            return raised
-        return _defer_probe(state, replace(raised, bits_to_restore=None))
+        if state.rules.pipeline_depth and may_probe:
+            return replace(smaller, reason=SizeReason.PROBE)
+        if not state.rules.pipeline_depth and has_room:
+            return replace(smaller, reason=SizeReason.ROOM)
+    if sizing.bits == state.rules.max_bits:
+        return sizing
+    raised = replace(sizing, bits=2 * sizing.bits, futile_permille=0)
+    # The link has room if it would carry twice the bits even in rounds of the configured size.
+    if not any(_is_link_slow(state, timing, factor=2 * sizing.growth) for timing in recent):
+        return replace(raised, reason=SizeReason.ROOM)
+    if may_probe and sizing.growth == 1:
+        return _defer_probe(state, replace(raised, reason=SizeReason.PROBE))
     return sizing
 
 
-def _find_needed_growth(state: State, busy: int) -> int:
+def _find_needed_growth(state: State, busy: int, aim: int) -> int:
     """Return the growth at which trainers are busy enough, if the exchange stays as long."""
-    aim = state.rules.min_busy_permille
     growth = state.sizing.growth
     if state.rules.pipeline_depth:
         # With overlap a round lasts as long as its exchange, so `busy` is proportional to growth.

@@ -345,6 +345,7 @@ def make_close_round(state: State, opened: OpenRound, statements: Statements) ->
             turnaround_ms=signed.message.turnaround_ms,
             signature=signed.signature,
             overdue_slot=signed.message.overdue_slot,
+            transfer_ms=signed.message.transfer_ms,
         )
         for witness, (signed, held) in sorted(attested.items())
         # A signature covers all of an attestation's blobs, so the block must list each of them.

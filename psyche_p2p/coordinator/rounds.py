@@ -372,7 +372,20 @@ def _seal(state: State, opened: OpenRound, result: RoundResult) -> SealedRound:
         turnaround_ms=result.turnaround_ms or 0,
         patience_ms=patience_ms,
         deadline_ms=state.time_ms + patience_ms + most_ms,
+        transfer_ms=_settle_transfer_ms(state, result),
     )
+
+
+def _settle_transfer_ms(state: State, result: RoundResult) -> int:
+    """Return the time in transit, which is the whole round if its updates have not arrived.
+
+    But a round that closes long after its deadline had no quorum for a while. That was a partition
+    or a sleep, and says nothing about the link.
+    """
+    if result.transfer_ms is not None:
+        return result.transfer_ms
+    took_ms = state.time_ms - state.head_since_ms
+    return took_ms if 4 * took_ms <= 5 * state.rules.max_round_ms else 0
 
 
 def _agree_roots(state: State, result: RoundResult) -> State:

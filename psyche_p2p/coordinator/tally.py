@@ -20,7 +20,7 @@ from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, short_id
 from psyche_p2p.coordinator.state.committee import get_present, select_deciding
 from psyche_p2p.coordinator.state.integers import ceil_div
-from psyche_p2p.coordinator.state.quorum import compute_quorum
+from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import State, count_known, find_agreed
 from psyche_p2p.coordinator.state.require import (
     require_rising,
@@ -60,6 +60,8 @@ class RoundResult:
     """The time from its opening to its close, without its slowest trainers; None if unknown."""
     overdue_slot: int | None
     """The slot that most witnesses had to wait for, if any."""
+    transfer_ms: int | None
+    """The time for which its updates were in transit; None if too many still are."""
 
 
 def check_close_round(
@@ -107,6 +109,7 @@ def check_close_round(
         pace_ms=_find_median(witnessing.pace_ms for witnessing in command.witnessings),
         turnaround_ms=_find_median(witnessing.turnaround_ms for witnessing in command.witnessings),
         overdue_slot=_find_overdue(command.witnessings),
+        transfer_ms=_find_transfer_ms(opened, command, delivered),
     )
 
 
@@ -234,6 +237,7 @@ def _require_attested(state: State, opened: OpenRound, command: CloseRound, veri
             witnessing.pace_ms,
             witnessing.turnaround_ms,
             witnessing.overdue_slot,
+            witnessing.transfer_ms,
         )
         rebuilt = Attestation(
             epoch=command.epoch,
@@ -244,6 +248,7 @@ def _require_attested(state: State, opened: OpenRound, command: CloseRound, veri
             pace_ms=witnessing.pace_ms,
             turnaround_ms=witnessing.turnaround_ms,
             overdue_slot=witnessing.overdue_slot,
+            transfer_ms=witnessing.transfer_ms,
         )
         attestation = attestations.setdefault(content, rebuilt)
         witness = opened.committee[witnessing.witness]
@@ -339,6 +344,21 @@ def _find_median(measured: Iterable[int]) -> int | None:
     middle = 1 if len(known) == 2 else (len(known) - 1) // 2
     median = known[middle] if known else math.inf
     return None if median == math.inf else int(median)
+
+
+def _find_transfer_ms(
+    opened: OpenRound, command: CloseRound, delivered: dict[int, Contribution]
+) -> int | None:
+    """Return the longest download, without the f longest; None if updates were made but are stuck.
+
+    The median would miss one slow downlink, for which a round of three witnesses may have to wait.
+    """
+    committed = {contribution.slot for contribution in command.contributions}
+    stuck = [i for i in committed - delivered.keys() if opened.slots[i].trust is Trust.TRUSTED]
+    if len(stuck) > opened.fault_bound:
+        return None
+    longest = sorted((witnessing.transfer_ms for witnessing in command.witnessings), reverse=True)
+    return max(longest[max_faulty(len(opened.committee)) :], default=0)
 
 
 def _find_overdue(witnessings: Sequence[Witnessing]) -> int | None:

@@ -71,6 +71,8 @@ class _Round:
     """True once the log has fixed its updates, and waits for their sums."""
     needed_ms: list[int] = field(default_factory=list)
     """The time each update took, from the moment that its trainer could begin."""
+    transfers_ms: list[int] = field(default_factory=list)
+    """The download time of each other trusted trainer's update."""
     delivered_ms: int | None = None
     """The age of the round when all but f of its trusted updates had arrived."""
     slowest_granted_ms: int = 0
@@ -163,6 +165,12 @@ class _RoundTimeEstimator:
         if tracked.delivered_ms is None:
             return 0
         return tracked.delivered_ms + min(self._consensus_ms, default=0)
+
+
+def _measure_transfer_ms(tracked: _Round) -> int:
+    """Return `transfer_ms` for an attestation; f trainers may serve slowly on purpose."""
+    longest = sorted(tracked.transfers_ms, reverse=True)
+    return max(longest[tracked.opened.fault_bound :], default=0)
 
 
 def _find_overdue(tracked: _Round) -> int | None:
@@ -366,6 +374,8 @@ class Rounds:
             self._distillation.on_held(signed)
             return
         tracked.spent_s.append((event.fetch_s, event.check_s))
+        if tracked.slots[signed.message.batch, signed.sender].trust is Trust.TRUSTED:
+            tracked.transfers_ms.append(round(1000 * event.fetch_s))
         self._hold(tracked, signed)
 
     def on_missing(self, event: BlobMissing) -> None:
@@ -508,6 +518,7 @@ class Rounds:
             pace_ms=self._pace.measure_ms(tracked),
             turnaround_ms=self._pace.measure_turnaround_ms(tracked),
             overdue_slot=_find_overdue(tracked),
+            transfer_ms=_measure_transfer_ms(tracked),
         )
         tracked.published[Attestation] = self._actions.publish(statement)
         spent_s = tracked.spent_s or [(0.0, 0.0)]  # no time is spent on our own update

@@ -63,6 +63,7 @@ from psyche_p2p.node.reporting import (
     report_step,
 )
 from psyche_p2p.node.services import RunServices
+from psyche_p2p.node.slowdown import explain_slowdown
 from psyche_p2p.node.stalls import list_whole_holders, name_peers, watch_stalls
 from psyche_p2p.node.tasks import TaskTree, forward
 from psyche_p2p.wire import Phase, Withdraw
@@ -176,6 +177,8 @@ class Driver:
         self._dispatcher.emit(phase_event(state))
         for event in (members_event(state), *report_former(None, state)):
             self._dispatcher.emit(event)
+        if (slowdown := explain_slowdown(state)) is not None:
+            self._dispatch(slowdown)
         tree.start("anti-entropy", self._run_anti_entropy())
         tree.start("log-watch", self._puller.watch())
         client = services.endpoint.joiner_client

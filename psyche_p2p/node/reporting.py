@@ -27,12 +27,13 @@ from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import helper_width
 from psyche_p2p.model.spec.tokenizer_files import has_chat_template, read_tokenizer_files
 from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.slowdown import explain_slowdown
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, describe_model
 from psyche_p2p.observe.overfitting import find_warnings
 from psyche_p2p.observe.run_history import CATCH_UP_REMEDY, RunHistory, advise_ban
 from psyche_p2p.observe.summary import describe_difference, describe_progress
 from psyche_p2p.wire import Block, Phase, Role
-from psyche_p2p.wire.records import Member, MemberStatus
+from psyche_p2p.wire.records import Member, MemberStatus, SizeReason
 from psyche_p2p.wire.requests import LossReport
 
 _Change = Literal["admitted", "dropped", "ejected", "withdrew"]
@@ -40,6 +41,15 @@ _LEAVING: dict[MemberStatus, tuple[_Change, str]] = {
     MemberStatus.DROPPED: ("dropped", "missed too many rounds"),
     MemberStatus.EJECTED: ("ejected", "proven misconduct, a failed audit, or the owner's order"),
     MemberStatus.WITHDRAWN: ("withdrew", "asked to leave"),
+}
+_SIZE_REASONS = {
+    SizeReason.SLOW_LINK: "trainers wait for updates to cross the link",
+    SizeReason.NO_GAIN: "fewer bits did not shorten the rounds",
+    SizeReason.WAITS: "trainers wait too much, and larger rounds need fewer exchanges",
+    SizeReason.DEADLINE: "rounds miss their deadline, or come close to it",
+    SizeReason.ROOM: "there is room to undo an earlier change",
+    SizeReason.PROBE: "a trial of whether an earlier change is still needed",
+    SizeReason.JOINER: "a trainer is catching up",
 }
 _log = get_logger(__name__)
 _progress_log = get_logger(PROGRESS_LOGGER)
@@ -200,6 +210,7 @@ def _changes(before: State, after: State) -> Iterator[events.Event]:
     elif after.closed_count > before.closed_count:
         yield _round_closed(before, after)
         yield from _resized(before, after)
+        yield from _slowdown(before, after)
     if after.param_round > before.param_round or after.param_roots != before.param_roots:
         roots = tuple(root.hex() for root in after.param_roots)
         yield events.RootAgreed(after.param_round, roots)
@@ -230,11 +241,28 @@ def _joiners_helped(before: State, after: State) -> Iterator[events.JoinerHelped
 
 
 def _resized(before: State, after: State) -> Iterator[events.RoundResized]:
+    """Report a new size when it is chosen: its first round may open only in the next epoch."""
+    sizing = after.sizing
     old = before.open_rounds[-1]
-    for new in after.open_rounds:
-        is_resized = new.round == after.sizing.since_round or new.local_steps != old.local_steps
-        if new.round == old.round + 1 and is_resized:
-            yield events.RoundResized(new.round, new.bits, new.samples, new.local_steps)
+    new = next((opened for opened in after.open_rounds if opened.round == old.round + 1), None)
+    if (sizing.bits, sizing.growth) != (before.sizing.bits, before.sizing.growth):
+        reason = _SIZE_REASONS[sizing.reason]
+    elif new is not None and new.local_steps != old.local_steps:
+        reason = "local steps follow the samples that the trainers can take"
+    else:
+        return
+    if new is not None:
+        yield events.RoundResized(new.round, new.bits, new.samples, new.local_steps, reason)
+        return
+    rules = after.rules
+    samples = rules.batch_size * sizing.growth
+    steps = rules.local_steps * sizing.growth if rules.has_local_steps else 1
+    yield events.RoundResized(sizing.since_round, sizing.bits, samples, steps, reason)
+
+
+def _slowdown(before: State, after: State) -> Iterator[events.Event]:
+    if (before.slowdown is None) != (after.slowdown is None):
+        yield explain_slowdown(after) or events.SlowdownEnded()
 
 
 def _round_closed(before: State, after: State) -> events.RoundClosed:
@@ -400,6 +428,14 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
             _log_catching_up(event)
         case events.Waiting():
             _log.info("this peer waits", cause=event.cause)
+        case events.Slowdown():
+            _log.warning(
+                "the run is slower than its fastest machine alone",
+                cause=event.cause,
+                remedy=event.remedy,
+            )
+        case events.SlowdownEnded():
+            _log.info("the run is no longer slower than its fastest machine alone")
         case events.RootAgreed():
             _log.debug("root agreed", rounds=event.param_round, root=event.roots[-1][:16])
         case events.PhaseEntered():

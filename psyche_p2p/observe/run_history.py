@@ -46,6 +46,8 @@ from psyche_p2p.common.events import (
     RoundResized,
     RunFound,
     Sampled,
+    Slowdown,
+    SlowdownEnded,
     Stalled,
     Started,
     Stopped,
@@ -236,6 +238,8 @@ class RunHistory:
         """The name of the run's `Phase`; None until this peer has seen one."""
         self.stall: Stalled | None = None
         """The cause of the run's stall, if it has one."""
+        self.slowdown: Slowdown | None = None
+        """Set while the run is slower than its fastest machine alone."""
         self.catching_up: CatchingUp | None = None
         """How far this peer is behind, until it trains again."""
         self.members: dict[PeerId, MemberRow] = {}
@@ -384,12 +388,21 @@ class RunHistory:
                 self._on_rewound(event)
             case CheckpointWritten():
                 self.checkpoint = event
+            case Metrics():
+                self._on_metrics(event.values)
+            case _:
+                self._on_delay(event)
+
+    def _on_delay(self, event: Event) -> None:
+        match event:
             case Stalled():
                 self.stall = event if event.cause else None
             case CatchingUp():
                 self.catching_up = event
-            case Metrics():
-                self._on_metrics(event.values)
+            case Slowdown():
+                self.slowdown = event
+            case SlowdownEnded():
+                self.slowdown = None
 
     def _on_rewound(self, rewound: Rewound) -> None:
         """Forget what was measured of the discarded weights."""
@@ -550,7 +563,7 @@ def _as_own_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
             return Notice(time_ms, f"does not train: {event.reason}", peer, detail, is_own=True)
         case RoundResized():
             steps = f" in {event.local_steps} local steps" if event.local_steps > 1 else ""
-            size = f"{event.samples} samples{steps}, {event.bits}-bit updates"
+            size = f"{event.samples} samples{steps}, {event.bits}-bit updates: {event.reason}"
             return Notice(time_ms, "resizes its rounds", peer, size, is_own=True)
         case Restarted():
             what = "restarted" if event.what == "node" else f"restarted its {event.what}"
@@ -609,6 +622,7 @@ class PeerHistory:
                 self.paths = PathsChanged((), ())
                 self.is_starting = False
                 self.run_history.stall = None
+                self.run_history.slowdown = None
             case PathsChanged():
                 self.paths = event
             case Continued():

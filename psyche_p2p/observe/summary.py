@@ -203,6 +203,9 @@ def describe_figures(seen: RunHistory) -> Iterator[Fact]:
         note = "the fastest machine alone"
         tone = "good" if seen.speedup > 1 else "bad"
         yield Fact("throughput", f"{seen.speedup:.1f} times", note, tone)
+    if (slow := seen.slowdown) is not None:
+        note = f"{slow.cause}. Remedy: {slow.remedy}"
+        yield Fact("slower than alone", f"{slow.factor:.2f} times as long", note, "bad")
     newest_failures = {notice.peer: notice for notice in seen.notices if notice.is_failed_audit}
     for notice in newest_failures.values():
         yield Fact(notice.what, seen.name_of(notice.peer), notice.reason, "bad")

@@ -167,6 +167,7 @@ class Witnessing:
     turnaround_ms: int
     signature: Signature
     overdue_slot: int | None = None
+    transfer_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -154,6 +154,7 @@ class Attestation:
             was still busy with the round before. 0 if unknown.
         overdue_slot: The slot of a trainer whose weight is not granted, if its update came last
             and well after both the planned time and all granted trainers' updates.
+        transfer_ms: The longest download of an update, without the f slowest trainers'.
     """
 
     epoch: EpochIndex
@@ -164,6 +165,7 @@ class Attestation:
     pace_ms: int
     turnaround_ms: int
     overdue_slot: int | None = None
+    transfer_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -283,6 +283,33 @@ class ClosedRound:
         return next(principals, trainer)
 
 
+class SizeReason(IntEnum):
+    """Why rounds have got their present size."""
+
+    CONFIGURED = 1
+    SLOW_LINK = 2
+    NO_GAIN = 3
+    WAITS = 4
+    DEADLINE = 5
+    ROOM = 6
+    PROBE = 7
+    JOINER = 8
+
+
+@dataclass(frozen=True, slots=True)
+class RoundTiming:
+    """Where the time of a closed round went."""
+
+    round_ms: int
+    """The time that it added to the run, without its f slowest trainers."""
+    planned_ms: int
+    """Its training time at the trainers' stated speeds; 0 if unknown."""
+    transfer_ms: int
+    """The time for which its updates were in transit."""
+    alone_ms: int | None
+    """The time in which the fastest machine alone would have trained its samples, if known."""
+
+
 @dataclass(frozen=True, slots=True)
 class Sizing:
     """The size of the rounds that open next, and the measurements that may change it."""
@@ -292,20 +319,19 @@ class Sizing:
     """The multiplier on the configured samples and, with MuLoCo, local steps."""
     since_round: int = 0
     """The first round of this size."""
-    busy_permilles: tuple[int, ...] = ()
-    """For each of the last rounds of this size, the permille of its time that trainers trained."""
+    reason: SizeReason = SizeReason.CONFIGURED
+    timings: tuple[RoundTiming, ...] = ()
+    """Those of the last rounds of this size, oldest first."""
+    before: RoundTiming | None = None
+    """A typical round with `before_bits`, until it is known if fewer bits have helped."""
     before_bits: int = 0
     """The bits before the planner last lowered them because trainers were waiting."""
-    before_permille: int = 0
-    """The busy permille with `before_bits`, until it is known if fewer bits have helped; else 0."""
     futile_permille: int = 0
     """The busy permille when fewer bits last failed to help; 0 if no such failure is on record."""
     probe_round: int = 0
     """The round from which more bits, or with overlap less growth, are tried."""
     catch_up_rounds: int = 0
     """The number of consecutive rounds in which some trainer was catching up."""
-    bits_to_restore: int | None = None
-    """The bits before they were lowered for such a trainer, until they are back."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -321,6 +347,8 @@ class SealedRound:
     """How long witnesses wait for a silent reducer."""
     deadline_ms: int
     """From this time on, the round may close with void shards."""
+    transfer_ms: int = 0
+    """The time for which its updates were in transit."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -420,3 +448,5 @@ class StateRecord:
     """The last rewinds, oldest first."""
     rewind_target: RoundIndex | None
     """If set, the epoch ends with a rewind to this round or an earlier one."""
+    slowdown: RoundTiming | None
+    """A typical round, while the run is slower than its fastest machine alone."""

@@ -58,6 +58,7 @@ def test_friend_trains_within_60_rounds_and_the_run_ends_sooner(world: World) ->
     assert friend.seen(events.CatchingUp, trend="gaining")
     world.until(lambda: world.rounds[world.last_round].tokens >= RUN.run.total_tokens)
     assert world.now_s < alone_until_s
+    assert not founder.seen(events.Slowdown)
     assert not founder.seen(events.MemberChanged, what="dropped")
 
 

@@ -45,6 +45,9 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
     facts += _describe_rewinds(report)
     if report.get("growth", 1) > 1:
         facts.append(("round size", f"{report['growth']} times the configured size, to wait less"))
+    if slowdown := report.get("slowdown"):
+        text = f"{slowdown['cause']}. Remedy: {slowdown['remedy']}"
+        facts.append(("slower than alone", make_printable(text)))
     for figure in describe_figures(seen):  # consensus does not verify these
         facts.append((figure.label, f"{figure.value} {figure.note}, as reported"))
     answered = ", ".join(f"{short_id(PeerId(p))} ({h})" for p, h in report["answered"].items())

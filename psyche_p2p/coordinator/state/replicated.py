@@ -354,6 +354,7 @@ def genesis_state(config: RunConfig, genesis: Genesis, verify: Verify = verify_s
         rewind_points=(_make_initial_point(rules, genesis),),
         rewinds=(),
         rewind_target=None,
+        slowdown=None,
         rules=rules,
     )
     return note_enough(state)

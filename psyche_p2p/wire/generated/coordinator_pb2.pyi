@@ -44,6 +44,18 @@ class Trust(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     TRUST_UNPROVEN: _ClassVar[Trust]
     TRUST_PROBATION: _ClassVar[Trust]
     TRUST_DELEGATED: _ClassVar[Trust]
+
+class SizeReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    SIZE_REASON_UNSPECIFIED: _ClassVar[SizeReason]
+    SIZE_REASON_CONFIGURED: _ClassVar[SizeReason]
+    SIZE_REASON_SLOW_LINK: _ClassVar[SizeReason]
+    SIZE_REASON_NO_GAIN: _ClassVar[SizeReason]
+    SIZE_REASON_WAITS: _ClassVar[SizeReason]
+    SIZE_REASON_DEADLINE: _ClassVar[SizeReason]
+    SIZE_REASON_ROOM: _ClassVar[SizeReason]
+    SIZE_REASON_PROBE: _ClassVar[SizeReason]
+    SIZE_REASON_JOINER: _ClassVar[SizeReason]
 COMMAND_KIND_UNSPECIFIED: CommandKind
 COMMAND_KIND_ADMIT: CommandKind
 COMMAND_KIND_RELEASE: CommandKind
@@ -69,6 +81,15 @@ TRUST_TRUSTED: Trust
 TRUST_UNPROVEN: Trust
 TRUST_PROBATION: Trust
 TRUST_DELEGATED: Trust
+SIZE_REASON_UNSPECIFIED: SizeReason
+SIZE_REASON_CONFIGURED: SizeReason
+SIZE_REASON_SLOW_LINK: SizeReason
+SIZE_REASON_NO_GAIN: SizeReason
+SIZE_REASON_WAITS: SizeReason
+SIZE_REASON_DEADLINE: SizeReason
+SIZE_REASON_ROOM: SizeReason
+SIZE_REASON_PROBE: SizeReason
+SIZE_REASON_JOINER: SizeReason
 
 class Admit(_message.Message):
     __slots__ = ("peer", "join", "signature")
@@ -181,7 +202,7 @@ class Contribution(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., blob_hash: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., payload_hash: _Optional[bytes] = ..., tokens_per_s: _Optional[int] = ..., signature: _Optional[bytes] = ..., needs_previous: _Optional[bool] = ...) -> None: ...
 
 class Witnessing(_message.Message):
-    __slots__ = ("witness", "held", "param_round", "param_roots", "pace_ms", "turnaround_ms", "signature", "overdue_slot")
+    __slots__ = ("witness", "held", "param_round", "param_roots", "pace_ms", "turnaround_ms", "signature", "overdue_slot", "transfer_ms")
     WITNESS_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -190,6 +211,7 @@ class Witnessing(_message.Message):
     TURNAROUND_MS_FIELD_NUMBER: _ClassVar[int]
     SIGNATURE_FIELD_NUMBER: _ClassVar[int]
     OVERDUE_SLOT_FIELD_NUMBER: _ClassVar[int]
+    TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
     witness: int
     held: bytes
     param_round: int
@@ -198,7 +220,8 @@ class Witnessing(_message.Message):
     turnaround_ms: int
     signature: bytes
     overdue_slot: int
-    def __init__(self, witness: _Optional[int] = ..., held: _Optional[bytes] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., signature: _Optional[bytes] = ..., overdue_slot: _Optional[int] = ...) -> None: ...
+    transfer_ms: int
+    def __init__(self, witness: _Optional[int] = ..., held: _Optional[bytes] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., signature: _Optional[bytes] = ..., overdue_slot: _Optional[int] = ..., transfer_ms: _Optional[int] = ...) -> None: ...
 
 class CloseRound(_message.Message):
     __slots__ = ("epoch", "round", "contributions", "witnessings")
@@ -482,43 +505,57 @@ class ClosedRound(_message.Message):
     sums: _containers.RepeatedCompositeFieldContainer[_round_pb2.ShardSum]
     def __init__(self, round: _Optional[int] = ..., learning_rate_bits: _Optional[int] = ..., local_steps: _Optional[int] = ..., bits: _Optional[int] = ..., accepted: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., copies: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., unproven: _Optional[_Iterable[bytes]] = ..., probation: _Optional[_Iterable[_Union[_round_pb2.AttestedBlob, _Mapping]]] = ..., delegations: _Optional[_Iterable[_Union[Delegation, _Mapping]]] = ..., groups: _Optional[_Iterable[_Union[Group, _Mapping]]] = ..., sums: _Optional[_Iterable[_Union[_round_pb2.ShardSum, _Mapping]]] = ...) -> None: ...
 
+class RoundTiming(_message.Message):
+    __slots__ = ("round_ms", "planned_ms", "transfer_ms", "alone_ms")
+    ROUND_MS_FIELD_NUMBER: _ClassVar[int]
+    PLANNED_MS_FIELD_NUMBER: _ClassVar[int]
+    TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
+    ALONE_MS_FIELD_NUMBER: _ClassVar[int]
+    round_ms: int
+    planned_ms: int
+    transfer_ms: int
+    alone_ms: int
+    def __init__(self, round_ms: _Optional[int] = ..., planned_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., alone_ms: _Optional[int] = ...) -> None: ...
+
 class Sizing(_message.Message):
-    __slots__ = ("bits", "growth", "since_round", "busy_permilles", "before_bits", "before_permille", "futile_permille", "probe_round", "catch_up_rounds", "bits_to_restore")
+    __slots__ = ("bits", "growth", "since_round", "reason", "timings", "before", "before_bits", "futile_permille", "probe_round", "catch_up_rounds")
     BITS_FIELD_NUMBER: _ClassVar[int]
     GROWTH_FIELD_NUMBER: _ClassVar[int]
     SINCE_ROUND_FIELD_NUMBER: _ClassVar[int]
-    BUSY_PERMILLES_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    TIMINGS_FIELD_NUMBER: _ClassVar[int]
+    BEFORE_FIELD_NUMBER: _ClassVar[int]
     BEFORE_BITS_FIELD_NUMBER: _ClassVar[int]
-    BEFORE_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     FUTILE_PERMILLE_FIELD_NUMBER: _ClassVar[int]
     PROBE_ROUND_FIELD_NUMBER: _ClassVar[int]
     CATCH_UP_ROUNDS_FIELD_NUMBER: _ClassVar[int]
-    BITS_TO_RESTORE_FIELD_NUMBER: _ClassVar[int]
     bits: int
     growth: int
     since_round: int
-    busy_permilles: _containers.RepeatedScalarFieldContainer[int]
+    reason: SizeReason
+    timings: _containers.RepeatedCompositeFieldContainer[RoundTiming]
+    before: RoundTiming
     before_bits: int
-    before_permille: int
     futile_permille: int
     probe_round: int
     catch_up_rounds: int
-    bits_to_restore: int
-    def __init__(self, bits: _Optional[int] = ..., growth: _Optional[int] = ..., since_round: _Optional[int] = ..., busy_permilles: _Optional[_Iterable[int]] = ..., before_bits: _Optional[int] = ..., before_permille: _Optional[int] = ..., futile_permille: _Optional[int] = ..., probe_round: _Optional[int] = ..., catch_up_rounds: _Optional[int] = ..., bits_to_restore: _Optional[int] = ...) -> None: ...
+    def __init__(self, bits: _Optional[int] = ..., growth: _Optional[int] = ..., since_round: _Optional[int] = ..., reason: _Optional[_Union[SizeReason, str]] = ..., timings: _Optional[_Iterable[_Union[RoundTiming, _Mapping]]] = ..., before: _Optional[_Union[RoundTiming, _Mapping]] = ..., before_bits: _Optional[int] = ..., futile_permille: _Optional[int] = ..., probe_round: _Optional[int] = ..., catch_up_rounds: _Optional[int] = ...) -> None: ...
 
 class SealedRound(_message.Message):
-    __slots__ = ("closed", "pace_ms", "turnaround_ms", "patience_ms", "deadline_ms")
+    __slots__ = ("closed", "pace_ms", "turnaround_ms", "patience_ms", "deadline_ms", "transfer_ms")
     CLOSED_FIELD_NUMBER: _ClassVar[int]
     PACE_MS_FIELD_NUMBER: _ClassVar[int]
     TURNAROUND_MS_FIELD_NUMBER: _ClassVar[int]
     PATIENCE_MS_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_MS_FIELD_NUMBER: _ClassVar[int]
+    TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
     closed: ClosedRound
     pace_ms: int
     turnaround_ms: int
     patience_ms: int
     deadline_ms: int
-    def __init__(self, closed: _Optional[_Union[ClosedRound, _Mapping]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., patience_ms: _Optional[int] = ..., deadline_ms: _Optional[int] = ...) -> None: ...
+    transfer_ms: int
+    def __init__(self, closed: _Optional[_Union[ClosedRound, _Mapping]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., patience_ms: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., transfer_ms: _Optional[int] = ...) -> None: ...
 
 class Delegation(_message.Message):
     __slots__ = ("delegate", "principal")
@@ -559,7 +596,7 @@ class RewindRound(_message.Message):
     def __init__(self, round: _Optional[int] = ..., to_round: _Optional[int] = ...) -> None: ...
 
 class StateRecord(_message.Message):
-    __slots__ = ("run_id", "schema_hash", "height", "block_hash", "time_ms", "seed", "phase", "phase_since_ms", "enough_since_ms", "epoch", "epoch_since_ms", "is_ending", "is_pause_pending", "owner_nonce", "members", "applicants", "entrants", "accounts", "next_round", "data_index", "open_rounds", "closed_rounds", "head_since_ms", "usual_round_ms", "param_round", "param_roots", "closing_committee", "points_issued", "points_forfeited", "genesis", "epoch_since_round", "accusations", "invitations", "trained_samples", "returned_batches", "amendments", "payouts", "sealed", "sizing", "rewind_points", "rewinds", "rewind_target")
+    __slots__ = ("run_id", "schema_hash", "height", "block_hash", "time_ms", "seed", "phase", "phase_since_ms", "enough_since_ms", "epoch", "epoch_since_ms", "is_ending", "is_pause_pending", "owner_nonce", "members", "applicants", "entrants", "accounts", "next_round", "data_index", "open_rounds", "closed_rounds", "head_since_ms", "usual_round_ms", "param_round", "param_roots", "closing_committee", "points_issued", "points_forfeited", "genesis", "epoch_since_round", "accusations", "invitations", "trained_samples", "returned_batches", "amendments", "payouts", "sealed", "sizing", "rewind_points", "rewinds", "rewind_target", "slowdown")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     SCHEMA_HASH_FIELD_NUMBER: _ClassVar[int]
     HEIGHT_FIELD_NUMBER: _ClassVar[int]
@@ -602,6 +639,7 @@ class StateRecord(_message.Message):
     REWIND_POINTS_FIELD_NUMBER: _ClassVar[int]
     REWINDS_FIELD_NUMBER: _ClassVar[int]
     REWIND_TARGET_FIELD_NUMBER: _ClassVar[int]
+    SLOWDOWN_FIELD_NUMBER: _ClassVar[int]
     run_id: bytes
     schema_hash: bytes
     height: int
@@ -644,4 +682,5 @@ class StateRecord(_message.Message):
     rewind_points: _containers.RepeatedCompositeFieldContainer[RewindPoint]
     rewinds: _containers.RepeatedCompositeFieldContainer[RewindRound]
     rewind_target: int
-    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., usual_round_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., epoch_since_round: _Optional[int] = ..., accusations: _Optional[_Iterable[_Union[Accusation, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., returned_batches: _Optional[_Iterable[_Union[_common_pb2.BatchInterval, _Mapping]]] = ..., amendments: _Optional[_Iterable[_Union[_membership_pb2.Amendment, _Mapping]]] = ..., payouts: _Optional[_Iterable[_Union[_membership_pb2.Payout, _Mapping]]] = ..., sealed: _Optional[_Union[SealedRound, _Mapping]] = ..., sizing: _Optional[_Union[Sizing, _Mapping]] = ..., rewind_points: _Optional[_Iterable[_Union[RewindPoint, _Mapping]]] = ..., rewinds: _Optional[_Iterable[_Union[RewindRound, _Mapping]]] = ..., rewind_target: _Optional[int] = ...) -> None: ...
+    slowdown: RoundTiming
+    def __init__(self, run_id: _Optional[bytes] = ..., schema_hash: _Optional[bytes] = ..., height: _Optional[int] = ..., block_hash: _Optional[bytes] = ..., time_ms: _Optional[int] = ..., seed: _Optional[bytes] = ..., phase: _Optional[_Union[_membership_pb2.Phase, str]] = ..., phase_since_ms: _Optional[int] = ..., enough_since_ms: _Optional[int] = ..., epoch: _Optional[int] = ..., epoch_since_ms: _Optional[int] = ..., is_ending: _Optional[bool] = ..., is_pause_pending: _Optional[bool] = ..., owner_nonce: _Optional[int] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., applicants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., entrants: _Optional[_Iterable[_Union[Applicant, _Mapping]]] = ..., accounts: _Optional[_Iterable[_Union[Account, _Mapping]]] = ..., next_round: _Optional[int] = ..., data_index: _Optional[int] = ..., open_rounds: _Optional[_Iterable[_Union[OpenRound, _Mapping]]] = ..., closed_rounds: _Optional[_Iterable[_Union[ClosedRound, _Mapping]]] = ..., head_since_ms: _Optional[int] = ..., usual_round_ms: _Optional[int] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., closing_committee: _Optional[_Iterable[bytes]] = ..., points_issued: _Optional[int] = ..., points_forfeited: _Optional[int] = ..., genesis: _Optional[bytes] = ..., epoch_since_round: _Optional[int] = ..., accusations: _Optional[_Iterable[_Union[Accusation, _Mapping]]] = ..., invitations: _Optional[_Iterable[_Union[InvitationRecord, _Mapping]]] = ..., trained_samples: _Optional[int] = ..., returned_batches: _Optional[_Iterable[_Union[_common_pb2.BatchInterval, _Mapping]]] = ..., amendments: _Optional[_Iterable[_Union[_membership_pb2.Amendment, _Mapping]]] = ..., payouts: _Optional[_Iterable[_Union[_membership_pb2.Payout, _Mapping]]] = ..., sealed: _Optional[_Union[SealedRound, _Mapping]] = ..., sizing: _Optional[_Union[Sizing, _Mapping]] = ..., rewind_points: _Optional[_Iterable[_Union[RewindPoint, _Mapping]]] = ..., rewinds: _Optional[_Iterable[_Union[RewindRound, _Mapping]]] = ..., rewind_target: _Optional[int] = ..., slowdown: _Optional[_Union[RoundTiming, _Mapping]] = ...) -> None: ...

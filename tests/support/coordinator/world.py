@@ -228,6 +228,8 @@ class World:
     """By round, the time at which all but f of its updates were first seen."""
     turnarounds_ms: dict[PeerId, int] = field(default_factory=dict)
     """Each witness's reported `turnaround_ms`; the default is a fast link."""
+    transfers_ms: dict[PeerId, int] = field(default_factory=dict)
+    """Likewise its `transfer_ms`."""
     speeds: dict[PeerId, int] = field(default_factory=dict)
     """Each trainer's reported tokens per second; the default is 1000."""
     overdue: dict[PeerId, PeerId] = field(default_factory=dict)
@@ -392,4 +394,5 @@ class World:
             pace_ms=self._measure_pace(opened, len(held)),
             turnaround_ms=self.turnarounds_ms.get(witness, 1),
             overdue_slot=slots.get(self.overdue.get(witness, PeerId(""))),
+            transfer_ms=self.transfers_ms.get(witness, 0),
         )

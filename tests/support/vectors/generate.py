@@ -102,6 +102,7 @@ def _messages() -> list[Any]:
             param_roots=(ParamRoot(b"\x55" * 32), ParamRoot(b"\x66" * 32)),
             pace_ms=41_000,
             turnaround_ms=130,
+            transfer_ms=70,
         ),
         wire.Vote(Height(9), View(0), wire.VoteStep.PRECOMMIT, block_hash),
         wire.Vote(Height(9), View(1), wire.VoteStep.PREVOTE, None),

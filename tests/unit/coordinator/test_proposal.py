@@ -44,8 +44,9 @@ def test_the_largest_close_fits_into_a_block_beside_everything_else() -> None:
         for index in range(MAX_CONTRIBUTIONS)
     )
     held = encode_held(range(MAX_CONTRIBUTIONS), MAX_CONTRIBUTIONS)
+    most = (1 << 32) - 1
     witnessings = tuple(
-        Witnessing(index, held, RoundIndex(HUGE), roots, (1 << 32) - 1, (1 << 32) - 1, signature)
+        Witnessing(index, held, RoundIndex(HUGE), roots, most, most, signature, transfer_ms=most)
         for index in range(MAX_COMMITTEE)
     )
     command = CloseRound(EpochIndex(HUGE), RoundIndex(HUGE), contributions, witnessings)

@@ -9,10 +9,13 @@ from typing import Any
 import pytest
 
 from psyche_p2p.common.errors import Rejected
+from psyche_p2p.coordinator.mempool import Statements
 from psyche_p2p.coordinator.planner import PROBE_INTERVAL_ROUNDS
+from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.coordinator.rounds import grace_ms
+from psyche_p2p.coordinator.timing import JUDGED_ROUNDS, judge_slowdown
 from psyche_p2p.wire import Phase
-from tests.support.coordinator.closing import close, head
+from tests.support.coordinator.closing import close, commitments_of, head, holding
 from tests.support.coordinator.world import World, make_config
 
 TRAIN_MS = 768
@@ -28,7 +31,9 @@ class Run:
     bit_ms: int
     fixed_ms: int
     false_ms: int | None = None
-    """The turnaround that the first member reports, if it is Byzantine."""
+    """The turnaround and the transfer that the first member reports, if it is Byzantine."""
+    latency_ms: int = 0
+    """The part of the fixed time that witnesses measure as transfer."""
 
     def play(self, rounds: int) -> list[tuple[int, int]]:
         """Close rounds, and return the bits and the growth of each round that opens."""
@@ -40,8 +45,10 @@ class Run:
             turnaround_ms = opened.planned_ms + exchange_ms
             turnaround_ms = max(turnaround_ms, (depth + 1) * opened.planned_ms)
             world.turnarounds_ms = dict.fromkeys(members, turnaround_ms)
+            world.transfers_ms = dict.fromkeys(members, self.latency_ms + opened.bits * self.bit_ms)
             if self.false_ms is not None:
                 world.turnarounds_ms[members[0]] = self.false_ms
+                world.transfers_ms[members[0]] = self.false_ms
             world.wait(turnaround_ms / (depth + 1) / 1000)
             assert world.step()
             newest = world.state.open_rounds[-1]
@@ -116,24 +123,34 @@ def test_size_stays_within_the_configuration_the_budget_and_the_deadline(
 
 
 @pytest.mark.slow
-def test_bits_return_if_the_link_is_not_the_cause_of_the_waits() -> None:
-    run = start(fixed_ms=3000, rounds={"max_batch_growth": 8})
-    assert run.list_changes(24) == [(4, 1), (1, 1), (4, 1), (4, 3)]
+def test_rounds_grow_and_keep_their_bits_if_the_link_is_not_the_cause_of_the_waits() -> None:
+    run = start(bit_ms=50, fixed_ms=2800, rounds={"max_batch_growth": 8})
+    assert run.list_changes(16) == [(4, 1), (4, 3)]
 
 
 @pytest.mark.slow
-def test_machines_that_slow_down_for_some_rounds_do_not_cause_plain_signs() -> None:
-    """Each slowdown ends by itself, just as if the fewer bits had helped."""
-    run, sizes = start(), []
-    for slowdown in (0.12, 0.0) * 3:
+def test_machines_that_slow_down_for_some_rounds_cost_no_bits() -> None:
+    """Each slowdown ends by itself, just as if fewer bits had helped."""
+    run, sizes = start(bit_ms=50), []
+    for slowdown in (0.3, 0.0) * 2:
         run.fixed_ms = round(TRAIN_MS * (1 + 2 * slowdown))
         sizes += run.play(4)
-    assert min(sizes) == (2, 1)
+    assert set(sizes) == {(4, 1)}
+
+
+@pytest.mark.slow
+def test_bits_return_if_the_transfer_is_latency_even_though_rounds_got_shorter() -> None:
+    run = start(fixed_ms=1500)
+    run.latency_ms = 900
+    assert run.play(3)[-1] == (2, 1)
+    run.fixed_ms = 1200
+    assert run.list_changes(12) == [(2, 1), (4, 1)]
 
 
 @pytest.mark.slow
 def test_bits_that_did_not_help_are_tried_again_once_the_link_slows_down() -> None:
     run = start(fixed_ms=1200)
+    run.latency_ms = 900
     assert run.list_changes(16) == [(4, 1), (2, 1), (4, 1)]
     run.bit_ms = 1000
     assert run.play(12)[-1] == (1, 1)
@@ -144,17 +161,25 @@ def test_growth_is_undone_at_once_if_the_waits_show_room() -> None:
     run = start("muloco", bit_ms=1000)
     assert run.play(8)[-1] == (2, 8)
     run.bit_ms = 0
-    assert run.list_changes(12) == [(2, 8), (2, 4), (2, 2), (2, 1)]
+    assert run.list_changes(12) == [(2, 8), (2, 4), (2, 2), (2, 1), (4, 1)]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("later_bit_ms", "probed", "last"), [(700, 4, 1), (0, 12, 2)])
+@pytest.mark.parametrize(("later_bit_ms", "probed", "last"), [(700, 4, 1), (300, 12, 2)])
 def test_with_overlap_more_bits_are_tried_rarely(later_bit_ms: int, probed: int, last: int) -> None:
     run = start(bit_ms=700)
-    run.play(3)
+    assert run.play(3)[-1] == (1, 1)
     run.bit_ms = later_bit_ms
     bits = [bits for bits, _ in run.play(PROBE_INTERVAL_ROUNDS + 11)]
     assert (bits.count(2), bits[-1]) == (probed, last)
+
+
+@pytest.mark.slow
+def test_bits_return_at_once_if_the_transfers_show_room() -> None:
+    run = start(bit_ms=700)
+    assert run.play(7)[-1] == (1, 1)
+    run.bit_ms = 10
+    assert run.list_changes(8) == [(1, 1), (2, 1), (4, 1)]
 
 
 @pytest.mark.slow
@@ -165,6 +190,13 @@ def test_one_slow_round_changes_nothing_though_it_delays_the_next() -> None:
         assert run.list_changes(2) == [(4, 1)]
         run.fixed_ms = 0
         assert run.list_changes(1) == [(4, 1)]
+
+
+@pytest.mark.slow
+def test_rounds_of_a_lone_trainer_raise_no_alarm_when_another_joins() -> None:
+    lone = start("muloco", fixed_ms=1000, peers=1)
+    lone.play(JUDGED_ROUNDS)
+    assert judge_slowdown(start("muloco").world.state, lone.world.state.sizing.timings) is None
 
 
 def test_lone_trainer_keeps_the_configured_size() -> None:
@@ -182,23 +214,44 @@ def test_f_byzantine_witnesses_cannot_change_the_round_size(
     assert run.play(8)[-1] == expected
 
 
-def test_turnaround_is_covered_by_the_witness_signature() -> None:
+@pytest.mark.slow
+def test_f_byzantine_witnesses_cannot_blame_the_link_or_raise_an_alarm() -> None:
+    run = start(fixed_ms=2000, peers=4)
+    run.false_ms = FOREVER_MS
+    assert set(run.play(JUDGED_ROUNDS)) == {(4, 1)}
+    assert run.world.state.slowdown is None
+
+
+@pytest.mark.parametrize("field", ["turnaround_ms", "transfer_ms"])
+def test_measurements_are_covered_by_the_witness_signature(field: str) -> None:
     world = start().world
     command = close(world)
     first, *others = command.witnessings
-    false = replace(command, witnessings=(replace(first, turnaround_ms=900), *others))
+    changed: dict[str, Any] = {field: 900}
+    false = replace(command, witnessings=(replace(first, **changed), *others))
     with pytest.raises(Rejected, match="did not sign this Attestation"):
         world.decide(false)
 
 
-def test_round_without_any_update_in_time_shrinks_the_next_at_once() -> None:
+def test_round_in_which_no_trainer_finishes_halves_the_growth_at_once() -> None:
     run = start(fixed_ms=3000, rounds={"max_batch_growth": 8})
     assert run.play(16)[-1] == (4, 3)
     run.world.busy = {member.peer for member in run.world.state.members}
     run.world.wait(60)
     assert run.world.step()
     sizing = run.world.state.sizing
-    assert (sizing.bits, sizing.growth) == (1, 2)
+    assert (sizing.bits, sizing.growth) == (4, 2)
+
+
+def test_round_whose_updates_do_not_arrive_in_time_takes_the_fewest_bits_at_once() -> None:
+    world = start().world
+    commitments = commitments_of(world)
+    own = [holding(world, signed.sender, [signed]) for signed in commitments]
+    world.wait(world.state.rules.max_round_ms / 1000)
+    statements = Statements(commitments=tuple(commitments), attestations=tuple(own))
+    world.decide(make_close_round(world.state, head(world), statements))
+    assert not world.state.closed_rounds[-1].accepted
+    assert world.state.sizing.bits == 1
 
 
 def test_grace_period_grows_before_the_first_larger_round() -> None:

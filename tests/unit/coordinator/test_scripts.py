@@ -110,6 +110,7 @@ def test_bits_fall_for_a_slow_link_but_not_for_an_evaluation(link_ms: int, expec
         exchange_ms = link_ms * world.state.open_rounds[0].bits
         turnaround_ms = round(2.5 * training_ms) + exchange_ms + evaluation_ms
         world.turnarounds_ms = dict.fromkeys((HOST, GUEST), turnaround_ms)
+        world.transfers_ms = dict.fromkeys((HOST, GUEST), exchange_ms)
         world.run_until(Phase.TRAIN, rounds=index + 1)
     assert world.state.sizing.bits == expected
 

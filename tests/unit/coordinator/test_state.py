@@ -25,6 +25,7 @@ from psyche_p2p.wire.records import (
     ClosedRound,
     InvitationRecord,
     RewindRound,
+    RoundTiming,
     SealedRound,
     StateRecord,
 )
@@ -74,6 +75,7 @@ def test_the_root_covers_every_field_but_the_blocks_own_hash() -> None:
         is_pause_pending=True,
         owner_nonce=1,
         sizing=replace(state.sizing, bits=state.sizing.bits % 8 + 1),
+        slowdown=RoundTiming(2, 1, 1, 1),
         members=state.members[1:],
         points_forfeited=1,
         payouts=(Payout(state.epoch, state.epoch, state.seed),),

@@ -378,6 +378,16 @@ def test_turnaround_runs_from_the_opening_until_all_but_f_updates_are_held() -> 
     assert [attestation.turnaround_ms for attestation in published(Attestation, effects)] == [600]
 
 
+def test_transfer_is_the_longest_download_but_for_f() -> None:
+    bench = Bench()
+    bench.member.start()
+    bench.member.handle(UpdateTrained(bench.ours))
+    effects = []
+    for signed, fetch_s in zip(bench.theirs, (0.2, 9.0, 0.1), strict=True):
+        effects += bench.member.handle(BlobHeld(signed, fetch_s))
+    assert [attestation.transfer_ms for attestation in published(Attestation, effects)] == [200]
+
+
 def test_nothing_is_attested_before_the_parameters_are_known() -> None:
     bench = Bench()
     bench.member.start(is_loaded=False)

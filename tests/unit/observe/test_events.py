@@ -80,7 +80,8 @@ def test_event_names_are_stable() -> None:
         "idle", "invited", "join_refused", "joiner_helped", "member", "members", "metrics", "paths",
         "peer_fault", "phase", "received", "reduced", "restarted", "resynced",
         "rewound", "root_agreed",
-        "round_closed", "round_resized", "run_found", "sampled", "stalled", "started", "stopped",
+        "round_closed", "round_resized", "run_found", "sampled", "slowdown", "slowdown_ended",
+        "stalled", "started", "stopped",
         "traffic", "trained", "waiting", "weights_download_progress",
     ]  # fmt: skip
 

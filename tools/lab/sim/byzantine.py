@@ -370,7 +370,10 @@ class FalseKeys:
     def seal(self, message: Any) -> Envelope:
         if isinstance(message, Attestation):
             false = duties.false_roots(message.param_roots)
-            message = replace(message, param_roots=false, turnaround_ms=(1 << 32) - 1)
+            most_ms = (1 << 32) - 1
+            message = replace(
+                message, param_roots=false, turnaround_ms=most_ms, transfer_ms=most_ms
+            )
         if isinstance(message, Recount):
             message = replace(message, param_roots=duties.false_roots(message.param_roots))
         return self.true.seal(message)

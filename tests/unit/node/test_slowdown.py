@@ -1,0 +1,71 @@
+"""What the operator is told about the size of rounds, and about a run that is slower than alone."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from psyche_p2p.api.status import report_run
+from psyche_p2p.cli.run.report import run_sheets
+from psyche_p2p.common import events
+from psyche_p2p.coordinator.timing import JUDGED_ROUNDS
+from psyche_p2p.node.reporting import report_step
+from psyche_p2p.node.slowdown import explain_slowdown
+from psyche_p2p.observe.run_history import RunHistory
+from psyche_p2p.observe.summary import describe_figures
+from psyche_p2p.wire.records import RoundTiming
+from tests.support.coordinator.world import identity, make_config
+from tests.unit.coordinator.test_round_size import start
+
+
+@pytest.mark.parametrize(
+    ("timing", "rules", "cause", "remedy"),
+    [
+        (RoundTiming(3000, 500, 5000, 1000), {}, "updates take 5.00 s", "a faster link"),
+        (RoundTiming(3000, 500, 50, 1000), {}, "training takes only 0.50 s", "free CPU cores"),
+        (RoundTiming(1100, 950, 50, 1000), {}, "other machines are too slow", "faster machines"),
+        (RoundTiming(3000, 0, 50, 1000), {"has_equal_batches": True}, "as many", "equal_batches"),
+        (RoundTiming(3000, 500, 50, 1000), {"is_scripted": True}, "", "gradient_accumulation"),
+    ],
+)
+def test_cause_has_its_remedy(
+    timing: RoundTiming, rules: dict[str, Any], cause: str, remedy: str
+) -> None:
+    state = start().world.state
+    told = explain_slowdown(replace(state, slowdown=timing, rules=replace(state.rules, **rules)))
+    assert told is not None
+    assert cause in told.cause
+    assert remedy in told.remedy
+
+
+@pytest.mark.slow
+def test_status_and_dashboard_show_a_slowdown_once_the_size_has_settled() -> None:
+    run = start(bit_ms=4000)
+    run.play(JUDGED_ROUNDS)
+    assert explain_slowdown(run.world.state) is None
+    run.play(8)
+    told = explain_slowdown(run.world.state)
+    assert told is not None
+    facts, _ = run_sheets(report_run(make_config(), run.world.state, {}))
+    assert any(told.cause in value and told.remedy in value for _, value in facts.rows)
+    seen = RunHistory()
+    seen.on_event(0, told, identity(1).peer_id)
+    assert any(told.cause in figure.note for figure in describe_figures(seen))
+    seen.on_event(0, events.SlowdownEnded(), identity(1).peer_id)
+    assert not list(describe_figures(seen))
+
+
+def test_change_of_bits_in_an_epochs_last_rounds_is_reported_with_its_reason() -> None:
+    run = start(bit_ms=700)
+    run.play(2)
+    before = run.world.state
+    run.play(1)
+    after = run.world.state
+    ending = replace(after, open_rounds=after.open_rounds[:1])
+    for state in (after, ending):
+        reported = report_step(before, state, run.world.blocks[-1])
+        (resized,) = [event for event in reported if isinstance(event, events.RoundResized)]
+        assert (resized.round, resized.bits) == (4, 1)
+        assert "link" in resized.reason
