@@ -413,7 +413,9 @@ class SimPeer:
 
     def training_ms(self, train: Train) -> int:
         """Return the duration of a batch that starts now."""
-        return self._time_samples_ms(train.slot.batch.size)
+        samples = train.slot.batch.size
+        steps = min(train.opened.local_steps, samples)
+        return self._time_samples_ms(samples) + steps * self.world.schedule.step_ms_of(self.index)
 
     def _time_samples_ms(self, samples: int) -> int:
         if speeds := self.world.schedule.speeds:

@@ -121,6 +121,8 @@ class Schedule:
     """Each peer's tokens per second. Without them batches are equal and take a random time."""
     claimed_speeds: tuple[int, ...] = ()
     """The speeds that peers state, if these are not the true ones."""
+    steps_ms: tuple[int, ...] = ()
+    """Each peer's time for an optimizer step; without them steps take none."""
     samples: int = 0
     """The global batch; by default two samples a peer."""
     orders: tuple[tuple[int, OrderKind], ...] = ()
@@ -175,7 +177,11 @@ class Schedule:
         """Build a peer's join request, with the speed and the uplink that it states."""
         join = make_join(nonce, self.tier_of(peer), self.claimed_speed_of(peer), ticket)
         uplink_mbps = self.uplinks[peer] // 125 if self.uplinks else 0
-        return replace(join, capabilities=replace(join.capabilities, uplink_mbps=uplink_mbps))
+        stated = replace(join.capabilities, uplink_mbps=uplink_mbps, step_ms=self.step_ms_of(peer))
+        return replace(join, capabilities=stated)
+
+    def step_ms_of(self, peer: int) -> int:
+        return self.steps_ms[peer] if self.steps_ms else 0
 
     def tier_of(self, peer: int) -> int | None:
         return self.tiers[peer] if peer < len(self.tiers) else 0

@@ -7,6 +7,7 @@ from functools import cache
 
 import pytest
 from lab.attacks.catalogue import Attack
+from lab.bench.scaling import grid
 from lab.sim.network import LinkModel
 from lab.sim.schedule import Schedule
 from lab.sim.world import SEQUENCE_LENGTH, World
@@ -120,3 +121,19 @@ def test_stragglers_and_false_reports_do_not_change_the_size(optimizer: str, ste
     calm, attacked = (play(s, 1000) for s in (run, replace(run, byzantine=byzantine)))
     assert attacked.speedup < 0.75 * calm.speedup
     assert {bits for bits, _, _ in attacked.sizes} == {4}
+
+
+@pytest.mark.parametrize(
+    ("cell", "is_slower"),
+    [
+        (grid.Cell("muloco", "1B, 0.4 s", (5, 1), 1000), False),
+        (grid.Cell("adamw", "1B, 0.4 s", (16, 4, 1), 1000), False),
+        (grid.Cell("adamw", "1B, 0.4 s", (5, 1), 20), True),
+    ],
+    ids=str,
+)
+def test_run_keeps_up_with_its_fastest_machine_or_says_so(cell: grid.Cell, is_slower: bool) -> None:
+    """`tools/bench grid` plays all cells."""
+    outcome = grid.play(cell)
+    assert (outcome.ratio > 1, outcome.says_so) == (is_slower, is_slower)
+    assert outcome.bits == (1 if is_slower else 4)

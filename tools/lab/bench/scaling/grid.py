@@ -1,0 +1,142 @@
+"""Simulate unequal GPUs on links of 5 Mbit/s and up, against the fastest of them alone.
+
+Each cell is a run's time for a sample in steady rounds, divided by that machine's. With --check no
+run on gigabit may exceed 1.05, every other run that does must say so, and none below 1 may.
+The members and the coordinator are the shipped ones. Their costs are a model, without audits.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import product
+
+import click
+
+from lab.bench.report import check_bounds, check_option, report
+from lab.sim.network import LinkModel
+from lab.sim.schedule import Schedule
+from lab.sim.world import SEQUENCE_LENGTH, World
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.coordinator import State
+
+MOST_RATIO = 1.05
+GIGABIT = 1000
+MBITS = (5, 20, 100, GIGABIT)
+SPEEDS = ((1, 1), (5, 1), (16, 4, 1))
+JOBS = {
+    "1B, 0.4 s": (5_500_000, 0.4),
+    "1B, 1.3 s": (5_500_000, 1.3),
+    "8B, 8.2 s": (21_000_000, 8.2),
+}
+"""The parameters of an adapter of rank 8, and the fastest machine's passes for a batch."""
+RECIPES = {"adamw": ("adamw", 1), "adamw, planned batch": ("adamw", 16), "muloco": ("muloco", 1)}
+"""The optimizer and `rounds.max_batch_growth`, which `run create` raises if it picks the batch."""
+_BATCH = 16
+_BUDGET_BATCHES = 1024
+"""The largest budget that `run create` leaves at this batch size, roughly."""
+_STEP_SAMPLES = 0.5
+"""The time of an optimizer step, in samples of the same machine."""
+_HOST_NS = 30
+"""The host's time for each trained parameter in a round: encoding, checking and applying."""
+_LATENCY_MS = 10
+_SETTLING_ROUNDS = 32
+_STEADY_ROUNDS = 16
+
+
+@dataclass(frozen=True, slots=True)
+class Cell:
+    """One run of the grid."""
+
+    recipe: str
+    job: str
+    speeds: tuple[int, ...]
+    mbit: int
+
+    def __str__(self) -> str:
+        return f"{self.recipe}; {self.job}; {':'.join(map(str, self.speeds))}; {self.mbit} Mbit/s"
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The steady rounds of a cell."""
+
+    ratio: float
+    """The run's time, divided by that of its fastest machine alone."""
+    says_so: bool
+    """True if the run's state ends with the verdict that it is slower."""
+    bits: int
+    growth: int
+
+    def keeps_promise(self, cell: Cell) -> bool:
+        if self.ratio > MOST_RATIO:
+            return self.says_so and cell.mbit < GIGABIT
+        return self.ratio >= 1 or not self.says_so
+
+
+def _make_schedule(cell: Cell, seed: int) -> Schedule:
+    parameters, passes_s = JOBS[cell.job]
+    optimizer, max_batch_growth = RECIPES[cell.recipe]
+    samples_s = [passes_s / _BATCH * max(cell.speeds) / speed for speed in cell.speeds]
+    bytes_per_ms = 125 * cell.mbit
+    return Schedule(
+        seed=seed,
+        peers=len(cell.speeds),
+        rounds=_BUDGET_BATCHES,
+        links=LinkModel(latency_ms=_LATENCY_MS, jitter_ms=2, bandwidth_bytes_per_ms=bytes_per_ms),
+        uplinks=(bytes_per_ms,) * len(cell.speeds),
+        speeds=tuple(round(SEQUENCE_LENGTH / sample_s) for sample_s in samples_s),
+        steps_ms=tuple(round(1000 * _STEP_SAMPLES * sample_s) for sample_s in samples_s),
+        samples=_BATCH,
+        optimizer=optimizer,
+        max_batch_growth=max_batch_growth,
+        parameters=parameters,
+        apply_ms=parameters * _HOST_NS // 1_000_000,
+        max_round_s=300.0,
+        audit_fraction=0.0,
+    )
+
+
+class _World(World):
+    """A world that stops after the steady rounds, long before its budget is spent."""
+
+    def _is_done(self) -> bool:
+        is_measured = self.peers[0].state.closed_count >= _SETTLING_ROUNDS + _STEADY_ROUNDS
+        return is_measured or super()._is_done()
+
+
+def play(cell: Cell, seed: int = 0) -> Outcome:
+    """Simulate a cell, and time its steady rounds by the log's clock."""
+    schedule = _make_schedule(cell, seed)
+    world = _World(schedule)
+    # A machine without samples may be dropped, if its link cannot carry the others' updates.
+    world.monitor.is_calm = cell.mbit == GIGABIT
+    result = world.run(limit_ms=100_000_000)
+    assert not result.violations, f"{cell}: {result.violations}"
+    states: list[State] = world.peers[0].disk.states
+    first = next(state for state in states if state.closed_count >= _SETTLING_ROUNDS)
+    last = states[-1]
+    rules = last.rules
+    batch_ms = 1000 * _BATCH * SEQUENCE_LENGTH / schedule.speeds[0]
+    batch_ms += rules.local_steps * schedule.steps_ms[0]
+    alone_ms = (last.trained_samples - first.trained_samples) / _BATCH * batch_ms
+    return Outcome(
+        ratio=(last.head_since_ms - first.head_since_ms) / alone_ms,
+        says_so=last.slowdown is not None,
+        bits=last.sizing.bits,
+        growth=last.sizing.growth,
+    )
+
+
+@click.command(help=__doc__, epilog="Example: tools/bench grid --check")
+@click.option("--job", "jobs", type=click.Choice(tuple(JOBS)), multiple=True, help="Only these.")
+@click.option("--seed", type=click.IntRange(0), default=0, show_default=True)
+@check_option
+def bench(jobs: tuple[str, ...], seed: int, check: bool) -> ExitCode:
+    is_met = {}
+    for values in product(RECIPES, jobs or JOBS, SPEEDS, MBITS):
+        cell = Cell(*values)
+        outcome = play(cell, seed)
+        size = {"bits": outcome.bits, "growth": outcome.growth}
+        report(str(cell), round(outcome.ratio, 3), "times", says_so=outcome.says_so, **size)
+        is_met[str(cell)] = outcome.keeps_promise(cell)
+    return check_bounds(is_met, check)
