@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import Enum
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -143,6 +144,8 @@ def _with_other_value(config: RunConfig, key: str) -> RunConfig:
         other = not value
     elif isinstance(value, (int, float)):
         other = value + 1
+    elif isinstance(value, Enum):
+        other = next(member for member in type(value) if member is not value)
     elif isinstance(value, str):
         other = value + "x"
     elif key == "resume.credits":
@@ -153,7 +156,7 @@ def _with_other_value(config: RunConfig, key: str) -> RunConfig:
         other = (ReasoningEffortConfig(until_round=1, low=1.0),)
     elif value and isinstance(value[0], int):
         other = value[::-1]
-    elif key in ("objective.reward_weights", "objective.stop_tokens"):
+    elif key in ("objective.reward_weights", "objective.stop_tokens", "model.lora.eos_tokens"):
         other = (1,)
     else:
         other = (*value, "x")
