@@ -177,7 +177,7 @@ def _open_cache(config: Any, length: int, device: torch.device) -> Any:
     is_autocast = torch.is_autocast_enabled(device.type)
     dtype = torch.get_autocast_dtype(device.type) if is_autocast else torch.float32
 
-    class CastingCache(StaticCache):
+    class CastingCache(StaticCache):  # type: ignore[misc]
         """Norms and rotary embeddings give fp32 keys, which attention would cast at each token."""
 
         def update(self, keys: Tensor, values: Tensor, *args: Any, **kwargs: Any) -> Any:

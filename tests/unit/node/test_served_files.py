@@ -12,7 +12,7 @@ from psyche_p2p.common.ids import Tier
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.data.tokens import open_token_files
-from psyche_p2p.net.transport.protocol import NotHeld
+from psyche_p2p.net.transport.protocol import Busy, NotHeld
 from psyche_p2p.node.endpoints.bulk_endpoint import ServedRun
 from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.node.jobs.local_model import LocalModel
@@ -88,3 +88,10 @@ def test_refusal_names_no_local_path(tmp_path: Path) -> None:
         with pytest.raises(NotHeld) as caught:
             served.read_data(name, 0)
         assert str(tmp_path) not in str(caught.value)
+
+
+def test_peer_that_loads_its_model_says_that_it_is_busy(tmp_path: Path) -> None:
+    served = serve(tmp_path, serve_to_peers=True)
+    served.is_loading = True
+    with pytest.raises(Busy):  # a joiner would give up on NotHeld
+        served.read_data("a.bin", 0)
