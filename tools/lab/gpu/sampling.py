@@ -28,22 +28,27 @@ class TracedSampling:
 def trace_sampling(
     state: TrainingState, meter: Meter, rollouts: int, new_tokens: int
 ) -> TracedSampling:
-    """Trace the last tokens of the rollouts, and let each earlier one take as long.
+    """Trace the prompts' pass and the last tokens, and let each earlier token take as long."""
+    vocab_size = state.config.model.vocab_size
+    noise = Noise(state.run_id, 0, vocab_size, state.device)
 
-    The earlier tokens are made part of the prompt, so the time is an upper bound.
-    """
-    untraced = new_tokens - _TRACED_TOKENS
-    tokens = np.ones(_PROMPT_TOKENS + untraced, np.int64)
-    prompts = [Prompt(at, tokens, _TRACED_TOKENS, _GROUP) for at in range(rollouts // _GROUP)]
-    decoding = Decoding(Noise(state.run_id, 0, state.config.model.vocab_size, state.device))
-    passes_s: list[float] = []  # the time at which each forward pass begins
-    embedding = state.model.model.embed_tokens
+    def sample(prompt_tokens: int, decoding: Decoding) -> None:
+        tokens = np.ones(prompt_tokens, np.int64)
+        left = _PROMPT_TOKENS + new_tokens - prompt_tokens
+        prompts = [Prompt(at, tokens, left, _GROUP) for at in range(rollouts // _GROUP)]
+        sample_in_batches(state, prompts, decoding, state.precision)
+
     meter.reset_peak()
     began_s = meter.host_s
+    sample(_PROMPT_TOKENS, Decoding(noise, stop_tokens=range(vocab_size)))
+    prompts_s = meter.host_s - began_s
+
+    passes_s: list[float] = []  # the time at which each forward pass begins
+    embedding = state.model.model.embed_tokens
     with embedding.register_forward_pre_hook(lambda *_: passes_s.append(meter.host_s)):
-        sample_in_batches(state, prompts, decoding, state.precision)
+        sample(_PROMPT_TOKENS + new_tokens - _TRACED_TOKENS, Decoding(noise))
     # Each batch has a row. A batch that did not fit makes this fail.
     by_batch_s = np.reshape(passes_s, (-1, _TRACED_TOKENS))
     token_s = float(np.diff(by_batch_s)[:, -1].sum())
-    seconds = meter.host_s - began_s + untraced * token_s
-    return TracedSampling(seconds, len(by_batch_s), meter.peak_bytes)
+    # The prompts' pass gives the first token. Its time here covers copying a cache to each rollout.
+    return TracedSampling(prompts_s + new_tokens * token_s, len(by_batch_s), meter.peak_bytes)

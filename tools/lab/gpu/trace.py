@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -151,6 +151,11 @@ def _load_without_values(
     return adapted_model(model, adapters, read, form, device, mapped), None
 
 
+def count_nf4_kernels(meter: Meter) -> AbstractContextManager[object]:
+    """Return the context in which an NF4 base can run without values."""
+    return patch.object(quantized, "choose_nf4_backend", lambda *_: partial(_dequantize_nf4, meter))
+
+
 def _dequantize_nf4(meter: Meter, codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
     """Take the time of bitsandbytes' one kernel, and the memory of our own several.
 
@@ -200,7 +205,7 @@ def trace_round(
     meter.reset_peak()
     began_s = meter.host_s
     make_batch = partial(BatchMaker(state, gradients).make, command)
-    with patch.object(quantized, "choose_nf4_backend", lambda *_: partial(_dequantize_nf4, meter)):
+    with count_nf4_kernels(meter):
         _, update = step.compute_update(state, command, gradients, make_batch)
     update = step.clip(state, command, update)
     quantize_update(update, list_stripes(state.config.model), UNIVERSAL, _BITS, math.inf)

@@ -31,6 +31,7 @@ from lab.bench.report import check_option, median_ratio, time_in_turns
 from lab.gpu.meter import Meter
 from lab.gpu.plug import plug_in, why_unavailable
 from psyche_p2p.common.errors import ExitCode, ResourceError
+from psyche_p2p.config import Quantization
 from psyche_p2p.model.spec.placement import Placement, estimate_ram_bytes, estimate_transfer_s
 from psyche_p2p.model.spec.schema import count_parameters
 
@@ -167,12 +168,19 @@ def _offload(meter: Meter, folder: Path) -> Iterator[Figure]:
 def _sample(meter: Meter, folder: Path) -> Iterator[Figure]:
     from lab.gpu import trace
     from lab.gpu.sampling import trace_sampling
+    from psyche_p2p.runs.lora_defaults import with_quantization
 
-    state = trace.open_traced(trace.make_run("4B", "adamw", _RANK), folder)
-    traced = trace_sampling(state, meter, _ROLLOUTS, _NEW_TOKENS)
-    yield Figure("4B.time", traced.seconds, "s (computed)", most=_MAX_SAMPLING_S)
-    yield Figure("4B.batches", traced.batches)
-    yield Figure("4B.peak", traced.peak_bytes / 1e9, "GB (computed)")
+    for quantization in Quantization:
+        config = with_quantization(trace.make_run("4B", "adamw", _RANK), quantization)
+        with trace.count_nf4_kernels(meter):
+            state = trace.open_traced(config, folder)
+            traced = trace_sampling(state, meter, _ROLLOUTS, _NEW_TOKENS)
+        case = f"4B.{quantization.value}"
+        yield Figure(f"{case}.time", traced.seconds, "s (computed)", most=_MAX_SAMPLING_S)
+        yield Figure(f"{case}.batches", traced.batches)
+        yield Figure(f"{case}.peak", traced.peak_bytes / 1e9, "GB (computed)")
+        del state
+        gc.collect()
 
 
 def _busy(meter: Meter, folder: Path) -> Iterator[Figure]:
