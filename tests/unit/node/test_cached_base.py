@@ -163,6 +163,7 @@ def test_model_name_cannot_be_a_path(name: str) -> None:
         make_run(name=name)
 
 
+@pytest.mark.slow
 async def test_follower_uses_the_cache_only_for_a_model_that_it_accepted(joiner: Joiner) -> None:
     config, home = make_run(), Home(joiner.options.home)
     joiner.options = replace(joiner.options, follows=True, share_base=True)
@@ -174,6 +175,7 @@ async def test_follower_uses_the_cache_only_for_a_model_that_it_accepted(joiner:
         assert (await joiner.join(later, None)).cached_base == agreed.cached_base
 
 
+@pytest.mark.slow
 async def test_successor_is_not_stopped_by_a_model_that_was_cached_meanwhile(
     joiner: Joiner,
 ) -> None:
@@ -185,6 +187,7 @@ async def test_successor_is_not_stopped_by_a_model_that_was_cached_meanwhile(
         assert (await joiner.join(run, None)).cached_base is None
 
 
+@pytest.mark.slow
 async def test_links_are_not_left_to_be_served_as_downloads(joiner: Joiner) -> None:
     config = make_run()
     await joiner.join(config, Operator(agrees=True))
