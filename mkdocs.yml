@@ -29,6 +29,7 @@ nav:
   - How-to:
       - how-to/choose.md
       - how-to/create.md
+      - how-to/large.md
       - how-to/own-trainer.md
       - how-to/join.md
       - how-to/cluster.md

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from enum import EnumMeta
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
@@ -113,7 +113,7 @@ def _show_limits(field: FieldInfo) -> str:
     if get_origin(field.annotation) is Literal:
         return ", ".join(f"`{json.dumps(value)}`" for value in get_args(field.annotation))
     if isinstance(field.annotation, EnumMeta):
-        members: Iterable[object] = field.annotation
+        members: Any = field.annotation
         return ", ".join(f"`{json.dumps(member)}`" for member in members)
     bounds = (
         (sign, getattr(constraint, name, None))

@@ -23,7 +23,7 @@ from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.training.audits.past import PastWeights
 from psyche_p2p.training.audits.replay import Replay
 from psyche_p2p.training.ipc.messages import Reexecuted, Setup, Work
-from psyche_p2p.training.state import open_training_state
+from psyche_p2p.training.state import TrainingState, open_training_state
 from psyche_p2p.wire.requests import ParameterOffer
 
 
@@ -47,6 +47,21 @@ class AuditReport:
 
     round: RoundIndex
     trainers: tuple[PeerAudit, ...]
+
+
+class _Models:
+    """Keeps the last trainer's model for the next one, since a large base takes minutes to open."""
+
+    def __init__(self) -> None:
+        self._setup: Setup | None = None
+        self._state: TrainingState | None = None
+
+    def open(self, setup: Setup) -> TrainingState:
+        if self._state is None or setup != self._setup:
+            self._state = None  # so that two models are never held at once
+            self._state = open_training_state(setup)
+            self._setup = setup
+        return self._state
 
 
 def audit_run(
@@ -114,9 +129,11 @@ def audit_run(
         quantized_dir=latest.quantized if latest.quantized.is_dir() else None,
     )
     results = []
+    models = _Models()
     with progress.track_steps(f"round {index}", len(works)) as advance:
         for work in works:
-            results.append(PeerAudit(work.update.trainer, _reexecute(setup, work, progress)))
+            result = _reexecute(setup, work, models, progress)
+            results.append(PeerAudit(work.update.trainer, result))
             advance(1)
     return AuditReport(index, tuple(results))
 
@@ -136,7 +153,7 @@ def _find_snapshot(
     )
 
 
-def _reexecute(setup: Setup, work: Work, progress: Progress) -> Reexecuted | None:
+def _reexecute(setup: Setup, work: Work, models: _Models, progress: Progress) -> Reexecuted | None:
     """Replay a round on a model like its trainer's; return None if an input is not here."""
     store = BlobStore(StoreFolders(Path(setup.store)), max_bytes=0)
     name = short_id(work.update.trainer)
@@ -146,8 +163,10 @@ def _reexecute(setup: Setup, work: Work, progress: Progress) -> Reexecuted | Non
         if header.tier < setup.tier:
             progress.on_message(f"{name} trains tier {header.tier}: audit it from such a peer")
             return None
-        theirs = replace(setup, peer=work.update.trainer, tier=header.tier, helper=header.helper)
-        state = open_training_state(theirs)
+        # Only a helper's model depends on its peer, which draws its neurons.
+        peer = setup.peer if header.helper is None else work.update.trainer
+        theirs = replace(setup, peer=peer, tier=header.tier, helper=header.helper)
+        state = replace(models.open(theirs), peer=work.update.trainer)
         return Replay(state, PastWeights(state, work)).check()
     except (ModelError, StorageError) as error:
         progress.on_message(f"{name} cannot be audited: {error}")

@@ -26,12 +26,13 @@ from psyche_p2p.common.errors import ConfigError, DataError, ModelError, Resourc
 from psyche_p2p.common.files import write_atomically
 from psyche_p2p.common.ids import BatchInterval, ParamRoot
 from psyche_p2p.common.text import round_off
-from psyche_p2p.config import MembersConfig, RunConfig
+from psyche_p2p.config import LoRAConfig, MembersConfig, RunConfig
 from psyche_p2p.config.load import apply_changes, check_run_config
 from psyche_p2p.data.load import pin_data
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.data.prepare.preparation import PREPARE_CHECKPOINT
 from psyche_p2p.data.samples import SampleSource
+from psyche_p2p.model.checkpoint.offload import load_on_base
 from psyche_p2p.model.checkpoint.peft import is_adapter
 from psyche_p2p.model.checkpoint.pretrained import (
     find_revision,
@@ -43,7 +44,8 @@ from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state, model_from_state
 from psyche_p2p.model.spec.init import initial_roots
-from psyche_p2p.model.spec.memory import BF16_BYTES, FLOAT_BYTES
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
+from psyche_p2p.model.spec.memory import FLOAT_BYTES
 from psyche_p2p.model.spec.packing import to_ids
 from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import TokenizerFiles, describe_tokenizer_files
@@ -85,6 +87,7 @@ from psyche_p2p.training.ipc.formats import require_possible_size
 from psyche_p2p.training.ipc.messages import Measured
 from psyche_p2p.training.scoring import open_scorer
 
+_CPU = torch.device("cpu")
 _MANIFEST = "manifest.txt"
 _INTERRUPTED_CONTENT = frozenset({TOKENS_FOLDER, _MANIFEST})
 """The entries that an interrupted `run create` leaves in its directory. A directory that holds
@@ -189,7 +192,8 @@ def _open_pretrained(request: Request, progress: Progress) -> Checkpoint | None:
         folder = found.merge_into(request.out.with_name(f"{request.out.name}-base"), progress)
         progress.on_message(f"the adapter is merged into its base model as {folder}")
     base = open_checkpoint(folder)
-    _require_memory(base, has_lora=request.lora_rank is not None)
+    if request.lora_rank is None:
+        _require_memory(base)
     name = "" if Path(source).expanduser().is_dir() else source
     revision = find_revision(folder) if name else ""
     pretrained = base.config.pretrained.model_copy(update={"name": name, "revision": revision})
@@ -199,24 +203,16 @@ def _open_pretrained(request: Request, progress: Progress) -> Checkpoint | None:
     return replace(base, config=base.config.model_copy(update=changes))
 
 
-def _require_memory(base: Checkpoint, *, has_lora: bool) -> None:
-    """Raise ResourceError if the host cannot hold the model, or for LoRA its first layers."""
-    available = available_bytes(torch.device("cpu"))
-    whole_need = _MODEL_COPIES * FLOAT_BYTES * count_parameters(base.config)
-    part = take_first_layers(base).config
-    head_copy = BF16_BYTES * part.vocab_size * part.hidden_size
-    part_need = FLOAT_BYTES * count_parameters(part) + head_copy
-    need = part_need if has_lora else whole_need
+def _require_memory(base: Checkpoint) -> None:
+    """Raise ResourceError if the host cannot hold a model of which all weights are trained."""
+    available = available_bytes(_CPU)
+    need = _MODEL_COPIES * FLOAT_BYTES * count_parameters(base.config)
     if need <= available:
         return
     cure = "choose a smaller model, or create the run on another machine and copy its directory"
-    if part_need <= available and supports_lora(base):
-        trainer_need = estimate_min_lora_bytes(base.config)
-        cure = (
-            f"use LoRA: --lora-rank {DEFAULT_RANK} takes {round_off(part_need / 1e9)} GB here, and "
-            f"{round_off(trainer_need / 1e9)} GB on each trainer with --quantization nf4, "
-            f"or {cure}"
-        )
+    if supports_lora(base):
+        least_gb = round_off(estimate_min_lora_bytes(base.config) / 1e9)
+        cure = f"use LoRA: with --lora-rank {DEFAULT_RANK} a trainer needs {least_gb} GB; or {cure}"
     raise ResourceError(
         f"this model takes {round_off(need / 1e9)} GB of memory here, "
         f"{round_off(available / 1e9)} are free",
@@ -280,12 +276,13 @@ def _plan(
 def _check_first_layers(base: Checkpoint, samples: SampleSource, progress: Progress) -> None:
     """Raise ModelError unless our code and transformers give a LoRA run's base the same loss.
 
-    Only the first layers are compared: trainers may quantize a model that does not fit here in
-    fp32.
+    Only the first layers are compared. They are read from their file, and so take no memory.
     """
     progress.on_step("checking the model")
     part = take_first_layers(base)
-    model = model_from_state(part.config, part.read_state())
+    config = part.config.model_copy(update={"lora": LoRAConfig(rank=1), "max_tier": 0})
+    form = BaseForm(BasePrecision.STORED, recomputes=False, resident_layers=0)
+    model, _ = load_on_base(config, initial_state(config, 0), part, form, _CPU)
     require_same_loss(model, _read_unmasked(samples, 1)[:, :_COMPARED_TOKENS])
 
 

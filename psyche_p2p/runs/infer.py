@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -27,17 +28,20 @@ from psyche_p2p.data.prepare.encoders import (
 from psyche_p2p.data.prepare.records import TEXT_FIELD, Content
 from psyche_p2p.data.samples import Samples, SampleSource, load_builtin_samples
 from psyche_p2p.model.checkpoint.base_model import (
+    can_freeze,
     find_base_of,
     find_tokenizer,
     load_merged,
-    load_quantized,
     merge_adapter,
+    read_adapters,
     write_merged,
 )
 from psyche_p2p.model.checkpoint.manifest import MANIFEST_FILE
+from psyche_p2p.model.checkpoint.offload import load_on_base
 from psyche_p2p.model.checkpoint.peft import is_adapter
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import (
+    Checkpoint,
     LoadPlan,
     LoadStrategy,
     load_model,
@@ -46,8 +50,11 @@ from psyche_p2p.model.checkpoint.reader import (
 )
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
 from psyche_p2p.model.nn.transformer import Transformer
-from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.model.spec.lora import BasePrecision, name_head
+from psyche_p2p.model.spec.memory import FLOAT_BYTES
 from psyche_p2p.model.spec.packing import to_ids
+from psyche_p2p.model.spec.placement import PLANNED_SHARE
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tokenizer_files import (
     TokenizerFiles,
     is_byte_level,
@@ -68,11 +75,21 @@ from psyche_p2p.node.storage.home import Home
 from psyche_p2p.objectives import evaluation
 from psyche_p2p.objectives.evaluation import TierLoss
 from psyche_p2p.objectives.objective import make_objective
+from psyche_p2p.runs.lora_defaults import imagine_run
 from psyche_p2p.runs.progress import SILENT, Progress
+from psyche_p2p.training.devices.memory import (
+    available_bytes,
+    choose_placement,
+    return_freed_memory,
+)
 from psyche_p2p.training.devices.select import choose_device
 
 _BUILTIN = "builtin:stdlib"
 _MAX_SAMPLE_TOKENS = 1024
+_PLANNED_TOKENS = 128
+"""The sample for which a frozen model's placement leaves room. Training on it keeps the activations
+of every layer, which take about as much as inference on a long text.
+"""
 _DEFAULT_SAMPLING = Sampling()
 OnText = Callable[[str], None]
 """Receives text as it is generated."""
@@ -86,6 +103,8 @@ class LoadedModel:
     folder: Path
     template_from: Path | None = None
     """An adapter or a model whose chat template and EOS tokens apply, if not those of `folder`."""
+    offloaded_layers: int = 0
+    """The decoder layers that did not fit the device, and that each pass reads from a file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,6 +203,9 @@ def load_checkpoint(
 ) -> LoadedModel:
     """Load a checkpoint for inference. A LoRA adapter is loaded with its base model.
 
+    A model that does not fit in float32 is held in the checkpoint's own dtype, which has the same
+    values. In any precision, the layers that do not fit the device are offloaded.
+
     Args:
         folder: The checkpoint directory.
         tier: The tier to load. Default: the largest model that the checkpoint holds.
@@ -197,20 +219,52 @@ def load_checkpoint(
 
     Raises:
         ModelError: The checkpoint is invalid or lacks the tier.
-        ResourceError: There is no such device.
+        ResourceError: There is no such device, or it lacks the memory even for offloading.
     """
     place = choose_device(device)
     is_quantized = precision is not BasePrecision.FLOAT32
     if tier and (is_quantized or is_adapter(folder)):
         raise ModelError("adapters and quantized models have no tiers", "omit --matformer-tier")
     adapter = folder if is_adapter(folder) else None
-    if is_quantized or not merges:
-        return LoadedModel(load_quantized(folder, precision, place, base), base or folder, adapter)
+    gc.collect()  # of a model that the caller has finished with
+    return_freed_memory(place)
+    stored = open_checkpoint((base or find_base_of(folder)) if adapter else folder)
+    if is_quantized:
+        return _load_frozen(folder, base, stored, precision, place)
+    if not tier and not _fits_in_float32(stored, place) and can_freeze(stored):
+        # A placement takes the stored dtype to have 16 bits, unless a run pins larger files.
+        is_float32 = stored.tensors[name_head(stored.config)].type.name == "float32"
+        own = BasePrecision.FLOAT32 if is_float32 else BasePrecision.STORED
+        return _load_frozen(folder, base, stored, own, place)
+    if not merges:
+        return _load_frozen(folder, base, stored, precision, place)
     if adapter is not None:
         return LoadedModel(load_merged(folder, base).to(place), base or folder, adapter)
-    plan = plan_load(open_checkpoint(folder), None if tier is None else Tier(tier), strategy)
+    plan = plan_load(stored, None if tier is None else Tier(tier), strategy)
     on_plan(plan)
     return LoadedModel(load_model(plan).to(place), folder)
+
+
+def _fits_in_float32(stored: Checkpoint, device: torch.device) -> bool:
+    """Return whether the device holds a whole model, and so does the host, which builds it."""
+    free_bytes = min(available_bytes(device), available_bytes(torch.device("cpu")))
+    return FLOAT_BYTES * count_parameters(stored.config) <= PLANNED_SHARE * free_bytes
+
+
+def _load_frozen(
+    folder: Path,
+    base: Path | None,
+    stored: Checkpoint,
+    precision: BasePrecision,
+    device: torch.device,
+) -> LoadedModel:
+    """Load a model as a LoRA trainer holds its base: one tensor at a time, and offloaded to fit."""
+    config, adapters = read_adapters(folder, stored)
+    form = choose_placement(imagine_run(config, _PLANNED_TOKENS), device, precision).form
+    form = form._replace(recomputes=False, saves_on_host=False)  # there is no backward pass
+    model, _ = load_on_base(config, adapters, stored, form, device)
+    adapter = folder if is_adapter(folder) else None
+    return LoadedModel(model, base or folder, adapter, form.count_offloaded_layers(config))
 
 
 def evaluate(

@@ -11,6 +11,7 @@ from psyche_p2p.config import (
     ModelConfig,
     OptimizerConfig,
     Quantization,
+    RoundsConfig,
     RunConfig,
     RunSection,
 )
@@ -19,13 +20,14 @@ from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.hf_config import read_values
 from psyche_p2p.model.spec.hf_names import has_other_names
-from psyche_p2p.model.spec.memory import CPU, Device
-from psyche_p2p.model.spec.placement import estimate_least_bytes, plan_placement
+from psyche_p2p.model.spec.memory import CPU
+from psyche_p2p.model.spec.placement import estimate_least_bytes
 from psyche_p2p.runs.defaults import LORA_OPTIMIZER
+from psyche_p2p.runs.fit import fit_card
 
 DEFAULT_RANK = 8
 _TYPICAL_SEQUENCE_LENGTH = 1024
-_COMMON_CARD_BYTES = 12_000_000_000
+_COMMON_CARD_GB = 12
 """The memory of the card on which a run's base model stays resident by default, if it can."""
 
 
@@ -59,21 +61,23 @@ def with_quantization(config: RunConfig, quantization: Quantization) -> RunConfi
 
 def choose_quantization(config: RunConfig) -> Quantization:
     """Return NF4 if the checkpoint's own values would not stay resident on a card of 12 GB."""
-    unquantized = with_quantization(config, Quantization.NONE)
-    card = Device("cuda", is_bfloat16=True)
-    placement = plan_placement(unquantized, card, _COMMON_CARD_BYTES, host_bytes=0)
-    # Offloaded embeddings cost no time, so only the layers count.
-    layers = None if placement is None else placement.form.resident_layers
-    is_resident = placement is not None and layers in (None, config.model.num_layers)
+    card = fit_card(with_quantization(config, Quantization.NONE), _COMMON_CARD_GB)
+    is_resident = card is not None and not card.offloaded_layers
     return Quantization.NONE if is_resident else Quantization.NF4
+
+
+def imagine_run(model: ModelConfig, sequence_length: int) -> RunConfig:
+    """Return a run of a LoRA model with rounds of one sample, to plan memory outside a real run."""
+    return RunConfig(
+        run=RunSection(name="run", total_tokens=1),
+        model=model,
+        rounds=RoundsConfig(global_batch_size=1),
+        data=DataConfig(sequence_length=min(sequence_length, model.max_seq_len)),
+        optimizer=OptimizerConfig(name=LORA_OPTIMIZER),
+    )
 
 
 def estimate_min_lora_bytes(model: ModelConfig) -> int:
     """Estimate a LoRA trainer's minimum memory for a model, before a run is configured."""
-    config = RunConfig(
-        run=RunSection(name="run", total_tokens=1),
-        model=model.model_copy(update={"lora": LoRAConfig(rank=DEFAULT_RANK)}),
-        data=DataConfig(sequence_length=min(_TYPICAL_SEQUENCE_LENGTH, model.max_seq_len)),
-        optimizer=OptimizerConfig(name=LORA_OPTIMIZER),
-    )
-    return estimate_least_bytes(config, CPU)
+    adapted = model.model_copy(update={"lora": LoRAConfig(rank=DEFAULT_RANK)})
+    return estimate_least_bytes(imagine_run(adapted, _TYPICAL_SEQUENCE_LENGTH), CPU)

@@ -22,7 +22,6 @@ from psyche_p2p.common.errors import ConfigError, ResourceError
 from psyche_p2p.common.ids import BatchInterval, EpochIndex, RoundIndex
 from psyche_p2p.common.text import make_printable
 from psyche_p2p.config import ModelConfig, RunConfig
-from psyche_p2p.config.families import resolve_pretrained
 from psyche_p2p.config.schema import MAX_BLOB_BYTES
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.crypto.identity import Identity
@@ -34,15 +33,17 @@ from psyche_p2p.model.nn.hf_decoder import import_transformers
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.precision import best_precision
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
-from psyche_p2p.model.spec.lora import BaseForm, is_experts, is_token_table, without_adapter
+from psyche_p2p.model.spec.lora import BaseForm, without_adapter
 from psyche_p2p.model.spec.memory import limit_cpu_micro_batch
-from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
+from psyche_p2p.model.spec.placement import Placement
+from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 from psyche_p2p.node.jobs.checkpoints import count_eval_samples
 from psyche_p2p.objectives.evaluation import evaluate
 from psyche_p2p.objectives.objective import make_objective
 from psyche_p2p.optim.working import WorkingCopy
+from psyche_p2p.runs.fit import count_multiplied
 from psyche_p2p.runs.progress import Progress
 from psyche_p2p.training.batches import ASSUMED_SAMPLING
 from psyche_p2p.training.devices.memory import (
@@ -62,7 +63,7 @@ from psyche_p2p.wire import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound
 
 _MAX_PARAMETERS = 200_000_000
-"""The size, in weights as `_count_multiplied` counts them, above which a model is measured only
+"""The size, in weights as `count_multiplied` counts them, above which a model is measured only
 on its first layers. The times are then scaled up.
 """
 _LONGEST_EVALUATION_S = 30.0
@@ -156,14 +157,16 @@ def measure_model(
     """
     device = choose_device("auto")
     part = _shorten(config, _count_measured_layers(config, device))
+    placement = _place_base(config, part, device)
     with _default_threads(), TemporaryDirectory(prefix="psyche-measure-") as scratch:
-        open_state = partial(_open_state, samples, base, device, Path(scratch), scorer)
+        open_state = partial(_open_state, samples, base, device, Path(scratch), scorer, placement)
         sampling_s = None
         # A model cut to its first layers writes nonsense, so the rewards are tried on the whole
         # model.
         if scorer is not None and part != config:
             progress.on_step("trying the rewards")
             try:
+                _require_resident(config, device)
                 sampling_s = _try_rewards(open_state(config), progress)
             except ResourceError as error:
                 progress.on_message(f"the rewards were not tried: {error.cause}")
@@ -233,7 +236,8 @@ def measure_loss(
     device = choose_device("auto")
     untiered = config.model.model_copy(update={"max_tier": 0})
     with _default_threads():
-        model = _load_model(config.model_copy(update={"model": untiered}), base, device)
+        placement = _place_base(config, config, device)
+        model = _load_model(config.model_copy(update={"model": untiered}), base, device, placement)
         tokens_bt = torch.as_tensor(samples.heldout_samples(0, count)).to(device)
         batches = torch.split(tokens_bt, limit_cpu_micro_batch(config, UNIVERSAL, count))
         losses = evaluate(model, batches, best_precision(model), (), make_objective(config))
@@ -271,7 +275,7 @@ def _measure(state: TrainingState, whole: ModelConfig, load_s: float, scratch: P
         save_s=save_s,
         is_whole=part == whole,
     )
-    computed = _count_multiplied(whole) / _count_multiplied(part)
+    computed = count_multiplied(whole) / count_multiplied(part)
     return measured.scale(computed, count_parameters(whole) / count_parameters(part))
 
 
@@ -335,9 +339,10 @@ def _count_measured_layers(config: RunConfig, device: torch.device) -> int:
 
     def is_too_large(layers: int) -> bool:
         part = _shorten(config, layers)
-        is_slow = _count_multiplied(part.model) > _MAX_PARAMETERS
-        # A model that would need activation recomputation counts as not fitting in memory.
-        lacks_memory = choose_recomputation(part, UNIVERSAL, device)
+        is_slow = count_multiplied(part.model) > _MAX_PARAMETERS
+        # A model that would need activation recomputation counts as not fitting in memory. A LoRA
+        # base has a placement instead.
+        lacks_memory = not part.model.lora.rank and choose_recomputation(part, UNIVERSAL, device)
         return lacks_memory or (is_slow and layers > 2)
 
     depths = range(1, config.model.num_layers + 1)
@@ -345,14 +350,28 @@ def _count_measured_layers(config: RunConfig, device: torch.device) -> int:
     return max(1, bisect_right(depths, x=False, key=is_too_large))
 
 
-def _count_multiplied(model: ModelConfig) -> int:
-    """Count the weights that a token is multiplied by: no embedding, and only the experts used."""
-    shapes = parameter_shapes(without_adapter(model))
-    count = sum(math.prod(shapes[name]) for name in shapes if not is_token_table(name))
-    for name in filter(is_experts, shapes):
-        chosen = resolve_pretrained(model.pretrained.config)["num_experts_per_tok"]
-        count -= (shapes[name][0] - chosen) * math.prod(shapes[name][1:])
-    return count + model.vocab_size * model.hidden_size  # the LM head, tied or not
+def _place_base(config: RunConfig, part: RunConfig, device: torch.device) -> Placement | None:
+    """Return how this machine's peer would hold a LoRA base, scaled to its first layers.
+
+    By themselves those would be resident, and seem faster than an offloaded model is.
+    """
+    if not config.model.lora.rank:
+        return None
+    try:
+        form, micro_batch = choose_placement(config, device)
+    except ResourceError:  # the run is for other machines
+        return choose_placement(part, device)
+    if form.resident_layers is not None:
+        share = form.resident_layers / config.model.num_layers
+        form = form._replace(resident_layers=round(share * part.model.num_layers))
+    return Placement(form, micro_batch)
+
+
+def _require_resident(config: RunConfig, device: torch.device) -> None:
+    """Raise ResourceError if sampling would read a LoRA base from its file for every token."""
+    model = config.model
+    if model.lora.rank and choose_placement(config, device).form.count_offloaded_layers(model):
+        raise ResourceError("the model does not fit this device", "use one with more memory")
 
 
 def _open_state(
@@ -361,17 +380,22 @@ def _open_state(
     device: torch.device,
     scratch: Path,
     scorer: Scorer | None,
+    placement: Placement | None,
     config: RunConfig,
 ) -> TrainingState:
-    model = _load_model(config, base, device)
-    batch = config.rounds.global_batch_size
+    model = _load_model(config, base, device, placement)
+    if placement is None:
+        batch = config.rounds.global_batch_size
+        micro_batch = largest_micro_batch(config, UNIVERSAL, device, batch)
+    else:
+        micro_batch = placement.micro_batch
     return TrainingState(
         config=config,
         options=TrainingOptions(),
         peer=Identity.generate().peer_id,
         tier=UNIVERSAL,
         devices=(device,),
-        micro_batch=largest_micro_batch(config, UNIVERSAL, device, batch),
+        micro_batch=micro_batch,
         model=model,
         working=WorkingCopy(dict(model.named_parameters()), config.optimizer.max_grad_norm),
         replica=make_replica(config, UNIVERSAL, model),
@@ -383,14 +407,16 @@ def _open_state(
     )
 
 
-def _load_model(config: RunConfig, base: Checkpoint | None, device: torch.device) -> Transformer:
+def _load_model(
+    config: RunConfig, base: Checkpoint | None, device: torch.device, placement: Placement | None
+) -> Transformer:
     model = config.model
     seed = config.run.seed
     part = None if base is None else take_first_layers(base, model.num_layers)
-    if not model.lora.rank:
+    if placement is None:
         state = initial_state(model, seed) if part is None else part.read_state()
         return model_from_state(model, state).to(device)
-    form = choose_placement(config, device).form
+    form = placement.form
     adapters = initial_state(model, seed)
     if part is not None:
         return load_on_base(model, adapters, part, form, device)[0]

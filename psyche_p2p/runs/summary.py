@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -21,7 +21,8 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.footprint import estimate_peer_bytes
 from psyche_p2p.node.storage.capacity import choose_store_bytes, estimate_written_bytes
 from psyche_p2p.runs.defaults import LORA_OPTIMIZER
-from psyche_p2p.runs.lora_defaults import DEFAULT_RANK
+from psyche_p2p.runs.fit import BaseFit, fit_base
+from psyche_p2p.runs.lora_defaults import DEFAULT_RANK, choose_quantization, with_quantization
 from psyche_p2p.runs.measure import InitialLoss, Measurement
 from psyche_p2p.runs.plan import Planner, count_rounds
 from psyche_p2p.runs.speedup import Prediction
@@ -60,6 +61,8 @@ class RunEstimates:
     """The speedup of the chosen machines."""
     measured: Measurement
     """The times on this machine from which the estimates follow."""
+    bases: tuple[BaseFit, ...]
+    """For a LoRA run: the GPUs that can train it in each quantization, the run's own first."""
     lines: tuple[str, ...]
     """The estimates as lines of text for the user."""
 
@@ -68,6 +71,7 @@ def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -
     """Describe a run that `planner` has planned."""
     duration_s = planner.estimate_duration_s(config)
     predicted = planner.predict(config)
+    bases = _fit_bases(config)
     rows = [
         *_describe_plan(config, planner.samples, before),
         ("time", _describe_time(config, planner.measured, duration_s)),
@@ -76,6 +80,7 @@ def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -
         *_describe_memory(config),
         ("disk", _describe_disk(config)),
         *_describe_wear(config, predicted),
+        *_describe_bases(config, bases),
     ]
     lines = tuple(_format_row(label, text) for label, text in rows)
     return RunEstimates(
@@ -84,6 +89,7 @@ def summarize(config: RunConfig, planner: Planner, before: InitialLoss | None) -
         _round_up(estimate_peer_bytes(config, UNIVERSAL)),
         predicted,
         planner.measured,
+        bases,
         lines,
     )
 
@@ -194,7 +200,9 @@ def _describe_memory(config: RunConfig) -> Iterator[tuple[str, str]]:
         if need < _WORTHWHILE * usual:
             yield "", f"{_show_gb(need)} GB with {how}"
     if _could_use_lora(config.model):
-        need = estimate_peer_bytes(_with_rank(config, DEFAULT_RANK), UNIVERSAL)
+        adapted = _with_rank(config, DEFAULT_RANK)
+        adapted = with_quantization(adapted, choose_quantization(adapted))
+        need = estimate_peer_bytes(adapted, UNIVERSAL)
         yield "", f"{_show_gb(need)} GB with run create --lora-rank {DEFAULT_RANK}"
 
 
@@ -248,3 +256,51 @@ def _describe_wear(config: RunConfig, predicted: Prediction) -> Iterator[tuple[s
             "",
             f"{rate} ({round_off(total_bytes / 1e9)} GB in all); less with a larger --batch-size",
         )
+
+
+def _fit_bases(config: RunConfig) -> tuple[BaseFit, ...]:
+    if not config.model.lora.rank:
+        return ()
+    own = config.model.lora.quantization
+    others = (quantization for quantization in Quantization if quantization is not own)
+    return tuple(fit_base(with_quantization(config, each)) for each in (own, *others))
+
+
+def _describe_bases(config: RunConfig, bases: Sequence[BaseFit]) -> Iterator[tuple[str, str]]:
+    for base in bases:
+        is_own = base.quantization is config.model.lora.quantization
+        option = f"--quantization {base.quantization.value}"
+        label = "GPUs" if is_own else ""
+        head = f"computed for {option}, as in this run" if is_own else f"with {option}"
+        download = f"{round_off(base.download_bytes / 1e9)} GB to download"
+        yield (
+            label,
+            f"{head}: the base is {download}, {round_off(base.disk_bytes / 1e9)} GB on disk",
+        )
+        for line in _describe_cards(base, samples_rollouts=bool(config.objective.rewards)):
+            yield "", f"  {line}"
+
+
+def _describe_cards(base: BaseFit, *, samples_rollouts: bool) -> Iterator[str]:
+    """Describe the least card that can join, and the least one that needs no offloading."""
+    if not base.cards:
+        yield "no card can join; lower --sequence-length"
+        return
+    least = base.cards[0]
+    largest = base.cards[-1]
+    if least.offloaded_layers:
+        ram = _show_ram(base.least_ram_bytes)
+        joins = f"a card of {least.card_gb} GB and {ram} can join by offloading"
+        if samples_rollouts:
+            yield f"{joins}, but too slowly for GRPO: it reads the base for each token"
+        else:
+            on_slow_card, on_fast_card = least.slowdown
+            slowdown = f"{on_slow_card:g} to {on_fast_card:g} times the time"
+            yield f"{joins}; with {_show_ram(least.ram_bytes)}, that takes {slowdown}"
+    if not largest.offloaded_layers:
+        ram = _show_ram(largest.ram_bytes)
+        yield f"a card of {largest.card_gb} GB and {ram} need no offloading"
+
+
+def _show_ram(size_bytes: int) -> str:
+    return f"{math.ceil(size_bytes / 1e9)} GB of RAM"

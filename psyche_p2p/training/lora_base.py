@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,19 +13,22 @@ from torch import Tensor
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.files import FileStamp
 from psyche_p2p.common.log import get_logger
-from psyche_p2p.config import ModelConfig, RunConfig
+from psyche_p2p.config import ModelConfig, Quantization, RunConfig
 from psyche_p2p.model.checkpoint.base_model import locate_base, open_base
 from psyche_p2p.model.checkpoint.offload import load_on_base
 from psyche_p2p.model.checkpoint.peft import write_adapter
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.nn.transformer import Transformer, initial_state
 from psyche_p2p.model.spec.lora import BaseForm, without_adapter
+from psyche_p2p.model.spec.placement import plan_placement
 from psyche_p2p.model.spec.schema import describe_schema_difference, model_schema
+from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.model.spec.tokenizer_files import read_tokenizer_files
 from psyche_p2p.training.base_files import download_base, fetch_base, write_file_index
-from psyche_p2p.training.devices.memory import choose_placement, return_freed_memory
+from psyche_p2p.training.devices.memory import choose_placement, plan_for, return_freed_memory
 from psyche_p2p.training.ipc.messages import Setup
 
+_LARGEST_DEVICE_GB = 4096
 _log = get_logger(__name__)
 
 
@@ -48,9 +52,30 @@ def open_frozen_base(config: RunConfig, setup: Setup, device: torch.device) -> F
         ModelError: The model is unavailable, or is not the declared one.
     """
     form, micro_batch = choose_placement(config, device)
+    if config.objective.rewards and form.count_offloaded_layers(config.model):
+        _warn_of_slow_sampling(config, device)  # before the download, which may then be spared
     base = _find_base(config.model, setup)
     _require_declared_model(config.model, base)
     return FrozenBase(base, form, micro_batch, setup.quantized_dir)
+
+
+def _warn_of_slow_sampling(config: RunConfig, device: torch.device) -> None:
+    kind = plan_for(config, UNIVERSAL, device)
+
+    def is_resident(free_gb: int) -> bool:
+        placement = plan_placement(config, kind, free_gb * 10**9, host_bytes=0)
+        return placement is not None and not placement.form.count_offloaded_layers(config.model)
+
+    # The keys run from False to True, so the bisection finds the least size that holds the model.
+    need_gb = bisect_left(range(_LARGEST_DEVICE_GB), x=True, key=is_resident)
+    remedy = f"use a device with {need_gb} GB free"
+    if config.model.lora.quantization is Quantization.NONE:
+        remedy += ", or ask the run's owner for: psyche-peer run continue --quantization nf4"
+    _log.warning(
+        "the base model does not fit this device, so GRPO reads it from a file for each token, and "
+        "samples very slowly",
+        remedy=remedy,
+    )
 
 
 def _require_declared_model(model: ModelConfig, base: Checkpoint) -> None:

@@ -202,7 +202,7 @@ class TrainingState(ReplicaState):
         """Count the layers of a LoRA base that are read from a file; None without offloading."""
         if self.base is None or self.base.form.resident_layers is None:
             return None
-        return self.config.model.num_layers - self.base.form.resident_layers
+        return self.base.form.count_offloaded_layers(self.config.model)
 
     def read_tokenizer_files(self) -> TokenizerFiles:
         """Return the model's tokenizer files, which a LoRA run has in its base model."""

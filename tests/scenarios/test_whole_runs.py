@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -20,6 +21,8 @@ from psyche_p2p.common import events
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
+from psyche_p2p.runs import audit
+from psyche_p2p.training.state import open_training_state
 from tests.support.model.pretrained_models import make_pretrained_run
 
 _ROUNDS = 8
@@ -106,6 +109,10 @@ def test_lora_on_a_quantized_base_that_one_peer_has_cached(
     assert (cached.base / "model.safetensors").samefile(snapshot / "model.safetensors")
     assert (cached.newest / "tokenizer.json").exists()
     assert not (cached.newest / "vocab.json").exists()
+    with patch.object(audit, "open_training_state", wraps=open_training_state) as opened:
+        report = audit.audit_run(trainers[0].options.home, round_index=2, **files)
+    assert [each.verdict for each in report.trainers] == ["pass"] * 3
+    assert opened.call_count == 1, "the base is opened once for all trainers"
 
 
 def test_joiner_ends_with_a_pretrained_model_that_transformers_loads(world: World) -> None:

@@ -45,10 +45,13 @@ _model_options = with_options(
     ),
     click.option(
         "--base-precision",
-        type=click.Choice([precision.value for precision in BasePrecision]),
+        type=click.Choice(
+            [each.value for each in BasePrecision if each is not BasePrecision.STORED]
+        ),
         default="float32",
         show_default=True,
-        help="The precision in which the weights are held; int8 and nf4 are quantized.",
+        help="The precision in which the weights are held; float32 keeps their values, and "
+        "int8 and nf4 are quantized. Layers that do not fit the device are read from a file.",
     ),
     click.option(
         "--matformer-tier",
@@ -329,12 +332,21 @@ def _load(found: infer.FoundModel, args: dict[str, Any]) -> infer.LoadedModel:
             on_plan=plans.append,
             merges=not args.get("has_reference"),
         )
+    if loaded.offloaded_layers:
+        click.echo(_describe_offloading(loaded, args["base_precision"]), err=True)
     for plan in plans:
         if args["tier"] is not None or plan.checkpoint.is_sliced:
             click.echo(summarize_load(plan, in_box=sys.stderr.isatty()), err=True)
     if found.template_from is not None:
         return replace(loaded, template_from=found.template_from)
     return loaded
+
+
+def _describe_offloading(loaded: infer.LoadedModel, precision: str) -> str:
+    layers = f"{loaded.offloaded_layers} of {loaded.model.config.num_layers} layers"
+    line = f"{layers} do not fit the device, and are read from a file, which slows generation"
+    is_smallest = precision == BasePrecision.NF4.value
+    return line if is_smallest else f"{line}; more fit with --base-precision nf4"
 
 
 def summarize_load(plan: LoadPlan, *, in_box: bool) -> str:

@@ -281,6 +281,8 @@ def _describe_run(run: CreatedRun) -> dict[str, object]:
         "duration_s": round(run.summary.duration_s, 1),
         "prediction": asdict(run.summary.prediction),
         "memory_bytes": run.summary.memory_bytes,
+        "quantization": config.model.lora.quantization.value,
+        "bases": [asdict(base) for base in run.summary.bases],
         "initial_loss": run.summary.initial_loss,
     }
 

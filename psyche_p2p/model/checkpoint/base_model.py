@@ -20,10 +20,8 @@ from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
 from psyche_p2p.model.checkpoint.safetensors import find_tensors
 from psyche_p2p.model.checkpoint.writer import ReadTensor, WriteOptions, stream_checkpoint
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE, check_config, read_values
-from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import Transformer, initial_state, model_from_state
 from psyche_p2p.model.spec.hf_names import has_other_names
-from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tokenizer_files import (
     TOKENIZER_FILE,
@@ -148,20 +146,23 @@ def load_merged(folder: Path, base_folder: Path | None = None) -> Transformer:
     return model_from_state(config, state, base.held_tier)
 
 
-def load_quantized(
-    folder: Path, precision: BasePrecision, device: torch.device, base_folder: Path | None = None
-) -> Transformer:
-    """Load a model, or an adapter on its base model, quantizing one tensor at a time."""
-    base = open_checkpoint((base_folder or find_base_of(folder)) if is_adapter(folder) else folder)
-    if base.is_sliced or base.suffix_gate or has_other_names(read_values(base.folder)):
+def can_freeze(base: Checkpoint) -> bool:
+    """Return whether a model can be quantized and offloaded: it is whole, and Llama-style."""
+    return not (base.is_sliced or base.suffix_gate or has_other_names(read_values(base.folder)))
+
+
+def read_adapters(folder: Path, base: Checkpoint) -> tuple[ModelConfig, dict[str, Tensor]]:
+    """Return the LoRA model and adapters with which `base` computes like the model in `folder`.
+
+    `folder` holds an adapter, or else `base` itself.
+    """
+    if not can_freeze(base):
         cause = f"{str(base.folder)!r} cannot be quantized: it is not a whole Llama-style model"
         raise ModelError(cause, "omit --base-precision")
-    # Only an adapted model has a quantized base, so a plain one gets the smallest adapter.
+    # Only an adapted model has a frozen base, so a plain one gets the smallest adapter.
     lora, stored = read_lora(folder) if is_adapter(folder) else (LoRAConfig(rank=1), {})
     config = base.config.model_copy(update={"lora": lora, "max_tier": 0})
-    adapters = initial_state(config, 0) | stored  # an initial adapter changes nothing
-    form = BaseForm(precision, recomputes=False)
-    return adapted_model(config, adapters, base.read_tensor, form, device)
+    return config, initial_state(config, 0) | stored  # an initial adapter changes nothing
 
 
 def find_tokenizer(folder: Path) -> Path | None:

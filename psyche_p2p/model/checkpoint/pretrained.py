@@ -29,6 +29,7 @@ from psyche_p2p.config.families import describe_pretrained, keep_first_layers, p
 from psyche_p2p.model.checkpoint.reader import Checkpoint
 from psyche_p2p.model.checkpoint.safetensors import INDEX_FILE
 from psyche_p2p.model.nn.feed_forward import FeedForward
+from psyche_p2p.model.nn.generation import as_causal_lm
 from psyche_p2p.model.nn.hf_config import CONFIG_FILE
 from psyche_p2p.model.nn.hf_decoder import build_hf_model, read_hf_config
 from psyche_p2p.model.nn.loss import split_tokens
@@ -147,11 +148,8 @@ def require_same_loss(model: Transformer, tokens_bt: Tensor) -> None:
     """Raise a ModelError unless our training loss equals the model's loss in transformers."""
     if not model.config.pretrained.config:
         return  # trained from scratch
-    reference = build_hf_model(model.config, model.config.intermediate_size, has_head=True)
-    values = read_hf_config(model.config)
-    state = with_hf_names(dict(model.named_parameters()), values)
-    reference.load_state_dict(state, strict=False, assign=True)
-    reference.tie_weights()
+    # A frozen base may be too large to copy, so transformers gets our modules around its weights.
+    reference = as_causal_lm(model) if model.config.lora.rank else _give_to_transformers(model)
     inputs_bt, targets_bt = split_tokens(tokens_bt)
     logits_btv = reference(input_ids=inputs_bt, use_cache=False).logits
     expected = F.cross_entropy(logits_btv.flatten(0, 1), targets_bt.flatten()).item()
@@ -162,6 +160,15 @@ def require_same_loss(model: Transformer, tokens_bt: Tensor) -> None:
             f"this model's loss is {expected:.4f} in transformers and would be {actual:.4f} here",
             "use a model whose logits are its last hidden states times its output layer",
         )
+
+
+def _give_to_transformers(model: Transformer) -> Any:
+    """Return the model of transformers, with all its own modules, on this model's parameters."""
+    reference = build_hf_model(model.config, model.config.intermediate_size, has_head=True)
+    state = with_hf_names(dict(model.named_parameters()), read_hf_config(model.config))
+    reference.load_state_dict(state, strict=False, assign=True)
+    reference.tie_weights()
+    return reference
 
 
 @torch.no_grad()

@@ -53,7 +53,7 @@ def generate_tokens(
         ModelError: The prompt is empty, or has a token outside the vocabulary.
     """
     _require_tokens(model, prompt)
-    causal_lm = _as_causal_lm(model)
+    causal_lm = as_causal_lm(model)
     window = model.config.max_seq_len
     settings: dict[str, Any] = {"eos_token_id": sorted(eos_ids) or None, "pad_token_id": 0}
     if sampling.temperature:
@@ -118,7 +118,8 @@ class _BoundFfn(nn.Module):
         return self.ffn(x_btd, self._view)
 
 
-def _as_causal_lm(model: Transformer) -> Any:
+def as_causal_lm(model: Transformer) -> Any:
+    """Return a transformers model that shares this one's decoder and LM head."""
     causal_lm = share_modules(model)
     head = causal_lm.get_output_embeddings()
     weight_vd = model.output_weight

@@ -51,6 +51,10 @@ class BaseForm(NamedTuple):
     def offloads(self) -> bool:
         return self.resident_layers is not None
 
+    def count_offloaded_layers(self, model: ModelConfig) -> int:
+        """Count the decoder layers that each pass reads. Offloaded embeddings cost no time."""
+        return 0 if self.resident_layers is None else model.num_layers - self.resident_layers
+
     def is_offloaded(self, model: ModelConfig, name: str) -> bool:
         """Return True if a matrix of a decoder layer, or a token table, is offloaded."""
         if self.resident_layers is None:

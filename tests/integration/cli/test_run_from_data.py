@@ -160,8 +160,11 @@ def test_pretrained_model_has_tiers_and_sorted_neurons_only_on_request(
 
 def test_lora_has_the_defaults_of_peft_with_adamw(tmp_path: Path, model: Path) -> None:
     chats = write_chats(tmp_path / "chats.jsonl", [CHAT] * 80)
-    result = create(model, chats, tmp_path / "run", "--lora-rank", "4")
+    result = create(model, chats, tmp_path / "run", "--lora-rank", "4", "--json")
     assert result.exit_code == 0, result.output + repr(result.exception)
+    bases = json.loads(result.stdout)["bases"]
+    assert [base["quantization"] for base in bases] == ["none", "nf4"]
+    assert 0 < bases[0]["download_bytes"] == bases[0]["disk_bytes"] < bases[1]["disk_bytes"]
     config = load_run_config(tmp_path / "run" / "run.toml")
     assert (config.optimizer.name, config.schedule.learning_rate) == ("adamw", 1e-3)
     assert config.model.lora.alpha == 8
@@ -356,7 +359,7 @@ def test_lora_run_of_a_large_model_reads_only_its_first_layers(
     monkeypatch.setattr(run_create, "available_bytes", lambda _: 500_000)
     monkeypatch.setattr(measure, "_MAX_PARAMETERS", 0)
     whole = create(deep, tmp_path / "a.txt", tmp_path / "whole")
-    assert "use LoRA: --lora-rank 8 takes 0.0001" in str(whole.exception)
+    assert "use LoRA: with --lora-rank 8 a trainer needs 0.5" in str(whole.exception)
     assert not read
     result = create(deep, tmp_path / "a.txt", tmp_path / "run", "--lora-rank", "8")
     assert result.exit_code == 0, result.output + repr(result.exception)

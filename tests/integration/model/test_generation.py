@@ -12,13 +12,14 @@ import torch.nn.functional as F
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.ids import Tier
 from psyche_p2p.config import LoRAConfig
-from psyche_p2p.model.checkpoint.base_model import load_merged, load_quantized
+from psyche_p2p.model.checkpoint.base_model import load_merged
 from psyche_p2p.model.checkpoint.peft import write_adapter
 from psyche_p2p.model.checkpoint.reader import load_model, open_checkpoint, plan_load
 from psyche_p2p.model.nn.feed_forward import SuffixGate
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
 from psyche_p2p.model.nn.transformer import Transformer, initial_model, initial_state
 from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.runs.infer import load_checkpoint
 from tests.support.model.configs import tiny_config
 from tests.support.model.pretrained_models import (
     FAMILIES,
@@ -26,7 +27,8 @@ from tests.support.model.pretrained_models import (
     make_pretrained_model,
 )
 
-GREEDY, PROMPT, CPU = Sampling(temperature=0), [4, 5, 6], torch.device("cpu")
+GREEDY = Sampling(temperature=0)
+PROMPT = [4, 5, 6]
 
 
 def make_model(tier: int = 0, **changes: Any) -> Transformer:
@@ -68,6 +70,10 @@ def test_pretrained_family_generates_as_its_forward_pass(tmp_path: Path, family:
     assert_follows_logits(model)
 
 
+def load_in(folder: Path, precision: BasePrecision) -> Transformer:
+    return load_checkpoint(folder, precision=precision).model
+
+
 def test_quantized_base_keeps_its_adapter(tmp_path: Path) -> None:
     base, adapter = tmp_path / "base", tmp_path / "adapter"
     make_pretrained_model("qwen2").save_pretrained(base)
@@ -76,11 +82,11 @@ def test_quantized_base_keeps_its_adapter(tmp_path: Path) -> None:
     write_adapter(adapter, config, state, "the base is beside it", {})
     exact = compute_logits(load_merged(adapter), PROMPT)
     with_adapter, without = (
-        (compute_logits(load_quantized(folder, BasePrecision.INT8, CPU), PROMPT) - exact).norm()
+        (compute_logits(load_in(folder, BasePrecision.INT8), PROMPT) - exact).norm()
         for folder in (adapter, base)
     )
     assert 0 < with_adapter < without / 10
-    assert_follows_logits(load_quantized(adapter, BasePrecision.NF4, CPU))
+    assert_follows_logits(load_in(adapter, BasePrecision.NF4))
 
 
 def test_each_token_is_one_step_of_the_kv_cache() -> None:

@@ -28,8 +28,9 @@ from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn import loss
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
 from psyche_p2p.model.nn.precision import Precision, is_bfloat16_fast
-from psyche_p2p.model.spec.lora import BasePrecision
+from psyche_p2p.model.spec.lora import BaseForm, BasePrecision
 from psyche_p2p.model.spec.memory import estimate_table_step_bytes
+from psyche_p2p.model.spec.placement import Placement
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.muon import muon_step_
 from psyche_p2p.runs import infer
@@ -335,6 +336,16 @@ def generate_from_a_checkpoint(stage: Stage) -> None:
         ).model
         assert model.output_weight.device.type == stage.kind
         assert len(generate_tokens(model, [3, 4, 5], Sampling(top_k=5, top_p=0.9), 3)) == 3
+    offloading = Placement(BaseForm(BasePrecision.NF4, recomputes=True, resident_layers=1), 1)
+    load = partial(infer.load_checkpoint, stage.folder / "model", device="auto")
+    resident = load(precision=BasePrecision.NF4)
+    with patch.object(infer, "choose_placement", return_value=offloading):
+        offloaded = load(precision=BasePrecision.NF4)
+    assert offloaded.offloaded_layers
+    first, second = (
+        generate_tokens(each.model, [3, 4, 5], Sampling(0), 3) for each in (resident, offloaded)
+    )
+    assert first == second
 
 
 def pass_the_doctor(stage: Stage) -> None:
