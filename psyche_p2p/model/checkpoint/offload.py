@@ -27,9 +27,10 @@ import torch
 from blake3 import blake3
 from torch import Tensor
 
-from psyche_p2p.common.errors import DiskFull
+from psyche_p2p.common.errors import DiskFull, ModelError
 from psyche_p2p.common.files import (
     FileStamp,
+    has_changed,
     make_folder,
     map_file,
     stamp_file,
@@ -89,7 +90,7 @@ def load_on_base(
 
     Raises:
         DiskFull: There is no room for the quantized file; nothing was written.
-        ModelError: A tensor is not finite.
+        ModelError: A tensor is not finite, or a file of the base changed while it was quantized.
     """
     shapes = parameter_shapes(without_adapter(config))
     matrices = {name: shape for name, shape in shapes.items() if is_frozen_matrix(name, shape)}
@@ -214,6 +215,11 @@ class _QuantizedFile:
                         written_bytes += len(part)
                         yield part
                 progress.done = written_bytes // _MB
+        # The checksum vouches for the pinned values at every later start, so it is earned only if
+        # the files that were read are still those that were hashed.
+        for stamp in filter(has_changed, base.stamps):
+            cause = f"the base model's file {stamp.path!r} was changed while it was quantized"
+            raise ModelError(cause, "start again, which checks the model anew")
         yield hasher.digest()
 
     def _read_weights(self, base: Checkpoint) -> Iterator[Tensor]:

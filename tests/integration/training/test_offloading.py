@@ -144,6 +144,21 @@ def test_quantized_file_of_another_base_is_not_used(stage: Stage) -> None:
     assert len(contents) == 2
 
 
+def test_a_base_that_changes_while_it_is_quantized_leaves_no_file(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run = make_run(stage, "llama", Quantization.NF4)
+
+    def touch_and_quantize(*arguments: Any) -> quantized.Matrix:
+        os.utime(stage.folder / "model" / "model.safetensors", ns=(0, 0))
+        return quantized.quantize(*arguments)
+
+    monkeypatch.setattr(offload, "quantize", touch_and_quantize)
+    with pytest.raises(ModelError, match="was changed while it was quantized"):
+        Peer(stage, run, device="cpu", quantized_dir=stage.folder / "quantized")
+    assert not list((stage.folder / "quantized").iterdir())
+
+
 def test_too_little_disk_is_said_before_quantizing(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
