@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from psyche_p2p.common.errors import ModelError
 from psyche_p2p.common.files import open_regular_file, storage_error
 from psyche_p2p.config import ModelConfig
 from psyche_p2p.crypto.hashing import hash_bytes
@@ -108,8 +109,8 @@ def has_chat_template(files: TokenizerFiles) -> bool:
 def read_eos_tokens(files: TokenizerFiles) -> frozenset[int]:
     """Return the EOS token ids of the generation settings, if there are any."""
     try:
-        eos = json.loads(files.get(GENERATION_FILE, b"{}")).get("eos_token_id")
-    except (ValueError, AttributeError):  # the file is untrusted
+        eos = read_settings(files, GENERATION_FILE).get("eos_token_id")
+    except ModelError:  # the file is untrusted
         return frozenset()
     ends = eos if isinstance(eos, list) else [eos]
     return frozenset(token for token in ends if isinstance(token, int))

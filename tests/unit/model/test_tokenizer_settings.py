@@ -13,6 +13,7 @@ from psyche_p2p.config import LoRAConfig
 from psyche_p2p.model.checkpoint.peft import write_adapter
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.transformer import initial_state
+from psyche_p2p.model.spec.tokenizer_files import read_eos_tokens
 from psyche_p2p.model.spec.tokenizer_settings import require_sanitized, sanitize_settings
 from tests.support.model.configs import tiny_config
 
@@ -73,3 +74,8 @@ def test_allowed_settings_keep_their_bytes() -> None:
 def test_malformed_settings_are_refused(data: bytes) -> None:
     with pytest.raises(ModelError, match=SETTINGS):
         sanitize_settings({SETTINGS: data})
+
+
+def test_eos_tokens_of_a_file_nested_beyond_the_stack_are_none() -> None:
+    assert read_eos_tokens({GENERATION: json.dumps(HONEST[GENERATION]).encode()}) == {1, 2}
+    assert not read_eos_tokens({GENERATION: b"[" * 200_000})
