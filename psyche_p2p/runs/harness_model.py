@@ -19,7 +19,6 @@ from psyche_p2p.data.prepare.encoders import load_tokenizer
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
 from psyche_p2p.model.nn.transformer import Transformer
 from psyche_p2p.model.spec.json_file import read_json_object
-from psyche_p2p.model.spec.tokenizer_files import read_eos_tokens, read_tokenizer_files
 from psyche_p2p.model.spec.tokenizer_settings import TOKENIZER_SETTINGS
 
 _BATCH_TOKENS = 1024
@@ -29,13 +28,13 @@ _MAX_SETTINGS_BYTES = 16 << 20
 class HarnessModel(TemplateLM):  # type: ignore[misc]
     """A model with its tokenizer.json. Generation is greedy."""
 
-    def __init__(self, model: Transformer, tokenizer: Path) -> None:
+    def __init__(self, model: Transformer, tokenizer: Path, eos_ids: frozenset[int]) -> None:
         super().__init__()
         self._model = model
         self._tokenizer = load_tokenizer(tokenizer)
         path = tokenizer.with_name(TOKENIZER_SETTINGS)
         self._settings = read_json_object(path, _MAX_SETTINGS_BYTES) if path.exists() else {}
-        self._eos_ids = {self.eot_token_id, *read_eos_tokens(read_tokenizer_files(path.parent))}
+        self._eos_ids = {self.eot_token_id, *eos_ids}
 
     @property
     def eot_token_id(self) -> int:

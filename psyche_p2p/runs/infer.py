@@ -463,7 +463,8 @@ def as_harness_model(loaded: LoadedModel) -> Any:
     """Wrap a model for lm-evaluation-harness, which must be installed."""
     from psyche_p2p.runs.harness_model import HarnessModel
 
-    return HarnessModel(loaded.model, _require_tokenizer(loaded))
+    tokenizer = _require_tokenizer(loaded)
+    return HarnessModel(loaded.model, tokenizer, read_eos_tokens(_read_files(loaded, tokenizer)))
 
 
 def _read_files(loaded: LoadedModel, tokenizer: Path) -> TokenizerFiles:

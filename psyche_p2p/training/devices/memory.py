@@ -258,7 +258,7 @@ def choose_placement(
     if placement is None:
         need = estimate_least_bytes(config, kind, precision)
         raise ResourceError(
-            f"even with the base model offloaded a trainer needs about {_gigabytes(need)}, this "
+            f"even offloaded, this model needs about {_gigabytes(need)}, this "
             f"device has {_show_free(have)}",
             _ask_for_more(),
         )
