@@ -101,20 +101,7 @@ def find_contradictions(config: RunConfig) -> list[Problem]:
 
 def find_model_contradictions(model: ModelConfig) -> Iterator[Problem]:
     """Yield the violated rules of the `[model]` section, which also apply to checkpoints."""
-    if model.lora.rank and model.max_tier:
-        allowed = "must be 0 in a LoRA run, in which every machine trains all adapters"
-        yield Problem("model.max_tier", model.max_tier, allowed)
-    if model.lora.rank and not model.lora.files:
-        allowed = "needs model.lora.files, which psyche-peer run create --lora-rank writes"
-        yield Problem("model.lora.rank", model.lora.rank, allowed)
-    if model.lora.quantization is not Quantization.NONE and not model.lora.rank:
-        allowed = "must be none without LoRA: only a frozen model can be quantized"
-        yield Problem("model.lora.quantization", model.lora.quantization.value, allowed)
-    if (model.lora.chat_template or model.lora.eos_tokens) and not model.lora.rank:
-        allowed = (
-            "needs a rank for its chat_template or eos_tokens; a whole model has its own files"
-        )
-        yield Problem("model.lora", None, allowed)
+    yield from _lora(model)
     yield from _experts(model)
     yield from _learned_gate(model)
     if model.architecture == "custom":
@@ -137,6 +124,26 @@ def find_model_contradictions(model: ModelConfig) -> Iterator[Problem]:
         yield Problem("model.bias", model.bias, "must be false for llama")
     if model.bias and model.max_tier > 0:
         yield Problem("model.bias", model.bias, "must be false while model.max_tier is above 0")
+
+
+def _lora(model: ModelConfig) -> Iterator[Problem]:
+    if model.lora.rank and model.max_tier:
+        allowed = "must be 0 in a LoRA run, in which every machine trains all adapters"
+        yield Problem("model.max_tier", model.max_tier, allowed)
+    if model.lora.rank and not model.lora.files:
+        allowed = "needs model.lora.files, which psyche-peer run create --lora-rank writes"
+        yield Problem("model.lora.rank", model.lora.rank, allowed)
+    # Each pin costs a joiner the hashing of a file in its cache, before it is asked.
+    if len({pin.split()[0] for pin in model.lora.files}) < len(model.lora.files):
+        yield Problem("model.lora.files", None, "must name each file once")
+    if model.lora.quantization is not Quantization.NONE and not model.lora.rank:
+        allowed = "must be none without LoRA: only a frozen model can be quantized"
+        yield Problem("model.lora.quantization", model.lora.quantization.value, allowed)
+    if (model.lora.chat_template or model.lora.eos_tokens) and not model.lora.rank:
+        allowed = (
+            "needs a rank for its chat_template or eos_tokens; a whole model has its own files"
+        )
+        yield Problem("model.lora", None, allowed)
 
 
 def _pretrained(model: ModelConfig) -> Iterator[Problem]:

@@ -133,6 +133,7 @@ def test_only_gradients_overlap_and_only_muloco_takes_local_steps(
         ({"distillation__enabled": True, "distillation__suffix_gate__warmup_rounds": 5},
          "distillation.suffix_gate.enabled"),
         ({**TAUGHT, "distillation__on_policy__start_round": 5}, "distillation.on_policy.enabled"),
+        ({"model__lora__files": (f"config.json 1 {'0' * 64}",) * 2}, "model.lora.files"),
         ({"distillation__top_k": 257}, "distillation.top_k"),
         ({"distillation__enabled": True, "model__max_tier": 0}, "distillation.enabled"),
         ({"distillation__enabled": True, "distillation__targets_wait_s": 60.0},
