@@ -52,7 +52,7 @@ from psyche_p2p.training.devices.memory import (
     largest_micro_batch,
 )
 from psyche_p2p.training.devices.select import choose_device, set_threads
-from psyche_p2p.training.ipc.messages import Apply, Evaluate, Save, Train
+from psyche_p2p.training.ipc.messages import Apply, Evaluate, Previous, Save, Train
 from psyche_p2p.training.ipc.rounds import open_means
 from psyche_p2p.training.options import TrainingOptions
 from psyche_p2p.training.rollouts import measure_groups, sample_groups, show_rollouts
@@ -82,13 +82,17 @@ class Measurement:
     """The time, in seconds, that a trainer of the full model needs here for each operation."""
 
     device: str
+    is_on_cpu: bool
+    """True if the passes take the very cores that handle the updates."""
     load_s: float
     sample_s: float
     """The forward and backward pass of one sample."""
     step_s: float
     """One local step; 0 for an optimizer that takes none."""
     encode_s: float
-    """Loading a round's weights, and quantizing and storing its update."""
+    """What stands between two gradients: quantizing, looking ahead, and loading the weights."""
+    store_s: float
+    """Compressing, hashing and writing an update."""
     apply_s: float
     """A round of one update: decoding it, the optimizer's step, and the roots."""
     receive_s: float
@@ -115,6 +119,7 @@ class Measurement:
             evaluate_s=self.evaluate_s * computed,
             step_s=self.step_s * trained,
             encode_s=self.encode_s * trained,
+            store_s=self.store_s * trained,
             apply_s=self.apply_s * trained,
             receive_s=self.receive_s * trained,
             save_s=self.save_s * trained,
@@ -138,6 +143,7 @@ class _RoundTimes(NamedTuple):
     """One trained sample."""
     rest_s: float
     """The time of training that is not spent in the samples' forward and backward passes."""
+    store_s: float
     apply_s: float
     decode_s: float
 
@@ -265,10 +271,12 @@ def _measure(state: TrainingState, whole: ModelConfig, load_s: float, scratch: P
     _, save_s = _time(lambda: trainer.save(Save(str(scratch / "checkpoint"))))
     measured = Measurement(
         device=_name_device(state.device),
+        is_on_cpu=state.device.type == "cpu",
         load_s=load_s,
         sample_s=best.sample_s,
         step_s=step_s,
         encode_s=max(0.0, best.rest_s - step_s),
+        store_s=best.store_s,
         apply_s=best.apply_s,
         receive_s=_DECODINGS * best.decode_s,
         evaluate_s=best.evaluate_s,
@@ -314,15 +322,22 @@ def _time_round(trainer: Trainer, state: TrainingState, index: int) -> _RoundTim
         _, all_s = _time(lambda: trainer.evaluate(Evaluate(count)))
         evaluate_s = all_s / count
     command = Train(EpochIndex(0), RoundIndex(index), BatchInterval(0, size), rate)
-    made, train_s = _time(lambda: trainer.train(command))
+    unstored, train_s = _time(lambda: trainer.compute(command))
+    made, store_s = _time(unstored.store)
     own = made.commitment
+    if state.config.optimizer.pipeline_depth:
+        following = replace(
+            command, round=RoundIndex(index + 1), previous=Previous(own.blob_hash, rate)
+        )
+        start = trainer.pipeline.begin(following)
+        train_s += _time(lambda: trainer.pipeline.find_weights(start))[1]
     update = AttestedBlob(own.batch, state.peer, own.blob_hash, own.payload_hash)
     closed = ClosedRound(own.round, rate, command.local_steps, command.bits, (update,))
     _, apply_s = _time(lambda: trainer.apply(Apply(closed)))
     # The means are decoded as they are read, and a deque of length 0 reads and drops them.
     _, decode_s = _time(lambda: deque(open_means(state.config, state.store, closed, UNIVERSAL), 0))
     sample_s = state.config.data.sequence_length / made.speed.tokens_per_s
-    return _RoundTimes(evaluate_s, sample_s, train_s - size * sample_s, apply_s, decode_s)
+    return _RoundTimes(evaluate_s, sample_s, train_s - size * sample_s, store_s, apply_s, decode_s)
 
 
 def _time(action: Callable[[], _Result]) -> tuple[_Result, float]:

@@ -14,7 +14,7 @@ from psyche_p2p.data.samples import SampleSource, SlotSamples
 from psyche_p2p.node.jobs.checkpoints import count_eval_samples, count_shortest_interval
 from psyche_p2p.runs.measure import Measurement
 from psyche_p2p.runs.request import BATCH_KEY, TOKENS_KEY, Choices
-from psyche_p2p.runs.speedup import CONSENSUS_S, Prediction, estimate_work_s, predict_speedup
+from psyche_p2p.runs.speedup import Prediction, estimate_round, predict_speedup
 
 BASE_BATCH = 16
 """The batch size, in samples, from which planning starts."""
@@ -139,7 +139,7 @@ class Planner:
 
     def _estimate_round_s(self, config: RunConfig, batch: int) -> float:
         speeds = (1.0,) * config.members.init_min_members
-        return estimate_work_s(config, self.measured, speeds, batch) + CONSENSUS_S
+        return estimate_round(config, self.measured, speeds, batch).round_s
 
     def _count_rounds(self, batch: int, *, is_tuned: bool) -> int:
         """Return the rounds of this batch size that the budget has room for."""

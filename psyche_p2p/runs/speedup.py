@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 
@@ -20,8 +21,16 @@ from psyche_p2p.coordinator.planner import find_max_growth
 from psyche_p2p.node.storage.capacity import estimate_round_bytes, estimate_update_bytes
 from psyche_p2p.runs.measure import Measurement
 
-CONSENSUS_S = 0.05
-"""The seconds allowed per round for validating an update and deciding the round's block."""
+_CONSENSUS_S = 0.05
+"""The host's seconds in a round of any size: for gossip, the round's block and the logs."""
+_HOST_FACTOR = 1.0
+"""A running peer's time for its updates, as a multiple of the best times that `measure.py` finds.
+
+It also takes snapshots, looks for suspects, and encrypts what it sends. `tools/bench pace --check`
+holds the prediction to two real peers.
+"""
+_LEAST_GAIN = 1.04
+"""The factor by which half the bits must speed up a round for a run to keep them."""
 _MAX_MACHINES = 256
 _MAX_SPEED_RATIO = 1e6
 _MULOCO_MACHINES = (1, 2, 4, 8, 32)
@@ -53,6 +62,14 @@ class Prediction:
     """The duration of a round."""
 
 
+class RoundEstimate(NamedTuple):
+    """The seconds of a round."""
+
+    busy_s: float
+    """Those in which a trainer does not wait."""
+    round_s: float
+
+
 def parse_machines(text: str) -> tuple[float, ...]:
     """Parse a number of equal machines, or their relative speeds such as 4:1:1.
 
@@ -75,24 +92,55 @@ def parse_machines(text: str) -> tuple[float, ...]:
     return speeds
 
 
-def estimate_work_s(
-    config: RunConfig, measured: Measurement, speeds: Sequence[float], batch: int, growth: int = 1
-) -> float:
-    """Estimate the time in which machines train, audit and apply a round of `batch * growth`.
+def estimate_round(
+    config: RunConfig,
+    measured: Measurement,
+    speeds: Sequence[float],
+    batch: int,
+    growth: int = 1,
+    transfer_s: float = 0.0,
+) -> RoundEstimate:
+    """Estimate a round of `batch * growth` samples, whose updates are in transit for `transfer_s`.
 
     The first of the relative `speeds` is that of the measured machine.
     """
+    encode_s = _HOST_FACTOR * measured.encode_s
+    device_s = _estimate_device_s(config, measured, speeds, batch, growth, encode_s)
+    # The number of whole updates that a machine's received bytes amount to.
+    received = estimate_round_bytes(config, len(speeds)) / estimate_update_bytes(config)
+    updates_s = measured.store_s + measured.apply_s + received * measured.receive_s
+    host_s = _HOST_FACTOR * updates_s + _CONSENSUS_S
+    if len(speeds) > 1:
+        device_s *= 1 + config.committee.audit_fraction
+    turnaround_s = device_s + host_s + transfer_s
+    if not config.optimizer.pipeline_depth:
+        return RoundEstimate(device_s + host_s, turnaround_s)
+    # With overlap, two rounds are in flight. So the busiest of device, host and link sets the pace,
+    # unless a round's way through all three takes more than twice as long.
+    busy_s = device_s + host_s if measured.is_on_cpu else device_s
+    return RoundEstimate(busy_s, max(busy_s, encode_s + host_s, transfer_s, turnaround_s / 2))
+
+
+def _estimate_device_s(
+    config: RunConfig,
+    measured: Measurement,
+    speeds: Sequence[float],
+    batch: int,
+    growth: int = 1,
+    encode_s: float = 0.0,
+) -> float:
+    """Estimate the time in which machines compute their updates of a round."""
     samples = batch * growth
-    count = len(speeds)
     steps = config.optimizer.local_steps * growth if config.optimizer.traits.has_local_steps else 1
-    fixed_s = min(steps, math.ceil(samples / count)) * measured.step_s + measured.encode_s
+    fixed_s = min(steps, math.ceil(samples / len(speeds))) * measured.step_s + encode_s
     alone_s = (samples * measured.sample_s + fixed_s) / max(speeds) * speeds[0]
-    if count == 1:
-        return alone_s + measured.apply_s
+    if len(speeds) == 1:
+        return alone_s
     # Bisect for the shortest time in which the machines together train all samples, where each
     # machine trains a whole number of them.
     relative_m = np.array(speeds) / speeds[0]
-    low_s, high_s = 0.0, alone_s
+    low_s = 0.0
+    high_s = alone_s
     for _ in range(_BISECTIONS):
         middle_s = (low_s + high_s) / 2
         trained = ((middle_s * relative_m - fixed_s) // measured.sample_s).clip(min=0).sum()
@@ -100,10 +148,7 @@ def estimate_work_s(
             high_s = middle_s
         else:
             low_s = middle_s
-    # The number of whole updates that a machine's received bytes amount to.
-    received = estimate_round_bytes(config, count) / estimate_update_bytes(config)
-    audit_s = config.committee.audit_fraction * high_s
-    return high_s + audit_s + measured.apply_s + received * measured.receive_s
+    return high_s
 
 
 def predict_speedup(
@@ -122,36 +167,34 @@ def predict_speedup(
     rules = rules_of(config)
     batch = config.rounds.global_batch_size
 
-    def estimate_s(bits: int, growth: int) -> tuple[float, float]:
-        """Return the seconds of work in a round, and the round's duration in seconds."""
-        work_s = estimate_work_s(config, measured, speeds, batch, growth)
-        size_bytes = estimate_round_bytes(config, len(speeds), bits)
-        exchange_s = 8 * size_bytes / (1e6 * link_mbit) + CONSENSUS_S
-        # With overlap, a round is exchanged while the next one trains.
-        round_s = max(work_s, exchange_s) if rules.pipeline_depth else work_s + exchange_s
-        return work_s, round_s
+    def estimate(bits: int, growth: int) -> RoundEstimate:
+        transfer_s = 8 * estimate_round_bytes(config, len(speeds), bits) / (1e6 * link_mbit)
+        return estimate_round(config, measured, speeds, batch, growth, transfer_s)
 
     def is_busy(bits: int, growth: int) -> bool:
-        work_s, round_s = estimate_s(bits, growth)
-        return 1000 * work_s >= rules.min_busy_permille * round_s
+        busy_s, round_s = estimate(bits, growth)
+        return 1000 * busy_s >= rules.min_busy_permille * round_s
 
     bits = rules.max_bits
     growth = 1
     max_growth = find_max_growth(rules)
     while bits > rules.min_bits and not is_busy(bits, growth):
+        if estimate(bits, growth).round_s < _LEAST_GAIN * estimate(bits // 2, growth).round_s:
+            break  # the link is not what they wait for
         bits //= 2
     while growth < max_growth and not is_busy(bits, growth):
-        if 1000 * estimate_s(bits, growth + 1)[1] > rules.max_planned_ms:
+        if 1000 * estimate(bits, growth + 1).round_s > rules.max_planned_ms:
             break
         growth += 1
     rounds = config.run.total_tokens / (batch * config.data.sequence_length)
-    _, round_s = estimate_s(bits, growth)
+    round_s = estimate(bits, growth).round_s
     together_s = rounds / growth * round_s
     # Machines that take local steps need more tokens than one machine to reach the same loss.
     if rules.has_local_steps:
         machines = sum(speeds) / max(speeds)
         together_s *= machines / float(np.interp(machines, _MULOCO_MACHINES, _MULOCO_SPEEDUPS))
-    alone_s = estimate_work_s(config, measured, (1,), batch) * speeds[0] / max(speeds)
+    # One machine needs no peer: a plain training loop has no updates to handle.
+    alone_s = _estimate_device_s(config, measured, (1,), batch) * speeds[0] / max(speeds)
     speedup = (overhead_s + rounds * alone_s) / (overhead_s + together_s)
     round_bytes = estimate_round_bytes(config, len(speeds), bits)
     return Prediction(speeds, link_mbit, speedup, bits, growth, round_bytes, round_s)

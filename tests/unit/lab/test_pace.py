@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from lab.bench.pace.narrow_run import RANK, describe_base
+from lab.bench.pace.narrow_run import RANK, Plan, describe_base
 from lab.bench.pace.peers import Steady
 from lab.bench.pace.report import Cell, format_tables
 from lab.bench.pace.rounds import PeerRecord, measure_whole_rate, time_rounds
@@ -35,12 +35,10 @@ def make_records(missed_round: int | None = None) -> list[PeerRecord]:
     return [PeerRecord(PEERS[0], events, spans), PeerRecord(PEERS[1], events, spans + replay)]
 
 
-def make_cell(
-    link: str, alone_s: float, ddp_s: float = 1.0, predicted: float | None = None
-) -> Cell:
+def make_cell(link: str, alone_s: float, ddp_s: float = 1.0) -> Cell:
     """Return a cell whose peers take 1 s a round, or 1.5 s with audits."""
     steady = Steady(time_rounds(make_records(), range(4)), Usage(0, 0, 0, 0), 4, 4, 1.0)
-    return Cell("run", WORKLOADS["1b-1.3"], link, steady, alone_s, ddp_s, None, predicted)
+    return Cell("run", WORKLOADS["1b-1.3"], link, steady, alone_s, ddp_s, None, None)
 
 
 def is_met(cell: Cell) -> bool:
@@ -70,7 +68,7 @@ def test_check_holds_peers_to_the_bars_and_on_gigabit_to_ddp() -> None:
 
 def test_check_holds_the_plan_to_the_speedup_with_audits() -> None:
     cell = make_cell("100", alone_s=1.5)
-    verdicts = [is_met(replace(cell, predicted=plan)) for plan in (0.84, 0.86, 1.14, 1.16)]
+    verdicts = [is_met(replace(cell, plan=Plan(each, 0))) for each in (0.84, 0.86, 1.14, 1.16)]
     assert verdicts == [False, True, True, False]
 
 

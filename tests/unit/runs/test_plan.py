@@ -33,10 +33,12 @@ SMOLLM2_135M = {
 }
 MEASURED = Measurement(
     "1 CPU thread",
+    is_on_cpu=True,
     load_s=2,
     sample_s=10,
     step_s=0,
     encode_s=1,
+    store_s=0,
     apply_s=2,
     receive_s=1,
     evaluate_s=5,

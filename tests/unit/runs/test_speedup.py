@@ -17,10 +17,12 @@ from tests.unit.runs.test_plan import make_planner
 
 IDEAL = Measurement(
     "cuda",
+    is_on_cpu=False,
     load_s=0,
     sample_s=1,
     step_s=0,
     encode_s=0,
+    store_s=0,
     apply_s=0,
     receive_s=0,
     evaluate_s=0,

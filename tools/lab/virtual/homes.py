@@ -201,10 +201,12 @@ def _plan_run(rounds: int, round_s: float) -> RunConfig:
     sample_s = round_s / BASE_BATCH
     measured = Measurement(
         device="cpu",
+        is_on_cpu=True,
         load_s=0,
         sample_s=sample_s,
         step_s=0,
         encode_s=0,
+        store_s=0,
         apply_s=0,
         receive_s=0,
         evaluate_s=sample_s,

@@ -18,16 +18,26 @@ from lab.text import read_speeches
 from psyche_p2p.common.files import write_atomically
 from psyche_p2p.config import load_run_config
 from psyche_p2p.node.options import RUN_FILE
+from psyche_p2p.node.storage.capacity import estimate_written_bytes
 from psyche_p2p.runs.create import make_run
 from psyche_p2p.runs.measure import Measurement
 from psyche_p2p.runs.request import BATCH_KEY, LENGTH_KEY, Choices, Dataset, Request
-from psyche_p2p.runs.speedup import Prediction, predict_speedup
+from psyche_p2p.runs.speedup import predict_speedup
 
 RANK = 16
 _HIDDEN_SIZE = 16
 _LENGTH = 16
 _END = "<|endoftext|>"
 _LOOPBACK_MBIT = 100_000.0
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """What `run create` predicts for two machines."""
+
+    speedup: float
+    written_bytes: int
+    """By each of them in a round."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,11 +48,12 @@ class NarrowRun:
     base: Path
     measured: Measurement
 
-    def predict(self, workload: Workload, link_mbit: float | None) -> Prediction:
+    def predict(self, workload: Workload, link_mbit: float | None) -> Plan:
         """Return the plan's prediction for the rounds of two machines with the workload's pace."""
         config = load_run_config(self.folder / RUN_FILE)
-        paced = replace(self.measured, sample_s=workload.sample_s)
-        return predict_speedup(config, paced, (1.0, 1.0), link_mbit or _LOOPBACK_MBIT, 0.0)
+        paced = replace(self.measured, sample_s=workload.sample_s, is_on_cpu=False)
+        predicted = predict_speedup(config, paced, (1.0, 1.0), link_mbit or _LOOPBACK_MBIT, 0.0)
+        return Plan(predicted.speedup, estimate_written_bytes(config, 2, predicted.bits))
 
 
 def describe_base(adapter: Adapter) -> dict[str, int]:

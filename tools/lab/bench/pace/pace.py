@@ -82,7 +82,7 @@ class Contest:
                     alone_s=steps_s["alone"],
                     ddp_s=steps_s[link],
                     joining_s=joining_s if link == self.links[0] else None,
-                    predicted=None if run is None else run.predict(workload, LINKS[link]).speedup,
+                    plan=None if run is None else run.predict(workload, LINKS[link]),
                 )
             click.echo(f"{kind} {workload.name}: {pair.count_audits()} audits have ended", err=True)
             problems += (f"{kind} {workload.name}: {each}" for each in pair.list_problems())

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from lab.bench.figures import Figure
+from lab.bench.pace.narrow_run import Plan
 from lab.bench.pace.peers import Steady
 from lab.bench.pace.workloads import BATCH, Workload
 
@@ -32,8 +33,8 @@ class Cell:
     ddp_s: float
     joining_s: float | None
     """The time until the friend's first update; None if it has joined on another link."""
-    predicted: float | None
-    """The speedup in the plan of `run create`; None for a script."""
+    plan: Plan | None
+    """None for a script."""
 
     @property
     def name(self) -> str:
@@ -50,8 +51,8 @@ class Cell:
             least = self.alone_s / self.ddp_s
         if least is not None:
             yield Figure(f"{self.name}: speedup", self.to_speedup(timing.samples_per_s), "", least)
-        if self.predicted is not None:
-            ratio = self.predicted / self.to_speedup(timing.audited_samples_per_s)
+        if self.plan is not None:
+            ratio = self.plan.speedup / self.to_speedup(timing.audited_samples_per_s)
             bounds = (1 - _MAX_PREDICTION_ERROR, 1 + _MAX_PREDICTION_ERROR)
             yield Figure(f"{self.name}: plan / measured", ratio, "", *bounds)
 
@@ -67,7 +68,7 @@ class Cell:
             "two peers": f"**{self.to_speedup(timing.samples_per_s):.2f}**",
             "DDP": f"{self.alone_s / self.ddp_s:.2f}",
             "with audits": f"{self.to_speedup(timing.audited_samples_per_s):.2f}",
-            "plan": "" if self.predicted is None else f"{self.predicted:.2f}",
+            "plan": "" if self.plan is None else f"{self.plan.speedup:.2f}",
             "with joining": joining,
             "bits": str(self.steady.bits),
         }
@@ -89,7 +90,8 @@ class Cell:
             "daemon": usage.daemon_s,
         }
         columns = {name: f"{1000 * value:.0f}" for name, value in seconds.items()}
-        return columns | {"disk, MB": f"{usage.written_bytes / 1e6:.1f}"}
+        planned = "" if self.plan is None else f" (plan: {self.plan.written_bytes / 1e6:.1f})"
+        return columns | {"MB written": f"{usage.written_bytes / 1e6:.1f}{planned}"}
 
 
 def format_line(cell: Cell) -> str:
