@@ -78,6 +78,7 @@ class Cell:
         usage = self.steady.usage
         seconds = {
             "passes": timing.passes_s,
+            "longer share": timing.longest_passes_s,
             "between": timing.round_s - timing.passes_s,
             "audits": timing.audit_s,
             "publish": timing.publish_s,

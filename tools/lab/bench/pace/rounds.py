@@ -16,9 +16,11 @@ class Timing:
     """A mean round on a mean peer. Durations are in seconds."""
 
     samples_per_s: float
-    """Of the rounds without an audit's turn, as are the next two."""
+    """Of the rounds without an audit's turn, as are the next three."""
     round_s: float
     passes_s: float
+    longest_passes_s: float
+    """Those of the peer with the larger share, for which the other may have to wait."""
     audited_samples_per_s: float
     """Of all rounds, as is the rest."""
     audit_s: float
@@ -65,6 +67,7 @@ class _Round:
     seconds: float
     samples: int
     passes_s: float
+    longest_passes_s: float
     audit_s: float
     gpu_cpu_s: float
 
@@ -87,6 +90,7 @@ def time_rounds(records: Sequence[PeerRecord], rounds: range) -> Timing:
         samples_per_s=_compute_rate(steady),
         round_s=fmean(each.seconds for each in steady),
         passes_s=fmean(each.passes_s for each in steady),
+        longest_passes_s=fmean(each.longest_passes_s for each in steady),
         audited_samples_per_s=_compute_rate(every),
         audit_s=fmean(each.audit_s for each in every),
         publish_s=_mean(
@@ -113,12 +117,15 @@ def _time_round(records: Sequence[PeerRecord], index: int) -> _Round:
     busy = [each for each in records if index in each.passes and index + 1 in each.passes]
     if not busy:  # the round's time must count all the same
         seconds = _find_close(records[0], index + 1)[0] - _find_close(records[0], index)[0]
-        return _Round(seconds, samples, passes_s=0.0, audit_s=0.0, gpu_cpu_s=0.0)
+        return _Round(
+            seconds, samples, passes_s=0.0, longest_passes_s=0.0, audit_s=0.0, gpu_cpu_s=0.0
+        )
     spans = [span for each in busy for span in each.list_spans(index)]
     return _Round(
         seconds=fmean(each.passes[index + 1].began_s - each.passes[index].began_s for each in busy),
         samples=samples,
         passes_s=fmean(each.passes[index].seconds for each in busy),
+        longest_passes_s=max(each.passes[index].seconds for each in busy),
         audit_s=sum(span.seconds for span in spans if span.activity == "audit") / len(busy),
         gpu_cpu_s=sum(span.cpu_s for span in spans if span.activity != "audit") / len(busy),
     )
