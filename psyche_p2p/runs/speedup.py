@@ -23,12 +23,14 @@ from psyche_p2p.runs.measure import Measurement
 
 _CONSENSUS_S = 0.05
 """The host's seconds in a round of any size: for gossip, the round's block and the logs."""
-_HOST_FACTOR = 1.0
+_HOST_FACTOR = 1.5
 """A running peer's time for its updates, as a multiple of the best times that `measure.py` finds.
 
 It also takes snapshots, looks for suspects, and encrypts what it sends. `tools/bench pace --check`
 holds the prediction to two real peers.
 """
+_CONTENTION = 1.35
+"""The further factor on the work between a GPU's gradients, which meets that on the last update."""
 _LEAST_GAIN = 1.04
 """The factor by which half the bits must speed up a round for a run to keep them."""
 _MAX_MACHINES = 256
@@ -105,7 +107,8 @@ def estimate_round(
     The first of the relative `speeds` is that of the measured machine.
     """
     encode_s = _HOST_FACTOR * measured.encode_s
-    device_s = _estimate_device_s(config, measured, speeds, batch, growth, encode_s)
+    between_s = encode_s if measured.is_on_cpu else _CONTENTION * encode_s
+    device_s = _estimate_device_s(config, measured, speeds, batch, growth, between_s)
     # The number of whole updates that a machine's received bytes amount to.
     received = estimate_round_bytes(config, len(speeds)) / estimate_update_bytes(config)
     updates_s = measured.store_s + measured.apply_s + received * measured.receive_s
@@ -127,12 +130,12 @@ def _estimate_device_s(
     speeds: Sequence[float],
     batch: int,
     growth: int = 1,
-    encode_s: float = 0.0,
+    between_s: float = 0.0,
 ) -> float:
-    """Estimate the time in which machines compute their updates of a round."""
+    """Estimate the time in which machines compute a round's updates, and spend `between_s` each."""
     samples = batch * growth
     steps = config.optimizer.local_steps * growth if config.optimizer.traits.has_local_steps else 1
-    fixed_s = min(steps, math.ceil(samples / len(speeds))) * measured.step_s + encode_s
+    fixed_s = min(steps, math.ceil(samples / len(speeds))) * measured.step_s + between_s
     alone_s = (samples * measured.sample_s + fixed_s) / max(speeds) * speeds[0]
     if len(speeds) == 1:
         return alone_s

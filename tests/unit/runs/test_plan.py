@@ -113,7 +113,7 @@ def describe(**model: Any) -> str:
 
 
 def test_summary_states_the_time_and_how_to_lower_it() -> None:
-    assert "about 3 h on this machine (1 CPU thread); less with --minutes 60" in describe()
+    assert "about 4 h on this machine (1 CPU thread); less with --minutes 60" in describe()
 
 
 def test_summary_suggests_lora_only_where_it_is_supported() -> None:

@@ -58,7 +58,24 @@ def test_gradients_scale_with_the_speeds_as_far_as_the_batch_divides(
 def test_audits_and_every_received_update_cost_time() -> None:
     audited = predict("2", 1e6, IDEAL, **{"committee.audit_fraction": 0.05})
     assert audited.speedup == pytest.approx(2 / 1.05)
-    assert predict("3", measured=replace(IDEAL, receive_s=4)).speedup == pytest.approx(48 / 24)
+    on_cpu = replace(IDEAL, is_on_cpu=True, receive_s=4)
+    assert predict("3", measured=on_cpu).speedup == pytest.approx(48 / (16 + 12), rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("costs", "round_s"),
+    [
+        ({"apply_s": 10, "store_s": 4}, 24),  # hidden behind the passes
+        ({"apply_s": 20}, 30),  # the host is slower than the GPU
+        ({"encode_s": 2}, 28),
+    ],
+)
+def test_gpu_waits_only_for_a_slower_host_and_for_the_work_between_gradients(
+    costs: dict[str, Any], round_s: float
+) -> None:
+    predicted = predict("2", measured=replace(IDEAL, **costs))
+    assert predicted.speedup == pytest.approx(48 / round_s, rel=0.01)
+    assert predicted.bits == 4, "fewer would not shorten the round"
 
 
 @pytest.mark.parametrize(

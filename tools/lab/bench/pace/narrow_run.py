@@ -27,6 +27,8 @@ from psyche_p2p.runs.speedup import predict_speedup
 RANK = 16
 _HIDDEN_SIZE = 16
 _LENGTH = 16
+_HELDOUT_FRACTION = 0.0002
+"""A few samples. Evaluations are not paced, and the usual number would take the CPU 20 s."""
 _END = "<|endoftext|>"
 _LOOPBACK_MBIT = 100_000.0
 
@@ -80,7 +82,8 @@ def create_run(adapter: Adapter, seed: int, work: Path) -> NarrowRun:
         text = work / "speeches.txt"
         text.write_bytes(read_speeches(range(2010, 2021)))
         # A given batch size never grows, so a round stays one step of the rivals.
-        changes = {BATCH_KEY: BATCH, LENGTH_KEY: _LENGTH, "run.seed": seed}
+        changes: dict[str, float] = {BATCH_KEY: BATCH, LENGTH_KEY: _LENGTH, "run.seed": seed}
+        changes["data.heldout_fraction"] = _HELDOUT_FRACTION
         request = Request(
             out=folder,
             source=Dataset(str(text)),

@@ -115,12 +115,16 @@ class Pair:
         self._set_link(link)
         began = self._get_round()
         usages: dict[int, Usage] = {}
+        pauses: list[int] = []
 
         def is_done() -> bool:
             now = self._get_round()
+            if self._founder.phase != "TRAIN":  # an epoch ends early to give the friend its vote
+                pauses.append(now)
             if now not in usages:
                 usages[now] = measure_usage([peer.pid for peer in self._peers])
-            since = max([began, *(each.round for each in self._list_sizes())]) + _SETTLING_ROUNDS
+            resizes = (each.round for each in self._list_sizes())
+            since = max([began, *pauses, *resizes]) + _SETTLING_ROUNDS
             return now >= min(since + count, began + _PATIENCE * count)
 
         follow(self._peers, is_done)
