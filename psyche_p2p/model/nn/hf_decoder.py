@@ -7,14 +7,17 @@ keys (`config/families.py`), no remote code and no hub access.
 
 from __future__ import annotations
 
+import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from importlib import import_module
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
 
 from psyche_p2p.common.errors import ModelError
 from psyche_p2p.config import ModelConfig
@@ -125,8 +128,26 @@ def import_transformers() -> None:
     import_module("transformers.modeling_utils")
 
 
+@contextmanager
+def _without_storage() -> Iterator[None]:
+    """Move each parameter that this thread creates to the meta device at once.
+
+    Unwritten parameters take no RAM, but they count against a limit such as `ulimit -d`: 32 GB at
+    8B. The model cannot be built on the meta device, since it computes its buffers as it is built.
+    """
+    thread = threading.get_ident()
+
+    def release(_module: nn.Module, _name: str, parameter: nn.Parameter) -> nn.Parameter | None:
+        if parameter.is_meta or threading.get_ident() != thread:  # torch's hooks are global
+            return None
+        return nn.Parameter(parameter.to("meta"), parameter.requires_grad)
+
+    with register_module_parameter_registration_hook(release):
+        yield
+
+
 def build_hf_model(config: ModelConfig, width: int, *, has_head: bool) -> Any:
-    """Build the transformers model with uninitialized parameters and initialized buffers."""
+    """Build the transformers model with parameters on the meta device, and real buffers."""
     from transformers import AutoConfig, AutoModel, AutoModelForCausalLM  # takes seconds
     from transformers.initialization import no_init_weights
 
@@ -134,7 +155,7 @@ def build_hf_model(config: ModelConfig, width: int, *, has_head: bool) -> Any:
     family = values.pop("model_type")
     auto_class: Any = AutoModelForCausalLM if has_head else AutoModel
     try:
-        with hub_offline(), no_init_weights(), torch.device("cpu"):
+        with hub_offline(), no_init_weights(), torch.device("cpu"), _without_storage():
             hf_model = auto_class.from_config(
                 AutoConfig.for_model(family, **values),
                 attn_implementation="sdpa",

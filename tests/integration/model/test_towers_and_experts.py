@@ -18,6 +18,7 @@ from psyche_p2p.model.checkpoint.pretrained import require_same_loss, take_first
 from psyche_p2p.model.checkpoint.reader import Checkpoint, open_checkpoint
 from psyche_p2p.model.nn.generation import Sampling, generate_tokens
 from psyche_p2p.model.nn.hf_config import read_values
+from psyche_p2p.model.nn.hf_decoder import build_hf_model
 from psyche_p2p.model.nn.lora import adapted_model
 from psyche_p2p.model.nn.transformer import (
     Transformer,
@@ -72,6 +73,13 @@ def test_loss_is_that_of_transformers(stored: Stored) -> None:
     assert abs(compute_loss(load(base.folder), TOKENS).item() - loss_of(reference).item()) < 1e-5
     part = take_first_layers(base, 1)
     require_same_loss(model_from_state(part.config, part.read_state()), TOKENS)
+
+
+def test_building_the_model_of_transformers_reserves_no_weights(stored: Stored) -> None:
+    config = stored[2].config
+    built = build_hf_model(config, config.intermediate_size, has_head=True)
+    assert all(parameter.is_meta for parameter in built.parameters())
+    assert not any(buffer.is_meta for buffer in built.buffers())
 
 
 def test_adapter_has_the_loss_and_gradients_of_peft_and_merges(
