@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import os
 import signal
@@ -9,6 +10,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -16,7 +18,7 @@ from psyche_p2p.api.discovery import find_run, run_blocking
 from psyche_p2p.api.status import fetch_report, read_local_report
 from psyche_p2p.common.clock import SystemClock
 from psyche_p2p.common.errors import ConfigError, IdentityError, Rejected, Unavailable
-from psyche_p2p.common.ids import PeerId, RoundIndex
+from psyche_p2p.common.ids import PeerId, RoundIndex, RunId
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.coordinator import State
@@ -27,6 +29,7 @@ from psyche_p2p.node.blocks import light_client, orders
 from psyche_p2p.node.blocks.light_client import LightClient
 from psyche_p2p.node.blocks.orders import DecidedOrder
 from psyche_p2p.node.blocks.stopped_run import advise_lengthening, find_original, read_local_state
+from psyche_p2p.node.founding import find_founding
 from psyche_p2p.node.host import SystemHost
 from psyche_p2p.node.joining import invite_code, knock
 from psyche_p2p.node.options import RUN_FILE, TrustedBlock
@@ -52,7 +55,8 @@ class Run:
     """A handle on a run, with the commands of `psyche-peer run`.
 
     Orders need the owner's key and a running peer, and return once the run's log holds them. They
-    raise `Unavailable` if it does not in time, and `Rejected` if the run refuses them.
+    raise `Unavailable` if it does not in time, and `Rejected` if the run refuses them. If this
+    home's peer is still loading the model to found the run, they wait for that first.
     """
 
     path: Path | None = None
@@ -76,7 +80,8 @@ class Run:
             if self.name is not None or (folder := self.find_folder()) is None:
                 raise
             return read_local_report(folder, self._home.path / EVENTS)
-        return self.ask(lambda client: fetch_report(client, self._home.path), target)
+        fetch = partial(fetch_report, home=self._home.path)
+        return self.ask(fetch, target, needs_genesis=False)
 
     def invite(
         self,
@@ -97,7 +102,8 @@ class Run:
         key = self.load_peer_key() if delegate else self.load_key()
         # The code carries these addresses, so they must not come from a stranger on the LAN.
         target = find_run(self.bootstrap, self._name_run(), self._home, trust_lan=False)
-        code = self.ask(lambda client: _locate(client, target[0], key, is_member=delegate), target)
+        locate = partial(_locate, addresses=target[0], key=key, is_member=delegate)
+        code = self.ask(locate, target, needs_genesis=delegate)
         usual_ms = invite_code.STANDING_LIFE_MS if standing else invite_code.DEFAULT_LIFE_MS
         expires_ms = SystemClock().time_ms() + (round(days * _DAY_MS) if days else usual_ms)
         valid_in = ANY_RUN if standing else code.run_id
@@ -205,13 +211,22 @@ class Run:
         return self.ask(give)
 
     def ask(
-        self, ask: Callable[[LightClient], Awaitable[ResultT]], target: Target | None = None
+        self,
+        ask: Callable[[LightClient], Awaitable[ResultT]],
+        target: Target | None = None,
+        *,
+        needs_genesis: bool = True,
     ) -> ResultT:
-        """Call `ask` with a light client of the run."""
+        """Call `ask` with a light client of the run.
+
+        With `needs_genesis`, first wait for this home's peer if it is founding the run.
+        """
         addresses, run = target or self._find_live()
 
         async def connect() -> ResultT:
             async with light_client.visit(addresses, run, SystemHost()) as client:
+                if needs_genesis:
+                    await _wait_for_founding(self._home, client.run_id)
                 return await ask(client)
 
         return run_blocking(connect())
@@ -283,7 +298,25 @@ class Run:
         """Return the name or id by which to ask peers for the run; None takes their only one."""
         if self._run_file is None or self.name:
             return self.name
-        return run_id(find_original(load_run_config(self._run_file), self._home)).hex()
+        home = self._home
+        config = load_run_config(self._run_file)
+        # While the founder loads its model, the file does not name the run yet, and no log has it.
+        founding = None
+        if home.runner() is not None and not home.knows(run_id(config)):
+            founding = find_founding(config.as_template(), self._run_file, home)
+        return run_id(founding or find_original(config, home)).hex()
+
+
+async def _wait_for_founding(home: Home, run: RunId) -> None:
+    """Wait while the peer in `home` is running, and has yet to sign the run's genesis."""
+
+    def is_founding() -> bool:
+        return home.locate_run(run).read_permit() is not None and home.runner() is not None
+
+    if is_founding():
+        _log.info("waiting until this machine's peer has loaded the model and founded the run")
+    while is_founding():  # noqa: ASYNC110 -- another process ends the wait
+        await asyncio.sleep(_POLL_S)
 
 
 def _count_tokens_within(state: State, minutes: float) -> int:

@@ -50,27 +50,46 @@ def found_run(
     allowlist has the founder and enough members to begin. A founding that was interrupted before
     its genesis is taken up again: joiners may be waiting.
     """
-    founder = home.identity().peer_id
+    if _needs_owner(template, home.identity().peer_id):
+        template = _with_run(template, owner=home.owner_key(entropy).peer_id)
+    if (interrupted := find_founding(template, run_file, home)) is not None:
+        return interrupted
+    number = max(now_ms, _find_last_number(template, home) + 1)
+    nonce = (number.to_bytes(_NUMBER_BYTES, "big") + entropy.randbytes(_RANDOM_BYTES)).hex()
+    config = _fill_template(template, nonce, run_file, home)
+    home.run_folder(run_id(config)).write_permit(nonce)
+    return config
+
+
+def find_founding(template: RunConfig, run_file: Path | None, home: Home) -> RunConfig | None:
+    """Return the run that this home has made of a template, if it has not used its permit yet.
+
+    Until then the run's id is neither in a log nor in the run file. Nothing is written.
+    """
+    permits = {folder: nonce for folder in home.list_runs() if (nonce := folder.read_permit())}
+    if not permits:
+        return None
+    if _needs_owner(template, home.identity().peer_id) and home.owner_path.exists():
+        template = _with_run(template, owner=load_key(home.owner_path).peer_id)
+    for folder, nonce in permits.items():
+        config = _fill_template(template, nonce, run_file, home)
+        if home.locate_run(run_id(config)) == folder:
+            return config
+    return None
+
+
+def _needs_owner(template: RunConfig, founder: PeerId) -> bool:
     members = template.members
     is_listed = founder in members.allowlist and len(members.allowlist) >= members.init_min_members
-    if not (template.run.owner or template.committee.authorities or is_listed):
-        template = _with_run(template, owner=home.owner_key(entropy).peer_id)
-    key = find_owner_key(template, home, run_file)
+    return not (template.run.owner or template.committee.authorities or is_listed)
+
+
+def _fill_template(template: RunConfig, nonce: str, run_file: Path | None, home: Home) -> RunConfig:
+    """Return the run with this nonce that this home's peer founds, signed by its owner."""
+    founder = home.identity().peer_id
     revoked = {*template.run.revoked, *Issued(home).list_revoked(template.run.owner)}
-
-    def fill(nonce: str) -> RunConfig:
-        values = {"founder": founder, "nonce": nonce, "revoked": tuple(sorted(revoked))}
-        return sign_run(_with_run(template, **values), key)
-
-    # A permit that is still here and fits this template is of an interrupted founding.
-    for folder in home.list_runs():
-        nonce = folder.read_permit()
-        if nonce is not None and home.locate_run(run_id(fill(nonce))) == folder:
-            return fill(nonce)
-    number = max(now_ms, _find_last_number(template, home) + 1)
-    config = fill((number.to_bytes(_NUMBER_BYTES, "big") + entropy.randbytes(_RANDOM_BYTES)).hex())
-    home.run_folder(run_id(config)).write_permit(config.run.nonce)
-    return config
+    filled = _with_run(template, founder=founder, nonce=nonce, revoked=tuple(sorted(revoked)))
+    return sign_run(filled, find_owner_key(template, home, run_file))
 
 
 def _find_last_number(template: RunConfig, home: Home) -> int:

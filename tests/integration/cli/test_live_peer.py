@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import pty
+import shlex
 import shutil
 import signal
 import socket
@@ -14,11 +15,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from lab.trainer.options import TrainerOptions
 
+from psyche_p2p.api import run as run_api
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.events import RoundClosed
 from psyche_p2p.common.version import PROTOCOL_VERSION
@@ -201,6 +204,30 @@ def test_ctrl_c_while_the_trainer_loads(moment: str, tmp_path: Path) -> None:
         _, stderr = process.communicate(timeout=WAIT_S)
     assert process.returncode == ExitCode.OK, stderr
     assert "Traceback" not in stderr
+
+
+def test_owner_invites_and_orders_while_the_trainer_loads(
+    tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = make_config(members={"open": False, "init_min_members": 3}, model=SMALL_MODEL)
+    write_run_file(config.as_template(), tmp_path / "run.toml")
+    home = tmp_path / "home"
+    gate = tmp_path / "gate"
+    delay = 'until [ -e "$0" ]; do sleep 0.1; done; exec "$@"'
+    trainer = shlex.join(("sh", "-c", delay, str(gate), *TrainerOptions(stand_in=True).command()))
+    # The trainer starts only once the order has said that it waits.
+    monkeypatch.setattr(run_api, "_log", SimpleNamespace(info=lambda _: gate.touch()))
+    with running(home, "start", str(tmp_path), "--trainer-command", trainer) as process:
+        try:
+            first = parse_invite_code(read_until(process, "this code admits").split()[-1])
+            handle = run_api.Run(tmp_path, home)
+            assert parse_invite_code(handle.invite(uses=2)).run_id == first.run_id
+            assert handle.status()["phase"] == "NOT_BEGUN"
+            assert run_json(capsys, "run", "status", "--home", home)["phase"] == "NOT_BEGUN"
+            assert not gate.exists()
+            assert handle.ban(OUTSIDER).state.run_id == first.run_id
+        finally:
+            gate.touch()  # or the shell would outlive the test
 
 
 def test_owner_invites_pauses_pays_amends_rewinds_and_resumes(

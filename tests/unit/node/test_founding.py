@@ -15,6 +15,7 @@ from psyche_p2p.coordinator import rules_of
 from psyche_p2p.crypto.identity import save_key
 from psyche_p2p.node.blocks.stopped_run import resolve_run_file
 from psyche_p2p.node.founding import (
+    find_founding,
     found_run,
     get_number,
     is_announced,
@@ -60,6 +61,14 @@ def test_interrupted_founding_keeps_its_id_unless_the_template_changed(home: Hom
     assert found_run(TEMPLATE, None, home, entropy, NOW_MS) == first
     edited = with_changes(TEMPLATE, {"run.seed": 7})
     assert found_run(edited, None, home, entropy, NOW_MS).run.nonce != first.run.nonce
+
+
+def test_run_that_is_being_founded_is_found_by_its_template_alone(home: Home) -> None:
+    begin(home)
+    assert find_founding(TEMPLATE, None, home) is None
+    second = found_run(TEMPLATE, None, home, random.Random(1), NOW_MS)
+    assert find_founding(TEMPLATE, None, home) == second
+    assert find_founding(with_changes(TEMPLATE, {"run.seed": 7}), None, home) is None
 
 
 def test_template_resumes_its_run_but_a_new_run_directory_does_not(
