@@ -72,7 +72,8 @@ def find_fastest(state: State) -> Member | None:
 
 def judge_slowdown(state: State, timings: Sequence[RoundTiming]) -> RoundTiming | None:
     """Return a typical round while the run is slower than its fastest machine alone, else None."""
-    if is_alone(state):
+    # Without a machine to compare with, no later timing could end the verdict.
+    if is_alone(state) or find_fastest(state) is None:
         return None
     ratios = {
         index: WHOLE_PERMILLE * timing.round_ms // timing.alone_ms

@@ -15,6 +15,7 @@ from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.coordinator.rounds import grace_ms
 from psyche_p2p.coordinator.timing import JUDGED_ROUNDS, judge_slowdown
 from psyche_p2p.wire import Phase
+from psyche_p2p.wire.records import RoundTiming
 from tests.support.coordinator.closing import close, commitments_of, head, holding
 from tests.support.coordinator.world import World, make_config
 
@@ -197,6 +198,13 @@ def test_rounds_of_a_lone_trainer_raise_no_alarm_when_another_joins() -> None:
     lone = start("muloco", fixed_ms=1000, peers=1)
     lone.play(JUDGED_ROUNDS)
     assert judge_slowdown(start("muloco").world.state, lone.world.state.sizing.timings) is None
+
+
+def test_slowdown_ends_when_no_machine_is_left_to_compare_with() -> None:
+    state = replace(start().world.state, slowdown=RoundTiming(2000, 500, 0, 1000))
+    assert judge_slowdown(state, ()) == state.slowdown
+    unmeasured = tuple(replace(member, tokens_per_s=0) for member in state.members)
+    assert judge_slowdown(replace(state, members=unmeasured), ()) is None
 
 
 def test_lone_trainer_keeps_the_configured_size() -> None:
