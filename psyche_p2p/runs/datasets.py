@@ -88,7 +88,7 @@ def tokenize_dataset(
         plan = replace(plan, enough_tokens=prompts * plan.sample_tokens)
     size = f"{round_off(plan.size_bytes / 1e9)} GB"
     progress.report_skipped(plan.left_out)
-    if is_large(plan) and plan.enough_tokens is None and plan.sources[-1].end is None:
+    if is_large(plan) and plan.enough_tokens is None:
         progress.on_message(f"the data has {size}; with a budget in --tokens, less of it is read")
     with progress.track_bytes("preparing", plan.size_bytes) as on_done:
         prepare(plan, folder, on_done=on_done)

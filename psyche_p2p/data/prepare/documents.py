@@ -143,6 +143,13 @@ class InputFile:
     """The position, as in a `Cursor`, from which it is read. Only `slices.py` moves it."""
     end: int | None = None
     """The position after the last row that is read; None for the file's end."""
+    slice_bytes: int | None = None
+    """The estimated size of the rows between `begin` and `end`; None for the whole file."""
+
+    @property
+    def selected_bytes(self) -> int:
+        """The size of the part that is read."""
+        return self.size_bytes if self.slice_bytes is None else self.slice_bytes
 
     @property
     def name(self) -> str:

@@ -150,7 +150,8 @@ class Preparation:
 
     @property
     def size_bytes(self) -> int:
-        return sum(source.size_bytes for source in self.sources)
+        """The size of the input files; of a slice, only that of its rows."""
+        return sum(source.selected_bytes for source in self.sources)
 
     @property
     def fingerprint(self) -> str:
@@ -381,9 +382,9 @@ def _write_all(
 ) -> None:
     """Encode and write everything after the cursor of `progress`, which is updated and saved."""
     # `before[i]` is the total size in bytes of the inputs before input number i.
-    before = [0, *accumulate(source.size_bytes for source in plan.sources)]
+    before = [0, *accumulate(source.selected_bytes for source in plan.sources)]
     saved_s = clock.monotonic_s()
-    on_done(before[progress.cursor.input] + progress.cursor.position)
+    on_done(_count_done_bytes(plan, before, progress.cursor))
     for batch in _encoded(plan, progress.cursor, progress.encoded_tokens):
         parts = batch.tokens
         if plan.sample_tokens:
@@ -396,9 +397,7 @@ def _write_all(
         for reason, place in batch.skipped:
             count, first = progress.skipped.get(reason, (0, place))
             progress.skipped[reason] = (count + 1, first)
-        # A position in a compressed or converted file can lie beyond the file's size.
-        end = before[min(progress.cursor.input + 1, len(plan.sources))]
-        done_bytes = min(before[progress.cursor.input] + progress.cursor.position, end)
+        done_bytes = _count_done_bytes(plan, before, progress.cursor)
         if plan.enough_tokens is not None:  # the work ends with the input or the limit
             share = min(1.0, progress.encoded_tokens / plan.enough_tokens)
             done_bytes = max(done_bytes, round(share * before[-1]))
@@ -410,6 +409,16 @@ def _write_all(
         last = [_pad(sample, plan.sample_tokens) for sample in progress.open_samples]
         # A sample is read together with the token that follows it, so the last needs one more.
         _write_tokens(plan, [*last, np.array([PADDING])], progress, writer)
+
+
+def _count_done_bytes(plan: Preparation, before: Sequence[int], cursor: Cursor) -> int:
+    """Return the input bytes up to a cursor; `before` has those up to each input."""
+    if cursor.input == len(plan.sources):
+        return before[-1]
+    source = plan.sources[cursor.input]
+    # A position in a compressed or converted file can lie beyond the file's size.
+    within = min(max(0, cursor.position - source.begin), source.selected_bytes)
+    return before[cursor.input] + within
 
 
 def _write_tokens(

@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
+from fsspec.utils import infer_compression
+
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.data.prepare.documents import LARGE_BYTES, InputFile, count_rows, find_row_end
@@ -38,10 +40,31 @@ def slice_rows(sources: Sequence[InputFile], wanted: RowSlice) -> list[InputFile
         if start < stop:
             goes_on = is_open_ended or rows.stop > first + count
             end = None if goes_on else find_row_end(source, stop)
-            taken.append(replace(source, begin=find_row_end(source, start), end=end))
+            part = replace(source, begin=find_row_end(source, start), end=end)
+            is_counted = most is None or first + count < most
+            slice_bytes = _estimate_bytes(part, start, stop, count if is_counted else None)
+            taken.append(replace(part, slice_bytes=slice_bytes))
         first += count
     uncounted = sources[len(counts) :] if is_open_ended else ()
     return [*taken, *uncounted]
+
+
+def _estimate_bytes(part: InputFile, start: int, stop: int, total: int | None) -> int:
+    """Estimate the size of a file's rows from `start` to `stop`, or to its end if `part` has none.
+
+    `total` is the number of the file's rows, or None if counting stopped within it.
+    """
+    if total is None and part.suffix == ".parquet":
+        total = count_rows(part)
+    if total is not None:
+        rows = (total if part.end is None else stop) - start
+        return part.size_bytes * rows // total
+    # The positions count bytes or characters of the text, after any decompression.
+    if part.end is not None:
+        return min(part.size_bytes, part.end - part.begin)
+    if infer_compression(part.path) is not None:
+        return part.size_bytes  # the length of its text is unknown
+    return max(0, part.size_bytes - part.begin)
 
 
 def _count_first(sources: Sequence[InputFile], most: int) -> list[int]:

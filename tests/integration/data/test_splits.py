@@ -130,6 +130,22 @@ def test_slice_selects_the_rows_that_datasets_does(tmp_path: Path, suffix: str) 
     assert read_rows(tmp_path / "rows" / f"a{suffix}", "train[20%:40%]") == ["r2", "r3"]
 
 
+@pytest.mark.parametrize("suffix", [".parquet", ".jsonl", ".json"])
+def test_slice_has_the_size_of_its_rows(tmp_path: Path, suffix: str) -> None:
+    """The size decides the length of a chat dataset's samples, and whether a budget limits it."""
+    records = [{"text": f"{number:100}"} for number in range(1000)]
+    path = tmp_path / f"rows{suffix}"
+    if suffix == ".parquet":
+        parquet.write_table(pa.Table.from_pylist(records), path)
+    elif suffix == ".json":
+        path.write_text(json.dumps(records))
+    else:
+        path.write_text("\n".join(map(json.dumps, records)))
+    for bounds in (":100", "400:500", "900:", "-100:", ":10%"):
+        plan = plan_preparation([path], ByteEncoder(), selection=Selection(f"train[{bounds}]"))
+        assert plan.size_bytes == pytest.approx(path.stat().st_size / 10, rel=0.01), bounds
+
+
 @pytest.mark.parametrize(
     ("split", "message"),
     [
