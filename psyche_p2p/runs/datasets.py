@@ -1,7 +1,7 @@
 """A user's dataset on its way into a run directory, for `run create` and `run continue`.
 
-Of a large dataset, a run with a budget takes only what it needs: files in a seeded order, up to
-twice the budget. The held-out samples are then drawn from that part, like the samples to train on.
+Of a large dataset, a run with a budget takes only what it needs: files in a seeded order, until
+twice the budget is kept. The held-out samples are drawn from that part, like those to train on.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from psyche_p2p.runs.progress import Progress
 from psyche_p2p.runs.request import Dataset
 
 _BUDGETS_READ = 2
-"""The tokens that are read of a large dataset, as a multiple of the budget. The surplus supplies
+"""The tokens that are kept of a large dataset, as a multiple of the budget. The surplus supplies
 the held-out samples, and lets the owner raise the budget without a second pass.
 """
 REST_IS_UNUSED = (

@@ -110,8 +110,8 @@ class _CreateCommand(click.Command):
 @click.option(
     "--tokens",
     type=click.IntRange(1),
-    help="The budget in tokens. With it or --minutes, data above 100 MB is read only up to twice "
-    "the budget.",
+    help="The budget in tokens. With it or --minutes, data above 100 MB is read only until twice "
+    "the budget is kept.",
 )
 @click.option(
     "--learning-rate",

@@ -132,10 +132,13 @@ class Preparation:
     SYNTH rows are skipped.
     """
     enough_tokens: int | None = None
-    """Reading stops after the batch that reaches this number of tokens; None reads everything."""
+    """Reading stops after the batch with which so many tokens are kept; None reads everything.
+
+    Skipped rows and the cut ends of chats do not count, or the data could fall short of a budget.
+    """
 
     def is_enough(self, tokens: int) -> bool:
-        """Return whether reading stops once so many tokens are encoded."""
+        """Return whether reading stops once so many tokens are kept."""
         return self.enough_tokens is not None and tokens >= self.enough_tokens
 
     @property
@@ -216,7 +219,7 @@ class PrepareCheckpoint:
     """The length of the incomplete file."""
     tokens: int = 0
     encoded_tokens: int = 0
-    """The tokens of all batches, without the padding between chats."""
+    """The kept tokens of all batches, without the padding between chats."""
     documents: int = 0
     text_bytes: int = 0
     highest_token: int = 0

@@ -79,6 +79,18 @@ def test_each_chat_is_in_one_sample_with_its_mask_and_little_is_padding(tmp_path
     assert sum(map(len, trained + heldout)) >= 0.96 * dataset.tokens
 
 
+def test_limit_counts_the_tokens_that_are_kept_of_cut_chats(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(preparation, "_BATCH_BYTES", 1)  # a batch is one chat
+    plan = replace(plan_chats(tmp_path, 100), sample_tokens=128, enough_tokens=2000)
+    prepare(plan, tmp_path / "out")
+    assert read_dataset_info(tmp_path / "out").is_truncated
+    written_t = np.fromfile(tmp_path / "out" / "shard-00000.bin", "<u4")
+    padding = written_t[-1]
+    assert 2000 <= np.count_nonzero(written_t != padding) < 2000 + 128
+
+
 def test_files_do_not_depend_on_cores_batches_or_interruptions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
