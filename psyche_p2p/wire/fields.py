@@ -23,6 +23,7 @@ from psyche_p2p.common.text import is_printable
 from psyche_p2p.crypto import vrf
 from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.crypto.identity import is_acceptable_key
+from psyche_p2p.wire.messages import TensorEntry
 
 MAX_UINT32 = 2**32 - 1
 MAX_UINT63 = 2**63 - 1
@@ -39,6 +40,8 @@ _FIXED_LENGTHS: dict[Any, int] = {
 }
 _MAX_COUNTS: dict[Any, int] = {ids.ParamRoot: ids.MAX_TIER + 1}
 """The maximum length of a repeated field, by item type. Other lists are bounded by size alone."""
+_MAX_REMEMBERED_BYTES = 128 << 10
+"""The largest message whose list of tensors is remembered, which bounds the memory for that."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +64,7 @@ class MessageConverter:
         if names != described:
             raise TypeError(f"{message_type.__name__} has {names}, its .proto has {described}")
         self._fields = [
-            _Field(name, hints[name], descriptor.fields_by_name[name]) for name in names
+            _make_field(name, hints[name], descriptor.fields_by_name[name]) for name in names
         ]
 
     def to_proto(self, message: Any) -> Message:
@@ -129,6 +132,49 @@ class _Field:
     def _require_few(self, values: Sized) -> None:
         if self._max_count is not None and len(values) > self._max_count:
             raise ValueError(f"needs at most {self._max_count} values")
+
+
+@dataclass(frozen=True, slots=True)
+class _TensorList:
+    """A valid list of tensors in its three forms."""
+
+    parsed: Any
+    entries: tuple[TensorEntry, ...]
+    values: list[dict[str, Any]]
+    """Made from `entries` and not from `parsed`, so that they encode canonically."""
+
+
+class _TensorsField(_Field):
+    """A list of tensors, which is converted only if it differs from the last one read.
+
+    All updates of a model list the same hundreds of tensors, which are most of a header's cost.
+    """
+
+    def __init__(self, name: str, hint: Any, descriptor: FieldDescriptor) -> None:
+        super().__init__(name, hint, descriptor)
+        self._last: _TensorList | None = None
+
+    def to_value(self, value: Any) -> Any:
+        last = self._last  # another thread may replace it
+        if last is not None and value is last.entries:
+            return last.values
+        return super().to_value(value)
+
+    def read(self, proto: Message) -> Any:
+        parsed = getattr(proto, self.name)
+        last = self._last
+        if last is not None and parsed == last.parsed:
+            return last.entries
+        entries = super().read(proto)
+        # The headers of pieces and sums, which come between those of updates, list none.
+        if entries and proto.ByteSize() <= _MAX_REMEMBERED_BYTES:
+            self._last = _TensorList(parsed, entries, super().to_value(entries))
+        return entries
+
+
+def _make_field(name: str, hint: Any, descriptor: FieldDescriptor) -> _Field:
+    kind = _TensorsField if hint == tuple[TensorEntry, ...] else _Field
+    return kind(name, hint, descriptor)
 
 
 def _unwrap(hint: Any) -> tuple[Any, bool, bool]:

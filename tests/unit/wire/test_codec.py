@@ -153,6 +153,26 @@ def test_a_loss_is_a_finite_float(loss: Any) -> None:
         wire.encode(header(loss=loss))
 
 
+def test_a_recurring_list_of_tensors_is_converted_once() -> None:
+    tensors = (wire.TensorEntry("a", (2, 3), "float32"),)
+    other = (wire.TensorEntry("a", (2, 4), "float32"),)
+    sent = [header(tensors=each) for each in (tensors, (), tensors, other, tensors)]
+    received = [wire.decode(wire.BlobHeader, wire.encode(each)) for each in sent]
+    assert received == sent
+    assert received[0].tensors is received[2].tensors
+
+
+def test_a_recurring_list_of_tensors_is_checked_for_its_canonical_form() -> None:
+    message = header(tensors=(wire.TensorEntry("a", (2, 3), "float32"),))
+    data = wire.encode(message)
+    proto = SPECS[wire.BlobHeader].converter.parse(data)
+    proto.tensors[0].MergeFromString(b"\x78\x01")  # type: ignore[attr-defined]  # field 15
+    for _ in range(2):
+        assert code_of(wire.BlobHeader, proto.SerializeToString()) is WireCode.NOT_CANONICAL
+    assert wire.decode(wire.BlobHeader, data) == message
+    assert code_of(wire.BlobHeader, proto.SerializeToString()) is WireCode.NOT_CANONICAL
+
+
 def test_negative_zero_encodes_as_zero() -> None:
     assert wire.encode(header(loss=-0.0)) == wire.encode(header(loss=0.0))
 
