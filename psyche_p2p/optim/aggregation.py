@@ -23,7 +23,7 @@ Shape suffixes: p update, b band or block, k value in a block, n parameter.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import compress
@@ -109,14 +109,8 @@ class WeightedMean:
 
     def compute(self, stripe: Stripe, tier: Tier) -> Vector:
         """Return the mean on a stripe, for the parameters that `tier` holds."""
-        sum_bk = np.zeros((stripe.count_blocks(tier), BLOCK), np.float32)
-        for update, is_held_b in self._terms:
-            values_bk = update.decode(stripe).expand(update.weight / self._total)
-            if update.neurons:  # a helper's weight must not count where it is no holder
-                values_bk *= self._mask(stripe, is_held_b)
-            # A smaller tier's blocks are the first of a larger one's, so add those that both have.
-            sum_bk[: len(values_bk)] += values_bk[: len(sum_bk)]
-        mean_n = stripe.unpack(sum_bk, tier)
+        terms = (self._weigh(stripe, update, is_held_b) for update, is_held_b in self._terms)
+        mean_n = stripe.unpack(_add_up(terms, stripe.count_blocks(tier)), tier)
         if any(factor != 1 for factor in self._factors_b):
             self._holders.scale(stripe, mean_n, tier, self._factors_b)
         return mean_n
@@ -129,10 +123,30 @@ class WeightedMean:
             _pack(stripe, mean_n), stripe.count_values(UNIVERSAL), choose_sum_bits(bits)
         )
 
+    def _weigh(self, stripe: Stripe, update: PeerUpdate, is_held_b: NDArray[np.bool_]) -> Vector:
+        values_bk = update.decode(stripe).expand(update.weight / self._total)
+        if update.neurons:  # a helper's weight must not count where it is no holder
+            values_bk *= self._mask(stripe, is_held_b)
+        return values_bk
+
     def _mask(self, stripe: Stripe, is_held_b: NDArray[np.bool_]) -> NDArray[np.float32]:
         mask_n = np.ones(stripe.layouts[UNIVERSAL].size, np.float32)
         self._holders.scale(stripe, mask_n, UNIVERSAL, is_held_b.tolist())
         return _pack(stripe, mask_n)
+
+
+def _add_up(terms: Iterator[Vector], blocks: int) -> Vector:
+    """Return the sum of the terms' first `blocks` blocks, in the first term's memory if it can.
+
+    A smaller tier's blocks are the first of a larger one's, and those that it lacks count as zero.
+    """
+    sum_bk = next(terms, np.empty((0, BLOCK), np.float32))[:blocks]
+    if len(sum_bk) < blocks:
+        sum_bk = np.pad(sum_bk, ((0, blocks - len(sum_bk)), (0, 0)))
+    sum_bk += np.float32(0)  # the protocol's sum begins at zero, which turns -0.0 into 0.0
+    for values_bk in terms:
+        sum_bk[: len(values_bk)] += values_bk[:blocks]
+    return sum_bk
 
 
 def _pack(stripe: Stripe, values_n: Vector) -> NDArray[np.float32]:

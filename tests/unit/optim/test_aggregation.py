@@ -34,6 +34,10 @@ def test_updates_without_tokens_have_a_zero_mean() -> None:
     assert not compute_mean(constant(1, weight=0), constant(2, weight=0))[HEAD].any()
 
 
+def test_a_sum_begins_at_positive_zero() -> None:
+    assert not np.signbit(compute_mean(constant(-1, weight=0))[HEAD]).any()
+
+
 def test_neuron_with_few_holders_moves_less_and_one_without_any_not_at_all() -> None:
     mean = compute_mean(constant(1, tier=1), constant(1, tier=2, weight=3))
     expected = [1.0] * 10 + [0.5] * 10 + [0.0] * 20
