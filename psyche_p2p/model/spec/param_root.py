@@ -48,6 +48,16 @@ class LeafSpan:
     stop: int
 
 
+@dataclass(frozen=True, slots=True)
+class _Leaf:
+    """The part of a tensor that belongs to one group."""
+
+    group: int
+    span: LeafSpan
+    index: tuple[slice, ...]
+    """The span as an index into the tensor."""
+
+
 class ParamTree:
     """Incremental Merkle tree of a model's weights; only updated tensors are hashed again."""
 
@@ -55,7 +65,7 @@ class ParamTree:
         self._config = config
         self._held_tier = held_tier
         self._threads = threads
-        self._names = frozenset(parameter_shapes(config, held_tier))
+        self._leaves = _find_leaves(config, held_tier)
         self._spans = {
             group: _find_spans(config, Tier(group))
             for group in range(held_tier, config.max_tier + 1)
@@ -69,27 +79,26 @@ class ParamTree:
 
     def update_stored(self, name: str, tensor: Tensor) -> None:
         """Hash a checkpoint's tensor of any dtype as float32, without a whole float32 copy."""
-        for group, span in self._list_spans(name):
-            part = tensor[_locate(name, span)]
+        for leaf in self._get_leaves(name):
+            part = tensor[leaf.index]
             flat = part.reshape(-1)
             starts = range(0, len(flat), _UPCAST_VALUES)
             pieces = (flat[start : start + _UPCAST_VALUES] for start in starts)
             digest = hash_pieces(piece.float().numpy().data.cast("B") for piece in pieces)
-            self._groups[group][name] = _digest_leaf(name, span, part.shape, digest)
+            self._groups[leaf.group][name] = _digest_leaf(name, leaf.span, part.shape, digest)
 
     def _hash(self, name: str, tensor: Values) -> None:
-        spans = self._list_spans(name)
+        leaves = self._get_leaves(name)
         values = _as_array(name, tensor)
-        for group, span in spans:
-            part = values[_locate(name, span)]
+        for leaf in leaves:
+            part = values[leaf.index]
             digest = hash_bytes(np.ascontiguousarray(part).data.cast("B"), self._threads)
-            self._groups[group][name] = _digest_leaf(name, span, part.shape, digest)
+            self._groups[leaf.group][name] = _digest_leaf(name, leaf.span, part.shape, digest)
 
-    def _list_spans(self, name: str) -> list[tuple[int, LeafSpan]]:
-        """List the leaves of a tensor, each with its group."""
-        if name not in self._names:
+    def _get_leaves(self, name: str) -> Sequence[_Leaf]:
+        if name not in self._leaves:
             raise ModelError(f"tensor {name!r} is not part of this model", "check its config")
-        return [(group, spans[name]) for group, spans in self._spans.items() if name in spans]
+        return self._leaves[name]
 
     def root(self, tier: Tier | None = None) -> ParamRoot:
         """Return the parameter root at `tier`, by default the held tier."""
@@ -160,6 +169,17 @@ def _find_spans(config: ModelConfig, tier: Tier) -> Mapping[str, LeafSpan]:
     """Return the leaves of a tier's group, by the sorted names of their tensors."""
     spans = {name: leaf_span(config, name, tier) for name in parameter_shapes(config)}
     return {name: span for name, span in spans.items() if span is not None}
+
+
+@lru_cache(maxsize=16)
+def _find_leaves(config: ModelConfig, held_tier: Tier) -> Mapping[str, Sequence[_Leaf]]:
+    """Return the leaves of each tensor of a model at `held_tier`."""
+    leaves: dict[str, list[_Leaf]] = {name: [] for name in parameter_shapes(config, held_tier)}
+    for group in range(held_tier, config.max_tier + 1):
+        spans = _find_spans(config, Tier(group))
+        for name in leaves.keys() & spans.keys():
+            leaves[name].append(_Leaf(group, spans[name], _locate(name, spans[name])))
+    return leaves
 
 
 def leaf_span(config: ModelConfig, name: str, tier: Tier) -> LeafSpan | None:
