@@ -143,8 +143,7 @@ def split_stripes(view: BlobView) -> list[tuple[BlobHash, memoryview]]:
 def check_table(view: BlobView) -> None:
     """Raise BlobError unless a blob's table matches its stripes."""
     for place, (claimed, data) in enumerate(split_stripes(view)):
-        if hash_bytes(data) != claimed:
-            raise BlobError(f"stripe {place} is not what the table's hash says")
+        _require_hash(place, claimed, data)
 
 
 def check_piece(view: BlobView, origin: Origin, shard: Shard, entry: PieceEntry, bits: int) -> None:
@@ -186,12 +185,17 @@ def map_stripes(view: BlobView, shard: Shard) -> dict[int, memoryview]:
     return {stripe.index: data for stripe, (_, data) in zip(shard.stripes, listed, strict=True)}
 
 
+def take_stripe(view: BlobView, place: int) -> memoryview:
+    """Return the stripe at `place` without reading the others; BlobError if absent or damaged."""
+    claimed, data = _find_stripe(view, place)
+    _require_hash(place, claimed, data)
+    return data
+
+
 def make_excerpt(view: BlobView, place: int) -> bytes:
     """Return a piece's table, followed by its stripe at `place`; BlobError if that is absent."""
-    listed = split_stripes(view)
-    if place >= len(listed):
-        raise BlobError(f"there is no stripe {place}, the blob has {len(listed)}")
-    return b"".join((view.sections()[0], listed[place][1]))
+    _, data = _find_stripe(view, place)
+    return b"".join((view.sections()[0], data))
 
 
 def read_excerpt(excerpt: bytes, entry: PieceEntry, shard: Shard, place: int) -> memoryview:
@@ -206,6 +210,18 @@ def read_excerpt(excerpt: bytes, entry: PieceEntry, shard: Shard, place: int) ->
     if (len(data), hash_bytes(data)) != _TABLE_ENTRY.unpack_from(table, place * _TABLE_ENTRY.size):
         raise BlobError("the excerpt's stripe is not what its table says")
     return data
+
+
+def _find_stripe(view: BlobView, place: int) -> tuple[BlobHash, memoryview]:
+    listed = split_stripes(view)
+    if place >= len(listed):
+        raise BlobError(f"there is no stripe {place}, the blob has {len(listed)}")
+    return listed[place]
+
+
+def _require_hash(place: int, claimed: BlobHash, data: memoryview) -> None:
+    if hash_bytes(data) != claimed:
+        raise BlobError(f"stripe {place} is not what the table's hash says")
 
 
 def _list_names(view: BlobView) -> list[str]:

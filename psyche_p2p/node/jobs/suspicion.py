@@ -20,7 +20,7 @@ from psyche_p2p.blobs import BlobStore
 from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.config import RunConfig
 from psyche_p2p.optim.aggregation import list_stripes
-from psyche_p2p.training.ipc.rounds import open_contributions
+from psyche_p2p.training.ipc.rounds import read_stripe
 from psyche_p2p.wire.records import ClosedRound
 
 _STREAK = 5
@@ -53,8 +53,8 @@ def measure_cosines(
     # Only the blocks of the smallest model are compared, because every update has those.
     blocks = stripe.count_blocks(Tier(config.model.max_tier))
     rows = []
-    for update in open_contributions(config, store, closed, ours):
-        values_n = update.decode(stripe).expand()[:blocks].ravel()
+    for blob in closed.accepted:
+        values_n = read_stripe(store, blob.blob_hash, stripe).expand()[:blocks].ravel()
         stride = 1 + len(values_n) // _MAX_VALUES
         rows.append(values_n[::stride].astype(np.float64))
     units_pn = _normalize(np.stack(rows))

@@ -10,7 +10,14 @@ from collections.abc import Collection, Iterator
 
 from psyche_p2p.blobs import BlobError, BlobStore, BlobView, SealedBlob, read_layout
 from psyche_p2p.blobs.rollouts import bound_rollouts_bytes, decode_rollouts
-from psyche_p2p.blobs.shards import ROLLOUTS, Shard, as_blob_error, map_stripes, read_index
+from psyche_p2p.blobs.shards import (
+    ROLLOUTS,
+    Shard,
+    as_blob_error,
+    map_stripes,
+    read_index,
+    take_stripe,
+)
 from psyche_p2p.blobs.update import check_update_values
 from psyche_p2p.codec import Quantized, Stripe
 from psyche_p2p.common.ids import BlobHash, Tier
@@ -111,6 +118,17 @@ def read_update(
     for stripe in list_stripes(config.model, header.shard_count or 1):
         with as_blob_error():
             yield stripe, Quantized.decode(encoded[stripe.index], stripe.count_blocks(header.tier))
+
+
+def read_stripe(store: BlobStore, blob: BlobHash, stripe: Stripe) -> Quantized:
+    """Decode one stripe of a valid update, without reading the others."""
+    view = read_layout(store.read(blob))
+    header = view.header
+    place, shard = divmod(stripe.index, header.shard_count or 1)  # stripes are dealt in turn
+    if header.shard_count:
+        view = read_layout(store.read(read_index(view)[shard].blob_hash))
+    with as_blob_error():
+        return Quantized.decode(take_stripe(view, place), stripe.count_blocks(header.tier))
 
 
 def open_contributions(

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from psyche_p2p.blobs import BlobStore
+from psyche_p2p.blobs import BlobError, BlobStore, read_layout
+from psyche_p2p.blobs.shards import read_index
 from psyche_p2p.common.ids import PeerId, RoundIndex, Tier
 from psyche_p2p.node.jobs.suspicion import Suspicion, measure_cosines
+from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.wire import AttestedBlob
 from psyche_p2p.wire.records import ClosedRound, Group
 from tests.support.blobs.builders import BITS, MODEL, ORIGIN, make_stripes, seal_stripes
@@ -50,6 +52,21 @@ def test_negated_update_opposes_the_others(tmp_path: Path, shards: int, tier: in
     for index in range(4):  # each looks at another stripe
         cosines = measure_cosines(CONFIG, store, replace(closed, round=RoundIndex(index)), ME)
         assert cosines == pytest.approx({**dict.fromkeys((ME, *OTHERS), 1), SABOTEUR: -1})
+
+
+def test_only_the_compared_stripe_is_read_and_it_is_verified(tmp_path: Path) -> None:
+    store = BlobStore.open(tmp_path, 1 << 30)
+    closed = store_round(store, 2, 0)
+    index = read_layout(store.read(closed.accepted[0].blob_hash))
+    path = store.folders.blob(read_index(index)[1].blob_hash)
+    data = bytearray(path.read_bytes())
+    data[-1] ^= 1  # in the last stripe of our shard
+    path.chmod(0o644)
+    path.write_bytes(data)
+    last = len(list_stripes(MODEL, 2)[1::2]) - 1
+    assert measure_cosines(CONFIG, store, replace(closed, round=RoundIndex(0)), ME)
+    with pytest.raises(BlobError, match=f"stripe {last} is not what the table's hash says"):
+        measure_cosines(CONFIG, store, replace(closed, round=RoundIndex(last)), ME)
 
 
 def test_lone_update_and_peer_without_a_shard_have_no_cosines(tmp_path: Path) -> None:
