@@ -142,7 +142,7 @@ def _without_storage() -> Iterator[None]:
             return None
         return nn.Parameter(parameter.to("meta"), parameter.requires_grad)
 
-    with register_module_parameter_registration_hook(release):
+    with register_module_parameter_registration_hook(release):  # type: ignore[arg-type]
         yield
 
 

@@ -483,6 +483,7 @@ def test_trained_batch_is_committed_with_its_throughput(tmp_path: Path) -> None:
     )
     harness.work(asked)
     (command,) = harness.commands
+    assert isinstance(command, messages.Train)
     assert command == messages.Train(
         epoch=asked.epoch,
         round=asked.opened.round,
