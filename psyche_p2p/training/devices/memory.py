@@ -82,7 +82,7 @@ def limit_host_memory(config: RunConfig, limit_bytes: int) -> None:
     """Limit the host memory that this process's later checks count on; 0 means no limit."""
     _allowance.limit_bytes = limit_bytes or sys.maxsize
     _allowance.library_bytes = estimate_process_bytes(config.model)
-    _allowance.mapped_bytes = _count_mapped_bytes()
+    _allowance.mapped_bytes = _count_mapped_bytes() if limit_bytes else 0
 
 
 def share_one_heap() -> None:
