@@ -52,9 +52,12 @@ def test_trainer_is_told_a_round_ahead_which_samples_to_download(
     world.until_round(5)
     assert len(commands) == 3
     for own in commands.values():
-        for earlier, later in pairwise(own):
+        # A round that the planner makes larger cannot be foreseen.
+        steady = [(a, b) for a, b in pairwise(own) if a.local_steps == b.local_steps]
+        assert len(steady) >= 3
+        for earlier, later in steady:
             if earlier.upcoming is None:
-                assert earlier.batch.size == 1, "only a share below an eighth of 12 is not told"
+                assert earlier.batch.size == earlier.local_steps, "a larger share is told"
             else:
                 assert earlier.upcoming.start <= later.batch.start
                 assert later.batch.end <= earlier.upcoming.end
