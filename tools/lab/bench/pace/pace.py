@@ -11,7 +11,6 @@ One cell takes about a minute, and all take a quarter of an hour.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -26,7 +25,15 @@ from lab.bench.pace.narrow_run import NarrowRun, create_run
 from lab.bench.pace.peers import launch_run, launch_script, open_pair
 from lab.bench.pace.report import Cell, format_line, format_tables
 from lab.bench.pace.rivals import Rivals, open_rivals
-from lab.bench.pace.workloads import LINKS, WORKLOADS, Machine, Workload, split_cores
+from lab.bench.pace.workloads import (
+    LINKS,
+    WORKLOADS,
+    Machine,
+    Workload,
+    list_cores,
+    pin_this_process,
+    split_cores,
+)
 from lab.bench.report import check_option
 from lab.localnet.options import stop_on_signals
 from lab.wan.cable import Plug, lay_cable
@@ -97,12 +104,12 @@ class Contest:
 @contextmanager
 def _confined(machine: Machine) -> Iterator[None]:
     """Have only a machine's cores, so that `run create` measures that machine."""
-    cores = os.sched_getaffinity(0)
-    os.sched_setaffinity(0, machine.cores)
+    cores = list_cores()
+    pin_this_process(machine.cores)
     try:
         yield
     finally:
-        os.sched_setaffinity(0, cores)
+        pin_this_process(cores)
 
 
 @click.command(
@@ -135,7 +142,7 @@ def bench(
     seed: int,
     **flags: bool,
 ) -> ExitCode:
-    if not hasattr(os, "sched_getaffinity") or len(os.sched_getaffinity(0)) < 2:
+    if len(list_cores()) < 2:
         raise LocalError("pinning two peers takes Linux and two cores", "use another machine")
     stop_on_signals()
     if flags["quick"]:

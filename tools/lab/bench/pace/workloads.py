@@ -91,8 +91,21 @@ class Machine:
         return [*self.plug.prefix, *pinned, "env", *variables, *map(str, words)]
 
 
+def list_cores() -> tuple[int, ...]:
+    """Return the cores to which this process can be pinned: none except on Linux."""
+    if hasattr(os, "sched_getaffinity"):
+        return tuple(sorted(os.sched_getaffinity(0)))
+    return ()
+
+
+def pin_this_process(cores: Sequence[int]) -> None:
+    """Give this process, and those that it starts from now on, only these cores."""
+    if hasattr(os, "sched_setaffinity"):
+        os.sched_setaffinity(0, cores)
+
+
 def split_cores(plugs: tuple[Plug, Plug]) -> tuple[Machine, Machine]:
     """Return two machines that share this one's cores equally."""
-    cores = tuple(sorted(os.sched_getaffinity(0)))
+    cores = list_cores()
     half = len(cores) // 2
     return Machine(plugs[0], cores[:half]), Machine(plugs[1], cores[half : 2 * half])
