@@ -16,8 +16,11 @@ Roots: TypeAlias = tuple[ParamRoot, ...]
 """One param root per tier, smallest model first."""
 _NEAR_PERCENT = 25
 """Two throughputs or step times that differ by at most this percentage count as equal."""
-_NEAR_MS = 100
-"""Two step times may differ by this many milliseconds more, and still count as equal."""
+_NEAR_MS = 20
+"""Two step times may differ by this many milliseconds more, and still count as equal.
+
+It is less than a GPU needs for a sample, or equal machines would keep unequal shares.
+"""
 
 
 @dataclass(frozen=True, slots=True)

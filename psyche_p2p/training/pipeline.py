@@ -10,9 +10,9 @@ dropped. A commitment is made only from a durable blob, so a kill loses these tw
 
 from __future__ import annotations
 
+import math
 import threading
 import time
-from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass, replace
@@ -32,7 +32,6 @@ from psyche_p2p.training.step import find_start
 
 _HANDOVER_S = 0.01
 """The seconds in which the node answers `Computed` with the next round, if that is open."""
-_TIMED_ROUNDS = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +75,7 @@ class UpdatePipeline:
         self._looking_ahead = threading.Lock()
         self._lane = ThreadPoolExecutor(1, "storing")
         self._last: Future[Trained] | None = None
-        self._steps_s = deque[float](maxlen=_TIMED_ROUNDS)
+        self._least_step_s = math.inf
 
     def begin(self, command: Train) -> Start:
         """Begin a round. The replica must not change until `find_weights` has been used."""
@@ -128,14 +127,14 @@ class UpdatePipeline:
     def estimate_step_s(self, measured_s: float) -> float:
         """Return what a step costs this machine beside its passes, given the last round's time.
 
-        With overlap that is the least of some rounds. A trainer that is ahead of the others takes
-        its step while it applies their round, which slows it. If it stated that time, it would get
-        fewer samples, and so stay ahead for good.
+        With overlap that is the least of all rounds. A trainer that is ahead of the others takes
+        its step while it applies their round, which slows it for as long as it is ahead. If it
+        stated that time, it would get fewer samples, and so stay ahead for good.
         """
         if not self.overlaps:
             return measured_s
-        self._steps_s.append(measured_s)
-        return min(self._steps_s)
+        self._least_step_s = min(self._least_step_s, measured_s)
+        return self._least_step_s
 
     def publish(self, update: Unstored, send: Callable[[object], None]) -> Future[Trained]:
         """Store an update and send the response to its command; with overlap, in the background."""

@@ -164,7 +164,13 @@ def test_changed_step_cost_is_restated_once() -> None:
 def test_noise_and_what_commitments_carry_are_not_restated() -> None:
     member = training_by_speed()
     member.start()
-    assert published(Join, member.handle(Speed(5000, 80))) == []
+    assert published(Join, member.handle(Speed(5000, 15))) == []
+
+
+def test_step_that_costs_as_much_as_a_gpus_sample_is_restated() -> None:
+    member = training_by_speed()
+    member.start()
+    assert len(published(Join, member.handle(Speed(1000, 80)))) == 1
 
 
 @pytest.mark.slow

@@ -88,7 +88,7 @@ def test_restarted_trainer_does_not_look_ahead_by_an_update_that_it_has_lost(
     assert not open_trainer(tmp_path, CONFIG).train(SECOND).commitment.needs_previous
 
 
-def test_steps_that_were_slowed_are_stated_only_if_they_last(tmp_path: Path) -> None:
+def test_steps_that_were_slowed_are_never_stated(tmp_path: Path) -> None:
     pipeline = open_trainer(tmp_path, CONFIG).pipeline
-    stated_s = [pipeline.estimate_step_s(seconds) for seconds in (0.1, *[0.25] * 8)]
-    assert stated_s == [*[0.1] * 8, 0.25]
+    stated_s = [pipeline.estimate_step_s(seconds) for seconds in (0.3, 0.1, *[0.25] * 99)]
+    assert stated_s == [0.3, *[0.1] * 100]
