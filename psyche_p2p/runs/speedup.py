@@ -30,7 +30,7 @@ It also takes snapshots, looks for suspects, and encrypts what it sends. `tools/
 holds the prediction to two real peers.
 """
 _CONTENTION = 1.35
-"""The further factor on the work between a GPU's gradients, which meets that on the last update."""
+"""The further factor on the host's work where it holds up a GPU: two rounds' parts then meet."""
 _LEAST_GAIN = 1.04
 """The factor by which half the bits must speed up a round for a run to keep them."""
 _MAX_MACHINES = 256
@@ -107,8 +107,8 @@ def estimate_round(
     The first of the relative `speeds` is that of the measured machine.
     """
     encode_s = _HOST_FACTOR * measured.encode_s
-    between_s = encode_s if measured.is_on_cpu else _CONTENTION * encode_s
-    device_s = _estimate_device_s(config, measured, speeds, batch, growth, between_s)
+    contention = 1.0 if measured.is_on_cpu else _CONTENTION
+    device_s = _estimate_device_s(config, measured, speeds, batch, growth, contention * encode_s)
     # The number of whole updates that a machine's received bytes amount to.
     received = estimate_round_bytes(config, len(speeds)) / estimate_update_bytes(config)
     updates_s = measured.store_s + measured.apply_s + received * measured.receive_s
@@ -121,7 +121,8 @@ def estimate_round(
     # With overlap, two rounds are in flight. So the busiest of device, host and link sets the pace,
     # unless a round's way through all three takes more than twice as long.
     busy_s = device_s + host_s if measured.is_on_cpu else device_s
-    return RoundEstimate(busy_s, max(busy_s, encode_s + host_s, transfer_s, turnaround_s / 2))
+    whole_host_s = contention * (encode_s + host_s)
+    return RoundEstimate(busy_s, max(busy_s, whole_host_s, transfer_s, turnaround_s / 2))
 
 
 def _estimate_device_s(

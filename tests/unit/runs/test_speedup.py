@@ -65,8 +65,8 @@ def test_audits_and_every_received_update_cost_time() -> None:
 @pytest.mark.parametrize(
     ("costs", "round_s"),
     [
-        ({"apply_s": 10, "store_s": 4}, 24),  # hidden behind the passes
-        ({"apply_s": 20}, 30),  # the host is slower than the GPU
+        ({"apply_s": 8, "store_s": 3}, 24),  # hidden behind the passes
+        ({"apply_s": 20}, 40.5),  # the host is slower than the GPU
         ({"encode_s": 2}, 28),
     ],
 )
