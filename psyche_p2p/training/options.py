@@ -62,7 +62,7 @@ class TrainingOptions:
         ),
     ] = 0
     """The host memory that all of this peer's processes may use. To fit, the trainer checkpoints
-    activations, quantizes a LoRA base model, and declines audits that are too large.
+    activations, offloads a LoRA base model, and declines audits that are too large.
     """
     data_dir: Annotated[Path | None, Flag(metavar="DIR")] = None
     """The local directory of the run's data. It is never written to: downloads go into the run's
