@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import ast
 import dataclasses
+import inspect
 import json
-from collections.abc import Iterator
+import re
+import textwrap
+from collections.abc import Callable, Iterator
 from enum import EnumMeta
 from pathlib import Path
-from typing import Any, Literal, get_args, get_origin
+from typing import Annotated, Any, Literal, get_args, get_origin, get_type_hints
 
 import click
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
+import psyche_p2p
 from psyche_p2p.cli.main import cli
 from psyche_p2p.common.events import EVENTS
 from psyche_p2p.config import RunConfig
@@ -33,6 +38,42 @@ _RECORDS = (
     *("objective.reward_hash", "objective.stop_tokens"),
 )
 """The keys and sections that commands write into a run file, and that users need not set."""
+_API_ORDER = (
+    *("create_run", "train", "join", "Result", "PeerOptions", "load_model", "Run"),
+    *("attach", "Sampler", "Optimizer"),
+)
+"""The exported names in the order in which a user meets them. Any other comes last."""
+_BUILDING_BLOCKS = {
+    *("order", "submit", "ask", "load_key", "load_peer_key", "find_folder", "find_finished")
+}
+"""The methods of `Run` that are public only for the command line."""
+_API_OPENING = """\
+`psyche_p2p` does from Python what `psyche-peer` does from a shell, also in a notebook. Errors are \
+those of `psyche_p2p.common.errors`. The scripts and the notebook in `examples/` are run by the \
+tests. `attach`, `Sampler` and `Optimizer` are for [your own script](../how-to/own-trainer.md).
+
+```python
+import psyche_p2p
+
+model = "HuggingFaceTB/SmolLM2-135M-Instruct"
+run = psyche_p2p.create_run("my-run", model=model, data="chats.jsonl", lora_rank=8)
+result = psyche_p2p.train(run)  # prints a code for psyche_p2p.join on another machine
+tuned, tokenizer = psyche_p2p.load_model(result.model)
+```"""
+_UNSTABLE_MODULES = (
+    ("`psyche_p2p.runs.resume`", "`find_predecessor`, `continue_run`"),
+    ("`psyche_p2p.runs.audit`", "`audit_run`"),
+    (
+        "`psyche_p2p.runs.infer`",
+        "`find_checkpoint`, `load_checkpoint`, `evaluate`, `generate`, `chat`",
+    ),
+    (
+        "`psyche_p2p.runs.benchmarks`",
+        "`Harness`, whose `evaluate` takes `infer.as_harness_model(model)`",
+    ),
+)
+_SECTION_COLUMNS = {"Args": ("argument", "meaning"), "Raises": ("raises", "if")}
+_LINE_CHARACTERS = 100
 
 
 def render_pages() -> dict[str, str]:
@@ -42,6 +83,7 @@ def render_pages() -> dict[str, str]:
         "config.md": ("Run configuration", _describe_config()),
         "events.md": ("Events", _describe_events()),
         "metrics.md": ("Prometheus metrics", _describe_metrics()),
+        "python-api.md": ("Python API", _describe_api()),
     }
     return {
         name: "\n\n".join([_NOTICE, f"# {title}", *blocks]) + "\n"
@@ -153,6 +195,121 @@ def _describe_metrics() -> Iterator[str]:
     yield _make_table(("metric", "type", "meaning"), rows)
 
 
+def _describe_api() -> Iterator[str]:
+    yield _API_OPENING
+    for name in dict.fromkeys((*_API_ORDER, *psyche_p2p.__all__)):
+        value = getattr(psyche_p2p, name)
+        yield f"## `{name}`"
+        if dataclasses.is_dataclass(value):
+            yield from _describe_docstring(value)
+            yield from _describe_fields(value)
+        else:
+            yield _show_signature(name, value)
+            yield from _describe_docstring(value)
+        # The properties of PeerOptions are for the peer's own code.
+        if isinstance(value, type) and value is not psyche_p2p.PeerOptions:
+            yield from _describe_members(value)
+    yield "## Other modules"
+    yield "These may change between versions."
+    yield _make_table(("module", "contents"), list(_UNSTABLE_MODULES))
+
+
+def _describe_members(owner: type) -> Iterator[str]:
+    """Describe the public methods and properties that a class defines itself."""
+    for name, member in vars(owner).items():
+        is_public = not name.startswith("_") and name not in _BUILDING_BLOCKS
+        if is_public and (inspect.isfunction(member) or isinstance(member, property)):
+            yield f"### `{owner.__name__}.{name}`"
+            if inspect.isfunction(member):
+                yield _show_signature(name, member)
+            yield from _describe_docstring(member)
+
+
+def _describe_fields(owner: Any) -> Iterator[str]:
+    """Tabulate a dataclass. A field that is an option of the command line refers to its help."""
+    meanings = read_field_docs(owner)
+    if owner is psyche_p2p.PeerOptions:
+        yield (
+            "Each keyword is an option of [the command line](cli.md#psyche-peer-start). Where a "
+            "name says `bytes`, that is its unit."
+        )
+        meanings = dict(_list_flags(owner))
+    rows = [
+        (f"`{field.name}`", f"`{_show_type(field)}`", f"`{_show_field_default(field)}`", meaning)
+        for field in dataclasses.fields(owner)
+        if (meaning := meanings.get(field.name)) is not None
+    ]
+    yield _make_table(("field", "type", "default", "meaning"), rows)
+
+
+def _list_flags(owner: type) -> Iterator[tuple[str, str]]:
+    """Yield the name and the flag of each field that `--help` lists."""
+    for name, hint in get_type_hints(owner, include_extras=True).items():
+        if get_origin(hint) is Annotated:
+            _, flag = get_args(hint)
+            if not flag.is_hidden:
+                option = flag.name or f"--{name.replace('_', '-')}"
+                yield name, f"`{option}`"
+
+
+def _show_type(field: dataclasses.Field[Any]) -> str:
+    """Return a field's annotation as it is written, without the metadata of `Annotated`."""
+    match ast.parse(str(field.type), mode="eval").body:
+        case ast.Subscript(ast.Name("Annotated"), ast.Tuple([kind, *_])):
+            return ast.unparse(kind)
+    return str(field.type)
+
+
+def _show_field_default(field: dataclasses.Field[Any]) -> str:
+    if field.default_factory is not dataclasses.MISSING:
+        return _show_value(field.default_factory())
+    return _show_value(field.default)
+
+
+def _show_value(value: object) -> str:
+    if isinstance(value, Path):
+        return f"Path({json.dumps(value.as_posix())})"
+    if isinstance(value, str):
+        return json.dumps(value)
+    return value.__name__ if inspect.isroutine(value) else repr(value)
+
+
+def _show_signature(name: str, function: Callable[..., Any]) -> str:
+    """Return a function's or a constructor's signature, on one line if it fits."""
+    signature = inspect.signature(function)
+    words: list[str] = []
+    for parameter in signature.parameters.values():
+        if parameter.name == "self":
+            continue
+        if parameter.kind is parameter.KEYWORD_ONLY and "*" not in words:
+            words.append("*")
+        stars = "**" if parameter.kind is parameter.VAR_KEYWORD else ""
+        has_default = parameter.default is not parameter.empty
+        default = f" = {_show_value(parameter.default)}" if has_default else ""
+        words.append(f"{stars}{parameter.name}: {parameter.annotation}{default}")
+    result = "" if isinstance(function, type) else f" -> {signature.return_annotation}"
+    text = f"{name}({', '.join(words)}){result}"
+    if len(text) > _LINE_CHARACTERS:
+        text = "\n".join((f"{name}(", *(f"    {word}," for word in words), f"){result}"))
+    # Not `python`: a signature alone is no statement, and a formatter would stumble over it.
+    return f"```text\n{text}\n```"
+
+
+def _describe_docstring(value: object) -> Iterator[str]:
+    """Yield a docstring's prose, and its sections in Google's style as tables."""
+    text = inspect.getdoc(value) or ""
+    prose, *sections = re.split(r"^(Args|Returns|Raises):\n", text, flags=re.MULTILINE)
+    yield prose.strip()
+    for title, body in zip(sections[::2], sections[1::2], strict=True):
+        if title == "Returns":
+            yield f"**Returns:** {_flatten(body)}"
+            continue
+        # An entry begins at the margin, and its further lines are indented.
+        entries = re.split(r"\n(?=\S)", textwrap.dedent(body).strip())
+        pairs = (_flatten(entry).split(": ", 1) for entry in entries)
+        yield _make_table(_SECTION_COLUMNS[title], [(f"`{key}`", rest) for key, rest in pairs])
+
+
 def _flatten(text: str | None) -> str:
     return " ".join((text or "").split())
 
@@ -166,7 +323,7 @@ def _make_table(header: tuple[str, ...], rows: list[Any]) -> str:
 
 @click.command()
 def main() -> None:
-    """Write docs/reference from the commands, the configuration, the events and the metrics."""
+    """Write docs/reference from the commands, configuration, events, metrics and Python API."""
     for name, text in render_pages().items():
         (DIRECTORY / name).write_text(text)
         print(f"wrote docs/reference/{name}")

@@ -113,6 +113,9 @@ def create_run(
         with_checkpoint: Write initial weights even if every peer can compute them.
         progress: Callbacks. Default: messages, such as the count of cut rows, go to stderr.
 
+    Returns:
+        A `Run`. Printing it shows the plan, with its time, memory and speedup.
+
     Raises:
         ConfigError: An argument is invalid, or the budget is too small for one round.
         DataError: The data is invalid or too small.

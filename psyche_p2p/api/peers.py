@@ -49,6 +49,7 @@ class Result:
     report: Path | None = None
     """A web page with the run's curves."""
     rounds: int = 0
+    """The number of rounds that the model was trained for."""
     is_finished: bool = False
     """False if this peer left before the run's end."""
     heldout_losses: dict[int, float] = field(default_factory=dict)
@@ -74,6 +75,9 @@ def train(
         reward: Your own reward of a GRPO run: the function or file that `create_run` was given.
         on_event: Receives every event (docs/reference/events.md), on the caller's thread.
         verbose: Show a progress bar and the log on stderr.
+
+    Returns:
+        The paths of the model and the report, and the held-out losses.
 
     Raises:
         PsycheError: The peer cannot take part; the message has the cause and the remedy.
@@ -103,6 +107,9 @@ def join(
         confirm: Shows the footprint with a question, and returns the answer.
         on_event: Receives every event, on the caller's thread.
         verbose: Show a progress bar and the log on stderr.
+
+    Returns:
+        The paths of the model and the report, and the held-out losses.
 
     Raises:
         PsycheError: The peer cannot take part; the message has the cause and the remedy.
