@@ -14,6 +14,7 @@ from psyche_p2p.annotators.rewards import BUILT_IN, OWN, Completion, OwnReward, 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config.schema import RewardName
 from psyche_p2p.runs.rewards import read_source
+from tests.support.paths import ROOT
 
 WORD = "fox"
 COMPILED = re.compile("fox")
@@ -104,3 +105,14 @@ def test_failed_call_is_reported_and_the_next_one_works(body: str, message: str)
     with pytest.raises(RewardFailed, match=message):
         own.score({}, [""], [[]])
     assert own.score({}, ["fine"], [[]]) == [1]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "prompt", ["max(3, 47) = ", [{"role": "user", "content": "3 or 47?"}]], ids=["text", "chat"]
+)
+def test_reward_of_the_tutorial_tells_right_from_wrong(prompt: object) -> None:
+    tutorial = (ROOT / "docs" / "tutorials" / "grpo.md").read_text()
+    (source,) = re.findall(r"```python\n(def reward.*?)```", tutorial, re.DOTALL)
+    own = OwnReward(source.encode())
+    assert own.score({"prompt": prompt, "answer": 47}, ["It is 47.", "3"], [[], []]) == [1, 0]
