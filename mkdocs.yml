@@ -21,6 +21,7 @@ nav:
   - index.md
   - install.md
   - quickstart.md
+  - faq.md
   - Tutorials:
       - tutorials/fine-tune.md
       - tutorials/lora.md
