@@ -14,10 +14,12 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
+from _environment import TOOLS
 from lab.localnet.peer import Peer, Tally
 
 from psyche_p2p.common.events import RunFound
 from psyche_p2p.node.storage.home import Home
+from tests.support.readme import read_command
 from tests.support.real_peers import SLOW_MACHINE, SMALL_MODEL, expect_progress, wait_until
 
 _PROGRAM = (sys.executable, "-m", "psyche_p2p.cli")
@@ -48,6 +50,11 @@ def read_line(peer: Peer, pattern: str) -> str:
     return str(re.findall(pattern, peer.log_path.read_text())[-1])
 
 
+def read_words(name: str, value: str = "") -> list[str]:
+    """Return the arguments of a command in the README, with `value` for its placeholder."""
+    return shlex.split(re.sub(r"<\w+>", value, read_command(name)))[1:]
+
+
 def test_machines_knock_and_go_on_without_their_founder(tmp_path: Path) -> None:
     changes = (f"--set={change}" for change in SMALL_MODEL)
     call("run", "create", "nano", "--tokens", 10**8, *changes, "--out", tmp_path / "my-run")
@@ -63,13 +70,14 @@ def test_machines_knock_and_go_on_without_their_founder(tmp_path: Path) -> None:
 
         pc = start("pc", "start", tmp_path / "my-run", *_TRAINER)
         address = read_line(pc, r"start --bootstrap (\S+)")
-        laptop = start("laptop", "start", "--bootstrap", address, "--tier", 0, "--yes", *_TRAINER)
-        witness = start("witness", "witness", "--bootstrap", address, "--yes")
+        laptop = start("laptop", *read_words("start --bootstrap", address), "--yes", *_TRAINER)
+        witness = start("witness", *read_words("witness", address), "--yes")
         assert admit(laptop) == "laptop is admitted\n"
         assert admit(witness) == "witness is admitted\n"
         expect_progress([pc, laptop])
         wait_until([witness], "the witness follows the run", lambda: witness.tally.accepted)
         witness.kill()
+        expect_valid_update(pc)
         expect_observer_to_hear(tmp_path / "my-run" / "run.toml", address)
 
         code = json.loads(call("run", "invite", "--standing", "--json", "--home", pc.home))["code"]
@@ -96,6 +104,16 @@ def test_machines_knock_and_go_on_without_their_founder(tmp_path: Path) -> None:
             "the founder is admitted",
             lambda: "member admitted peer=pc" in read_end(successor),
         )
+
+
+def expect_valid_update(peer: Peer) -> None:
+    """Find the newest update in the log, and give it to the program of `tools/inspect-blob`."""
+    lines = call(*read_words("inspect log"), peer.home).splitlines()
+    *_, update = (update for line in lines for update in json.loads(line)["updates"])
+    _, *program = TOOLS["inspect-blob"]
+    words = (*read_words("tools/inspect-blob", update["blob"]), "--store", str(peer.home))
+    shown = subprocess.check_output([sys.executable, *program, *words], text=True)
+    assert "down_proj" in shown
 
 
 def read_end(peer: Peer) -> str:
