@@ -29,12 +29,9 @@ def check_bounds(is_met: Mapping[str, bool], is_enforced: bool) -> ExitCode:
 
 
 def time_in_turns(
-    contenders: Mapping[str, Callable[[], object]], repeats: int, warm_up: int = 1
+    contenders: Mapping[str, Callable[[], object]], repeats: int
 ) -> dict[str, list[float]]:
     """Time each contender `repeats` times, interleaved so that all see the same noise."""
-    for contender in contenders.values():
-        for _ in range(warm_up):
-            contender()
     seconds: dict[str, list[float]] = {name: [] for name in contenders}
     for _ in range(repeats):
         for name, contender in contenders.items():

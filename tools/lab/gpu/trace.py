@@ -1,10 +1,9 @@
-"""Rounds of full-sized models on a simulated GPU without values, and the host's part of a round."""
+"""Rounds of full-sized models on a simulated GPU without values."""
 
 from __future__ import annotations
 
 import math
-import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
 from functools import partial
@@ -18,10 +17,7 @@ from torch import Tensor
 
 from lab.gpu.meter import Meter
 from lab.trainer.audited_run import make_config, make_setup
-from lab.trainer.commands import make_apply, make_train
-from psyche_p2p.blobs import SealedBlob, read_layout
-from psyche_p2p.blobs.update import check_update_values
-from psyche_p2p.codec import Quantized
+from lab.trainer.commands import make_train
 from psyche_p2p.config import LoRAConfig, ModelConfig, RunConfig
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
@@ -40,7 +36,7 @@ from psyche_p2p.model.spec.lora import (
     is_token_table,
     without_adapter,
 )
-from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
+from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.objectives.objective import Batch
 from psyche_p2p.optim.aggregation import list_stripes
@@ -51,10 +47,7 @@ from psyche_p2p.training import state as states
 from psyche_p2p.training.batches import BatchMaker
 from psyche_p2p.training.devices import memory
 from psyche_p2p.training.gradients import GradientAccumulator
-from psyche_p2p.training.ipc.messages import Previous
-from psyche_p2p.training.ipc.rounds import list_shards
-from psyche_p2p.training.quantizing import quantize_update, require_finite
-from psyche_p2p.training.replicator import Replicator
+from psyche_p2p.training.quantizing import quantize_update
 
 _SIZES = ("hidden_size", "intermediate_size", "num_hidden_layers", "num_attention_heads")
 _LLAMA3: dict[str, Any] = {
@@ -73,9 +66,8 @@ _MODELS: dict[str, tuple[tuple[int, ...], dict[str, Any]]] = {
     "70B": ((8192, 28_672, 80, 64), _LLAMA3 | {"tie_word_embeddings": False}),
 }
 """SmolLM2, Llama 3.2, Llama 3.1 and Qwen3."""
-_LENGTH, _BATCH, _BITS, _TRIES = 1024, 16, 4, 3
+_LENGTH, _BATCH, _BITS = 1024, 16, 4
 _RATE_BITS = learning_rate_to_bits(1e-4)
-PEERS = 3
 
 
 def make_run(name: str, optimizer: str, rank: int = 0, **sizes: int) -> RunConfig:
@@ -210,55 +202,3 @@ def trace_round(
     update = step.clip(state, command, update)
     quantize_update(update, list_stripes(state.config.model), UNIVERSAL, _BITS, math.inf)
     return Traced(meter.host_s - began_s, passes_s, meter.peak_bytes)
-
-
-def fit_rounds(state: states.TrainingState, meter: Meter, steps: int) -> Callable[[int], Traced]:
-    """Return a round of so many steps by the samples in each, extrapolated from three traces."""
-    size = state.micro_batch
-    least, wider = trace_round(state, meter, size), trace_round(state, meter, 2 * size)
-    step_s = trace_round(state, meter, size, 2).seconds - least.seconds if steps > 1 else 0.0
-
-    def extrapolate(samples: int) -> Traced:
-        further = steps * (samples / size - 1)  # micro-batches
-        seconds = least.seconds + (steps - 1) * step_s + further * (wider.seconds - least.seconds)
-        passes_s = steps * least.passes_s + further * (wider.passes_s - least.passes_s)
-        return Traced(seconds, passes_s, wider.peak_bytes)
-
-    return extrapolate
-
-
-def measure_host(config: RunConfig, folder: Path) -> dict[str, float]:
-    """Measure a round's CPU seconds on one thread and its update's bytes, for one parameter.
-
-    Updates are noise of 4 bits, and all `PEERS` send the same.
-    """
-    state = states.open_replica_state(make_setup(folder, config, 0, only_applies=True))
-    replicator, model = Replicator(state), config.model
-    noise = {name: torch.randn(shape) for name, shape in parameter_shapes(model).items()}
-    parts = quantize_update(noise, list_stripes(model), UNIVERSAL, _BITS, math.inf)
-    rounds = iter(range(1 + _TRIES))  # the store would skip a blob that it has
-
-    def publish() -> SealedBlob:
-        sum(map(Quantized.compute_squared_norm, parts))  # as after quantizing
-        require_finite(parts)
-        return replicator.store_update(make_train(next(rounds), 0, 1, _RATE_BITS), parts, 1, 1.0, 0)
-
-    blob = (sealed := publish()).blob_hash
-    view, whole = read_layout(state.store.read(blob)), list_shards(model, 1)[0]
-    stages: dict[str, Callable[[], object]] = {
-        "publish": publish,
-        "validate": lambda: check_update_values(view, whole, _BITS, math.inf),
-        "apply": lambda: replicator.apply(make_apply(0, [blob] * PEERS, _RATE_BITS)),
-    }
-    if config.optimizer.pipeline_depth:
-        ahead = make_train(1, 0, 1, _RATE_BITS, previous=Previous(blob, _RATE_BITS))
-        stages["look ahead"] = lambda: step.find_start(state, ahead)
-    totals = {name: min(_time(stage) for _ in range(_TRIES)) for name, stage in stages.items()}
-    totals["bytes"] = sealed.manifest.size_bytes
-    return {name: total / count_parameters(model) for name, total in totals.items()}
-
-
-def _time(action: Callable[[], object]) -> float:
-    began_s = time.process_time()
-    action()
-    return time.process_time() - began_s

@@ -99,9 +99,6 @@ class Household:
 
         self.world.until(tend, within_s)
 
-    def wait_until(self, time_s: float) -> None:
-        self.until(lambda: self.world.now_s >= time_s, time_s - self.world.now_s + 1)
-
     def _tend(self, machine: Machine) -> None:
         if machine.process is not None and machine.process.done():
             with suppress(Unavailable, DiskFull):  # of a peer that has not found its run yet

@@ -65,7 +65,7 @@ def start_with_attacker(world: World, tiers: Iterable[int | None], *changes: str
 
 
 def play_smoke(world: World) -> None:
-    """Play the shortest whole story, whose cost `tools/bench virtual` bounds."""
+    """Play the shortest whole story: three peers, a kill and a return."""
     founder, victim, small = start_run(world, (0, 0, 1))
     world.until_training(founder, victim, small)
     victim.kill()

@@ -41,7 +41,7 @@ _POWER_CUT_WAIT_S = 3.0
 _YEAR_MS = 365 * 86_400_000
 _STORE_BYTES = 1 << 30
 _RAM_DISK = Path("/dev/shm")
-_TAIL_LINES, _KEPT_ROUNDS = 15, 64
+_TAIL_LINES = 15
 _TRACED = (events.PhaseEntered, events.MemberChanged, events.RoundClosed, events.Applied)
 
 
@@ -250,16 +250,6 @@ class World:
         visitor.launch(act())
         result: ResultT = self.until_exit(visitor)
         return result
-
-    def forget_history(self) -> None:
-        """Forget all but the last rounds, so that a long run's memory is the peers' own."""
-        first = self.last_round - _KEPT_ROUNDS
-        self.trace.clear()
-        self._roots = {key: root for key, root in self._roots.items() if key[1] >= first}
-        for index in [index for index in self.rounds if index < first]:
-            del self.rounds[index]
-        for machine in self.machines:
-            machine.forget_history()
 
     def describe(self) -> str:
         """Return the seed and the end of each machine's log, for the report of a failure."""

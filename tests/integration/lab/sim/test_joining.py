@@ -6,13 +6,13 @@ from statistics import median
 
 import pytest
 from lab.attacks.catalogue import Attack
-from lab.bench.attacks.fairness import list_durations_ms
 from lab.sim.duties import stub_param_roots
 from lab.sim.network import LinkModel
 from lab.sim.schedule import Schedule
 from lab.sim.world import World
 
 from psyche_p2p.coordinator import committee_at
+from tests.support.lab.fairness import list_durations_ms
 
 LIMIT_MS = 300_000
 LINKS = LinkModel(latency_ms=20, jitter_ms=5)

@@ -10,15 +10,6 @@ from statistics import median
 
 import pytest
 from lab.attacks.catalogue import Attack
-from lab.bench.attacks.fairness import (
-    LIMIT_MS,
-    LINKS,
-    ONE_GROUP_ATTACKS,
-    honest_ms,
-    is_fair,
-    list_durations_ms,
-    make_world,
-)
 from lab.sim import world as simulation
 from lab.sim.byzantine import ByzantinePeer
 from lab.sim.duties import stub_param_roots
@@ -39,6 +30,15 @@ from psyche_p2p.coordinator.state.committee import proposer_at
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.wire import Commitment, Envelope, Phase, Proposal
 from psyche_p2p.wire.records import MemberStatus
+from tests.support.lab.fairness import (
+    LIMIT_MS,
+    LINKS,
+    ONE_GROUP_ATTACKS,
+    honest_ms,
+    is_fair,
+    list_durations_ms,
+    make_world,
+)
 
 
 def crash(at_ms: int, index: int) -> Fault:

@@ -50,7 +50,7 @@ class Workload:
 
     adapter: Adapter
     passes_s: float
-    """One machine's forward and backward passes over a whole batch."""
+    """One machine's forward and backward passes over a whole batch (`tools/bench gpu passes`)."""
     steady_rounds: int
     """The rounds that are measured on each link: a multiple of four, which have one audit turn."""
     links: tuple[str, ...]

@@ -142,7 +142,7 @@ def compare_generation(base: Path) -> Result:
             prompts_bt, do_sample=True, top_k=0, num_return_sequences=_GROUP, **lengths
         )
 
-    seconds = time_in_turns({"ours": sample, "theirs": generate}, repeats=2, warm_up=0)
+    seconds = time_in_turns({"ours": sample, "theirs": generate}, repeats=2)
     return {"speedup": median_ratio(seconds["theirs"], seconds["ours"])}
 
 

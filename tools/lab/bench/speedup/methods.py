@@ -2,24 +2,14 @@
 
 from __future__ import annotations
 
-import subprocess
-import time
-from contextlib import ExitStack
-from pathlib import Path
 from statistics import fmean
-from tempfile import TemporaryDirectory
 
 import torch
-from pydantic import TypeAdapter
 
 from lab.bench.figures import Result
-from lab.bench.speedup.contest import DELAY_S, MODEL, Entry, compute_training_s
+from lab.bench.speedup.contest import MODEL, Entry, compute_training_s
 from lab.dense import RIVAL_MUON, make_optimizer, take_step
 from lab.simulate_training import Simulation, train_dense
-from lab.wan.links import parse_profile
-from lab.wan.network import Wan
-from psyche_p2p.common.child import module_command
-from psyche_p2p.common.errors import LocalError
 from psyche_p2p.config.schema import CommitteeConfig
 from psyche_p2p.model.spec.schema import count_parameters
 
@@ -29,8 +19,6 @@ _BACKWARD_SHARE = 2 / 3
 _ROUND_HOPS = 7
 """The one-way delays from a trainer's commitment to the decided block."""
 _SCALE_BITS = 0.15
-_QUEUE_MS = 500.0
-"""A shorter queue would hold only a few packets on so slow a link."""
 
 
 def train_psyche(entry: Entry) -> Result:
@@ -83,35 +71,6 @@ def train_diloco(entry: Entry) -> Result:
             for model in models:
                 model.load_state_dict(agreed.state_dict())
     return {"loss": setting.measure(agreed)[0], "seconds": round(rounds * round_s, 1)}
-
-
-def train_hivemind(entry: Entry) -> Result:
-    """Train with hivemind's optimizer, as paced processes on emulated links, which needs root."""
-    link = parse_profile(f"{1000 * DELAY_S:g}ms,0,{entry.link_mbit}mbit", _QUEUE_MS)
-    setting, processes = entry.make_setting(entry.share(entry.recipe.batch), 1), []
-    with ExitStack() as stack:
-        folder = Path(stack.enter_context(TemporaryDirectory()))
-        log = stack.enter_context((log_path := entry.folder / "hivemind.log").open("wb"))
-        wan = stack.enter_context(Wan([link] * len(entry.machines), seed=entry.seed))
-        (folder / "entry.json").write_bytes(TypeAdapter(Entry).dump_json(entry))
-        for number, address in enumerate(wan.addresses):
-            program = module_command("lab.bench.speedup.hivemind_peer")
-            command = wan.command(number, (*program, str(folder), str(number), address))
-            # Linux shares the CPU between sessions first
-            processes.append(
-                subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
-            )
-            stack.callback(processes[-1].wait)
-            stack.callback(processes[-1].kill)
-        while None in (codes := [process.poll() for process in processes]) and not any(codes):
-            time.sleep(0.5)
-        if any(codes):
-            raise LocalError(f"hivemind ended with {codes}", f"use --keep, and read {log_path}")
-        steps, weights = torch.load(folder / "result0.pt")
-    model = setting.make_model()
-    model.load_state_dict(weights)
-    pace = compute_training_s(steps * entry.recipe.batch) / entry.seconds
-    return {"loss": setting.measure(model)[0], "seconds": entry.seconds, "pace": round(pace, 3)}
 
 
 def compute_all_reduce_s(entry: Entry) -> float:

@@ -4,9 +4,10 @@ A speedup is the time that the fastest machine alone needs for a run's final los
 run's time. That machine has dense Muon, its own best recipe, and a full schedule for each length.
 
 Training is real and in one process, but time is computed: first for compute alone, then for unequal
-machines with their links and our audits. Only hivemind runs as paced processes on emulated links,
-which needs root and ten minutes a run. The full size takes an hour. --quick has one seed, and only
-2 and 4 peers and the tiers.
+machines with their links and our audits. Those links have 25 ms of delay, and are as slow for this
+model as 20 Mbit/s are for one of 5.6M or 14M parameters. DDP and DiLoCo use Muon and an fp16 ring
+all-reduce, and leave out slow machines where that helps. A seed takes about ten minutes. --quick
+has one seed, and only 2 and 4 peers and the tiers.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ import torch
 from lab.bench.figures import Figure, Result, print_figures, remember, shared_options
 from lab.bench.network import bench_folder
 from lab.bench.speedup.contest import SECONDS, Entry, Recipe
-from lab.bench.speedup.methods import train_ddp, train_diloco, train_hivemind, train_psyche
+from lab.bench.speedup.methods import train_ddp, train_diloco, train_psyche
 from lab.localnet.options import stop_on_signals
 from psyche_p2p.common.errors import ExitCode
 
@@ -33,12 +34,12 @@ METHODS: dict[str, Callable[[Entry], Result]] = {
     OURS: train_psyche,
     "ddp": train_ddp,
     "diloco": train_diloco,
-    "hivemind": train_hivemind,
 }
 RIVALS = tuple(name for name in METHODS if name != OURS)
 MIN_TIER_SHARE = 0.8
 
-# docs/benchmarks.md says which recipes were tuned, on seed 100.
+# Recipes were tuned coarsely, on seed 100. The lone machine had eight tries. At 4:4:4:1 DiLoCo had
+# eleven, DDP four and psyche-p2p three. The rivals' recipes at 16:4:1 were not searched.
 ALONE = {1.0: Recipe(0.012, 4), 1.4: Recipe(0.012, 4), 2.5: Recipe(0.01, 8), 3.8: Recipe(0.01, 8)}
 """By the run's length, in `SECONDS`. The bounds are among these, so they need no interpolation."""
 PEERS = {
@@ -55,13 +56,11 @@ RECIPES = {
         OURS: Recipe(0.012, 4, local_steps=16),
         "ddp": Recipe(0.02, 24, machines=2),
         "diloco": Recipe(0.012, 4, local_steps=48, outer_momentum=0.4),
-        "hivemind": Recipe(0.012, 4, local_steps=192, machines=3),
     },
     (16, 4, 1): {
         OURS: Recipe(0.012, 4, local_steps=48),
         "ddp": Recipe(0.025, 64, machines=2),
         "diloco": Recipe(0.012, 4, local_steps=128, machines=2, outer_momentum=0.2),
-        "hivemind": Recipe(0.012, 4, local_steps=128, machines=2),
     },
 }
 

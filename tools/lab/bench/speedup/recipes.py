@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -34,7 +34,7 @@ from psyche_p2p.data.tokens import READ_ONLY
 from psyche_p2p.model.checkpoint.base_model import describe_base
 from psyche_p2p.model.checkpoint.pretrained import find_model
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
-from psyche_p2p.runs.defaults import FULL_OPTIMIZER, LORA_OPTIMIZER, with_default_rate
+from psyche_p2p.runs.defaults import LORA_OPTIMIZER, with_default_rate
 from psyche_p2p.runs.request import Choices
 
 MAX_DISTANCE, MIN_RATE_SHARE = 0.003, 0.9
@@ -43,7 +43,6 @@ _MODELS = (MODEL, "distilbert/distilgpt2")
 _YEARS = range(2009, 2021)
 _LENGTH, _HELDOUT_SAMPLES, _ROUNDS = 64, 32, 96
 _LORA_RATES = (2e-4, 5e-4, 1.25e-3, 3e-3)
-_FULL_MODEL, _FULL_RATES = "EleutherAI/pythia-14m", (4e-5, 1e-4, 2.5e-4)
 
 
 def make_lora_setting(
@@ -142,7 +141,7 @@ def _sweep_lora(model: str, seed: int, folder: Path) -> Iterator[Figure]:
     setting = make_lora_setting(base, _encode_speeches(base), (2,), _ROUNDS, _seeded(seed))
     default = setting.config.schedule.learning_rate
     rates = sorted({default, *_LORA_RATES})
-    gains = _sweep(setting, rates, partial(_train_peft, base), folder, f"{name}-{seed}")
+    gains = _sweep(setting, rates, base, folder, f"{name}-{seed}")
     yield from (Figure(f"{name}.{rate:g}.gain", gain, "nats") for rate, gain in gains.items())
     yield Figure(f"{name}.share", gains[default] / max(gains.values()), least=MIN_RATE_SHARE)
 
@@ -155,47 +154,16 @@ def _train_peft(base: Path, setting: Setting, *, trains: bool) -> float:
     return measure_loss(model, heldout_bt)
 
 
-def _train_peers(setting: Setting, *, trains: bool) -> float:
-    return setting.measure(Simulation(setting).run() if trains else setting.make_model())[0]
-
-
 def _sweep(
-    setting: Setting, rates: Sequence[float], train: Callable[..., float], folder: Path, name: str
+    setting: Setting, rates: Sequence[float], base: Path, folder: Path, name: str
 ) -> dict[float, float]:
     """Return the fall of the held-out loss at each learning rate."""
 
     def measure(rate: float) -> Result:
         config = with_changes(setting.config, {"schedule.learning_rate": rate} if rate else {})
-        return {"loss": train(replace(setting, config=config), trains=bool(rate))}
+        return {"loss": _train_peft(base, replace(setting, config=config), trains=bool(rate))}
 
     losses = {
         r: remember(folder, f"{name}-{r:g}", partial(measure, r))["loss"] for r in (0, *rates)
     }
     return {rate: losses[0] - losses[rate] for rate in rates}
-
-
-@click.command(epilog="Example: tools/bench speedup optimizers --check")
-@seed_option
-@shared_options
-def optimizers(seed: int, quick: bool, keep: Path | None, as_json: bool, check: bool) -> ExitCode:
-    """Check that the default optimizer of full fine-tuning gains 90% of what the better one does.
-
-    Two peers fine-tune all weights of Pythia-14M, at several learning rates, for 96 rounds of
-    16 x 64 tokens; with --quick, 32.
-    """
-    torch.set_num_threads(1)
-    rounds, figures, best = 32 if quick else _ROUNDS, list[Figure](), {}
-    checkpoint = open_checkpoint(base := find_model(_FULL_MODEL))
-    model, tokens = checkpoint.config.model_copy(update={"max_tier": 0}), _encode_speeches(base)
-    with bench_folder(keep) as folder:
-        for name in ("adamw", "muloco"):
-            changes = {"optimizer.name": name, "data.heldout_fraction": 0.2}
-            config = contest.make_config(model, _LENGTH, 16 * rounds, seed, changes)
-            samples, weights = make_samples(tokens, config.data), checkpoint.read_state()
-            setting = Setting(config, samples, (8, 8), pretrained=weights)
-            label = f"pythia-{name}-{rounds}-{seed}"
-            gains = _sweep(setting, _FULL_RATES, _train_peers, folder, label)
-            figures += [Figure(f"{name}.{rate:g}.gain", gains[rate], "nats") for rate in gains]
-            best[name] = max(gains.values())
-    share = Figure("share", best[FULL_OPTIMIZER] / max(best.values()), least=MIN_RATE_SHARE)
-    return print_figures("speedup.optimizers", [*figures, share], as_json, check)

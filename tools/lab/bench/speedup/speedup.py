@@ -10,10 +10,9 @@ PARTS = {
     "finetune": ("finetune", "LoRA on two real peers against peft on one core."),
     "script": ("script", "TRL's sft.py, unchanged, on two real peers against itself on one core."),
     "grpo": ("grpo", "GRPO on two real peers against TRL on one core."),
-    "pretrain": ("pretrain", "2 to 8 peers against one machine, DDP, DiLoCo and hivemind."),
+    "pretrain": ("pretrain", "2 to 8 peers against one machine, DDP and DiLoCo."),
     "parity": ("recipes", "The loss of three unequal peers against peft's, at 8 bits."),
     "lora-rate": ("recipes", "The default learning rate of LoRA against others."),
-    "optimizers": ("recipes", "adamw against muloco in full fine-tuning."),
 }
 
 

@@ -1,9 +1,4 @@
-"""Simulate long runs in which as many peers as consensus tolerates keep up one attack.
-
-Each result is the slowest round after the tenth, over the median round without attackers. With
-`--check`, the exit code is 11 if that reaches 4, an invariant is violated, the run does not finish,
-or the honest peers do not all stay active and a quorum.
-"""
+"""Simulated runs in which as many peers as consensus tolerates keep up an attack."""
 
 from __future__ import annotations
 
@@ -14,14 +9,11 @@ from functools import cache
 from itertools import pairwise
 from statistics import median
 
-import click
-
 from lab.attacks.catalogue import SIMULATED, Attack
-from lab.bench.report import check_bounds, check_option, report
 from lab.sim.network import LinkModel
 from lab.sim.schedule import SHARD_ATTACKS, Schedule
 from lab.sim.world import World
-from psyche_p2p.common.errors import ExitCode
+
 from psyche_p2p.coordinator import committee_at, compute_quorum, max_faulty
 
 LIMIT_MS = 30_000
@@ -29,25 +21,6 @@ LIMIT_MS = 30_000
 LINKS = LinkModel(latency_ms=20, jitter_ms=5)
 ONE_GROUP_ATTACKS = [attack for attack in SIMULATED if attack not in SHARD_ATTACKS]
 _MAX_SLOWDOWN = 4
-
-
-@click.command(help=__doc__, epilog="Example: tools/bench fairness --peers 7 --check")
-@click.option(
-    "--peers", "sizes", type=click.IntRange(4), multiple=True, default=(4, 7, 13), show_default=True
-)
-@click.option("--rounds", type=click.IntRange(11), default=500, show_default=True)
-@check_option
-def bench(sizes: tuple[int, ...], rounds: int, check: bool) -> ExitCode:
-    bounds = {}
-    for peers in sizes:
-        for attack in ONE_GROUP_ATTACKS:
-            world = make_world(peers, rounds, attack)
-            result = world.run(rounds * LIMIT_MS)
-            slowdown = round(measure_slowdown(world), 2)
-            report("fairness.slowdown", slowdown, peers=peers, attack=attack.value)
-            is_sound = result.is_finished and not result.violations
-            bounds[f"{attack.value} among {peers}"] = is_sound and is_fair(world)
-    return check_bounds(bounds, check)
 
 
 def make_world(peers: int, rounds: int, *attacks: Attack, byzantine: Sequence[int] = ()) -> World:

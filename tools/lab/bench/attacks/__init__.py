@@ -1,1 +1,0 @@
-"""Benchmarks of attacks, and of the defences against them."""
