@@ -1,16 +1,26 @@
-"""`tools/bench` lists all benchmarks, and the attributes that they patch exist."""
+"""`tools/bench` lists all benchmarks, the docs have their results, and what they patch exists."""
 
 from __future__ import annotations
 
+import re
+import shlex
+from collections.abc import Iterator
 from pathlib import Path
 
+import click
 import pytest
 from click.testing import CliRunner
 from lab.bench import counted_peer
 from lab.bench.__main__ import BENCHMARKS, bench
 from lab.bench.report import check_bounds
+from lab.experiments.__main__ import experiments
+from lab.sim.__main__ import simulate
 
 from psyche_p2p.common.errors import ExitCode
+from tests.support.paths import ROOT
+
+RESULTS = (ROOT / "docs" / "benchmarks.md").read_text()
+TOOLS = {"bench": bench, "experiments": experiments, "sim": simulate}
 
 
 @pytest.mark.slow
@@ -31,6 +41,38 @@ def test_no_benchmark_is_left_out() -> None:
     modules = Path(counted_peer.__file__).parent.rglob("*.py")
     found = {path.stem for path in modules if "\ndef bench(" in path.read_text()}
     assert found - {"__main__"} == {name.replace("-", "_") for name in BENCHMARKS}
+
+
+def list_parts(words: str, command: click.Command) -> Iterator[tuple[str, click.Command]]:
+    """Yield the words and the command of each part: a subcommand, or a required choice."""
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            subcommand = command.get_command(context, name)
+            assert subcommand is not None
+            yield from list_parts(f"{words} {name}", subcommand)
+        return
+    for parameter in command.params:
+        if parameter.required and isinstance(parameter.type, click.Choice):
+            yield from ((f"{words} {choice}", command) for choice in parameter.type.choices)
+            return
+    yield words, command
+
+
+@pytest.mark.slow
+def test_page_of_results_has_every_benchmark_and_only_commands_that_exist() -> None:
+    parts = dict(part for name in TOOLS for part in list_parts(f"tools/{name}", TOOLS[name]))
+    quoted = set()
+    for line in re.findall(rf"`(tools/(?:{'|'.join(TOOLS)})\b[^`]*)`", RESULTS):
+        part = next((words for words in parts if f"{line} ".startswith(f"{words} ")), None)
+        assert part is not None, line
+        options = {option for parameter in parts[part].params for option in parameter.opts}
+        own_words = shlex.split(line.partition(" -- ")[0])
+        assert {word for word in own_words if word.startswith("--")} <= options, line
+        quoted.add(part)
+    # The two harnesses serve other commands, and have no result of their own.
+    harnesses = ("tools/bench wan", "tools/bench simulate-training")
+    assert {part for part in parts if not part.startswith(harnesses)} - quoted == set()
 
 
 @pytest.mark.parametrize(("module", "name", "_value"), counted_peer.SMALL_TABLES)
