@@ -92,11 +92,13 @@ def test_check_holds_peers_to_their_bound(
         ({"heldout": 3.02}, ["share_of_gain"]),
         ({"other": 3.14}, ["more_forgetting"]),
         ({"roots": 2}, ["distinct_roots"]),
+        ({"rounds_of_both": 0}, ["rounds_of_both"]),
     ],
 )
 def test_finetune_names_the_missed_bound(change: Result, missed: list[str]) -> None:
     peft = {"wall_s": 180.0, "cpu_s": 180, "heldout": 3.0, "other": 3.1}
-    peers = peft | {"wall_s": 100, "audits": 4, "roots": 1} | change
+    peers = peft | {"wall_s": 100, "audits": 4, "roots": 1, "rounds": 9, "rounds_of_both": 7}
+    peers |= change
     figures = finetune.compare({"heldout": 3.5, "other": 3.0}, peers, peft, is_full=True)
     assert [figure.name for figure in figures if not figure.is_met] == missed
 

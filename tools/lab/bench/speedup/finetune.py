@@ -1,13 +1,16 @@
 """Fine-tune with LoRA on two real peers, then with peft on one core, and compare time and loss.
 
+The peers do what the README says. The founder trains at once, and the friend joins as soon as the
+invite code is printed. The friend has neither the data nor the model: its Hugging Face cache is
+empty, and its downloads count. The founder and peft have the model on disk.
+
 Each peer is pinned to a core, and nothing is paced, so the machine must be idle. The peers are
 timed from `psyche-peer run create` to the adapter on disk, with the default audits. peft is timed
 from its process's start to its adapter; it gets the same samples, tokenized already, in the same
-order and with the same hyperparameters. All have the base model on disk, and none merges the
-adapter. Both adapters are then evaluated by peft.
+order and with the same hyperparameters. None merges the adapter, and peft evaluates both.
 
 The text is the State of the Union addresses, and forgetting is the rise of the loss on Python's
-help. The full size takes about 45 minutes. With --keep, --only runs one side at a time.
+help. The full size takes over an hour. With --keep, --only runs one side at a time.
 """
 
 from __future__ import annotations
@@ -88,19 +91,19 @@ class Trial:
         return Setting(config, load_samples(config, self.run / TOKENS_FOLDER), (_BATCH,))
 
 
-def time_peers(trial: Trial) -> Result:
-    """Create the run, and train it as two users would."""
+def time_peers(trial: Trial, model: str) -> Result:
+    """Create the run from a model on the hub or on disk, and train it as two users would."""
     shutil.rmtree(work := trial.run.parent, ignore_errors=True)
     work.mkdir(parents=True)
     (work / "speeches.txt").write_bytes(read_speeches(_YEARS))
     options = (
-        f"--lora-rank {RANK} --trainers 2 --batch-size {_BATCH} --sequence-length {_LENGTH} "
+        f"--lora-rank {RANK} --batch-size {_BATCH} --sequence-length {_LENGTH} "
         f"--tokens {trial.rounds * _BATCH * _LENGTH} "
         f"--set run.seed={trial.seed} --set data.shuffle_seed={trial.seed}"
     ).split()
     options += [
         "--from",
-        str(trial.base),
+        model,
         "--data",
         str(work / "speeches.txt"),
         "--out",
@@ -130,7 +133,9 @@ def time_peers(trial: Trial) -> Result:
     }
 
 
-def train_peers(trial: Trial, peers: Sequence[Peer], *flags: str) -> float:
+def train_peers(
+    trial: Trial, peers: Sequence[Peer], *flags: str, joiner_flags: Sequence[str] = ()
+) -> float:
     """Run both peers to their exit, and return the time at which the adapter appeared."""
     (founder, joiner), invitation, written_s = peers, None, 0.0
     shown, shown_s = None, time.monotonic()
@@ -143,7 +148,7 @@ def train_peers(trial: Trial, peers: Sequence[Peer], *flags: str) -> float:
                     f"{peer.name} failed: {peer.last_log_line()}", f"see {peer.log_path}"
                 )
         if not invitation and (invitation := _INVITATION.search(founder.log_path.read_text())):
-            _start(joiner, "join", invitation[1], "--base", str(trial.base), *flags)
+            _start(joiner, "join", invitation[1], *flags, *joiner_flags)
         if not written_s and (trial.run / ADAPTER_FOLDER).exists():
             written_s = time.monotonic()
         if (closed := len(founder.tally.accepted)) != shown:
@@ -157,7 +162,10 @@ def train_peers(trial: Trial, peers: Sequence[Peer], *flags: str) -> float:
 
 
 def _start(peer: Peer, *words: str) -> None:
-    peer.start(pin(peer.number, (*PSYCHE_PEER, *words, "--home", str(peer.home), *_LOCAL)))
+    # The peers share this machine, but a friend's would not have the founder's cached model.
+    own_cache = ("env", f"HF_HUB_CACHE={peer.home / 'hub'}")
+    command = (*own_cache, *PSYCHE_PEER, *words, "--home", str(peer.home), *_LOCAL)
+    peer.start(pin(peer.number, command))
 
 
 def time_peft(trial: Trial) -> Result:
@@ -219,6 +227,7 @@ def compare(base: Result, peers: Result, peft: Result, *, is_full: bool) -> Iter
         yield Figure(f"{name}.cpu", side["cpu_s"], "s")
         yield Figure(f"{name}.heldout", side["heldout"], "nats")
         yield Figure(f"{name}.forgetting", side["other"] - base["other"], "nats")
+    yield Figure("rounds_of_both", peers["rounds_of_both"], f"of {peers['rounds']:g}", least=1)
     yield Figure("audits", peers["audits"])
     yield Figure("distinct_roots", peers["roots"], most=1)
     yield Figure("speedup", peft["wall_s"] / peers["wall_s"], least=MIN_SPEEDUP if is_full else 0)
@@ -266,7 +275,7 @@ def finetune(
         trial = Trial(folder, find_model(model).absolute(), rounds, seed)
         if only == "peft" and not (folder / "peers.json").exists():
             raise click.UsageError("run --only peers first, with the same --keep")
-        peers = remember(folder, "peers", lambda: time_peers(trial))
+        peers = remember(folder, "peers", lambda: time_peers(trial, model))
         peers |= remember(folder, "peers-loss", lambda: score(trial, trial.run / ADAPTER_FOLDER))
         base = remember(folder, "base-loss", lambda: score(trial, None))
         if only == "peers" and not (folder / "peft.json").exists():

@@ -4,7 +4,7 @@ SmolLM2-135M learns to count down, in answers of 16 tokens. Both sides have the 
 hyperparameters, and never see a prompt twice. The peers must also reach a reward of 0.8, as the
 mean of three rounds; how soon is largely chance. They are timed from `psyche-peer run create`, with
 the default audits, and TRL from its process's start. Each is pinned to a core, so the machine must
-be idle. It takes ten minutes.
+be idle. The founder waits for the friend, who has the model on disk. It takes ten minutes.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def time_peers(trial: Trial) -> Result:
         for peer in peers:
             stack.enter_context(closing(peer))
         stack.callback(end_all, peers)
-        train_peers(trial, peers, *own)
+        train_peers(trial, peers, *own, joiner_flags=("--base", str(trial.base)))
     tallies = [peer.tally for peer in peers]
     curve = []
     for index, closed_ms in sorted(tallies[0].closed_ms.items()):
