@@ -32,7 +32,7 @@ from psyche_p2p.node.jobs.checkpoints import TrainedModel
 from psyche_p2p.node.options import ADAPTER_FOLDER, MODEL_FOLDER, PeerOptions
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.observe.dashboard import write_report
-from psyche_p2p.observe.run_history import PeerHistory
+from psyche_p2p.observe.run_history import PeerHistory, RunHistory
 from psyche_p2p.runs.result import export_result, find_newer_result
 from psyche_p2p.runs.rewards import REWARD_FILE, Reward, read_source
 
@@ -53,7 +53,10 @@ class Result:
     is_finished: bool = False
     """False if this peer left before the run's end."""
     heldout_losses: dict[int, float] = field(default_factory=dict)
-    """The held-out loss of the largest evaluated model, keyed by the number of rounds trained."""
+    """The held-out loss of the largest evaluated model, keyed by the number of rounds trained.
+
+    In a GRPO run it is 1 less the reward.
+    """
 
 
 def train(
@@ -210,15 +213,25 @@ class _Watcher:
 
     def _show(self, event: Event) -> None:
         self._history.on_event(Recorded(SystemClock().time_ms(), event))
-        seen = self._history.run_history
-        bar = self._bar
-        if seen.run is not None and (seen.tokens, seen.run.total_tokens) != (bar.n, bar.total):
-            bar.total = seen.run.total_tokens
-            bar.set_description(seen.run.name, refresh=False)
-            if seen.loss.last is not None:
-                bar.set_postfix(loss=seen.loss.last.loss, peers=len(seen.members), refresh=False)
-            bar.update(seen.tokens - bar.n)
+        _update_bar(self._bar, self._history.run_history)
         self._on_event(event)
+
+
+def _update_bar(bar: tqdm, seen: RunHistory) -> None:
+    if seen.run is None:
+        return
+    units = seen.units
+    done = units.count_work(seen.tokens)
+    total = units.count_work(seen.run.total_tokens)
+    if (done, total) == (bar.n, bar.total):
+        return
+    bar.total = total
+    bar.unit = f" {units.work}"
+    bar.set_description(seen.run.name, refresh=False)
+    if seen.loss.last is not None:
+        value = units.convert_loss(seen.loss.last.loss)
+        bar.set_postfix({units.measure: value, "peers": len(seen.members)}, refresh=False)
+    bar.update(done - bar.n)
 
 
 class _AboveBars(logging.Handler):

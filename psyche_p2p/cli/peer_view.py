@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from rich.console import Console, Group, RenderableType
@@ -41,7 +42,6 @@ from psyche_p2p.common.text import make_printable, show_duration
 from psyche_p2p.observe.dashboard import Watcher
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.observe.summary import (
-    TRAINING_LOSS,
     Row,
     Summary,
     describe_progress,
@@ -61,8 +61,8 @@ _BAR_WIDTH = 16
 _SPARK_WIDTH = 24
 _SPARKS = "▁▂▃▄▅▆▇█"
 _TONES = {"good": "bold green", "bad": "bold red", "own": "bold", "": ""}
-_COLUMNS = {"peer": 29, "role": 7, "device": 14, ">tokens/s": 8, ">this round": 10}
-"""The columns of the members' table that fit the panel, with their greatest widths."""
+_COLUMN_WIDTHS = (28, 7, 14, 9, 10)
+"""The greatest widths of the first columns of the members' table. The others do not fit."""
 _LABELS = {"ffn_width": "FFN width"}
 _STYLES = {logging.DEBUG: "dim", logging.WARNING: "yellow", logging.ERROR: "red"}
 _log = get_logger(PROGRESS_LOGGER)
@@ -234,10 +234,11 @@ def _render_activity(activity: Activity) -> RenderableType:
 def _render_run(summary: Summary) -> Iterator[tuple[str, RenderableType]]:
     bar = ProgressBar(1, summary.done, _BAR_WIDTH, complete_style="blue")
     yield "run", _side_by_side(Text(summary.progress), bar)
+    training_label, curve = summary.training
     for label, value, note, tone in summary.figures:
         text = Text.assemble(_text(value, _TONES[tone]), " ", _text(note))
-        if label == TRAINING_LOSS:
-            text.append(f" {_draw_sparkline([point.loss for point in summary.loss])}", "blue")
+        if label == training_label:
+            text.append(f" {_draw_sparkline([point.value for point in curve])}", "blue")
         yield label, text
     for moment, asked, reply in summary.rollouts:
         yield moment, Text.assemble(_text(asked[-40:], "dim"), _text(reply[:120]))
@@ -245,7 +246,8 @@ def _render_run(summary: Summary) -> Iterator[tuple[str, RenderableType]]:
 
 def _render_members(members: Sequence[Row]) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
-    for column, width in _COLUMNS.items():
+    columns = dict(zip(members[0], _COLUMN_WIDTHS, strict=False))
+    for column, width in columns.items():
         table.add_column(
             column.lstrip(">"),
             justify="right" if column.startswith(">") else "left",
@@ -253,16 +255,16 @@ def _render_members(members: Sequence[Row]) -> Table:
             max_width=width,
         )
     for row in members[:_MAX_MEMBERS]:
-        table.add_row(*(_text(row[column].text, _TONES[row[column].tone]) for column in _COLUMNS))
+        table.add_row(*(_text(row[column].text, _TONES[row[column].tone]) for column in columns))
     if len(members) > _MAX_MEMBERS:
         table.add_row(f"and {len(members) - _MAX_MEMBERS} more", style="dim")
     return table
 
 
 def _draw_sparkline(values: Sequence[float]) -> str:
-    """Draw evenly spaced values as block characters, scaled to their range."""
+    """Draw the means of equal stretches of values as block characters, scaled to their range."""
     stride = math.ceil(len(values) / _SPARK_WIDTH)
-    shown = values[::stride]
+    shown = [fmean(values[start : start + stride]) for start in range(0, len(values), stride)]
     low = min(shown)
     span = (max(shown) - low) or 1.0  # a flat curve has no range to divide by
     return "".join(_SPARKS[round((value - low) / span * (len(_SPARKS) - 1))] for value in shown)

@@ -24,6 +24,7 @@ from psyche_p2p.observe.dashboard import write_report
 from psyche_p2p.observe.overfitting import find_warnings
 from psyche_p2p.observe.run_history import Curve, RunHistory
 from psyche_p2p.observe.summary import describe_difference
+from psyche_p2p.observe.units import Units
 from psyche_p2p.runs.result import BEST_FOLDER, MODELFILE, export_result, find_newer_result
 
 _LABELS = {
@@ -59,7 +60,8 @@ def conclude(
             state = "Diverged. The result is the best checkpoint,"
         elif trained.failure is not None:
             state = "A trainer failed its audit. The result is from before its cheat,"
-        click.echo(f"{state} after {trained.rounds:,} rounds and {trained.tokens:,} tokens.")
+        work = trained.history.units.show_work(trained.tokens)
+        click.echo(f"{state} after {trained.rounds:,} rounds and {work}.")
     _print(_describe_losses(trained.history))
     _print(_describe_audits(trained))
     try:
@@ -107,16 +109,17 @@ def _write(trained: TrainedModel, events: Path, out: Path, *, merges: bool) -> I
 def _print(lines: Iterable[tuple[str, str]]) -> None:
     if not is_json():
         for label, text in lines:
-            click.echo(f"  {label:15}{text}")
+            click.echo(f"  {label:17}{text}")
 
 
 def _describe_losses(history: RunHistory) -> Iterator[tuple[str, str]]:
+    units = history.units
     if history.heldout:
-        label = "Held-out loss" if history.measure == "loss" else history.measure.capitalize()
         # The lowest tier is the largest model that was evaluated.
-        yield label, _describe_change(history.heldout[min(history.heldout)])
+        curve = history.heldout[min(history.heldout)]
+        yield f"Held-out {units.measure}", _describe_change(curve, units)
     if history.general.last is not None:
-        yield "General text", _describe_change(history.general)
+        yield "General text", _describe_change(history.general, Units())
     yield from (("Warning", warning) for warning in find_warnings(history))
 
 
@@ -176,10 +179,12 @@ def _advise(
     yield "Train longer", f"once it runs again: psyche-peer run amend {_quote(out)} {more}"
 
 
-def _describe_change(curve: Curve) -> str:
+def _describe_change(curve: Curve, units: Units) -> str:
     # The first and the last point, or only one if they are the same.
     points = dict.fromkeys(point for point in (curve.first, curve.last) if point is not None)
-    change = " -> ".join(f"{point.loss:.3f} (round {point.round:,})" for point in points)
+    change = " -> ".join(
+        f"{units.convert_loss(point.loss):.3f} (round {point.round:,})" for point in points
+    )
     # A first point after 0 tokens is from before training; any other shows a late join.
     has_joined_late = len(points) > 1 and all(point.tokens for point in points)
     return f"{change}, since this peer joined" if has_joined_late else change

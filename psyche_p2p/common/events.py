@@ -36,6 +36,9 @@ class Started(Event):
     addresses: tuple[str, ...]
 
 
+WorkUnit: TypeAlias = Literal["tokens", "prompts", "steps"]
+
+
 @dataclass(frozen=True, slots=True)
 class RunFound(Event):
     """The peer has the run's configuration, whose hash is the run id."""
@@ -52,6 +55,11 @@ class RunFound(Event):
     learning_rate: float = 0.0
     """The peak of the schedule."""
     objective: str = ""
+    """With `grpo`, every loss in the run's events is 1 less the reward."""
+    unit: WorkUnit = "tokens"
+    """What the run's budget counts: `prompts` in GRPO, and `steps` in a script's run."""
+    unit_tokens: int = 1
+    """The tokens that all events count for one such unit."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -71,6 +71,7 @@ _LOAD_STRATEGIES = {
 def run_event(config: RunConfig) -> events.RunFound:
     """Build the event that names the run, its model and its data."""
     run = config.run
+    unit, unit_tokens = _choose_unit(config)
     return events.RunFound(
         run_id=run_id(config).hex(),
         name=run.name,
@@ -80,7 +81,18 @@ def run_event(config: RunConfig) -> events.RunFound:
         data=_name_data(config),
         learning_rate=config.schedule.learning_rate,
         objective=config.objective.name,
+        unit=unit,
+        unit_tokens=unit_tokens,
     )
+
+
+def _choose_unit(config: RunConfig) -> tuple[events.WorkUnit, int]:
+    """Return what a user counts in this run, and the tokens that the log counts for each."""
+    if config.data.provider == "custom":
+        return "steps", config.round_tokens
+    if config.objective.rewards:
+        return "prompts", config.data.sequence_length
+    return "tokens", 1
 
 
 def name_model(config: RunConfig) -> str:
@@ -100,7 +112,8 @@ def _name_data(config: RunConfig) -> str:
         name = "the source of Python's standard library"
     else:
         name = ", ".join(part.name for part in data.parts) or data.title or "the owner's files"
-    return f"{name}, in samples of {data.sequence_length:,} tokens"
+    unit, _ = _choose_unit(config)
+    return f"{name}, in samples of {data.sequence_length:,} tokens" if unit == "tokens" else name
 
 
 def log_configuration(config: RunConfig, options: PeerOptions, *, is_returning: bool) -> None:
@@ -334,7 +347,7 @@ def log_event(event: events.Event, history: RunHistory) -> None:
     """Log an event if it matters to the operator."""
     match event:
         case events.Amended():
-            budget = f"{event.total_tokens:,} tokens"
+            budget = history.units.show_work(event.total_tokens)
             _log.info("the owner amended the run", budget=budget, learning_rate=event.learning_rate)
         case events.MemberChanged():
             _log.info(f"member {event.what}", peer=history.name_of(event.peer), reason=event.reason)
@@ -356,7 +369,8 @@ def log_event(event: events.Event, history: RunHistory) -> None:
                 f"two machines' results differ: {describe_difference(history, event).note}"
             )
         case events.Rewound():
-            _log.warning("the run is rewound", to_round=event.to_round, tokens=event.tokens)
+            work: dict[str, int] = {history.units.work: history.units.count_work(event.tokens)}
+            _log.warning("the run is rewound", to_round=event.to_round, **work)
         case events.Diverged():
             _log.debug("the roots differ", ours=event.ours[:16], theirs=event.theirs[:16])
             _log.error("weights diverged; resyncing from peers", rounds=event.param_round)
@@ -415,13 +429,7 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
             _progress_log.info("round closed", **_describe_round(event, history))
         # The lowest tier is the largest model.
         case events.Evaluated() if event.tier == min(history.heldout):
-            fields = {"heldout_loss": round(event.loss, 3), "rounds": event.param_round}
-            first = history.heldout[event.tier].first
-            if first is not None and event.tokens and not first.tokens:
-                fields["before_training"] = round(first.loss, 3)
-            _log.info("evaluated", **fields)
-            for warning in find_warnings(history, only_new=True):
-                _log.warning(warning)
+            _log_evaluation(event, history)
         case events.Metrics():
             _log_distillation(event)
         case events.CatchingUp() | events.JoinerHelped():
@@ -444,6 +452,18 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
             pass
 
 
+def _log_evaluation(event: events.Evaluated, history: RunHistory) -> None:
+    units = history.units
+    value = round(units.convert_loss(event.loss), 3)
+    fields = {f"heldout_{units.measure}": value, "rounds": event.param_round}
+    first = history.heldout[event.tier].first
+    if first is not None and event.tokens and not first.tokens:
+        fields["before_training"] = round(units.convert_loss(first.loss), 3)
+    _log.info("evaluated", **fields)
+    for warning in find_warnings(history, only_new=True):
+        _log.warning(warning)
+
+
 def _log_distillation(metrics: events.Metrics) -> None:
     terms = {}
     for key, value in metrics.values.items():
@@ -461,7 +481,8 @@ def _describe_round(closed: events.RoundClosed, history: RunHistory) -> dict[str
     if closed.void_shards:
         fields["shards_without_sum"] = ",".join(map(str, closed.void_shards))
     if history.loss.last is not None and history.loss.last.round == closed.round:
-        fields["loss"] = round(history.loss.last.loss, 3)
+        units = history.units
+        fields[units.measure] = round(units.convert_loss(history.loss.last.loss), 3)
     return fields | describe_progress(history)
 
 

@@ -35,9 +35,9 @@ def describe_model(
         standing = "They were saved when a peer stopped, before the run's log had confirmed them."
     else:
         standing = "The run's members agreed on them in its log."
+    work = seen.units.show_work(history.tokens_after(param_round))
     lines += [
-        f"The weights after {param_round:,} rounds and {history.tokens_after(param_round):,} "
-        f"tokens, trained with psyche-p2p. {standing}",
+        f"The weights after {param_round:,} rounds and {work}, trained with psyche-p2p. {standing}",
         "",
         f"Data: {_name_data(config)}.",
         "",
@@ -53,11 +53,13 @@ def describe_model(
 
 
 def _list_results(seen: RunHistory, param_round: int) -> Iterator[tuple[str, int, int, str]]:
-    """Yield the first and the latest held-out loss of each tier, up to a round."""
+    """Yield the first and the latest held-out result of each tier, up to a round."""
+    units = seen.units
     for tier, curve in sorted(seen.heldout.items()):
         for point in dict.fromkeys((curve.first, curve.last)):
             if point is not None and point.round <= param_round:
-                yield f"held-out {seen.measure}", tier, point.round, f"{point.loss:.4f}"
+                value = units.convert_loss(point.loss)
+                yield f"held-out {units.measure}", tier, point.round, f"{value:.4f}"
 
 
 def as_merged(readme: str) -> str:

@@ -17,7 +17,7 @@ _GENERAL_NATS = 0.2
 
 def find_warnings(history: RunHistory, *, only_new: bool = False) -> Iterator[str]:
     """Yield the warnings that hold now; if `only_new`, those that the last evaluation raised."""
-    has_losses = history.heldout and history.measure == "loss"  # sampled answers are too noisy
+    has_losses = history.heldout and history.units.measure == "loss"  # a reward is too noisy
     # The lowest tier is the largest model that was evaluated.
     heldout = history.heldout[min(history.heldout)].points() if has_losses else []
     checks: tuple[tuple[Callable[[Sequence[Point]], str | None], list[Point]], ...] = (

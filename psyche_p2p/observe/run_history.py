@@ -55,6 +55,7 @@ from psyche_p2p.common.events import (
     Trained,
 )
 from psyche_p2p.common.ids import PeerId, short_id
+from psyche_p2p.observe.units import Units, find_units
 
 _MOST_POINTS = 1000
 _ROUNDS_SHOWN = 48
@@ -283,9 +284,9 @@ class RunHistory:
         """Peers at fault since the last round closed."""
 
     @property
-    def measure(self) -> str:
-        """The name of the quantity in this run's curves."""
-        return "error rate" if self.run is not None and self.run.objective == "grpo" else "loss"
+    def units(self) -> Units:
+        """How to show this run's losses and tokens, which are all kept as the log has them."""
+        return find_units(self.run)
 
     def resume_from(self, param_round: int) -> RunHistory:
         """Return the initial history of a run that resumes this one at `param_round`."""
@@ -505,9 +506,9 @@ class RunHistory:
         self.tokens = closed.tokens
         self._accused.clear()
         updates = [arrivals[peer][1] for peer in closed.trainers if peer in arrivals]
-        losses = [update.loss for update in updates if math.isfinite(update.loss)]
-        if losses:  # the median, so that one false report cannot distort the curve
-            self.loss.add(Point(time_ms, self.tokens, closed.round, median(losses)))
+        if finite := [update for update in updates if math.isfinite(update.loss)]:
+            loss = self.units.combine_losses(finite)
+            self.loss.add(Point(time_ms, self.tokens, closed.round, loss))
 
     def _list_parts(
         self, closed: RoundClosed, arrivals: Mapping[PeerId, tuple[int, Trained | Received]]

@@ -18,14 +18,13 @@ from psyche_p2p.observe.run_history import (
     Curve,
     Notice,
     PeerHistory,
-    Point,
     RunHistory,
     TimelineRound,
     advise_ban,
     find_best_informed,
 )
+from psyche_p2p.observe.units import Units
 
-TRAINING_LOSS = "training loss"
 _REWARD = "reward/kind="
 _ROLLOUT_FIGURES = (
     ("completion_tokens", "answer length", "{:.1f} tokens"),
@@ -60,6 +59,14 @@ class Fact(NamedTuple):
     """`good`, `bad` or empty."""
 
 
+class Plotted(NamedTuple):
+    """A point of a chart, in the run's `Units`."""
+
+    time_ms: int
+    work: int
+    value: float
+
+
 class Cell(NamedTuple):
     """The text of a table cell."""
 
@@ -88,13 +95,15 @@ class Summary:
     """The run's phase in words; empty if it may be out of date."""
     progress: str
     done: float
-    """The fraction of the token budget that is trained."""
+    """The fraction of the budget that is trained."""
     invitation: str | None
     """The invite code of an open run that is live."""
     facts: list[Fact]
     figures: list[Fact]
-    loss: list[Point]
-    heldout: dict[int, tuple[str, list[Point]]]
+    units: Units
+    training: tuple[str, list[Plotted]]
+    """The label and the curve of the training loss or reward, over all trainers."""
+    heldout: dict[int, tuple[str, list[Plotted]]]
     """The label and the curve of each tier."""
     samples: list[tuple[str, str, str]]
     """Generated texts: when, the prompt, and its continuation."""
@@ -137,12 +146,14 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int, *, is_report: bool 
         for made in seen.rollouts
     ]
     budget = seen.run.total_tokens if seen.run else 0
-    tokens = f"{show_count(seen.tokens)} of {show_count(budget)} tokens"
+    units = seen.units
+    work_done = show_count(units.count_work(seen.tokens))
+    work_total = show_count(units.count_work(budget))
     return Summary(
         seen_ms=max(history.seen_ms for history in histories),
         name=seen.run.name if seen.run else "",
         phase=_describe_phase(seen) if is_live or seen.phase == "FINISHED" else "",
-        progress=f"{seen.rounds_closed:,} rounds, {tokens}",
+        progress=f"{seen.rounds_closed:,} rounds, {work_done} of {work_total} {units.work}",
         done=seen.tokens / max(1, budget),
         invitation=seen.invitation if is_live else None,
         facts=facts,
@@ -151,9 +162,10 @@ def summarize(histories: Sequence[PeerHistory], now_ms: int, *, is_report: bool 
             *describe_figures(seen),
             *(_describe_pace(seen, histories) if is_live else ()),
         ],
-        loss=seen.loss.points(),
+        units=units,
+        training=(_name_training(seen), _plot(seen.loss, units)),
         heldout={
-            tier: (_name_heldout(seen, tier), curve.points())
+            tier: (_name_heldout(seen, tier), _plot(curve, units))
             for tier, curve in seen.heldout.items()
         },
         samples=samples + rollouts,
@@ -181,24 +193,19 @@ def describe_setup(seen: RunHistory) -> Iterator[Fact]:
 
 
 def describe_figures(seen: RunHistory) -> Iterator[Fact]:
-    """Yield the run's losses and speed as far as known, and what audits have found."""
+    """Yield the run's loss or reward and its speed as far as known, and what audits have found."""
+    units = seen.units
     for tier, curve in sorted(seen.heldout.items()):
-        yield from _describe_curve(_name_heldout(seen, tier), curve)
-    yield from _describe_curve("on general text", seen.general)
+        yield from _describe_curve(_name_heldout(seen, tier), curve, units)
     if (last := seen.loss.last) is not None:
-        yield Fact(TRAINING_LOSS, f"{last.loss:.3f}", f"in round {last.round:,}")
-    for key, value in seen.metrics.items():
-        if key.startswith(_REWARD):
-            heldout = seen.metrics.get(f"heldout_{key}")
-            note = "" if heldout is None else f", {heldout:.3f} on this peer's held-out share"
-            yield Fact(f"reward {key.removeprefix(_REWARD)}", f"{value:.3f}", f"in training{note}")
-    for key, label, form in _ROLLOUT_FIGURES:
-        figure = seen.metrics.get(key)
-        is_empty_counter = key.endswith("_total") and not figure
-        if figure is not None and not is_empty_counter:
-            yield Fact(label, form.format(figure), "on this peer")
+        value = units.convert_loss(last.loss)
+        yield Fact(_name_training(seen), f"{value:.3f}", f"in round {last.round:,}")
+    # General text has a loss whatever the run's objective.
+    yield from _describe_curve("loss on general text", seen.general, Units())
+    yield from _describe_own_batch(seen)
     if seen.tokens_per_s and not seen.stall:
-        yield Fact("speed", show_count(seen.tokens_per_s), "tokens/s together")
+        speed = show_count(units.convert_speed(seen.tokens_per_s))
+        yield Fact("speed", speed, f"{units.work}/s together")
     if seen.speedup is not None and not seen.stall:
         note = "the fastest machine alone"
         tone = "good" if seen.speedup > 1 else "bad"
@@ -211,6 +218,22 @@ def describe_figures(seen: RunHistory) -> Iterator[Fact]:
         yield Fact(notice.what, seen.name_of(notice.peer), notice.reason, "bad")
     for report in seen.differences.values():
         yield describe_difference(seen, report)
+
+
+def _describe_own_batch(seen: RunHistory) -> Iterator[Fact]:
+    """Yield the figures of this peer's last batch that the run's curves do not tell."""
+    # Beside a reward of all peers, this peer's own would be a second value of the same quantity.
+    if seen.units.measure != "reward":
+        rewards = {key: value for key, value in seen.metrics.items() if key.startswith(_REWARD)}
+        for key, value in rewards.items():
+            heldout = seen.metrics.get(f"heldout_{key}")
+            note = "" if heldout is None else f", {heldout:.3f} on this peer's held-out share"
+            yield Fact(f"reward {key.removeprefix(_REWARD)}", f"{value:.3f}", f"in training{note}")
+    for key, label, form in _ROLLOUT_FIGURES:
+        figure = seen.metrics.get(key)
+        is_empty_counter = key.endswith("_total") and not figure
+        if figure is not None and not is_empty_counter:
+            yield Fact(label, form.format(figure), "on this peer")
 
 
 def describe_difference(seen: RunHistory, report: DifferenceReported) -> Fact:
@@ -230,10 +253,14 @@ def describe_difference(seen: RunHistory, report: DifferenceReported) -> Fact:
 def describe_progress(seen: RunHistory) -> dict[str, object]:
     """Return the fields with which a log line says how far the run is."""
     fields: dict[str, object] = {}
+    units = seen.units
     if seen.run is not None:
-        fields["tokens"] = f"{seen.tokens}/{seen.run.total_tokens}"
+        budget = units.count_work(seen.run.total_tokens)
+        fields[units.work] = f"{units.count_work(seen.tokens)}/{budget}"
     if seen.seconds_left is not None:
-        fields["tokens_per_s"] = round(seen.tokens_per_s)
+        speed = units.convert_speed(seen.tokens_per_s)
+        # A prompt or a step may take many seconds, which must not round to a speed of 0.
+        fields[f"{units.work}_per_s"] = round(speed) if speed >= 10 else float(f"{speed:.2g}")
         fields["left"] = show_duration(seen.seconds_left)
     return fields
 
@@ -288,7 +315,14 @@ def _is_waiting(history: PeerHistory) -> bool:
     return seen.phase == "TRAIN" and bool(seen.members) and history.peer not in seen.members
 
 
-def _describe_curve(label: str, curve: Curve) -> Iterator[Fact]:
+def _plot(curve: Curve, units: Units) -> list[Plotted]:
+    return [
+        Plotted(point.time_ms, units.count_work(point.tokens), units.convert_loss(point.loss))
+        for point in curve.points()
+    ]
+
+
+def _describe_curve(label: str, curve: Curve, units: Units) -> Iterator[Fact]:
     first = curve.first
     last = curve.last
     if first is None or last is None:
@@ -296,9 +330,9 @@ def _describe_curve(label: str, curve: Curve) -> Iterator[Fact]:
     note = _name_moment(last.tokens, last.round)
     tone = ""
     if first.round != last.round:
-        note += f", {first.loss:.3f} {_name_moment(first.tokens, first.round)}"
+        note += f", {units.convert_loss(first.loss):.3f} {_name_moment(first.tokens, first.round)}"
         tone = "good" if last.loss < first.loss else "bad"
-    yield Fact(label, f"{last.loss:.3f}", note, tone)
+    yield Fact(label, f"{units.convert_loss(last.loss):.3f}", note, tone)
 
 
 def _describe_pace(seen: RunHistory, histories: Sequence[PeerHistory]) -> Iterator[Fact]:
@@ -313,6 +347,7 @@ def _describe_pace(seen: RunHistory, histories: Sequence[PeerHistory]) -> Iterat
 def _list_members(seen: RunHistory, local: set[PeerId]) -> Iterator[Row]:
     """Yield the active members: the local ones first, then by their points."""
     members = seen.members
+    units = seen.units
     has_tiers = any(member.tier > 0 for member in members.values())
     samples = sum(member.samples for member in members.values())
     points = sum(seen.points.values())
@@ -320,11 +355,12 @@ def _list_members(seen: RunHistory, local: set[PeerId]) -> Iterator[Row]:
         member = members[peer]
         role = f"tier {member.tier}" if has_tiers else "trainer"
         share = member.points / (points or 1)
+        speed = units.convert_speed(member.tokens_per_s)
         yield {
             "peer": Cell(seen.name_of(peer), "own" if peer in local else "", peer),
             "role": Cell("witness" if member.tier < 0 else role),
             "device": Cell(member.device),
-            ">tokens/s": Cell(show_count(member.tokens_per_s) if member.tokens_per_s else ""),
+            f">{units.work}/s": Cell(show_count(speed) if speed else ""),
             ">this round": Cell(f"{member.samples / samples:.0%}" if member.samples else ""),
             ">all work": Cell(f"{share:.0%}" if share else "", bar=share),
         }
@@ -364,8 +400,13 @@ def _list_metrics(seen: RunHistory, history: PeerHistory) -> Iterator[Row]:
         yield {"peer": peer, "metric": Cell(key), ">latest": Cell(text)}
 
 
+def _name_training(seen: RunHistory) -> str:
+    return f"training {seen.units.measure}"
+
+
 def _name_heldout(seen: RunHistory, tier: int) -> str:
-    return f"held-out, tier {tier}" if tier or len(seen.heldout) > 1 else f"held-out {seen.measure}"
+    has_tiers = tier > 0 or len(seen.heldout) > 1
+    return f"held-out, tier {tier}" if has_tiers else f"held-out {seen.units.measure}"
 
 
 def _name_moment(tokens: int, rounds: int) -> str:

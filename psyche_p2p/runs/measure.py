@@ -216,6 +216,8 @@ def _describe_rewards(state: TrainingState, groups: Sequence[RolloutGroup]) -> I
     reward = metrics["reward/kind=mean"]
     idle = metrics["groups_without_signal_ratio"]
     yield f"tried {len(groups)} prompts: a mean reward of {reward:.2f}, {idle:.0%} without signal"
+    if not math.isclose(reward, metrics["reward/kind=accuracy"], abs_tol=1e-4):
+        yield "the run's curves will show the first reward alone, clipped to between 0 and 1"
     if idle == 1:
         found = "all rollouts of a prompt earn the same" if reward else "no rollout earns a reward"
         yield f"warning: {found}, so there is nothing to learn; check the reward and the task"

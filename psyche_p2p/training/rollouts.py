@@ -148,7 +148,7 @@ def collect_rollouts(groups: Sequence[RolloutGroup]) -> Rollouts:
 
 
 def measure_groups(groups: Sequence[RolloutGroup]) -> tuple[float, dict[str, float]]:
-    """Return the loss to show, which is the error rate, and the metrics of some groups."""
+    """Return the loss to log, which is 1 less the accuracy, and the metrics of some groups."""
     rollouts, rewards_bg = collect_rollouts(groups)
     accuracy = fmean(group.accuracy for group in groups)
     has_signal_b = np.ptp(rewards_bg, axis=1) > 0  # False for a skipped group's NaN, too

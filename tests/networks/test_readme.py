@@ -147,10 +147,10 @@ def test_a_machine_trains_on_prompts_with_a_reward(tmp_path: Path) -> None:
         (machine.home / "prompts.jsonl").write_text("\n".join(rows))
         machine.do(f"{read_command('run create .* --reward')} --max-completion-length 4")
         output = machine.do(read_command("start my-rl"))
-        assert "Error rate" in output
+        assert "Held-out reward" in output
         assert "tier" not in output, "LoRA has none"
         assert (machine.home / "my-rl" / "adapter" / "adapter_model.safetensors").exists()
-        assert "reward accuracy" in (machine.home / "my-rl" / "report.html").read_text().lower()
+        assert "training reward" in (machine.home / "my-rl" / "report.html").read_text()
 
 
 def make_machine(lan: Wan, home: Path) -> Machine:

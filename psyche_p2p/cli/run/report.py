@@ -31,10 +31,13 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
     if report["standstill"]:
         facts.append(("stalled", "; ".join(filter(None, (report["standstill"], report["remedy"])))))
     if report["phase"] != NOT_BEGUN:
+        units = seen.units
+        trained = units.count_work(report["tokens"])
+        budget = units.count_work(report["total_tokens"])
         facts += [
             ("epoch", str(report["epoch"])),
             ("rounds settled", str(report["round"])),
-            ("tokens trained", f"{report['tokens']:,} of {report['total_tokens']:,}"),
+            (f"{units.work} trained", f"{trained:,} of {budget:,}"),
             ("update size", f"about {report['bits']} bits a parameter"),
             ("height", f"{report['height']}, every certificate checked"),
             ("param root", f"{report['param_root']} after {report['param_round']} rounds"),

@@ -55,7 +55,7 @@ _ACTIVITIES = {
     "Reexecute": "auditing another peer",
     "Apply": "applying the round's updates",
     "Measure": "measuring this machine's speed",
-    "Evaluate": "measuring the held-out loss",
+    "Evaluate": "evaluating on held-out data",
     "Generate": "generating a text sample",
     "Save": "saving a checkpoint",
     "Snapshot": "storing the weights",

@@ -30,7 +30,7 @@ function logTicks(low, high) {
 }
 
 // series: [{name, points: [[x, y], ...]}]; few points are shown as dots as well.
-export function drawChart(holder, series, { formatX, units, formatY, isLog }) {
+export function drawChart(holder, series, { formatX, units, formatY, isLog, label }) {
   const warp = isLog ? Math.log10 : (y) => y;
   const shown = series.map((curve) => ({ ...curve, points: curve.points.filter(([, y]) => Number.isFinite(warp(y))) }))
     .filter(({ points }) => points.length);
@@ -45,7 +45,7 @@ export function drawChart(holder, series, { formatX, units, formatY, isLog }) {
   const fromWarped = scale(low - spare, high + spare, HEIGHT - MARGIN.bottom, MARGIN.top);
   const toY = (y) => fromWarped(warp(y));
 
-  const picture = svg("svg", { height: HEIGHT, viewBox: `0 0 ${width} ${HEIGHT}`, role: "img", "aria-label": "Loss curves" });
+  const picture = svg("svg", { height: HEIGHT, viewBox: `0 0 ${width} ${HEIGHT}`, role: "img", "aria-label": label });
   for (const y of isLog ? logTicks(low - spare, high + spare) : ticks(low - spare, high + spare, 5)) {
     picture.append(svg("line", { class: "grid", x1: MARGIN.left, x2: width - MARGIN.right, y1: toY(y), y2: toY(y) }));
     picture.append(svg("text", { x: MARGIN.left - 6, y: toY(y) + 4, "text-anchor": "end" }, formatY(y)));

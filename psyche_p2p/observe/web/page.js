@@ -9,7 +9,7 @@ const TIMES = [1, 2, 5, 10, 30, 60, 120, 300, 600, 1800, 3600, 7200, 21600, 4320
 
 const byId = (id) => document.getElementById(id);
 let summary = null;
-let axis = "tokens";
+let axis = "work";
 let isLog = false;
 const report = byId("report");
 
@@ -72,12 +72,14 @@ function showSamples({ samples, can_sample }) {
     element("pre", {}, element("span", { textContent: prompt }), text))));
 }
 
-function showLoss() {
-  const { loss, heldout } = summary;
-  const curves = [{ kind: "training", name: "training", points: loss },
+function showCurves() {
+  const { training, heldout, units: { measure, work } } = summary;
+  byId("measure").textContent = measure[0].toUpperCase() + measure.slice(1);
+  byId("axis").firstElementChild.textContent = work;
+  const curves = [{ kind: "training", name: training[0], points: training[1] },
     ...Object.entries(heldout).map(([tier, [name, points]]) => ({ kind: `tier${tier % 4}`, name, points }))];
   const began = Math.min(...curves.flatMap(({ points }) => points.slice(0, 1).map(([time]) => time)));
-  const toX = axis === "time" ? ([time]) => (time - began) / 1000 : ([, tokens]) => tokens;
+  const toX = axis === "time" ? ([time]) => (time - began) / 1000 : ([, done]) => done;
   const series = curves.map((curve) => ({
     ...curve, points: curve.points.map((point) => [toX(point), point.at(-1)]),
   }));
@@ -86,6 +88,7 @@ function showLoss() {
     units: axis === "time" ? TIMES : [],
     formatY: (value) => String(Number(value.toPrecision(4))),
     isLog,
+    label: `Curves of the ${measure}`,
   });
   byId("chart").append(series.some(({ points }) => points.length)
     ? key(curves.map(({ kind, name }) => [kind, name]))
@@ -156,7 +159,7 @@ function showNotices(notices) {
 
 function show() {
   if (summary.name) showRun(summary);
-  showLoss();
+  showCurves();
   showSamples(summary);
   showPeers(summary);
   showRounds(summary.rounds);
@@ -182,7 +185,7 @@ byId("axis").addEventListener("click", ({ target }) => {
   if (!target.value) return;
   axis = target.value;
   for (const button of byId("axis").children) button.setAttribute("aria-pressed", button === target);
-  if (summary) showLoss();
+  if (summary) showCurves();
 });
 byId("invitation").querySelector("button").addEventListener("click", async ({ target }) => {
   await navigator.clipboard.writeText(byId("invitation").querySelector("code").textContent);
@@ -197,9 +200,9 @@ byId("sample").querySelector("button").addEventListener("click", async () => {
 byId("log").addEventListener("click", ({ target }) => {
   isLog = !isLog;
   target.setAttribute("aria-pressed", isLog);
-  if (summary) showLoss();
+  if (summary) showCurves();
 });
-addEventListener("resize", () => summary && showLoss());
+addEventListener("resize", () => summary && showCurves());
 if (report) {
   summary = JSON.parse(report.textContent);
   byId("local").hidden = true;

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 
 from psyche_p2p.common.events import (
+    Evaluated,
     Event,
     MembersListed,
+    Metrics,
     PhaseEntered,
     Received,
     Recorded,
@@ -46,9 +49,10 @@ def resume(peer: PeerId = ME) -> list[Event]:
     ]
 
 
-def round_events(number: int) -> list[Event]:
-    """A round of three trainers, whose losses fall."""
-    start, loss = number * 3 * BATCH, 5 - number / 100
+def round_events(number: int, loss: float | None = None) -> list[Event]:
+    """A round of three trainers, whose losses fall unless one is given."""
+    start = number * 3 * BATCH
+    loss = 5 - number / 100 if loss is None else loss
     tokens = BATCH * LENGTH
     trained = Trained(number, start, start + BATCH, loss, tokens, 0.5)
     others = [
@@ -67,6 +71,19 @@ def run_events(rounds: int) -> Iterator[Recorded]:
     for number in range(rounds):
         for event in round_events(number):
             yield Recorded((number + 1) * ROUND_MS, event)
+
+
+def grpo_events(rounds: int) -> Iterator[Recorded]:
+    """A GRPO run of 12 prompts a round, whose reward rises from 0.1 by 0.02 a round."""
+    found, *rest = resume()
+    assert isinstance(found, RunFound)
+    found = replace(found, objective="grpo", unit="prompts", unit_tokens=LENGTH)
+    yield from (Recorded(0, event) for event in (found, *rest, Evaluated(0, 0, 0.875)))
+    own = {"reward/kind=mean": 0.062, "reward/kind=accuracy": 0.062, "completion_tokens": 2.0}
+    for number in range(rounds):
+        for event in (Metrics(number, own), *round_events(number, loss=0.9 - number / 50)):
+            yield Recorded((number + 1) * ROUND_MS, event)
+    yield Recorded(rounds * ROUND_MS, Evaluated(rounds, 0, 0.25, rounds * ROUND_TOKENS))
 
 
 def to_lines(recorded: Iterable[Recorded]) -> bytes:

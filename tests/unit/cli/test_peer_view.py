@@ -9,7 +9,7 @@ import os
 import queue
 import select
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from logging.handlers import QueueHandler
 from pathlib import Path
@@ -24,7 +24,7 @@ from psyche_p2p.common.events import Evaluated, Event, MembersListed, Recorded, 
 from psyche_p2p.common.log import PROGRESS_LOGGER, ROOT_LOGGER, Activity, activity, get_logger
 from psyche_p2p.node.consent import confirm
 from psyche_p2p.observe.run_history import PeerHistory
-from tests.support.observe.run_events import resume, run_events, to_lines
+from tests.support.observe.run_events import grpo_events, resume, run_events, to_lines
 
 HANG_S = 60
 HOSTILE = "[red]\x1b]0;x\x07\x1b[2J[/]\u202e"
@@ -44,9 +44,9 @@ def events(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     logger.setLevel(level)
 
 
-def draw(width: int, *more: Event) -> str:
+def draw(width: int, *more: Event, run: Callable[[int], Iterator[Recorded]] = run_events) -> str:
     history = PeerHistory()
-    for recorded in (*run_events(20), *(Recorded(20_000, event) for event in more)):
+    for recorded in (*run(20), *(Recorded(20_000, event) for event in more)):
         history.on_event(recorded)
     training = Activity("training", total=8, unit="samples", done=5)
     screen = io.StringIO()
@@ -67,6 +67,13 @@ def test_panel_shows_progress_speed_losses_and_names() -> None:
     ):
         assert expected in text
     assert "OwnPeer1" not in text
+
+
+def test_panel_of_a_grpo_run_shows_a_rising_reward_and_prompts() -> None:
+    text = draw(80, run=grpo_events)
+    for expected in ("240 of 1.2k prompts", "12 prompts/s together", "0.480 in round 19 ▁▁▂"):
+        assert expected in text
+    assert not any(word in text for word in ("loss", "tokens/s", "0.062"))
 
 
 def test_first_measurement_of_a_late_joiner_is_not_called_before_training() -> None:

@@ -16,13 +16,15 @@ from psyche_p2p.node.reporting import (
     members_event,
     report_losses,
     report_step,
+    run_event,
 )
 from psyche_p2p.observe.run_history import RunHistory
+from psyche_p2p.observe.units import find_units
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import MemberStatus
 from psyche_p2p.wire.requests import LossReport
 from tests.support.coordinator.world import World, make_config
-from tests.support.observe.run_events import ME, OTHER, THIRD, run_events
+from tests.support.observe.run_events import ME, OTHER, THIRD, grpo_events, run_events
 
 
 def test_latest_losses_are_reported() -> None:
@@ -50,6 +52,28 @@ def test_round_log_line_shows_progress(caplog: pytest.LogCaptureFixture) -> None
         "tokens_per_s": 1536,
         "left": "80 s",
     }
+
+
+def test_log_lines_of_a_grpo_run_show_rewards_and_prompts(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO", "psyche_p2p")
+    history = RunHistory()
+    for recorded in grpo_events(20):
+        history.on_event(recorded.time_ms, recorded.event, ME)
+    log_event(RoundClosed(19, 22, 3, 3, (ME, OTHER, THIRD), (), 30720), history)
+    log_event(Evaluated(20, 0, 0.25, 30720), history)
+    closed, evaluated = (vars(record)["fields"] for record in caplog.records)
+    assert (closed["reward"], closed["prompts"], closed["prompts_per_s"]) == (0.48, "240/1200", 12)
+    assert evaluated == {"heldout_reward": 0.75, "rounds": 20, "before_training": 0.125}
+
+
+def test_budget_of_a_grpo_run_is_in_prompts() -> None:
+    plain = make_config()
+    objective = plain.objective.model_copy(update={"name": "grpo", "rewards": ("json",)})
+    grpo = plain.model_copy(update={"objective": objective})
+    tokens = 5 * plain.data.sequence_length
+    assert find_units(run_event(plain)).show_work(tokens) == f"{tokens:,} tokens"
+    assert find_units(run_event(grpo)).show_work(tokens) == "5 prompts"
+    assert "tokens" not in run_event(grpo).data
 
 
 def test_members_event_lists_each_members_work() -> None:

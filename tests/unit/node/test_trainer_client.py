@@ -111,7 +111,7 @@ def test_loading_and_commands_are_shown_as_activities(tmp_path: Path) -> None:
     async def play() -> None:
         async with trainer_with(tmp_path, ["lives"]) as trainer:
             assert await shown_during(trainer.started()) == "loading the model and the data"
-            assert await shown_during(trainer.ask(Evaluate(1))) == "measuring the held-out loss"
+            assert await shown_during(trainer.ask(Evaluate(1))) == "evaluating on held-out data"
 
     asyncio.run(play())
 

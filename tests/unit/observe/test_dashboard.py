@@ -38,6 +38,7 @@ from tests.support.observe.run_events import (
     ALONE,
     ME,
     OTHER,
+    grpo_events,
     resume,
     round_events,
     run_events,
@@ -112,8 +113,8 @@ def test_status_spans_a_log_rotation(tmp_path: Path) -> None:
     with EventLog.open(path) as log, Dashboard([path]) as page:
         for event in round_events(20):
             log.write(event)
-        assert len(json.loads(request(page, "/status.json")[2])["loss"]) == 21
-        assert len(json.loads(request(page, "/status.json")[2])["loss"]) == 21
+        assert len(json.loads(request(page, "/status.json")[2])["training"][1]) == 21
+        assert len(json.loads(request(page, "/status.json")[2])["training"][1]) == 21
 
 
 def test_dashboard_is_served_before_the_first_event(tmp_path: Path) -> None:
@@ -300,8 +301,9 @@ def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events:
     with Browser(tmp_path / "profile") as chromium:
         chromium.ask("Page.navigate", url=report.as_uri())
         chromium.wait_for("document.querySelector('#chart svg')")
-        assert texts("#figures dd")[:2] == [
+        assert texts("#figures dd")[:3] == [
             "0.010after 20 rounds, 100.000 before training",
+            "4.810in round 19",
             "3.500after 20 rounds, 3.000 before training",
         ]
         assert texts("pre") == [f"def {breakout}", "def main():"]
@@ -312,6 +314,23 @@ def test_report_is_one_file_without_secrets_or_injection(tmp_path: Path, events:
         assert texts("#chart text")[:5] == ["0.01", "0.1", "1", "10", "100"]
         assert chromium.evaluate("performance.getEntriesByType('resource').length") == 0
         assert chromium.evaluate("document.images.length") == 0
+        assert chromium.complaints == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(browser.PROGRAM is None, reason="there is no Chromium on this machine")
+def test_page_of_a_grpo_run_draws_a_rising_reward_against_prompts(tmp_path: Path) -> None:
+    events = tmp_path / "events.jsonl"
+    events.write_bytes(to_lines(grpo_events(20)))
+    with Browser(tmp_path / "profile") as chromium, Dashboard([events]) as page:
+        chromium.ask("Page.navigate", url=page.address)
+        chromium.wait_for("document.querySelector('#chart svg')")
+        chart = chromium.evaluate("document.getElementById('curves').innerText")
+        assert chart.split()[:2] == ["Reward", "prompts"]
+        assert "loss" not in chromium.evaluate("document.body.innerText").lower()
+        points = "[...document.querySelector('#chart .training polyline').points]"
+        from_top = chromium.evaluate(f"{points}.map((point) => point.y)")
+        assert from_top[0] > from_top[-1]
         assert chromium.complaints == []
 
 

@@ -35,8 +35,15 @@ from psyche_p2p.common.events import (
 )
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.observe.metrics import render_metrics
-from psyche_p2p.observe.run_history import PeerHistory, Point, UpdateFate
-from psyche_p2p.observe.summary import Fact, Summary, describe_figures, describe_wait, summarize
+from psyche_p2p.observe.run_history import PeerHistory, UpdateFate
+from psyche_p2p.observe.summary import (
+    Fact,
+    Plotted,
+    Summary,
+    describe_figures,
+    describe_wait,
+    summarize,
+)
 from tests.support.observe.run_events import (
     ALONE,
     BATCH,
@@ -46,6 +53,7 @@ from tests.support.observe.run_events import (
     ROUND_MS,
     ROUND_TOKENS,
     THIRD,
+    grpo_events,
     resume,
     round_events,
     run_events,
@@ -75,10 +83,9 @@ def test_summary_has_curve_members_and_time_left() -> None:
     assert (summary.name, summary.phase, summary.done) == ("a-run", "training", 0.4)
     assert summary.progress == "40 rounds, 61.4k of 154k tokens"
     assert Fact("time left", "about 60 s") in summary.figures
-    assert summary.loss[0] == Point(ROUND_MS, 3 * BATCH * LENGTH, 0, 5.0)
-    assert [point.loss for point in summary.loss] == sorted(
-        (point.loss for point in summary.loss), reverse=True
-    )
+    label, curve = summary.training
+    assert (label, curve[0]) == ("training loss", Plotted(ROUND_MS, 3 * BATCH * LENGTH, 5.0))
+    assert curve == sorted(curve, key=lambda point: point.value, reverse=True)
     own = [cell.text for cell in summary.members[0].values()]
     assert own == ["anna", "tier 0", "cuda", "900", "67%", "47%"]
 
@@ -114,7 +121,7 @@ def test_late_joiner_has_the_token_counts_of_the_block_log() -> None:
     founder = summarize_at(history_of(evaluated, history=after(40)))
     joined = PhaseEntered("TRAIN", 1, 43, 40, 40 * ROUND_TOKENS)
     joiner = summarize_at(history_of(*resume(OTHER), joined, evaluated))
-    curve = [Point(0, 39 * ROUND_TOKENS, 39, 2.5)]
+    curve = [Plotted(0, 39 * ROUND_TOKENS, 2.5)]
     assert founder.heldout == joiner.heldout == {0: ("held-out loss", curve)}
     assert (joiner.progress, joiner.done) == (founder.progress, 0.4)
 
@@ -204,6 +211,30 @@ def test_false_loss_report_does_not_distort_the_curve(lie: float) -> None:
     assert [point.loss for point in history.run_history.loss.points()] == [5.0]
 
 
+def test_grpo_has_one_rising_reward_and_counts_prompts() -> None:
+    summary = summarize_at(history_of(*(recorded.event for recorded in grpo_events(20))))
+    assert summary.progress == "20 rounds, 240 of 1.2k prompts"
+    assert [figure for figure in summary.figures if "reward" in figure.label] == [
+        Fact("held-out reward", "0.750", "after 20 rounds, 0.125 before training", "good"),
+        Fact("training reward", "0.480", "in round 19"),
+    ]
+    _, curve = summary.training
+    assert [point.work for point in curve] == [*range(12, 241, 12)]
+    assert [point.value for point in curve] == pytest.approx([0.1 + n / 50 for n in range(20)])
+
+
+@pytest.mark.parametrize(("claim", "reward"), [(1.0, 0.6), (1e300, 0.6), (-1e300, 0.7)])
+def test_reward_is_the_mean_over_all_prompts_and_a_lie_moves_it_by_its_share(
+    claim: float, reward: float
+) -> None:
+    start = [recorded.event for recorded in grpo_events(0)]
+    _, _, _, closed, _ = round_events(0)
+    own = Trained(0, 0, 8, 0.25, 8 * LENGTH, 0.5)
+    others = [Received(0, OTHER, 8, 9, 1.0, LENGTH), Received(0, THIRD, 9, 10, claim, LENGTH)]
+    _, (point,) = summarize_at(history_of(*start, own, *others, closed)).training
+    assert point.value == pytest.approx(reward)
+
+
 def test_replayed_block_log_changes_nothing() -> None:
     history = after(10)
     before = history.run_history.loss.points()
@@ -226,7 +257,7 @@ def test_rewind_cuts_the_curves_once_even_if_the_block_log_is_replayed() -> None
 
 def test_new_run_in_the_same_home_resets_the_history() -> None:
     history = history_of(RunFound("cd" * 32, "next", 50), history=after(10))
-    assert summarize_at(history).loss == []
+    assert summarize_at(history).training == ("training loss", [])
     assert history.run_history.rounds_closed == 0
 
 
@@ -274,7 +305,7 @@ def test_notices_shared_by_several_peers_appear_once() -> None:
     behind = history_of(*resume(peer=OTHER), dropped, Restarted("trainer", "exit 9"))
     summary = summarize_at(behind, ahead)
     assert summary.progress.startswith("40 rounds")
-    assert [point.loss for point in summary.heldout[0][1]] == [2.5]
+    assert [point.value for point in summary.heldout[0][1]] == [2.5]
     assert [notice.what for notice in summary.notices] == ["restarted its trainer", "dropped"]
     assert [peer["peer"].peer for peer in summary.peers] == [OTHER, ME]
 
@@ -282,7 +313,7 @@ def test_notices_shared_by_several_peers_appear_once() -> None:
 def test_witness_without_losses_has_no_curve() -> None:
     _, _, _, closed, _ = round_events(0)
     history = history_of(*resume(), closed)
-    assert summarize_at(history).loss == []
+    assert summarize_at(history).training == ("training loss", [])
     assert Trained not in map(type, history.run_history.notices)
 
 

@@ -29,7 +29,7 @@ from psyche_p2p.wire.records import RewindRound
 from tests.support.cli.shell import run
 from tests.support.coordinator.world import make_config
 from tests.support.model.pretrained_models import store_pretrained_model
-from tests.support.observe.run_events import ME, run_events, to_lines
+from tests.support.observe.run_events import ME, grpo_events, run_events, to_lines
 
 CONFIG = make_config()
 TOKENS = torch.tensor([[3, 4, 5]])
@@ -124,6 +124,20 @@ def test_late_joiner_is_told_that_its_first_loss_is_not_the_runs(
         history.on_event(0, Evaluated(rounds, 0, loss, 1000 * rounds), ME)
     conclude(replace(trained, history=history), tmp_path / "events", tmp_path / "out")
     assert "3.644 (round 4) -> 3.582 (round 8), since this peer joined" in capsys.readouterr().out
+
+
+def test_result_of_a_grpo_run_shows_its_reward_and_prompts(
+    trained: TrainedModel, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    history = RunHistory()
+    for recorded in grpo_events(8):
+        history.on_event(recorded.time_ms, recorded.event, ME)
+    result = replace(trained, history=history, tokens=history.tokens)
+    conclude(result, tmp_path / "events", tmp_path / "out")
+    assert capsys.readouterr().out.splitlines()[:2] == [
+        "Stopped after 8 rounds and 96 prompts.",
+        "  Held-out reward  0.125 (round 0) -> 0.750 (round 8)",
+    ]
 
 
 def test_result_lists_own_audits_and_the_trainers_left_out(

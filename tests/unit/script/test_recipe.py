@@ -14,6 +14,8 @@ from torch import nn
 
 import psyche_p2p
 from psyche_p2p.common.errors import ConfigError, LocalError
+from psyche_p2p.node.reporting import run_event
+from psyche_p2p.observe.units import find_units
 from psyche_p2p.script.parts import Data
 from psyche_p2p.script.recipe import Recipe, Schedule, read_recipe
 
@@ -33,6 +35,11 @@ def describe(
     optimizer = torch.optim.AdamW(model.parameters(), **adamw)
     data = Data(8, 10, "0" * 64)
     return read_recipe(model, optimizer, Schedule(schedule, warmup, 0.0), 1.0, {"seed": 0}, data)
+
+
+def test_displays_count_the_steps_of_a_script_and_not_its_nominal_tokens() -> None:
+    found = run_event(describe(make_model()).configure(70))
+    assert find_units(found).show_work(found.total_tokens) == "70 steps"
 
 
 def test_precision_initial_weights_and_steps_may_differ() -> None:

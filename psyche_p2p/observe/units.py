@@ -1,0 +1,60 @@
+"""Convert the block log's numbers into those that a run's user thinks in (pure).
+
+The log knows one measure, a loss, and one unit of work, the token. A GRPO run logs 1 less its
+reward as the loss. A prompt of GRPO and a step of a script count as a fixed number of tokens, which
+says nothing about their text.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import median
+from typing import Literal
+
+from psyche_p2p.common.events import Received, RunFound, Trained, WorkUnit
+
+
+@dataclass(frozen=True, slots=True)
+class Units:
+    """The quantity of a run's curves, and the unit of its budget and speed."""
+
+    measure: Literal["loss", "reward"] = "loss"
+    work: WorkUnit = "tokens"
+    tokens_each: int = 1
+    """The tokens that the log counts for one unit of work."""
+
+    def convert_loss(self, loss: float) -> float:
+        """Return a logged loss as the run's measure."""
+        return 1 - loss if self.measure == "reward" else loss
+
+    def count_work(self, tokens: int) -> int:
+        """Return the whole units of work in a logged number of tokens."""
+        return tokens // self.tokens_each
+
+    def convert_speed(self, tokens_per_s: float) -> float:
+        """Return a logged speed in units of work a second."""
+        return tokens_per_s / self.tokens_each
+
+    def show_work(self, tokens: int) -> str:
+        """Format a logged number of tokens exactly, with its unit."""
+        return f"{self.count_work(tokens):,} {self.work}"
+
+    def combine_losses(self, updates: Sequence[Trained | Received]) -> float:
+        """Return a round's loss from its trainers' claims, any of which may be false."""
+        if self.measure == "loss":
+            return median(update.loss for update in updates)
+        # A slow trainer's reward is that of one or two prompts, and a median would count it like a
+        # whole batch. The mean over all prompts is safe, since a reward lies between 0 and 1.
+        prompts = [update.batch_end - update.batch_start for update in updates]
+        losses = [min(max(update.loss, 0.0), 1.0) for update in updates]
+        total = sum(loss * count for loss, count in zip(losses, prompts, strict=True))
+        return total / max(1, sum(prompts))
+
+
+def find_units(run: RunFound | None) -> Units:
+    """Return the units of a run; the log's own while the run is unknown."""
+    if run is None:
+        return Units()
+    measure: Literal["loss", "reward"] = "reward" if run.objective == "grpo" else "loss"
+    return Units(measure, run.unit, max(1, run.unit_tokens))
