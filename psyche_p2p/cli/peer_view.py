@@ -63,6 +63,8 @@ _SPARKS = "▁▂▃▄▅▆▇█"
 _TONES = {"good": "bold green", "bad": "bold red", "own": "bold", "": ""}
 _COLUMN_WIDTHS = (28, 7, 14, 9, 10)
 """The greatest widths of the first columns of the members' table. The others do not fit."""
+_ESCAPES = str.maketrans({"\n": r"\n", "\t": r"\t"})
+"""A model's line breaks and tabs, in a form that keeps the panel's height."""
 _LABELS = {"ffn_width": "FFN width"}
 _STYLES = {logging.DEBUG: "dim", logging.WARNING: "yellow", logging.ERROR: "red"}
 _log = get_logger(PROGRESS_LOGGER)
@@ -241,7 +243,8 @@ def _render_run(summary: Summary) -> Iterator[tuple[str, RenderableType]]:
             text.append(f" {_draw_sparkline([point.value for point in curve])}", "blue")
         yield label, text
     for moment, asked, reply in summary.rollouts:
-        yield moment, Text.assemble(_text(asked[-40:], "dim"), _text(reply[:120]))
+        prompt_end = _text(asked[-40:].translate(_ESCAPES), "dim")
+        yield moment, Text.assemble(prompt_end, _text(reply[:120].translate(_ESCAPES)))
 
 
 def _render_members(members: Sequence[Row]) -> Table:

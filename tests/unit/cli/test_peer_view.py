@@ -20,7 +20,7 @@ from rich.console import Console
 
 from psyche_p2p.cli import peer_view
 from psyche_p2p.cli.peer_view import PeerView, render_status
-from psyche_p2p.common.events import Evaluated, Event, MembersListed, Recorded, Restarted
+from psyche_p2p.common.events import Evaluated, Event, MembersListed, Recorded, Restarted, Sampled
 from psyche_p2p.common.log import PROGRESS_LOGGER, ROOT_LOGGER, Activity, activity, get_logger
 from psyche_p2p.node.consent import confirm
 from psyche_p2p.observe.run_history import PeerHistory
@@ -74,6 +74,11 @@ def test_panel_of_a_grpo_run_shows_a_rising_reward_and_prompts() -> None:
     for expected in ("240 of 1.2k prompts", "12 prompts/s together", "0.480 in round 19 ▁▁▂"):
         assert expected in text
     assert not any(word in text for word in ("loss", "tokens/s", "0.062"))
+
+
+def test_line_break_in_a_rollout_is_spelled_out() -> None:
+    rollout = Sampled(20, 30720, "Sort: b a\n", "a\tb\n\x1b", 1.0)
+    assert r"Sort: b a\na\tb\n" + "\N{REPLACEMENT CHARACTER} " in draw(80, rollout)
 
 
 def test_first_measurement_of_a_late_joiner_is_not_called_before_training() -> None:
