@@ -612,6 +612,13 @@ class PeerHistory:
         for counter in (self.sent, self.received, self.forwarded):
             counter.on_restart()
 
+    def _forget_run(self) -> None:
+        """Begin another run's history. A peer connects anew for it, so its counts begin at zero."""
+        self.run_history = RunHistory()
+        self.sent = Bytes()
+        self.received = Bytes()
+        self.forwarded = Bytes()
+
     def on_event(self, recorded: Recorded) -> None:
         """Add the next event."""
         time_ms = recorded.time_ms
@@ -631,7 +638,7 @@ class PeerHistory:
             case RunFound():
                 run = self.run_history.run
                 if run is not None and run.run_id != event.run_id:
-                    self.run_history = RunHistory()
+                    self._forget_run()
             case Amended() if run := self.run_history.run:
                 self.run_history.run = replace(
                     run, total_tokens=event.total_tokens, learning_rate=event.learning_rate

@@ -261,6 +261,12 @@ def test_new_run_in_the_same_home_resets_the_history() -> None:
     assert history.run_history.rounds_closed == 0
 
 
+def test_new_run_in_the_same_home_counts_only_its_own_traffic() -> None:
+    history = history_of(RunFound("cd" * 32, "next", 50), Traffic(70, 7), history=after(10))
+    (row,) = summarize_at(history).peers
+    assert (row[">sent"].text, row[">received"].text) == ("70 B", "7 B")
+
+
 def test_resumed_run_inherits_curve_and_contributors() -> None:
     history = history_of(Continued(6), RunFound("cd" * 32, "next", 50), history=after(10))
     standing = resume()[-1]
