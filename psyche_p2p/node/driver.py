@@ -17,7 +17,7 @@ from psyche_p2p.common.ids import Height, View
 from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.config import run_id
 from psyche_p2p.consensus import IdentitySigner, Persist, SignatureChecker
-from psyche_p2p.coordinator import State
+from psyche_p2p.coordinator import State, rules_of
 from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.member.effects import (
     AppendBlock,
@@ -172,8 +172,10 @@ class Driver:
         self._model.start(tree)
         self._serve(state, View(0))
         services.advertiser.publish_invite_code(self._get_trusted_block(), _count_awaited(state))
-        if state.amendments:
-            self._dispatch(amended_event(state))
+        # An amendment that is in the log may not be in force yet. It is reported once it is.
+        amended = amended_event(state.rules)
+        if amended != amended_event(rules_of(services.run.config)):
+            self._dispatch(amended)
         self._dispatcher.emit(phase_event(state))
         for event in (members_event(state), *report_former(None, state)):
             self._dispatcher.emit(event)

@@ -21,6 +21,7 @@ from psyche_p2p.coordinator.epochs import list_late
 from psyche_p2p.coordinator.misconduct import find_misconduct
 from psyche_p2p.coordinator.planner import is_helping, list_catching_up
 from psyche_p2p.coordinator.state.payouts import count_points
+from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.member.history import RoundHistory
 from psyche_p2p.model.spec.lora import without_adapter
 from psyche_p2p.model.spec.schema import count_parameters
@@ -158,8 +159,7 @@ def phase_event(state: State) -> events.PhaseEntered:
     )
 
 
-def amended_event(state: State) -> events.Amended:
-    rules = state.rules
+def amended_event(rules: Rules) -> events.Amended:
     return events.Amended(rules.total_tokens, rules.schedule.learning_rate)
 
 
@@ -227,8 +227,8 @@ def _changes(before: State, after: State) -> Iterator[events.Event]:
     if after.param_round > before.param_round or after.param_roots != before.param_roots:
         roots = tuple(root.hex() for root in after.param_roots)
         yield events.RootAgreed(after.param_round, roots)
-    if amended_event(after) != amended_event(before):
-        yield amended_event(after)
+    if amended_event(after.rules) != amended_event(before.rules):
+        yield amended_event(after.rules)
     changes = [*_membership(before, after), *_probation(before, after)]
     is_new_phase = after.phase is not before.phase
     # A run of n members lists them every n rounds, so the event log grows at one rate in any run.
