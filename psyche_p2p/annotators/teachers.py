@@ -240,7 +240,10 @@ def _look_up(response: Any, *path: str | int) -> Any:
             value = value[key]
     except (KeyError, IndexError, TypeError) as error:
         cause = f"the teacher's response has no {'.'.join(map(str, path))}: {str(response)[:100]}"
-        raise RemoteError(cause, "check that --api names the server's kind") from error
+        cure = (
+            "name the server's kind: --teacher-api on a peer, --api in `data score` and `distill`"
+        )
+        raise RemoteError(cause, cure) from error
     return value
 
 

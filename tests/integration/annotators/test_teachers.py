@@ -86,7 +86,7 @@ def refuse(status: int) -> Corrupt:
         (refuse(400), "does not score: 400"),
         (refuse(500), "does not score: 500"),
         (lambda _: b"<html>", "does not score: Expecting value"),
-        (lambda _: {"text": "4"}, "has no choices.0.prompt_logprobs"),
+        (lambda _: {"text": "4"}, "has no choices.0.prompt_logprobs.*--teacher-api"),
         (replace_scores(), "scored 7 tokens instead of 8"),
         (replace_scores({}), "scored other tokens than 5"),
         (replace_scores({"5": {"logprob": None}}), "without the scores"),
