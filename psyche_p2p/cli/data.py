@@ -178,7 +178,7 @@ def prepare_data(
     if kind == "synth":
         if as_bytes or tokenizer or separator is not None:
             raise click.UsageError("--format synth has its own vocabulary: no --tokenizer")
-        plan = plan_synth(inputs)
+        plan = plan_synth(inputs, selection=Selection(split, subset))
     elif for_megatron:
         raise click.UsageError("--megatron is for --format synth")
     else:

@@ -33,6 +33,8 @@ from psyche_p2p.data.prepare.preparation import (
     Preparation,
     group_pieces,
 )
+from psyche_p2p.data.prepare.slices import slice_rows
+from psyche_p2p.data.prepare.splits import Selection
 from psyche_p2p.data.tokens import TOO_LONG
 from psyche_p2p.model.spec.packing import mark_begin
 
@@ -42,11 +44,16 @@ _SOURCES = "constraints"
 _BLANK = "without a question, a reasoning or an answer"
 
 
-def plan_synth(places: Sequence[str | Path], file_bytes: int = DEFAULT_FILE_BYTES) -> Preparation:
+def plan_synth(
+    places: Sequence[str | Path],
+    file_bytes: int = DEFAULT_FILE_BYTES,
+    selection: Selection | None = None,
+) -> Preparation:
     """Plan the conversion of the SYNTH rows at these paths or URLs to Harmony conversations."""
-    listing = find_sources(places, endings=(".parquet",), tries_files=False)
+    rows = None if selection is None else selection.parse_rows()
+    listing = find_sources(places, endings=(".parquet",), selection=selection, tries_files=False)
     return Preparation(
-        listing.sources,
+        listing.sources if rows is None else slice_rows(listing.sources, rows),
         "",  # its reader knows the columns
         HarmonyEncoder(),
         file_bytes,
@@ -59,8 +66,11 @@ def plan_synth(places: Sequence[str | Path], file_bytes: int = DEFAULT_FILE_BYTE
 def read_synth(sources: Sequence[InputFile], start: Cursor, _field: str | None) -> Iterator[Piece]:
     """Yield one `HarmonyEncoder` piece per row from a cursor on; empty for an incomplete row."""
     for number in range(start.input, len(sources)):
-        first = start.position if number == start.input else 0
-        for row, values in _rows(sources[number], first):
+        source = sources[number]
+        first = max(source.begin, start.position if number == start.input else 0)
+        for row, values in _rows(source, first):
+            if source.is_past_end(row):
+                break
             texts = [values[column] or "" for column in _TEXTS]
             is_whole = all(text.strip() for text in texts)
             if values[_KIND] == "rag" and values[_SOURCES]:

@@ -70,6 +70,16 @@ def test_rows_of_synth_become_conversations(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_split_selects_rows_of_synth(tmp_path: Path) -> None:
+    rows, out = str(write_synth(tmp_path / "synth_001.parquet")), str(tmp_path / "out")
+    words = ("prepare", rows, "--format", "synth", "--out", out, "--json", "--split")
+    assert run(*words, "test")[0] == ExitCode.DATA
+    made = json.loads(run(*words, "train[2:4]")[1])
+    assert made["documents"] == 1
+    assert list(made["skipped"].values()) == [[1, "synth_001.parquet row 2"]]
+
+
+@pytest.mark.slow
 def test_a_copy_for_megatron_comes_with_a_warning(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
