@@ -27,8 +27,12 @@ from psyche_p2p.net.transport.protocol import NotHeld
 from psyche_p2p.wire import ChunkManifest
 from psyche_p2p.wire.requests import Holding
 
-CACHED_BYTES = 64 << 20
-"""The default capacity of a `ChunkCache`, in bytes."""
+CACHED_CHUNKS = 64
+"""The capacity of a `ChunkCache`: 64 MiB at most.
+
+It counts chunks and not bytes, or a run with small updates would go on filling it for thousands of
+rounds, with blobs that no peer asks for again.
+"""
 MAX_OPEN_BLOBS = 64
 NOTHING = Holding(0, b"")
 """The answer to a `Have` call for a blob that is absent, or is not shown to the caller."""
@@ -163,9 +167,7 @@ class ChunkCache:
     Not thread-safe; use it from the event loop only.
     """
 
-    def __init__(self, max_bytes: int) -> None:
-        self._max_bytes = max_bytes
-        self._size_bytes = 0
+    def __init__(self) -> None:
         self._chunks: OrderedDict[tuple[BlobHash, int], bytes] = OrderedDict()
 
     def get(self, key: tuple[BlobHash, int]) -> bytes | None:
@@ -176,10 +178,7 @@ class ChunkCache:
         return chunk
 
     def put(self, key: tuple[BlobHash, int], chunk: bytes) -> None:
-        """Cache a chunk, evicting the least recently used ones."""
-        before = self._chunks.pop(key, b"")
+        """Cache a chunk, evicting the least recently used one."""
         self._chunks[key] = chunk
-        self._size_bytes += len(chunk) - len(before)
-        while self._size_bytes > self._max_bytes:
-            _, oldest = self._chunks.popitem(last=False)
-            self._size_bytes -= len(oldest)
+        if len(self._chunks) > CACHED_CHUNKS:
+            self._chunks.popitem(last=False)

@@ -12,7 +12,7 @@ import grpc
 from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.errors import StorageError, WireCode, WireError
 from psyche_p2p.common.ids import MAX_TIER, BlobHash, Height, RunId, Tier, short_id
-from psyche_p2p.net.bulk.chunks import CACHED_BYTES, NOTHING, ChunkCache, ChunkReader, OpenBlob
+from psyche_p2p.net.bulk.chunks import NOTHING, ChunkCache, ChunkReader, OpenBlob
 from psyche_p2p.net.bulk.server import Call, CallWrapper
 from psyche_p2p.net.limits import BlobRateLimiter
 from psyche_p2p.net.transport.protocol import (
@@ -115,7 +115,7 @@ class BlobMethods:
     ) -> None:
         self._reader = reader
         self._is_shown = is_shown
-        self._cache = cache or ChunkCache(CACHED_BYTES)
+        self._cache = cache or ChunkCache()
         self._pace = pace
 
     async def have(self, _: Call, request: bytes) -> bytes:

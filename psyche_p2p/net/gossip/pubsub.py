@@ -69,7 +69,7 @@ class GossipLimits:
     bytes_per_s: float = 1 << 20
     bytes_burst: int = 8 << 20
     remembered: int = 1 << 14
-    """The number of accepted messages whose ids are kept to recognise duplicates."""
+    """The most accepted messages whose ids are kept to recognise duplicates."""
     max_strikes: float = 10.0
     """Strikes that ban an author: 1 per rejected message, 0.1 per message over the rate limit."""
     forgiven_per_s: float = 0.1
@@ -252,7 +252,10 @@ class GossipFilter:
         message_id = hash_bytes(data)
         self._seen[message_id] = now
         self._seen.move_to_end(message_id)
-        while len(self._seen) > self._limits.remembered:
+        expired = now - DUPLICATE_MS / 1000
+        while next(iter(self._seen.values())) < expired:
+            self._seen.popitem(last=False)
+        if len(self._seen) > self._limits.remembered:
             self._seen.popitem(last=False)
 
     def banned(self, now: float) -> frozenset[PeerId]:

@@ -26,7 +26,7 @@ from psyche_p2p.crypto.certificate import TlsCertificate
 from psyche_p2p.crypto.identity import Identity
 from psyche_p2p.data.serving import BaseModelServer, DataServer
 from psyche_p2p.model.spec.schema import encode_schema, model_schema
-from psyche_p2p.net.bulk.chunks import CACHED_BYTES, ChunkCache, ChunkReader
+from psyche_p2p.net.bulk.chunks import ChunkCache, ChunkReader
 from psyche_p2p.net.bulk.rpc import Rpc
 from psyche_p2p.net.bulk.server import CallWrapper, JoinedServices, ServerLimits
 from psyche_p2p.net.bulk.services import (
@@ -170,7 +170,7 @@ class BulkEndpoint:
         offers = served.offers
         reader = ChunkReader(served.store)
         pace = BlobRateLimiter(parameters_bytes_per_s, offers.was_made)
-        cache = ChunkCache(CACHED_BYTES)  # shared: members may fetch all that joining peers may
+        cache = ChunkCache()  # shared: members may fetch all that joining peers may
         self.gatekeeper = Gatekeeper(rules_of(served.config), identity.peer_id, clock, doorman)
 
         member_calls = CallWrapper(MemberGate(trust), CallLimiter(CallLimits()), clock)

@@ -82,6 +82,13 @@ def test_duplicate_cache_is_bounded() -> None:
     assert len(filter_._seen) == LIMITS.remembered
 
 
+def test_duplicate_cache_holds_only_what_can_still_be_a_duplicate() -> None:
+    filter_ = make_filter(limits=GossipLimits())
+    for second in range(20):
+        filter_.remember(bytes([second]), float(second))
+    assert len(filter_._seen) == 1
+
+
 def test_invalid_messages_are_rejected_with_reason() -> None:
     filter_ = make_filter(lambda _: reject("a round of the far future"))
     forged = bytearray(vote(1))
