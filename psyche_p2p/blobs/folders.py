@@ -1,6 +1,6 @@
 """The directory layout of a blob store, and the file locks that let processes share it.
 
-    lock                     held while blobs appear, disappear, or are pinned
+    lock                     held while blobs appear, disappear, or are pinned; counts their bytes
     blobs/4f/4f1c...         complete blobs, never changed in place
     blobs/4f/4f1c....manifest
     partial/4f1c.../         a partial blob: `manifest`, `data`, and `have`, a bit for each chunk
@@ -102,15 +102,18 @@ def parse_hash(text: str) -> BlobHash | None:
 
 
 @contextmanager
-def hold_lock(path: Path) -> Iterator[None]:
-    """Hold an exclusive lock against other processes and threads; released even by SIGKILL."""
+def hold_lock(path: Path) -> Iterator[int]:
+    """Lock a file against other processes and threads, and yield its descriptor.
+
+    Even SIGKILL releases the lock.
+    """
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o644)
     except OSError as error:
         raise storage_error("cannot lock", path, error) from error
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)
-        yield
+        yield descriptor
     finally:
         unlock(descriptor)
 

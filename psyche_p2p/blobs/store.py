@@ -13,6 +13,7 @@ behind.
 
 from __future__ import annotations
 
+import math
 import mmap
 import os
 from collections.abc import Iterator
@@ -43,8 +44,10 @@ _RESERVE_DIVISOR = 8
 """The budget divided by this is kept for blobs made on this machine; downloads cannot use it."""
 _SPARE_DIVISOR = 64
 """An eviction tries to free the budget divided by this, in addition to the space that is needed."""
-_GROWTH_FACTOR = 8
-"""All processes together are assumed to add at most this many bytes for each that this one adds."""
+_BLOCK_BYTES = 4096
+"""The unit in which file systems usually allocate space."""
+_COUNT_BYTES = 8
+"""The size of the number in the lock file: an upper bound on the bytes that the store holds."""
 _LAST_ROUNDS = 4
 """The number of latest rounds whose blobs are never evicted, because they may be in progress."""
 _NO_ROUND = -1
@@ -60,10 +63,8 @@ class BlobStore:
     def __init__(self, folders: StoreFolders, max_bytes: int) -> None:
         self._folders = folders
         self.max_bytes = max_bytes
-        self._counted_bytes = max_bytes
-        """The store's size at the last scan. It starts at the budget, to force a first scan."""
-        self._added_bytes = 0
-        """The bytes that this process has added since that scan."""
+        self._has_scanned = False
+        """False until this process has measured the store: a power cut may leave a stale count."""
 
     @staticmethod
     def open(root: Path, max_bytes: int) -> BlobStore:
@@ -210,25 +211,32 @@ class BlobStore:
         self, partial: PartialBlob, blob_hash: BlobHash, max_bytes: int
     ) -> PartialBlob | None:
         """Make room for a locked partial blob and open its files; None if the blob is complete."""
-        with hold_lock(self._folders.lock_file):
+        with hold_lock(self._folders.lock_file) as lock:
             if self.has(blob_hash):  # it arrived while we waited
                 partial.remove()
                 partial.close()
                 return None
-            self._evict_if_needed(partial.manifest.size_bytes, max_bytes, blob_hash)
+            wanted = _count_disk_bytes(partial.manifest.size_bytes)
+            self._evict_if_needed(lock, wanted, max_bytes, blob_hash)
             partial.reserve()
         partial.resume()  # outside the store's lock: it may hash gigabytes
         return partial
 
-    def _evict_if_needed(self, wanted: int, max_bytes: int, keep: BlobHash) -> None:
-        """Make room for `wanted` bytes of the blob `keep`, if an estimate says that it is needed.
+    def _evict_if_needed(self, lock: int, wanted: int, max_bytes: int, keep: BlobHash) -> None:
+        """Make room for `wanted` bytes of the blob `keep`, and add them to the store's count.
 
-        `_make_room` scans the whole store, which is too slow to do for every blob.
+        `_make_room` scans the whole store, which is too slow to do for every blob. So all processes
+        add to one count in the file `lock`, and only a count beyond the budget causes a scan.
+        Removals are not subtracted, which can only make that scan come early.
         """
-        self._added_bytes += wanted
-        if self._counted_bytes + _GROWTH_FACTOR * self._added_bytes > max_bytes:
-            self._counted_bytes = wanted + _make_room(self._folders, wanted, max_bytes, keep)
-            self._added_bytes = 0
+        try:
+            held_bytes = int.from_bytes(os.pread(lock, _COUNT_BYTES, 0), "big")
+            if not self._has_scanned or held_bytes + wanted > max_bytes:
+                held_bytes = _make_room(self._folders, wanted, max_bytes, keep)
+            os.pwrite(lock, (held_bytes + wanted).to_bytes(_COUNT_BYTES, "big"), 0)
+        except OSError as error:
+            raise storage_error("cannot write", self._folders.lock_file, error) from error
+        self._has_scanned = True
 
     def _rebuild_manifest(self, blob_hash: BlobHash) -> ChunkManifest:
         manifest = compute_manifest([self.read(blob_hash)])
@@ -343,7 +351,7 @@ def _list_stored(folders: StoreFolders) -> list[_StoredBlob]:
                 pinned.get(blob_hash, _NO_ROUND),
                 status.st_mtime_ns,
                 blob_hash,
-                status.st_size,
+                _count_disk_bytes(status.st_size),
                 is_partial=False,
             )
             for blob_hash, status in folders.list_blobs()
@@ -353,7 +361,7 @@ def _list_stored(folders: StoreFolders) -> list[_StoredBlob]:
                 pinned.get(blob_hash, _NO_ROUND),
                 status.st_mtime_ns,
                 blob_hash,
-                _partial_size(folders, blob_hash),
+                _count_disk_bytes(_partial_size(folders, blob_hash)),
                 is_partial=True,
             )
             for blob_hash, status in folders.list_partials()
@@ -361,6 +369,11 @@ def _list_stored(folders: StoreFolders) -> list[_StoredBlob]:
     except OSError as error:
         raise storage_error("cannot list", folders.root, error) from error
     return complete + partial
+
+
+def _count_disk_bytes(size_bytes: int) -> int:
+    """Return the space that a blob takes: whole blocks, and one more for its manifest."""
+    return (math.ceil(size_bytes / _BLOCK_BYTES) + 1) * _BLOCK_BYTES
 
 
 def _partial_size(folders: StoreFolders, blob_hash: BlobHash) -> int:

@@ -59,7 +59,7 @@ from psyche_p2p.node.joining.knock import Knocker
 from psyche_p2p.node.options import Limits, PeerOptions, write_options
 from psyche_p2p.node.peer_directory import PeerDirectory
 from psyche_p2p.node.reporting import run_event
-from psyche_p2p.node.storage.capacity import limit_to_disk
+from psyche_p2p.node.storage.capacity import DIRECTORY_BYTES, limit_to_disk
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.storage.records import read_record, write_record
 from psyche_p2p.node.succession.search import (
@@ -111,7 +111,7 @@ class LocalRun:
 
     config: RunConfig
     options: PeerOptions
-    """The peer's options, with `store_bytes` resolved."""
+    """The peer's options, with `store_bytes` resolved to the room for blobs."""
     folder: RunFolder
     model: LocalModel
 
@@ -328,12 +328,14 @@ async def _prepare_run(
         assert following is not None, "no other run is joined unasked"
         most = following.limits.memory_bytes
         options = replace(options, max_memory_bytes=min(most, options.max_memory_bytes or most))
-    if not options.store_bytes:
+    if options.store_bytes:
+        store_bytes = options.store_bytes - DIRECTORY_BYTES
+    else:
         reserved_bytes = count_pending_bytes(footprint, folder)
         store_bytes = await asyncio.to_thread(
             limit_to_disk, footprint.store_bytes, folder.store, reserved_bytes
         )
-        options = replace(options, store_bytes=store_bytes)
+    options = replace(options, store_bytes=store_bytes)
     model = await load_model(stack, config, options, footprint, folder, local.peer_id, trainer)
     return LocalRun(config, options, folder, model)
 

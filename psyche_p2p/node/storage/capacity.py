@@ -23,6 +23,8 @@ SNAPSHOT_ROUNDS = 16
 """The number of rounds between two periodic snapshots of the weights and optimizer state."""
 KEPT_SNAPSHOTS = 2
 """The number of newest snapshots that a peer keeps for restarts, beside the rewind points."""
+DIRECTORY_BYTES = 2 << 20
+"""The part of --store-gb that directories may take: 256 of blobs and as many of pins, of 4 kB."""
 _USUAL_BYTES = 16 << 30
 """The smallest default budget of a store, in bytes, however small the model."""
 _PEERS = 16

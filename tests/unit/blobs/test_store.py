@@ -59,9 +59,11 @@ def test_added_blob_can_be_read(store: BlobStore, make: Callable[[], SealedBlob]
 
 def test_add_is_idempotent(store: BlobStore) -> None:
     sealed = make_update()
-    assert store.add(sealed) == store.add(sealed)
+    blob_hash = store.add(sealed)
+    size_bytes = store.measure_bytes()
+    assert store.add(sealed) == blob_hash
     assert len(list_blobs(store)) == 1
-    assert store.measure_bytes() == sealed.manifest.size_bytes
+    assert store.measure_bytes() == size_bytes
 
 
 def test_a_blob_appears_only_when_all_of_it_is_there(store: BlobStore) -> None:
@@ -200,6 +202,37 @@ def test_store_with_room_is_not_scanned_for_every_blob(
     for seed in range(20):
         store.add(make_large(100_000, seed))
     assert listed == [0]
+
+
+@pytest.mark.slow
+def test_full_store_is_scanned_only_to_evict(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise rounds would slow down as the store fills, and stay slow once it is full."""
+    scans: list[StoreFolders] = []
+
+    def pinned(folders: StoreFolders) -> dict[BlobHash, RoundIndex]:
+        scans.append(folders)
+        return {}
+
+    budget = 6_400_000
+    node, trainer = BlobStore.open(tmp_path, budget), BlobStore.open(tmp_path, budget)
+    for seed in range(6):
+        (node, trainer)[seed % 2].add(make_large(1_000_000, seed))
+    monkeypatch.setattr(StoreFolders, "pinned", pinned)
+    for seed in range(60):
+        (node, trainer)[seed % 2].add(make_large(1000, seed))
+    assert len(scans) == 1
+    assert node.measure_bytes() <= budget
+
+
+def test_small_blobs_count_with_the_space_that_their_files_take(tmp_path: Path) -> None:
+    budget = 10 * 4096
+    store = BlobStore.open(tmp_path, budget)
+    for seed in range(8):
+        store.add(make_large(1000, seed))
+    files = [path for path in store.folders.blobs.rglob("*") if path.is_file()]
+    assert 0 < 4096 * len(files) <= budget  # a blob and its manifest take a block each
 
 
 def test_blob_pinned_by_a_recent_round_is_not_evicted(tmp_path: Path) -> None:

@@ -277,8 +277,10 @@ def test_store_has_room_for_a_run_of_any_size(size: int, name: str, snapshot: fl
 def test_a_store_leaves_a_quarter_of_the_disk_to_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    held = BlobStore.open(tmp_path, 1 << 30).add(make_large(3_000_000))
-    size = len(BlobStore.open(tmp_path, 1 << 30).read(held))
+    store = BlobStore.open(tmp_path, 1 << 30)
+    store.add(make_large(3_000_000))
+    size = store.measure_bytes()
+    assert size > 3_000_000
     usage = SimpleNamespace(free=5_000_000)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
     assert limit_to_disk(1 << 30, tmp_path) == (5_000_000 + size) * 3 // 4
