@@ -46,6 +46,16 @@ class Usage:
         return Usage(*((now - before) / count for now, before in pairs))
 
 
+@dataclass(frozen=True, slots=True)
+class Holdings:
+    """One process's memory that no file backs, its open files, and its CPU seconds so far."""
+
+    pid: int
+    private_bytes: int
+    files: int
+    cpu_s: float
+
+
 def list_descendants(pid: int) -> dict[int, Role]:
     """Return a peer's processes from `pid` down. The first is a node, or a script that trains."""
     folder = _PROC / str(pid)
@@ -127,8 +137,18 @@ def count_private_bytes(pid: int) -> int:
         below = _list_children(folder)
     except OSError:  # it has exited
         return 0
-    own = sum(_field(status, name) for name in ("RssAnon", "RssShmem", "VmSwap")) * _KIB
-    return own + sum(map(count_private_bytes, below))
+    return _private_bytes(status) + sum(map(count_private_bytes, below))
+
+
+def inspect_process(pid: int) -> Holdings:
+    """Return what one process holds and has used. Raises OSError if it has exited."""
+    folder = _PROC / str(pid)
+    private_bytes = _private_bytes((folder / "status").read_text())
+    return Holdings(pid, private_bytes, len(list((folder / "fd").iterdir())), _cpu_s(pid))
+
+
+def _private_bytes(status: str) -> int:
+    return sum(_field(status, name) for name in ("RssAnon", "RssShmem", "VmSwap")) * _KIB
 
 
 def _list_children(folder: Path) -> list[int]:

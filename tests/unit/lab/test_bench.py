@@ -1,4 +1,4 @@
-"""`tools/bench` lists all benchmarks, the docs have their results, and what they patch exists."""
+"""`tools/bench` lists all benchmarks, and the docs have their results."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 import pytest
 from click.testing import CliRunner
-from lab.bench import counted_peer
+from lab.bench import report
 from lab.bench.__main__ import BENCHMARKS, bench
 from lab.bench.report import check_bounds
 from lab.experiments.__main__ import experiments
@@ -38,7 +38,7 @@ def test_an_unknown_benchmark_is_refused() -> None:
 
 
 def test_no_benchmark_is_left_out() -> None:
-    modules = Path(counted_peer.__file__).parent.rglob("*.py")
+    modules = Path(report.__file__).parent.rglob("*.py")
     found = {path.stem for path in modules if "\ndef bench(" in path.read_text()}
     assert found - {"__main__"} == {name.replace("-", "_") for name in BENCHMARKS}
 
@@ -73,13 +73,6 @@ def test_page_of_results_has_every_benchmark_and_only_commands_that_exist() -> N
     # The two harnesses serve other commands, and have no result of their own.
     harnesses = ("tools/bench wan", "tools/bench simulate-training")
     assert {part for part in parts if not part.startswith(harnesses)} - quoted == set()
-
-
-@pytest.mark.parametrize(("module", "name", "_value"), counted_peer.SMALL_TABLES)
-def test_attributes_patched_by_the_counted_peer_exist(
-    module: object, name: str, _value: object
-) -> None:
-    assert hasattr(module, name)
 
 
 def test_missed_bound_is_named_and_fails_a_check(capsys: pytest.CaptureFixture[str]) -> None:

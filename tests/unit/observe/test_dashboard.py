@@ -12,6 +12,8 @@ from urllib.parse import urlsplit
 
 import pytest
 from click.testing import CliRunner
+from lab import browser
+from lab.browser import Browser
 from prometheus_client.parser import text_string_to_metric_families
 
 from psyche_p2p.cli.inspection.dashboard import dashboard
@@ -32,8 +34,6 @@ from psyche_p2p.common.events import (
 from psyche_p2p.objectives.distillation import DistillationStats
 from psyche_p2p.observe.dashboard import Dashboard
 from psyche_p2p.observe.event_log import EventLog
-from tests.support.observe import browser
-from tests.support.observe.browser import Browser
 from tests.support.observe.run_events import (
     ALONE,
     ME,

@@ -25,13 +25,18 @@ class Browser:
 
     def __init__(self, profile: Path) -> None:
         self._profile = profile
+        self._process: subprocess.Popen[bytes] | None = None
+        self._commands = -1
+        self._answers = -1
+        self._rest = b""
         self._count = 0
         self._session = ""
         self.complaints: list[str] = []
 
     def __enter__(self) -> Self:
         assert PROGRAM is not None, "the caller looks for it"
-        (to_read, write), (read, to_write) = os.pipe(), os.pipe()
+        to_read, self._commands = os.pipe()
+        self._answers, to_write = os.pipe()
         # Chromium reads from descriptor 3 and writes to 4
         shell = f'exec "$@" 3<&{to_read} 4>&{to_write}'
         root = ("--no-sandbox",) if os.geteuid() == 0 else ()
@@ -45,8 +50,6 @@ class Browser:
         )
         os.close(to_read)
         os.close(to_write)
-        self._commands, self._answers = os.fdopen(write, "wb"), os.fdopen(read, "rb")
-        self._rest = b""
         target = self.ask("Target.createTarget", url="about:blank")["targetId"]
         attached = self.ask("Target.attachToTarget", targetId=target, flatten=True)
         self._session = attached["sessionId"]
@@ -55,12 +58,12 @@ class Browser:
         return self
 
     def __exit__(self, *_: object) -> None:
+        assert self._process is not None, "not entered"
         with suppress(ProcessLookupError):
             os.killpg(self._process.pid, 9)
         self._process.wait()
-        with suppress(BrokenPipeError):
-            self._commands.close()
-        self._answers.close()
+        os.close(self._commands)
+        os.close(self._answers)
 
     def ask(self, method: str, **parameters: Any) -> dict[str, Any]:
         """Send a DevTools command and wait for its result."""
@@ -68,8 +71,8 @@ class Browser:
         command = {"id": self._count, "method": method, "params": parameters}
         if self._session:
             command["sessionId"] = self._session
-        self._commands.write(json.dumps(command).encode() + b"\0")
-        self._commands.flush()
+        with os.fdopen(self._commands, "wb", closefd=False) as pipe:
+            pipe.write(json.dumps(command).encode() + b"\0")
         while (message := self._receive()).get("id") != self._count:
             self._note(message)
         assert "error" not in message, message
@@ -99,7 +102,7 @@ class Browser:
 
     def _receive(self) -> dict[str, Any]:
         while b"\0" not in self._rest:
-            data = os.read(self._answers.fileno(), 1 << 16)
+            data = os.read(self._answers, 1 << 16)
             assert data, "the browser ended"
             self._rest += data
         line, self._rest = self._rest.split(b"\0", 1)
