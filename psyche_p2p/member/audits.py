@@ -41,6 +41,8 @@ class AuditDuties:
         self._actions = actions
         self._verdicts: list[Verdict] = []
         """Our verdicts that the log lacks."""
+        self._offered: Verdict | None = None
+        """The oldest pass among them, which is the only one that we publish."""
         self._requested: set[Verdict] = set()
         """The accused work whose replay this peer has begun."""
         self._judging: dict[PeerId, Verdict] = {}
@@ -50,6 +52,7 @@ class AuditDuties:
     def on_state(self, state: State) -> None:
         """Judge the accusations, and audit one trainer after another that has stopped."""
         self._verdicts = [own for own in self._verdicts if is_of_use(state, self._me, own)]
+        self._offer_oldest_pass()
         accused = self._list_accused(state)
         self._requested.intersection_update(accused)
         self._judging = {
@@ -70,14 +73,27 @@ class AuditDuties:
         self._judging = {peer: work for peer, work in self._judging.items() if work != judged}
         if ended.verdict is not None and is_of_use(state, self._me, ended.verdict):
             self._verdicts.append(ended.verdict)
-            self._actions.publish(ended.verdict)
+            if ended.verdict.is_failed:
+                self._actions.publish(ended.verdict)
         self.last.on_ended(ended, state)
         self.on_state(state)
 
     def repeat(self) -> None:
         """Send our verdicts again: gossip may lose them, and anti-entropy does not cover them."""
         for verdict in self._verdicts:
-            self._actions.publish(verdict)
+            if verdict.is_failed or verdict == self._offered:
+                self._actions.publish(verdict)
+
+    def _offer_oldest_pass(self) -> None:
+        """Publish our next pass once the log has the one before, or has no use for it.
+
+        A mempool keeps one pass of each auditor. More would only displace each other, and at a
+        large run's end, when everyone audits everyone, their repeats would crowd out the votes.
+        """
+        oldest = next((own for own in self._verdicts if not own.is_failed), None)
+        if oldest is not None and oldest != self._offered:
+            self._actions.publish(oldest)
+        self._offered = oldest
 
     def holds_up_end(self, state: State, wall_ms: int) -> bool:
         """Return True while the run's end should wait for our audits, or for their confirmation."""

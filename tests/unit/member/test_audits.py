@@ -80,6 +80,17 @@ def test_a_verdict_is_repeated_until_the_log_has_it() -> None:
     assert published(Verdict, [*effects, *peer.handle(AuditEnded(verdict))]) == []
 
 
+def test_passes_are_published_one_at_a_time_and_a_failure_at_once() -> None:
+    world = start(Phase.TRAIN)
+    peer = Follower(world, CONFIG, JUDGE)
+    first, second = (make_verdict(trainer, 2) for trainer in PEERS[3:5])
+    peer.start()
+    ended = [AuditEnded(verdict) for verdict in (first, second, failure())]
+    assert [published(Verdict, peer.handle(each)) for each in ended] == [[first], [], [failure()]]
+    assert set(published(Verdict, peer.wait(10_000))) == {first, failure()}
+    assert published(Verdict, peer.follow(sign_verdict(world, JUDGE, first))) == [second]
+
+
 # The run's end
 
 
