@@ -70,6 +70,11 @@ _SPLICE_AFTER_S = 1.5
 _FIRST_RETRY_S = 0.5
 _MAX_RETRY_S = 4.0
 _MAX_UPGRADE_S = 30.0
+_REFUSED_PAUSE = 1 / 8
+"""The pause before hubs are asked for a peer again, as a fraction of the time that they refused it.
+
+gRPC redials a dead peer for ever. In a large run, all peers' requests would swamp the same hubs.
+"""
 _SUSPECT_AFTER_S = 5.0
 """The seconds after choosing or blaming a hub during which a failed call is not blamed on it."""
 _STALE_S = 60.0
@@ -114,11 +119,25 @@ class _Route:
     """When `hub` was chosen, or was last blamed for a failed call."""
     failed_as_hub_at_s: float = -math.inf
     """When the route's peer last failed us as a hub. The most recent failure is asked last."""
+    refused_since_s: float | None = None
+    """Since when the hubs have refused a path to this peer; None after any sign of life from it."""
+    ask_hubs_at_s: float = 0.0
     pinging: asyncio.Task[None] | None = None
     """None while the peer is not connected."""
     pinged: Multiaddr | None = None
     """The remote address of the connection that carries the pings."""
     silent_ticks: int = 0
+
+    def on_refused(self) -> None:
+        """Pause the requests to hubs, for longer the longer they have been in vain."""
+        if self.refused_since_s is None:
+            self.refused_since_s = _now()
+        pause_s = (_now() - self.refused_since_s) * _REFUSED_PAUSE
+        self.ask_hubs_at_s = _now() + min(pause_s, _MAX_UPGRADE_S)
+
+    def on_alive(self) -> None:
+        self.refused_since_s = None
+        self.ask_hubs_at_s = 0.0
 
     def leave_hub(self) -> None:
         """Abort the spliced streams, so that gRPC opens new ones."""
@@ -208,6 +227,7 @@ class Paths:
         earlier = self._listed.pop(peer, None)  # inserted again below, as the most recent
         if earlier != listing and peer in self._routes:
             self._routes[peer].retry_at_s = 0.0  # new addresses are worth a try at once
+            self._routes[peer].on_alive()
         if peer != self.host.daemon.peer_id:
             self._listed[peer] = listing
         if len(self._listed) > _MAX_LISTED:
@@ -361,7 +381,9 @@ class Paths:
         self, peer: PeerId, protocol: str, request: HubRequest
     ) -> tuple[PeerStream, bytes]:
         """Return the stream of the first hub that grants a request, and where it sees `peer`."""
-        for hub in self._rank_hubs(peer):
+        route = self._route(peer)
+        is_refused = False
+        for hub in self._rank_hubs(peer) if _now() >= route.ask_hubs_at_s else ():
             try:
                 stream, reply = await hubs.ask_hub(self.host, hub, protocol, request)
             except STREAM_ERRORS as error:
@@ -369,8 +391,12 @@ class Paths:
                 self._route(hub).failed_as_hub_at_s = _now()
                 continue
             if reply.is_granted:
+                route.on_alive()
                 return stream, reply.address
             stream.close()
+            is_refused = True
+        if is_refused:  # and not merely unanswered, as when this peer itself is offline
+            route.on_refused()
         raise Unavailable(f"no hub is connected to peer {short_id(peer)}")
 
     async def _open_spliced(self, peer: PeerId, service: Service) -> Stream:
@@ -396,6 +422,8 @@ class Paths:
         caller = None
         if introduction.service not in self._services:
             return
+        if introduction.peer in self._routes:
+            self._routes[introduction.peer].on_alive()
         if self.is_trusted(stream.peer):
             caller = introduction.peer
             with suppress(PsycheError):  # the hub's own LAN shares the hub's limits
@@ -452,6 +480,7 @@ class Paths:
         is_alive = route.silent_ticks <= SILENT_TICKS["quic" if address.is_quic else "tcp"]
         route.retry_s = _FIRST_RETRY_S
         route.retry_at_s = 0.0
+        route.on_alive()
         if not is_alive:
             route.silent_ticks = 0
             if peer in self._seeds:

@@ -18,6 +18,7 @@ from psyche_p2p.net.network import report_traffic
 from psyche_p2p.net.streams import paths
 from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.wire.requests import Service
+from tests.support.net.builders import make_person
 from tests.support.net.real import kill, kill_for_good, suspended, until
 from tests.support.net.streams import NOWHERE, Node, Scene, open_scene
 
@@ -183,6 +184,22 @@ async def test_peer_without_address_or_hub_is_unavailable() -> None:
         alice, bob = await scene.hidden("alice"), await scene.hidden("bob")
         with pytest.raises(Unavailable, match="cannot be dialed, and no hub reaches it"):
             await alice.echo(bob)
+
+
+async def test_hubs_are_not_asked_for_a_refused_peer_until_it_calls(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(paths, "_REFUSED_PAUSE", 1e12)
+    monkeypatch.setattr(paths, "_MAX_UPGRADE_S", 3600.0)
+    async with open_scene() as scene:
+        hub = await scene.public("hub")
+        alice = await scene.hidden("alice", hub)
+        with pytest.raises(Unavailable):
+            await alice.paths.open(make_person("bob").peer, Service.JOINERS)
+        bob = await scene.hidden("bob", hub)
+        assert not await alice.can_echo(bob)
+        await bob.echo(alice)
+        await alice.echo(bob)
 
 
 async def test_dial_back_tells_a_hub_from_a_peer_whose_router_lies(
