@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import random
+import subprocess
 from importlib.metadata import files
 from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
+from psyche_p2p.common.child import module_command
+from psyche_p2p.common.errors import LocalError
 from psyche_p2p.common.files import write_atomically
 from psyche_p2p.config import DataConfig
 from psyche_p2p.data.manifest import make_manifest
@@ -56,18 +60,48 @@ def tokenize_speeches(vocab_size: int, cache: Path) -> npt.NDArray[np.uint16]:
     """Return all addresses, oldest first, in a BPE vocabulary trained on an eighth of them."""
     path = cache / f"speeches-{vocab_size}.bin"
     if not path.exists():
-        from tokenizers import Tokenizer, models, pre_tokenizers, trainers
-
-        texts = [" ".join(speech.decode().split()) for speech in list_speeches()]
-        tokenizer, alphabet = Tokenizer(models.BPE()), pre_tokenizers.ByteLevel.alphabet()
-        tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel()
-        trainer = trainers.BpeTrainer(
-            vocab_size=vocab_size, show_progress=False, initial_alphabet=alphabet
-        )
-        tokenizer.train_from_iterator(texts[::8], trainer)
+        texts = _list_texts()
+        tokenizer = _train_tokenizer(texts[::8], vocab_size)
         tokens = np.concatenate([encoded.ids for encoded in tokenizer.encode_batch_fast(texts)])
         write_atomically(path, tokens.astype("<u2").tobytes())
     return np.fromfile(path, "<u2")
+
+
+def prepare_speeches(vocab_size: int, cache: Path) -> Path:
+    """Return a peer's --data-dir: the addresses, in a BPE vocabulary trained on all of them.
+
+    `psyche-peer data prepare` writes it, and keeps what an earlier call has written.
+    """
+    folder = cache / f"speeches-{vocab_size}"
+    text, tokenizer, tokens = folder / "speeches.txt", folder / "tokenizer.json", folder / "tokens"
+    if not tokenizer.exists():
+        texts = _list_texts()
+        folder.mkdir(exist_ok=True)
+        write_atomically(text, "\n".join(texts).encode())
+        write_atomically(tokenizer, _train_tokenizer(texts, vocab_size).to_str().encode())
+    command = [*module_command("psyche_p2p.cli"), "data", "prepare", str(text), "--separator", ""]
+    command += ["--tokenizer", str(tokenizer), "--out", str(tokens)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise LocalError(f"data prepare failed: {done.stderr.strip()}", f"remove {folder}")
+    return tokens
+
+
+def _list_texts() -> list[str]:
+    return [" ".join(speech.decode().split()) for speech in list_speeches()]
+
+
+def _train_tokenizer(texts: list[str], vocab_size: int) -> Tokenizer:
+    """Train a byte-level BPE, as GPT-2's."""
+    tokenizer = Tokenizer(models.BPE())
+    tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel()
+    tokenizer.decoder = decoders.ByteLevel()
+    alphabet = pre_tokenizers.ByteLevel.alphabet()
+    trainer = trainers.BpeTrainer(
+        vocab_size=vocab_size, show_progress=False, initial_alphabet=alphabet
+    )
+    tokenizer.train_from_iterator(texts, trainer)
+    return tokenizer
 
 
 def make_samples(tokens: npt.ArrayLike, config: DataConfig) -> TokenSamples:

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import random
-import sys
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Protocol
 
-from lab.localnet.display import Display, Lines, laggards
+from lab.localnet.display import Display, laggards
 from lab.localnet.outcome import Outcome, evaluate_run
 from lab.localnet.peer import Peer, Tally, end_all
 from lab.localnet.plan import Plan, identity_of, list_mirror_hosts, write_run_file
 from psyche_p2p.common.clock import SystemClock
-from psyche_p2p.common.errors import ExitCode, LocalError
+from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.crypto.identity import save_key
@@ -262,14 +261,3 @@ class Supervisor:
         peer.kill()
         peer.kills += 1
         self._network.start(peer)
-
-
-def train_to_end(network: LocalNetwork) -> list[Peer]:
-    """Train to the end with periodic progress lines; raise LocalError on any problem."""
-    peers, tokens = network.assemble(), network.config.run.total_tokens
-    outcome = Supervisor(network, Lines(sys.stderr, tokens)).run(tokens)
-    if outcome.interrupted:
-        raise KeyboardInterrupt
-    if not outcome.ok:
-        raise LocalError("; ".join(outcome.problems), f"look at the logs in {network.folder}")
-    return peers

@@ -1,38 +1,36 @@
-"""Run real peers at scale on loopback, and compare their parameter roots.
+"""Run real peers at scale on loopback, and check their roots, loss and audits.
 
 \b
-nano     32 peers train the nano model for 100 rounds.
-100m     3 peers train 100M parameters for 30 rounds, each on 64 words a round.
-sharded  16 peers train 10.8M parameters for 20 rounds, in four groups. It takes 12 GB.
+nano  32 peers train the nano model for 20 rounds, with sharded aggregation. It takes 14 GB.
+      Three are killed while the others fetch their update, and the first of them restarts.
+100m  3 peers train 100M parameters for 20 rounds, on English in 32,000 BPE tokens.
 
-In the last, a peer is killed halfway, while the others fetch its update.
-16 or more peers draw a committee of eight witnesses.
+Each peer trains one sample a round, in one local step. Unequal roots always fail the command.
 """
 
 from __future__ import annotations
 
-import re
 import resource
-import time
+import signal
+import sys
 from bisect import bisect_right
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 
 import click
-import numpy as np
 
-from lab.bench.network import bench_folder, follow, training
-from lab.bench.report import report
-from lab.localnet.network import LocalNetwork, train_to_end
+from lab.bench.network import bench_folder
+from lab.bench.report import check_option, report
+from lab.localnet.display import Lines
+from lab.localnet.network import LocalNetwork, Supervisor
 from lab.localnet.options import stop_on_signals
-from lab.localnet.outcome import MAX_LEAP, Outcome, evaluate_run
+from lab.localnet.outcome import MAX_LEAP, Outcome
 from lab.localnet.peer import Peer
 from lab.localnet.plan import Plan, make_run_config
-from lab.text import read_speeches
+from lab.text import prepare_speeches
 from psyche_p2p.cli.options import PATH, changes_option
 from psyche_p2p.common.errors import LocalError
 from psyche_p2p.common.events import RoundClosed, Traffic
@@ -40,23 +38,26 @@ from psyche_p2p.config import load_run_config
 from psyche_p2p.observe.event_log import read_events
 
 MIN_ACCEPTED = 0.9
-_PATIENCE_S = 1800
-"""Every timeout: all peers share this machine's cores."""
-_TEXT_BYTES = 1 << 22
+_FEWEST_SURVIVORS = 2
+_REMEDY = "run it with --keep, and read the peers' logs"
+_PATIENCE_S = 300
+"""The timeout of a warm-up, a round and a stall: all peers share this machine's cores."""
 _CHANGES = (
-    *(f"rounds.{key}={_PATIENCE_S}" for key in ("warmup_s", "max_round_train_s")),
-    "rounds.epoch_s=86400",
-    "rounds.cooldown_s=5",
+    "members.open=false",  # as a user's run is; a local network is open
+    f"rounds.warmup_s={_PATIENCE_S}",
+    f"rounds.max_round_train_s={_PATIENCE_S}",
+    # Keep the rounds as they are. The run would enlarge them, since its trainers mostly wait.
     "optimizer.local_steps=1",
     "optimizer.max_local_steps=1",
     "rounds.equal_batches=true",
-    "members.min_members=1",
-    "committee.group_size=4",
 )
-_SHARDED = ("model.num_layers=10", "schedule.learning_rate=4e-3", "optimizer.bits=2")
-_CROWD = 16
-_CROWDED = ("network.anti_entropy_s=4", "committee.witness_nodes=8", "members.min_members=8")
-"""Saves CPU time where `_CROWD` or more peers share one machine."""
+_NANO_CHANGES = ("committee.witness_nodes=8", "network.anti_entropy_s=4")
+"""Fewer votes and comparisons: each of 32 peers has a sixteenth of a core, on two cores."""
+_100M_CHANGES = (
+    "members.min_members=1",  # the preset waits for four
+    "data.sequence_length=256",
+    "data.heldout_fraction=0.001",  # 64 samples would take a third as long as the training
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,54 +66,51 @@ class Scene:
 
     config: str
     peers: int
-    rounds: int
+    rounds: int = 20
     changes: tuple[str, ...] = ()
-    has_kill: bool = False
+    kills: int = 0
+    is_sharded: bool = False
 
 
 SCENES = {
-    "nano": Scene("nano", 32, 100),
-    "100m": Scene("llama-100m", 3, 30, ("data.sequence_length=64", "data.heldout_fraction=0.0005")),
-    "sharded": Scene("small", 16, 20, _SHARDED, has_kill=True),
+    "nano": Scene("nano", peers=32, changes=_NANO_CHANGES, kills=3, is_sharded=True),
+    "100m": Scene("llama-100m", peers=3, changes=_100M_CHANGES),
 }
 
 
-def train(scene: Scene, seed: int, folder: Path) -> list[Peer]:
-    """Train with the shipped trainers, one sample a peer and round."""
+class _Killer(Supervisor):
+    """A supervisor that kills the last peers at even intervals, and restarts only the first."""
+
+    def __init__(self, network: LocalNetwork, scene: Scene) -> None:
+        super().__init__(network, Lines(sys.stderr, network.config.run.total_tokens))
+        self._scene = scene
+
+    def _kill_one_if_due(self) -> None:
+        scene = self._scene
+        for turn in range(1, scene.kills + 1):
+            peer = self._network.peers[-turn]
+            due_round = turn * scene.rounds // (scene.kills + 1)
+            # A peer reports a round's loss as it publishes the update.
+            if peer.kills or max(peer.tally.losses, default=-1) < due_round:
+                continue
+            self._display.print_line(f"killing {peer.name}")
+            peer.kill()
+            peer.kills += 1
+            if turn > 1:
+                peer.exit_code = -signal.SIGKILL  # the supervisor restarts a peer that has none
+                peer.is_stranded = True  # and does not wait for this one
+
+
+def train(scene: Scene, seed: int, folder: Path) -> tuple[list[Peer], Outcome]:
+    """Train a scene to the end of its budget, with the shipped trainers."""
     base = load_run_config(Path(scene.config))
-    data_dir = _write_words(folder / "data", base.model.vocab_size) if base.data.files else None
+    data_dir = prepare_speeches(base.model.vocab_size, folder) if base.data.files else None
     plan = Plan((0,) * scene.peers, seed=seed, give_up_after_s=_PATIENCE_S, data_dir=data_dir)
-    batch = f"rounds.global_batch_size={scene.peers}"
-    # After a kill, the survivors are stopped before the run's end.
-    rounds = scene.rounds + 2 if scene.has_kill else scene.rounds
-    config = make_run_config(base, plan, rounds, (batch, *scene.changes))
+    changes = (*_CHANGES, f"rounds.global_batch_size={scene.peers}", *scene.changes)
+    config = make_run_config(base, plan, scene.rounds, changes)
     network = LocalNetwork(plan, config, folder, None)
-    return _run_with_kill(network, scene.rounds) if scene.has_kill else train_to_end(network)
-
-
-def _run_with_kill(network: LocalNetwork, rounds: int) -> list[Peer]:
-    """Run a network, and kill its last peer as it publishes an update halfway through."""
-    with training(network, rounds // 2 - 1, _PATIENCE_S) as peers:
-        *others, victim = peers
-        trained = len(victim.tally.losses)
-        follow(peers, lambda: len(victim.tally.losses) > trained, _PATIENCE_S)
-        victim.kill()
-        follow(others, lambda: _count_applied(others) >= rounds, _PATIENCE_S)
-    return peers
-
-
-def _count_applied(peers: Sequence[Peer]) -> int:
-    return min(peer.tally.param_round or 0 for peer in peers)
-
-
-def _write_words(folder: Path, vocabulary: int) -> Path:
-    """Write some of the corpus as a token file, with a token for each word."""
-    words = re.findall(rb"\w+|\S", read_speeches()[:_TEXT_BYTES])
-    ranks = {word: rank for rank, (word, _) in enumerate(Counter(words).most_common())}
-    folder.mkdir()
-    tokens = np.minimum([ranks[word] for word in words], vocabulary - 1)
-    tokens.astype("<u2").tofile(folder / "words.bin")
-    return folder
+    peers = network.assemble()
+    return peers, _Killer(network, scene).run(config.run.total_tokens)
 
 
 def list_sent_mb(peer: Peer) -> list[float]:
@@ -129,62 +127,58 @@ def list_sent_mb(peer: Peer) -> list[float]:
     return [(after - before) / 1e6 for before, after in pairwise(totals)]
 
 
-def judge(name: str, peers: Sequence[Peer], outcome: Outcome) -> Iterator[str]:
-    """Report a run's figures, and yield the missed bars."""
-    tally, sent_mb = peers[0].tally, [list_sent_mb(peer) for peer in peers]
-    closed_ms, usage = (
-        sorted(tally.closed_ms.values()),
-        resource.getrusage(resource.RUSAGE_CHILDREN),
-    )
-    accepted = fmean(map(len, tally.accepted.values())) / len(peers)
-    events = (line.event for line in read_events(peers[0].events_path))
-    sharded = sum(isinstance(event, RoundClosed) and event.shards > 1 for event in events)
-    most_mb = max(map(max, filter(None, sent_mb)))
-    figures: dict[str, tuple[float, str]] = {
+def measure(peers: Sequence[Peer], outcome: Outcome) -> dict[str, tuple[float, str]]:
+    """Return a run's figures, each with its unit."""
+    recorded = read_events(peers[0].events_path)
+    closed = [line.event for line in recorded if isinstance(line.event, RoundClosed)]
+    closed_ms = sorted(peers[0].tally.closed_ms.values())
+    sent_mb = [fmean(list_sent_mb(peer)) for peer in peers if not peer.kills]
+    verdicts = [audit["verdict"] for audit in outcome.events["audits"]]
+    slots = sum(each.slots for each in closed)
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return {
         "rounds": (outcome.rounds, ""),
         "round": ((closed_ms[-1] - closed_ms[0]) / 1000 / (len(closed_ms) - 1), "s"),
-        "sharded_rounds": (sharded, ""),
-        "accepted": (accepted, ""),
-        "sent_mean": (fmean(map(fmean, filter(None, sent_mb))), "MB/round"),
-        "sent_busiest": (max(map(fmean, filter(None, sent_mb))), "MB/round"),
-        "sent_most": (most_mb, "MB/round"),
+        "sharded_rounds": (sum(each.shards > 1 for each in closed), ""),
+        "void_shards": (sum(len(each.void_shards) for each in closed), ""),
+        "accepted": (sum(each.accepted for each in closed) / slots, ""),
+        "sent_mean": (fmean(sent_mb), "MB/round"),
+        "sent_busiest": (max(sent_mb), "MB/round"),
         "loss_first": (outcome.loss_first or 0, "nats"),
         "loss_last": (outcome.loss_last or 0, "nats"),
         "loss_leap": (outcome.loss_leap or 0, "nats"),
+        "killed": (len(outcome.events["kills"]), ""),
         "dropped": (len(outcome.events["drops"]), ""),
+        "ejected": (len(outcome.events["ejections"]), ""),
+        "audits_passed": (verdicts.count("pass"), ""),
+        "audits_failed": (verdicts.count("fail") + verdicts.count("differ"), ""),
         "cpu": (usage.ru_utime + usage.ru_stime, "s"),
     }
-    has_kill = SCENES[name].has_kill
-    if has_kill:
-        victim = peers[-1].tally
-        is_kept = victim.peer in tally.accepted[max(victim.losses)]
-        figures["last_update_of_victim"] = (is_kept, "accepted")
-    for figure, (value, unit) in figures.items():
-        report(f"fleet.{figure}", round(value, 3), unit, scene=name, peers=len(peers))
-    yield from outcome.problems
-    if not outcome.roots_equal:
-        yield "the peers' roots differ"
-    if accepted < MIN_ACCEPTED - has_kill / len(peers):
-        yield f"only {accepted:.0%} of the updates were accepted"
-    if name == "sharded" and sharded < outcome.rounds:
-        yield f"only {sharded} of {outcome.rounds} rounds were sharded"
+
+
+def judge(scene: Scene, figures: Mapping[str, float]) -> Iterator[str]:
+    """Yield the bars that a finished run's figures miss."""
+    if figures["accepted"] < MIN_ACCEPTED:
+        yield f"only {figures['accepted']:.0%} of the updates were accepted"
+    if scene.is_sharded and figures["sharded_rounds"] < figures["rounds"]:
+        yield f"only {figures['sharded_rounds']} of {figures['rounds']} rounds were sharded"
+    if figures["killed"] < scene.kills:
+        yield f"only {figures['killed']} of {scene.kills} peers were killed"
+    if figures["audits_failed"] or figures["ejected"]:
+        yield "an honest peer failed an audit or was ejected"
     if figures["loss_last"] >= figures["loss_first"]:
         yield "the loss did not fall"
-    if outcome.loss_leap is not None and outcome.loss_leap > MAX_LEAP:
-        yield f"the loss leapt by {outcome.loss_leap:.1f} nats"
+    if figures["loss_leap"] > MAX_LEAP:
+        yield f"the loss leapt by {figures['loss_leap']:.1f} nats"
 
 
-@click.command(help=__doc__, epilog="Example: tools/bench fleet nano --peers 8 --rounds 20")
+@click.command(help=__doc__, epilog="Example: tools/bench fleet nano --peers 12 --check")
 @click.argument("name", metavar="SCENE", type=click.Choice(list(SCENES)))
 @click.option("--peers", type=click.IntRange(2, 256), help="Instead of the scene's.")
 @click.option("--rounds", type=click.IntRange(4), help="Instead of the scene's.")
 @click.option("--seed", type=int, default=0, show_default=True)
 @changes_option
-@click.option(
-    "--check",
-    is_flag=True,
-    help="Fail on unequal roots, many lost updates, or a loss that leaps or does not fall.",
-)
+@check_option
 @click.option("--keep", type=PATH, help="Keep the homes and logs in this directory.")
 def bench(
     name: str,
@@ -196,13 +190,24 @@ def bench(
     keep: Path | None,
 ) -> None:
     stop_on_signals()
-    full, began_s = SCENES[name], time.monotonic()
-    peers = peers or full.peers
-    changes = (*_CHANGES, *(_CROWDED if peers >= _CROWD else ()), *full.changes, *changes)
-    scene = replace(full, peers=peers, rounds=rounds or full.rounds, changes=changes)
+    full = SCENES[name]
+    scene = replace(
+        full,
+        peers=peers or full.peers,
+        rounds=rounds or full.rounds,
+        changes=(*full.changes, *changes),
+    )
+    if scene.peers < scene.kills + _FEWEST_SURVIVORS:
+        raise click.BadParameter(f"too few to survive {scene.kills} kills", param_hint="--peers")
     with bench_folder(keep) as folder:
-        ran = train(scene, seed, folder)
-        outcome = evaluate_run(ran, (), 1, time.monotonic() - began_s, is_interrupted=False)
-        misses = list(judge(name, ran, outcome))
+        ran, outcome = train(scene, seed, folder)
+        if outcome.interrupted:
+            raise KeyboardInterrupt
+        if not outcome.ok:  # such as two roots, or an error in a log
+            raise LocalError("; ".join(outcome.problems), _REMEDY)
+        figures = measure(ran, outcome)
+    for figure, (value, unit) in figures.items():
+        report(f"fleet.{figure}", round(value, 3), unit, scene=name, peers=scene.peers)
+    misses = list(judge(scene, {figure: value for figure, (value, _) in figures.items()}))
     if check and misses:
-        raise LocalError("; ".join(misses), "run it with --keep, and read the peers' logs")
+        raise LocalError("; ".join(misses), _REMEDY)
