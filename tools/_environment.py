@@ -36,7 +36,7 @@ _MODULE = str(ROOT / "psyche_p2p" / "common" / "child.py")
 
 TOOLS = {
     "bench": ("dev", _MODULE, "lab.bench"),
-    "experiments": ("run", _MODULE, "lab.experiments"),
+    "experiments": ("dev", _MODULE, "lab.experiments"),
     "generate": ("dev", str(ROOT / "tools" / "_generate.py")),
     "inspect-blob": ("run", _MODULE, "psyche_p2p.cli", "inspect", "blob"),
     "localnet": ("run", _MODULE, "lab.localnet"),

@@ -1,145 +1,109 @@
-"""The results table and loss curves of a matrix of runs."""
+"""The table, the loss curves and the missed bars of a matrix of runs.
+
+The first record of each seed is its baseline, and a run of one peer is its lone peer.
+"""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from statistics import fmean, stdev
 
 from lab.experiments.record import Record
+from lab.localnet.outcome import MAX_LEAP, measure_leap
 from lab.plot import Curve
 
 BAR_PERCENT = 15.0
-"""Maximum excess of a mix's held-out loss over the baseline's."""
-_MOST_POINTS = 60
+"""The most by which the held-out loss of a mix, at any of its tiers, may exceed the baseline's."""
+_COLUMNS = (
+    "tiers",
+    "seed",
+    "tokens",
+    "held-out loss, by tier",
+    "against the baseline",
+    "against the lone peer",
+    "largest leap",
+    "roots",
+    "accepted",
+    "peak MB of a round, by tier",
+    "highest peak",
+    "seconds",
+)
 
 
-@dataclass(frozen=True, slots=True)
-class Spread:
-    """Summary statistics over seeds."""
-
-    mean: float
-    deviation: float
-    """Sample standard deviation; 0 for a single run."""
-    lowest: float
-    highest: float
-
-
-@dataclass(frozen=True, slots=True)
-class Row:
-    """The aggregated results of one mix."""
-
-    mix: str
-    runs: int
-    failed: int
-    heldout: dict[str, Spread]
-    """Held-out loss by tier."""
-    difference_percent: dict[str, float]
-    """Difference from the baseline's mean by tier; positive is worse."""
-    nan_losses: int
-    errors: int
-    is_complete: bool
-    """Every peer's contribution to every round of every run was accepted."""
-    seconds: float
-
-    @property
-    def is_within_bar(self) -> bool:
-        """True if every tier's loss is at most `BAR_PERCENT` above the baseline's."""
-        return bool(self.difference_percent) and all(
-            value <= BAR_PERCENT for value in self.difference_percent.values()
-        )
-
-
-def make_rows(records: Sequence[Record], mixes: Sequence[str]) -> list[Row]:
-    """Aggregate the records of each mix; the first mix is the baseline."""
-    baseline = _spreads([record for record in records if record.cell.mix == mixes[0]])
-    return [
-        _row(mix, runs, baseline)
-        for mix in mixes
-        if (runs := [record for record in records if record.cell.mix == mix])
-    ]
-
-
-def table_lines(rows: Sequence[Row]) -> Iterator[str]:
-    """Format the rows as a Markdown table."""
-    tiers = sorted({tier for row in rows for tier in row.heldout})
-    names = ["mix", "runs", *(f"held-out loss, tier {tier}" for tier in tiers)]
-    names += [
-        *(f"vs baseline, tier {tier}" for tier in tiers),
-        "NaN",
-        "errors",
-        "all rounds by all",
-    ]
-    yield f"| {' | '.join(names)} | s a run |"
-    yield "|" + "---|" * (len(names) + 1)
-    for row in rows:
-        cells = [row.mix, f"{row.runs}" + (f" ({row.failed} failed)" if row.failed else "")]
-        cells += [_loss(row.heldout.get(tier)) for tier in tiers]
-        cells += [_percent(row.difference_percent.get(tier)) for tier in tiers]
-        cells += [str(row.nan_losses), str(row.errors), "yes" if row.is_complete else "no"]
-        yield f"| {' | '.join(cells)} | {row.seconds:.0f} |"
-
-
-def _row(mix: str, records: Sequence[Record], baseline: dict[str, Spread]) -> Row:
-    heldout = _spreads(records)
-    return Row(
-        mix=mix,
-        runs=len(records),
-        failed=sum(not record.ok for record in records),
-        heldout=heldout,
-        difference_percent={
-            tier: round(100 * (spread.mean / baseline[tier].mean - 1), 2)
-            for tier, spread in heldout.items()
-            if tier in baseline
-        },
-        nan_losses=sum(record.nan_losses for record in records),
-        errors=sum(record.errors for record in records),
-        is_complete=all(record.is_complete for record in records),
-        seconds=fmean(record.seconds for record in records),
-    )
-
-
-def _spreads(records: Sequence[Record]) -> dict[str, Spread]:
-    """Summarize the held-out losses of the completed runs by tier."""
-    tiers = sorted({tier for record in records for tier in record.heldout})
-    spreads = {}
-    for tier in tiers:
-        losses = [
-            record.heldout[tier] for record in records if record.ok and tier in record.heldout
-        ]
-        if losses:
-            deviation = stdev(losses) if len(losses) > 1 else 0.0
-            spreads[tier] = Spread(
-                round(fmean(losses), 4), round(deviation, 4), min(losses), max(losses)
-            )
-    return spreads
-
-
-def _loss(spread: Spread | None) -> str:
-    return "-" if spread is None else f"{spread.mean:.4f} ± {spread.deviation:.4f}"
-
-
-def _percent(value: float | None) -> str:
-    return "-" if value is None else f"{value:+.2f}%"
-
-
-def curves_of(records: Sequence[Record], mixes: Sequence[str]) -> dict[str, list[Curve]]:
-    """Return the training loss curves of all runs, by mix."""
-    by_mix = {f"tiers {mix}": _curves(records, mix) for mix in mixes}
-    return {name: curves for name, curves in by_mix.items() if curves}
-
-
-def _curves(records: Sequence[Record], mix: str) -> list[Curve]:
-    """Return a mix's loss curves, averaged in bins of consecutive rounds."""
-    curves: list[Curve] = []
+def table_lines(records: Sequence[Record]) -> Iterator[str]:
+    """Format the runs as a Markdown table. A run is compared by its largest model."""
+    yield f"| {' | '.join(_COLUMNS)} |"
+    yield "|" + "---|" * len(_COLUMNS)
     for record in records:
-        if record.cell.mix == mix and record.losses:
-            width = max(1, math.ceil(len(record.losses) / _MOST_POINTS))
-            curve: dict[float, float] = {}
-            for first in range(0, len(record.losses), width):
-                known = [loss for loss in record.losses[first : first + width] if loss is not None]
-                if known:
-                    curve[first] = fmean(known)
-            curves.append(curve)
+        rivals = _list_rivals(record, records)
+        lone = next(filter(_is_lone, rivals), None)
+        peaks_mb = [peaks for _, peaks in sorted(record.peaks_mb.items())]
+        cells = (
+            f"{record.cell.mix} (failed)" if record.problems else record.cell.mix,
+            str(record.cell.seed),
+            f"{record.tokens:,}",
+            " / ".join(f"{loss:.3f}" for loss in record.heldout.values()),
+            _format_difference(record, rivals[0]),
+            _format_difference(record, lone),
+            f"{measure_leap(record.losses):.2f}" if record.losses else "",
+            "one" if record.has_one_root else "NOT one",
+            f"{record.accepted:.0%}",
+            # An audit holds its memory for many rounds, so the lowest peak is that of training.
+            " / ".join(str(min(peaks)) for peaks in peaks_mb),
+            " / ".join(str(max(peaks)) for peaks in peaks_mb),
+            f"{record.seconds:.0f}",
+        )
+        yield f"| {' | '.join(cell or '-' for cell in cells)} |"
+
+
+def list_misses(records: Sequence[Record]) -> Iterator[str]:
+    """Describe each failed run and each missed bar."""
+    for record in records:
+        name = f"tiers {record.cell.mix}, seed {record.cell.seed}"
+        yield from (f"{name}: {miss}" for miss in _judge(record, _list_rivals(record, records)[0]))
+
+
+def _judge(record: Record, baseline: Record) -> Iterator[str]:
+    if record.problems:
+        yield from record.problems
+        return
+    if not record.has_one_root:
+        yield "the peers do not share one root"
+    if (leap := measure_leap(record.losses)) > MAX_LEAP:
+        yield f"the loss leapt by {leap:.2f} nats"
+    if len(record.heldout) < len(set(record.cell.tiers)):
+        yield "a tier has no held-out loss"
+    full_loss = _get_loss(baseline)
+    if full_loss is None or _is_lone(record):  # the lone peer has fewer tokens
+        return
+    for tier, loss in record.heldout.items():
+        if (excess := 100 * (loss / full_loss - 1)) > BAR_PERCENT:
+            yield f"the loss of tier {tier} is {excess:.1f}% above the baseline's"
+
+
+def curves_of(records: Sequence[Record]) -> dict[str, list[Curve]]:
+    """Return the training loss of all runs, by mix."""
+    curves: dict[str, list[Curve]] = {}
+    for record in records:
+        name = "a lone peer" if _is_lone(record) else f"tiers {record.cell.mix}"
+        curves.setdefault(name, []).append(dict(enumerate(record.losses)))
     return curves
+
+
+def _list_rivals(record: Record, records: Sequence[Record]) -> list[Record]:
+    return [other for other in records if other.cell.seed == record.cell.seed]
+
+
+def _is_lone(record: Record) -> bool:
+    return len(record.cell.tiers) == 1
+
+
+def _get_loss(record: Record) -> float | None:
+    """Return the held-out loss of the largest model; None if the run failed."""
+    return None if record.problems else record.heldout.get(str(min(record.cell.tiers)))
+
+
+def _format_difference(record: Record, rival: Record | None) -> str:
+    if rival is None or rival is record:
+        return ""
+    loss, other = _get_loss(record), _get_loss(rival)
+    return "" if loss is None or other is None else f"{loss / other - 1:+.1%}"

@@ -175,13 +175,17 @@ def measure_leap(losses: Sequence[float]) -> float:
     return max(loss - low for loss, low in zip(losses, lowest, strict=True))
 
 
-def _leap(tallies: Sequence[Tally]) -> float | None:
-    """Return the largest leap of the rounds' training losses, each a mean over the trainers."""
+def list_mean_losses(tallies: Sequence[Tally]) -> list[float]:
+    """Return the training loss of each round, as a mean over its trainers."""
     rounds = sorted(set[int]().union(*(tally.losses for tally in tallies)))
-    means = [
+    return [
         fmean(tally.losses[number] for tally in tallies if number in tally.losses)
         for number in rounds
     ]
+
+
+def _leap(tallies: Sequence[Tally]) -> float | None:
+    means = list_mean_losses(tallies)
     return _rounded(measure_leap(means) if means else None, 4)
 
 

@@ -1,117 +1,100 @@
-"""`tools/experiments`: resuming a matrix of runs, and its table and plot."""
+"""`tools/experiments`: its runs, bars, table and plot, and resuming."""
 
 from __future__ import annotations
 
-import math
 import xml.etree.ElementTree as ET
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from lab.experiments.record import Cell, Record, find_record, make_record, save_record
-from lab.experiments.report import curves_of, make_rows, table_lines
+from lab.experiments.__main__ import list_cells, make_config
+from lab.experiments.record import Cell, Record, find_record, save_record
+from lab.experiments.report import curves_of, list_misses, table_lines
+from lab.localnet.plan import Plan
 from lab.plot import plot_lines
 
 from psyche_p2p.common.errors import StorageError
-from psyche_p2p.common.events import RoundClosed, Trained
-from psyche_p2p.common.ids import PeerId
-from psyche_p2p.observe.event_log import EventLog
-
-MIXES = ("0,0,0", "0,1,1")
+from psyche_p2p.config import load_run_config
 
 
-def record_of(mix: str, seed: int, loss: float, *, ok: bool = True) -> Record:
-    cell = Cell(mix, seed, 4, "nano.toml")
+def record_of(mix: str, *heldout: float, seed: int = 0) -> Record:
+    """Return a sound run, with a held-out loss for each tier from 0 on."""
     return Record(
-        cell=cell,
-        ok=ok,
-        problems=() if ok else ("out of luck",),
+        cell=Cell(mix, seed, 4, 12, "nano"),
+        problems=[],
         seconds=10.0,
-        closed=4,
-        accepted=(4, 4, 4),
-        heldout={"0": loss, "1": loss + 1},
-        losses=(5.0, 4.0, None, 3.0),
-        nan_losses=1,
-        errors=0,
+        tokens=6144,
+        has_one_root=True,
+        accepted=1.0,
+        heldout={str(tier): loss for tier, loss in enumerate(heldout)},
+        losses=[5.0, 4.0, 4.25, 3.0],
+        peaks_mb={str(tier): [900, 700 - 100 * tier, 800] for tier in range(len(heldout))},
     )
 
 
-def test_the_table_compares_means_over_seeds_with_the_first_mix() -> None:
-    losses = {"0,0,0": (2.0, 2.2), "0,1,1": (2.4, 2.2)}
-    records = [
-        record_of(mix, seed, loss) for mix, each in losses.items() for seed, loss in enumerate(each)
-    ]
-    baseline, mixed = make_rows(records, MIXES)
-    assert baseline.difference_percent == {"0": 0.0, "1": 0.0}
-    assert mixed.heldout["0"].mean == 2.3
-    assert mixed.heldout["0"].deviation == pytest.approx(math.sqrt(0.02), abs=1e-4)
-    assert mixed.difference_percent == {"0": 9.52, "1": 6.45}
-    assert mixed.is_within_bar
-    assert mixed.nan_losses == 2
+BASELINE = record_of("0,0,0", 2.0)
+MIXED = record_of("0,1,1", 2.1, 2.2)
 
 
-def test_mix_with_high_loss_exceeds_the_threshold() -> None:
-    rows = make_rows([record_of("0,0,0", 0, 2.0), record_of("0,1,1", 0, 2.31)], MIXES)
-    assert [row.is_within_bar for row in rows] == [True, False]
+def test_mixes_share_one_batch_and_a_lone_peer_has_a_third_on_the_same_schedule() -> None:
+    cells = list_cells([(0, 0, 0), (0, 1, 1, 1), (0,)], 1, 64, 12, "nano")
+    base = load_run_config(Path("nano"))
+    configs = [make_config(cell, Plan(cell.tiers), base, ()) for cell in cells]
+    assert [config.rounds.global_batch_size for config in configs] == [12, 12, 4]
+    for config in configs:
+        assert config.run.total_tokens == 64 * config.round_tokens
+        assert config.schedule.warmup_tokens == 8 * config.round_tokens
 
 
-def test_a_failed_run_is_counted_and_its_loss_is_not() -> None:
-    records = [record_of("0,0,0", 0, 2.0), record_of("0,0,0", 1, 9.0, ok=False)]
-    (row,) = make_rows(records, MIXES)
-    assert (row.runs, row.failed, row.heldout["0"].mean) == (2, 1, 2.0)
-    assert "2 (1 failed)" in list(table_lines([row]))[-1]
-
-
-def test_missed_round_marks_the_row_incomplete() -> None:
-    missed = replace(record_of("0,0,0", 0, 2.0), accepted=(4, 3, 4))
-    (row,) = make_rows([missed], MIXES)
-    assert not row.is_complete
-
-
-def test_a_run_is_read_off_events_and_logs(tmp_path: Path) -> None:
-    """Errors are those at ERROR level: INFO, nanogpt and a peer called error are none."""
-    peers = [PeerId("a"), PeerId("b")]
-    for number in range(len(peers)):
-        home = tmp_path / f"peer{number}"
-        home.mkdir()
-        with EventLog.open(home / "events.jsonl") as log:
-            log.write(Trained(0, 0, 4, 5.0 + number, 512, 0.1))
-            log.write(Trained(1, 0, 4, math.nan if number else 4.0, 512, 0.1))
-            log.write(RoundClosed(0, 3, 2, 2, tuple(peers), (), 1024))
-            log.write(RoundClosed(1, 4, 1, 2, (peers[0],), (peers[1],), 1536))
-    (tmp_path / "peer0.log").write_text(
-        "12:00:00 INFO of nanogpt: no error\n12:00:01 run found name=error\n"
-        "12:00:02 ERROR the disk is full\n"
+def test_the_table_compares_a_mix_with_the_baseline_and_the_lone_peer_of_its_seed() -> None:
+    other_seed = [record_of("0,0,0", 9.0, seed=1), record_of("0", 9.0, seed=1)]
+    *_, row = table_lines([*other_seed, BASELINE, record_of("0", 2.8), MIXED])
+    assert row == (
+        "| 0,1,1 | 0 | 6,144 | 2.100 / 2.200 | +5.0% | -25.0% | 0.25 | one | 100% "
+        "| 700 / 600 | 900 / 900 | 10 |"
     )
-    outcome = {
-        "ok": True, "problems": [], "seconds": 3.0, "rounds": 2, "heldout": {"0": 4.0},
-        "peers": [{"id": peer} for peer in peers],
-    }  # fmt: skip
-    record = make_record(Cell("0,0", 0, 2, "nano.toml"), outcome, tmp_path)
-    assert (record.errors, record.nan_losses) == (1, 1)
-    assert record.losses == (5.5, 4.0)
-    assert record.accepted == (2, 1)
-    assert not record.is_complete
+
+
+def test_a_close_mix_and_a_far_worse_lone_peer_miss_no_bar() -> None:
+    assert not list(list_misses([BASELINE, MIXED, record_of("0", 3.0)]))
+
+
+@pytest.mark.parametrize(
+    ("record", "miss"),
+    [
+        (record_of("0,1,1", 2.31, 2.2), "the loss of tier 0 is 15.5% above the baseline's"),
+        (record_of("0,1,1", 2.0, 2.31), "the loss of tier 1 is 15.5% above the baseline's"),
+        (record_of("0,1,1", 2.0), "a tier has no held-out loss"),
+        (replace(MIXED, has_one_root=False), "the peers do not share one root"),
+        (replace(MIXED, losses=[5.0, 3.0, 3.6, 4.1, 2.0]), "the loss leapt by 1.10 nats"),
+        (replace(MIXED, problems=["out of luck"], losses=[]), "out of luck"),
+    ],
+)
+def test_a_missed_bar_is_named(record: Record, miss: str) -> None:
+    assert list(list_misses([BASELINE, record])) == [f"tiers 0,1,1, seed 0: {miss}"]
+
+
+def test_nothing_is_compared_with_a_failed_run() -> None:
+    failed = replace(BASELINE, problems=["out of luck"], losses=[])
+    *_, first, second = table_lines([failed, MIXED])
+    assert first.startswith("| 0,0,0 (failed) |")
+    assert "2.100 / 2.200 | - | - |" in second
 
 
 def test_stored_record_is_found_and_a_mismatched_one_refused(tmp_path: Path) -> None:
-    record = record_of("0,0,0", 0, 2.0)
-    save_record(record, tmp_path)
-    found = find_record(record.cell, tmp_path)
-    assert found is not None
-    assert found.heldout == record.heldout
-    assert find_record(replace(record.cell, seed=1), tmp_path) is None
-    with pytest.raises(StorageError, match=r"4 rounds of nano\.toml, not 5"):
-        find_record(replace(record.cell, rounds=5), tmp_path)
-    (tmp_path / record.cell.file_name).write_text('{"cell": {}}')
+    save_record(MIXED, tmp_path)
+    assert find_record(MIXED.cell, tmp_path) == MIXED
+    assert find_record(replace(MIXED.cell, seed=1), tmp_path) is None
+    with pytest.raises(StorageError, match="4 rounds of 12 samples with nano, not 5"):
+        find_record(replace(MIXED.cell, rounds=5), tmp_path)
+    (tmp_path / "0-1-1_seed0.json").write_text('{"cell": {}}')
     with pytest.raises(StorageError, match="not the record of a run"):
-        find_record(record.cell, tmp_path)
+        find_record(MIXED.cell, tmp_path)
 
 
 @pytest.mark.parametrize("count", [0, 1, 3])
 def test_the_plot_is_an_image_with_a_line_a_mix(count: int) -> None:
-    records = [record_of(MIXES[n % 2], n, 2.0) for n in range(count)]
-    root = ET.fromstring("\n".join(plot_lines(curves_of(records, MIXES), "round", "loss")))
+    records = [BASELINE, MIXED, record_of("0,0,0", 2.0, seed=1)][:count]
+    root = ET.fromstring("\n".join(plot_lines(curves_of(records), "round", "loss")))
     lines = [element for element in root if element.tag.endswith("polyline")]
     assert len(lines) == min(count, 2)
-    assert "nan" not in ET.tostring(root, encoding="unicode")
