@@ -1,7 +1,7 @@
 """Run real peers at scale on loopback, and check their roots, loss and audits.
 
 \b
-nano  32 peers train the nano model for 20 rounds, with sharded aggregation. It takes 14 GB.
+nano  32 peers train the nano model for 20 sharded rounds. It needs about 13 GB.
       Three are killed while the others fetch their update, and the first of them restarts.
 100m  3 peers train 100M parameters for 20 rounds, on English in 32,000 BPE tokens.
 
@@ -51,8 +51,9 @@ _CHANGES = (
     "optimizer.max_local_steps=1",
     "rounds.equal_batches=true",
 )
-_NANO_CHANGES = ("committee.witness_nodes=8", "network.anti_entropy_s=4")
-"""Fewer votes and comparisons: each of 32 peers has a sixteenth of a core, on two cores."""
+_CROWD = 16
+_CROWDED = ("committee.witness_nodes=8", "network.anti_entropy_s=4")
+"""Fewer votes and comparisons, where more than `_CROWD` peers share this machine's cores."""
 _100M_CHANGES = (
     "members.min_members=1",  # the preset waits for four
     "data.sequence_length=256",
@@ -73,7 +74,7 @@ class Scene:
 
 
 SCENES = {
-    "nano": Scene("nano", peers=32, changes=_NANO_CHANGES, kills=3, is_sharded=True),
+    "nano": Scene("nano", peers=32, kills=3, is_sharded=True),
     "100m": Scene("llama-100m", peers=3, changes=_100M_CHANGES),
 }
 
@@ -106,7 +107,8 @@ def train(scene: Scene, seed: int, folder: Path) -> tuple[list[Peer], Outcome]:
     base = load_run_config(Path(scene.config))
     data_dir = prepare_speeches(base.model.vocab_size, folder) if base.data.files else None
     plan = Plan((0,) * scene.peers, seed=seed, give_up_after_s=_PATIENCE_S, data_dir=data_dir)
-    changes = (*_CHANGES, f"rounds.global_batch_size={scene.peers}", *scene.changes)
+    crowded = _CROWDED if scene.peers > _CROWD else ()
+    changes = (*_CHANGES, *crowded, f"rounds.global_batch_size={scene.peers}", *scene.changes)
     config = make_run_config(base, plan, scene.rounds, changes)
     network = LocalNetwork(plan, config, folder, None)
     peers = network.assemble()
