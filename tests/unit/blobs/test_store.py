@@ -221,7 +221,7 @@ def test_full_store_is_scanned_only_to_evict(
         (node, trainer)[seed % 2].add(make_large(1_000_000, seed))
     monkeypatch.setattr(StoreFolders, "pinned", pinned)
     for seed in range(60):
-        (node, trainer)[seed % 2].add(make_large(1000, seed))
+        (node, trainer)[seed % 2].add(make_large(8000, seed))
     assert len(scans) == 1
     assert node.measure_bytes() <= budget
 
