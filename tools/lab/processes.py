@@ -61,7 +61,7 @@ def list_descendants(pid: int) -> dict[int, Role]:
     folder = _PROC / str(pid)
     try:
         argv = (folder / "cmdline").read_text().split("\0")
-        lists = [path.read_text() for path in folder.glob("task/*/children")]
+        below = _list_children(folder)
     except OSError:  # it has exited
         return {}
     role: Role = "trainer"
@@ -70,8 +70,8 @@ def list_descendants(pid: int) -> dict[int, Role]:
     elif "psyche_p2p.cli" in argv:
         role = "node"
     found = {pid: role}
-    for child in " ".join(lists).split():
-        found |= list_descendants(int(child))
+    for child in below:
+        found |= list_descendants(child)
     return found
 
 
@@ -152,8 +152,11 @@ def _private_bytes(status: str) -> int:
 
 
 def _list_children(folder: Path) -> list[int]:
-    lists = (path.read_text() for path in folder.glob("task/*/children"))
-    return [int(child) for text in lists for child in text.split()]
+    below: list[int] = []
+    for thread in (folder / "task").iterdir():
+        with suppress(OSError):  # only this thread has ended, as each audit's does
+            below += map(int, (thread / "children").read_text().split())
+    return below
 
 
 def _cpu_s(pid: int) -> float:

@@ -71,6 +71,12 @@ def test_steady_run_passes() -> None:
     assert list_missed(STEADY) == []
 
 
+def test_sample_that_lacks_a_process_is_no_restart() -> None:
+    first, second = STEADY[-2].processes
+    torn = replace(STEADY[-2], processes=[first, {"node": second["node"]}])
+    assert list_missed([*STEADY[:-2], torn, STEADY[-1]]) == []
+
+
 @pytest.mark.parametrize("name", FAULTS)
 def test_each_fault_misses_its_own_bound(name: str) -> None:
     assert list_missed([FAULTS[name](sample) for sample in STEADY]) == [name]

@@ -38,6 +38,8 @@ class Row:
 
 def judge(samples: Sequence[Sample]) -> list[Row]:
     """Compare the run's last tenth with the tenth before its middle, half a run earlier."""
+    # A sample may lack a process. If that one had died, its successor shows by its pid.
+    samples = [s for s in samples if all(len(peer) == len(_ROLES) for peer in s.processes)]
     rounds = samples[-1].round
     middle = [sample for sample in samples if 0.4 * rounds <= sample.round <= 0.5 * rounds]
     end = [sample for sample in samples if sample.round >= 0.9 * rounds]
@@ -124,8 +126,5 @@ def _judge_health(half: Window) -> Iterator[Row]:
 
 
 def _is_one_life(half: Window) -> bool:
-    pids = {
-        tuple(peer[role].pid if role in peer else None for peer in s.processes for role in _ROLES)
-        for s in half
-    }
+    pids = {frozenset(held.pid for peer in s.processes for held in peer.values()) for s in half}
     return len(pids) == 1
