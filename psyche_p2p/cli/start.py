@@ -116,8 +116,9 @@ def start(directory: Path | None, **args: Any) -> int:
     run was created with --trainers, and other machines join later with `psyche-peer join`. Without
     RUN, pass a peer's address as --bootstrap: the configuration, block log and weights are then
     downloaded from peers and verified, once the run's owner has typed the short code that this
-    command shows. Ctrl-C leaves the run gracefully; a second Ctrl-C exits at
-    once. After Ctrl-C and at the end, the trained model is written into RUN, or else into HOME.
+    command shows. Ctrl-C leaves the run gracefully; a second Ctrl-C exits at once, or skips the
+    evaluation that follows an early stop. After Ctrl-C and at the end, the trained model is written
+    into RUN, or else into HOME.
 
     \b
     Exit codes:

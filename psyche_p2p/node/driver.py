@@ -355,8 +355,7 @@ class Driver:
         """Leave an unfinished run, or complete the last work and linger for slower peers."""
         if not self._member.is_finished:
             _log.info("leaving")
-            await self.leave("told to stop")
-            return await self._model.save_result()
+            return await self._stop_early()
         if self._me not in self._services.directory.participants():
             _log.warning(
                 "the run has finished without this machine", cure="ask a member for the model"
@@ -376,6 +375,19 @@ class Driver:
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(stop.wait(), max(_FLUSH_S, until_s - clock()))
         return await self._model.save_result()
+
+    async def _stop_early(self) -> TrainedModel | None:
+        """Leave an unfinished run, save the weights, and evaluate them if that is due."""
+        await self.leave("told to stop")
+        result = await self._model.save_result(freezes=True)
+        if result is None:
+            return None
+        # The evaluation gets the device to itself, and no round is decided or missed meanwhile.
+        await self._tree.end()
+        # A second Ctrl-C cancels this task. The peer is ending anyway, so it keeps its result.
+        with suppress(asyncio.CancelledError):
+            await self._model.evaluate_stopped(result)
+        return result
 
     async def give_up(self, failure: TrainingSpoiled) -> TrainedModel:
         """Leave a spoiled run, and return an earlier checkpoint or raise `failure`."""

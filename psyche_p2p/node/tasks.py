@@ -25,9 +25,7 @@ class TaskTree:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        while self._tasks:  # a task may start another while it is cancelled
-            await end_tasks(tuple(self._tasks))
-            await asyncio.sleep(0)  # let the done callbacks remove the ended tasks
+        await self.end()
         if self._failed is not None and self._failed.done() and not self._failed.cancelled():
             self._failed.exception()  # mark as retrieved: `wait` has raised it
 
@@ -37,6 +35,12 @@ class TaskTree:
         self._tasks.add(task)
         task.add_done_callback(self._on_done)
         return task
+
+    async def end(self) -> None:
+        """Cancel all tasks, and wait until they have ended."""
+        while self._tasks:  # a task may start another while it is cancelled
+            await end_tasks(tuple(self._tasks))
+            await asyncio.sleep(0)  # let the done callbacks remove the ended tasks
 
     def fail(self, error: BaseException) -> None:
         """Fail the tree with `error`, unless it has failed already."""

@@ -62,6 +62,8 @@ class CommandDispatcher:
         if isinstance(command, Rebuild):  # it has a replica of its own, so nothing waits for it
             self._rebuilding.submit(self._rebuild, command).add_done_callback(_end_if_broken)
             return
+        if isinstance(command, Evaluate) and command.ends_training:
+            self._trainer.end_training()
         if isinstance(command, MASTER_WEIGHT_COMMANDS):
             self._trainer.has_begun.wait()  # an earlier command may still be reading the weights
             lane = self._masters

@@ -14,7 +14,13 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
-from psyche_p2p.common.errors import LossDiverged, ModelError, PsycheError, ResourceError
+from psyche_p2p.common.errors import (
+    LossDiverged,
+    ModelError,
+    PsycheError,
+    ResourceError,
+    Unavailable,
+)
 from psyche_p2p.common.ids import BlobHash, Tier
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.member.effects import MakeTargets
@@ -74,7 +80,7 @@ class Trainer(Replicator):
             emit,
             state.precision,
             compiles=bool(state.options.compile),
-            pause=self._report_micro_batch,
+            pause=self._on_micro_batch,
         )
         self._batches = open_batch_maker(state, self.gradients, emit)
         self._precision_test = PrecisionTest(state, self.gradients, self._batches, emit)
@@ -86,6 +92,7 @@ class Trainer(Replicator):
         self.has_begun = threading.Event()
         """Set once the current command has read the master weights, which may then change."""
         self.has_begun.set()
+        self._is_training_ended = False
 
     def ready(self, seconds: float) -> Ready:
         state = self._state
@@ -192,6 +199,11 @@ class Trainer(Replicator):
 
         return Unstored(start, finish)
 
+    def end_training(self) -> None:
+        """Fail the batch in training after its current micro-batch. Any thread may call this."""
+        # Several ranks finish their batch: the others would wait in a collective for this one.
+        self._is_training_ended = not isinstance(self.gradients, ShardedAccumulator)
+
     def make_targets(self, command: MakeTargets) -> TargetsMade:
         """Compute teacher targets for a student's batch, and put them into the store."""
         state = self._state
@@ -264,7 +276,9 @@ class Trainer(Replicator):
         self._milestones = _list_milestones(command, len(batch.samples), self.gradients.micro_batch)
         return batch
 
-    def _report_micro_batch(self) -> None:
+    def _on_micro_batch(self) -> None:
+        if self._is_training_ended:
+            raise Unavailable("this trainer takes no more batches")
         if (progress := next(self._milestones, None)) is not None:
             self._emit(progress)
 

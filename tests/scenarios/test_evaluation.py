@@ -9,10 +9,13 @@ from lab.virtual.world import World
 
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import LossDiverged
+from psyche_p2p.node.jobs.checkpoints import count_eval_samples
+from psyche_p2p.observe.model_card import MODEL_CARD_FILE
 from psyche_p2p.wire.messages import Amendment, OwnerAction
 
 _ADAMW = ('optimizer.name="adamw"', "schedule.learning_rate=0.003")
 _EVERY = "checkpoint.every_rounds=3"
+_EVALUATING = "a second Ctrl-C skips this"
 
 
 def curve(machine: Machine, tier: int = 0) -> dict[int, float]:
@@ -38,6 +41,51 @@ def test_last_loss_is_complete_when_a_trainer_dies_with_its_share(world: World) 
     other.kill()
     assert world.until_exit(founder).is_finished
     assert list(curve(founder)) == [0, 3, 4]
+
+
+def test_early_ctrl_c_gives_the_loss_before_and_after(world: World) -> None:
+    _, friend = start_run(world, (0, 0), "checkpoint.every_rounds=50", *_ADAMW)
+    world.until_round(3)
+    computed = friend.device.evaluated_samples
+    friend.interrupt()
+    result = world.until_exit(friend)
+    assert friend.has_logged(_EVALUATING)
+    losses = {point.round: point.loss for point in result.history.heldout[0].points()}
+    assert list(losses) == [0, result.rounds]
+    assert losses[result.rounds] < losses[0]
+    assert f"| {losses[result.rounds]:.4f} |" in (result.newest / MODEL_CARD_FILE).read_text()
+    all_shares = count_eval_samples(result.config)
+    assert friend.device.evaluated_samples - computed == all_shares
+
+
+def test_ctrl_c_after_a_periodic_evaluation_needs_none(world: World) -> None:
+    (machine,) = start_run(world, (0,), _EVERY, *_ADAMW)
+    world.until(lambda: 3 in curve(machine))
+    world.until_round(3)
+    machine.interrupt()
+    world.until_exit(machine)
+    assert not machine.has_logged(_EVALUATING)
+
+
+@pytest.mark.parametrize("obstacle", ["second Ctrl-C", "known to be slow", "slower than known"])
+def test_evaluation_after_ctrl_c_holds_nobody_up(world: World, obstacle: str) -> None:
+    (machine,) = start_run(world, (0,), "checkpoint.every_rounds=200", *_ADAMW)
+    world.until_round(2)
+    if obstacle == "known to be slow":
+        machine.device.tokens_per_s /= 4
+        world.until_round(7)
+    machine.interrupt()
+    stopped_s = world.now_s
+    if obstacle == "slower than known":
+        machine.device.tokens_per_s /= 1000
+    elif obstacle == "second Ctrl-C":
+        world.until(lambda: machine.has_logged(_EVALUATING))
+        assert machine.process is not None
+        machine.process.cancel()
+    result = world.until_exit(machine)
+    assert (result.newest / "model.safetensors").exists()
+    assert list(curve(machine)) == [0]
+    assert world.now_s - stopped_s < (30 if obstacle == "slower than known" else 10)
 
 
 def test_end_of_an_epoch_costs_less_than_a_second_and_no_evaluation(world: World) -> None:

@@ -21,10 +21,12 @@ from typing import TypeAlias
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import LossDiverged
 from psyche_p2p.common.ids import BatchInterval, PeerId, RoundIndex, Tier
+from psyche_p2p.common.log import get_logger
 from psyche_p2p.config import RunConfig
 from psyche_p2p.member.history import RoundHistory
-from psyche_p2p.member.inputs import HeldoutMeasured
+from psyche_p2p.member.inputs import HeldoutMeasured, Speed
 from psyche_p2p.node.jobs.checkpoints import Checkpoints, count_eval_samples
+from psyche_p2p.observe.run_history import RunHistory
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire.messages import HeldoutLoss
 from psyche_p2p.wire.records import Slot, Trust
@@ -32,6 +34,10 @@ from psyche_p2p.wire.records import Slot, Trust
 _MAX_LOSS = 1e30  # so that sums stay finite
 _LAST_WAIT_S = 2.0
 """Seconds to wait for the other shares of the last evaluation, on top of twice our own time."""
+_STOPPING_S = 20.0
+"""The most seconds for which an evaluation holds up a peer that was told to stop."""
+_FORWARD_SHARE = 0.5
+"""The time to evaluate a sample, as a fraction of the time to train on it."""
 _JUMP = 0.05
 """A rise of the held-out loss, in nats, that is worth an audit."""
 _DIVERGED_STREAK = 2
@@ -41,6 +47,7 @@ Two streaks are counted apart: evaluations whose loss is far above the lowest so
 commands that computed a NaN or an infinity.
 """
 Measure: TypeAlias = Callable[[messages.Evaluate], Awaitable[messages.Evaluated]]
+_log = get_logger(__name__)
 
 
 def divide_heldout(slots: Iterable[Slot], tier: Tier, samples: int) -> dict[PeerId, BatchInterval]:
@@ -185,6 +192,36 @@ class Evaluator:
                         evaluation.param_round, tier, share, done.losses[0], done.tokens
                     )
         self._tally()
+
+    async def evaluate_stopped(
+        self, measure: Measure, applied: RoundIndex, seen: RunHistory, speed: Speed | None
+    ) -> None:
+        """Evaluate the result of a peer that has left early, if it is due and takes only seconds.
+
+        It is due if the curve misses most of the training, as it does before the first periodic
+        evaluation. The peer computes all shares itself, or the points would not be comparable.
+        """
+        curve = seen.heldout.get(self._tier)
+        last = None if curve is None else curve.last
+        start = self._history.start_round
+        if last is None or not self._samples or applied - last.round <= last.round - start:
+            return
+        tokens = self._samples * self._config.data.sequence_length
+        needed_s = 0.0 if speed is None else _FORWARD_SHARE * tokens / speed.tokens_per_s
+        if needed_s > _STOPPING_S:
+            _log.info("the result is not evaluated", cause=f"it needs about {needed_s:.0f} s")
+            return
+        _log.info("evaluating the result; a second Ctrl-C skips this", at_most_s=round(_STOPPING_S))
+        command = messages.Evaluate(self._samples, 0, (self._tier,), ends_training=True)
+        try:
+            done = await asyncio.wait_for(measure(command), _STOPPING_S)
+        except asyncio.TimeoutError:
+            _log.info("the result is not evaluated", cause=f"it needs over {_STOPPING_S:.0f} s")
+            return
+        trained = self._history.tokens_after(applied)
+        self._dispatch(
+            events.Evaluated(applied, self._tier, done.losses[0], trained, done.general_loss)
+        )
 
     def on_claim(self, peer: PeerId, claim: HeldoutLoss) -> None:
         """Count another trainer's share, if it was entitled to one and the numbers are possible."""

@@ -367,15 +367,20 @@ class ModelWorker:
         await cancel_all([self._scheduling])
         await self._model.trainer.close()
 
-    async def save_result(self) -> TrainedModel | None:
-        """Save the newest weights and describe them; None if this peer has trained nothing."""
+    async def save_result(self, *, freezes: bool = False) -> TrainedModel | None:
+        """Save the newest weights and describe them; None if this peer has trained nothing.
+
+        With `freezes`, the trainer keeps these weights for `evaluate_stopped`.
+        """
         scheduler = self._scheduler
         checkpoints = self._checkpoints
         if not isinstance(scheduler, TrainerScheduler) or checkpoints is None:
             return None
         saved = None
         try:
-            saved = await asyncio.wait_for(scheduler.results.save_now(), _LAST_SAVE_S)
+            saved = await asyncio.wait_for(
+                scheduler.results.save_now(freezes=freezes), _LAST_SAVE_S
+            )
         except asyncio.TimeoutError:
             _log.warning("the newest weights were not saved", cause="the trainer is busy")
         if saved is not None:
@@ -385,6 +390,15 @@ class ModelWorker:
             )
         found = saved or checkpoints.find_newest()
         return None if found is None else self._describe(*found, checkpoints.find_best())
+
+    async def evaluate_stopped(self, result: TrainedModel) -> None:
+        """Add the held-out loss of a frozen result to its history and its model card, if due."""
+        assert isinstance(self._scheduler, TrainerScheduler), "only a trainer has a result"
+        seen = result.history
+        await self._scheduler.results.evaluate_stopped(
+            result.rounds, seen, self._model.speed.current
+        )
+        write_model_card(result.newest, result.config, self._member.history, result.rounds, seen)
 
     def find_result_before(self, failure: TrainingSpoiled) -> TrainedModel | None:
         """Describe the best checkpoint before a divergence or a cheat; None if there is none."""

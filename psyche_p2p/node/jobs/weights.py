@@ -61,6 +61,8 @@ class Weights:
         """The trainer's restart count when the last restore began."""
         self._reported_restarts = 0
         self._last_logged_error: str | None = None
+        self._changing = asyncio.Lock()
+        """Held while the trainer's weights may differ from this record, and after `freeze`."""
 
     async def ask(
         self,
@@ -74,6 +76,10 @@ class Weights:
         response = await self._trainer.ask(command, on_computed)
         assert isinstance(response, expected), f"{response} to {type(command).__name__}"
         return response
+
+    async def freeze(self) -> None:
+        """Wait for a change of the weights that is under way, and hold up all later ones."""
+        await self._changing.acquire()
 
     def begin_restore(self) -> None:
         """Let commands reach a restarted trainer again."""
@@ -99,14 +105,16 @@ class Weights:
     async def load(self, offer: ParameterOffer, rounds: RoundIndex | None) -> None:
         """Load a snapshot. After a rewind, `rounds` replaces the round count that it states."""
         self._is_fresh = False
-        loaded = await self.ask(messages.Load(offer.blob_hash, rounds), messages.Loaded)
+        async with self._changing:
+            loaded = await self.ask(messages.Load(offer.blob_hash, rounds), messages.Loaded)
         self.applied = loaded.param_round
         self.roots = {loaded.param_round: loaded.roots}
 
     async def apply(self, closed: ClosedRound) -> None:
         """Apply a round, whose accepted updates are in the store."""
         self._is_fresh = False
-        applied = await self.ask(messages.Apply(closed), messages.Applied)
+        async with self._changing:
+            applied = await self.ask(messages.Apply(closed), messages.Applied)
         if applied.metrics:
             self._dispatch(events.Metrics(closed.round, applied.metrics))
         self.applied = RoundIndex(closed.round + 1)

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from psyche_p2p.common import events
-from psyche_p2p.common.errors import AuditFailed, ExitCode
+from psyche_p2p.common.errors import AuditFailed, ExitCode, PsycheError
 from psyche_p2p.common.ids import BatchInterval, BlobHash, RoundIndex
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.coordinator import State
@@ -18,7 +18,7 @@ from psyche_p2p.coordinator.audits import find_clean_round
 from psyche_p2p.coordinator.rewinds import find_point
 from psyche_p2p.coordinator.state.budget import is_spent
 from psyche_p2p.member.effects import MakeTargets, Train
-from psyche_p2p.member.inputs import TargetsMade, UpdateTrained
+from psyche_p2p.member.inputs import Speed, TargetsMade, UpdateTrained
 from psyche_p2p.member.member import MemberCore
 from psyche_p2p.node.jobs.checkpoints import Checkpoints
 from psyche_p2p.node.jobs.contributions import Contributions
@@ -27,7 +27,7 @@ from psyche_p2p.node.jobs.snapshots import SnapshotPolicy
 from psyche_p2p.node.jobs.speed import SpeedRecord
 from psyche_p2p.node.jobs.trainer_client import TrainerFailed
 from psyche_p2p.node.jobs.weights import RECOVERABLE, Dispatch, Weights
-from psyche_p2p.observe.run_history import advise_ban
+from psyche_p2p.observe.run_history import RunHistory, advise_ban
 from psyche_p2p.training.ipc import messages
 from psyche_p2p.wire import Verdict
 from psyche_p2p.wire.records import OpenRound, Slot
@@ -235,6 +235,18 @@ class Results:
         except TrainerFailed as failed:  # it must not hold up the parameters
             self.on_trainer_failed(failed)
 
+    async def evaluate_stopped(
+        self, rounds: RoundIndex, seen: RunHistory, speed: Speed | None
+    ) -> None:
+        """Evaluate the result of a peer that has left, if the trainer still holds those weights."""
+        if not self._weights.in_sync or self._weights.applied != rounds:
+            return
+        measure = partial(self._weights.ask, expected=messages.Evaluated)
+        try:
+            await self._evaluator.evaluate_stopped(measure, rounds, seen, speed)
+        except PsycheError as error:  # it must not cost the result
+            _log.warning("the result is not evaluated", cause=str(error))
+
     def on_trainer_failed(self, failed: TrainerFailed) -> None:
         """Log a failed command, and count a non-finite loss towards a divergence."""
         _log.error("trainer command failed", command=failed.command, cause=str(failed))
@@ -253,11 +265,14 @@ class Results:
             return
         self.checkpoints.take(applied, saved.optimizer_roots)
 
-    async def save_now(self) -> tuple[RoundIndex, Path] | None:
+    async def save_now(self, *, freezes: bool = False) -> tuple[RoundIndex, Path] | None:
         """Return a checkpoint of the current weights, written ahead of all queued jobs if need be.
 
+        With `freezes`, no further round is applied, so that the trainer keeps what it has saved.
         Returns None if the weights are untrained, not in sync, or cannot be saved.
         """
+        if freezes:
+            await self._weights.freeze()
         await self.checkpoints.settle()
         weights = self._weights
         if not weights.in_sync or weights.applied == self._member.history.start_round:

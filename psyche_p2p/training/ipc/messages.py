@@ -183,6 +183,8 @@ class Evaluate:
     """Empty for every tier that this trainer can run."""
     has_general_text: bool = False
     """Also compute the loss on general text."""
+    ends_training: bool = False
+    """The peer has left the run: do not wait for a batch that is in training, but fail it."""
 
 
 @dataclass(frozen=True, slots=True)
