@@ -213,11 +213,21 @@ def test_groups_without_signal_give_a_zero_update_that_passes(tmp_path: Path, mo
         tmp_path, model, reward="json", lora_rank=None, progress=Progress(messages.append)
     )
     assert "warning: no rollout earns a reward" in messages[-1]
+    assert "the first reward alone" not in messages[-1]
     run = AuditedRun(tmp_path, config, checkpoint=tmp_path / "run" / "checkpoint", **places)
     run.play()
     parts = read_update(config, run.states[0].store, run.closed[0].accepted[0].blob_hash)
     assert not any(part.compute_squared_norm() for _, part in parts)
     assert run.audit().outcome == "pass"
+
+
+def test_creation_says_if_the_curves_will_not_show_the_whole_reward(
+    tmp_path: Path, model: Path
+) -> None:
+    messages: list[str] = []
+    rewards = ["json", count_vowels]
+    create_grpo_run(tmp_path, model, reward=rewards, progress=Progress(messages.append))
+    assert any("the first reward alone" in message for message in messages)
 
 
 def test_unused_column_changes_neither_memory_nor_budget(tmp_path: Path, model: Path) -> None:
