@@ -21,6 +21,7 @@ from psyche_p2p.net.port_mapping import find_gateway
 from psyche_p2p.net.streams.paths import Paths
 from psyche_p2p.net.streams.stream import STREAM_ERRORS
 from psyche_p2p.node.joining.invite_code import addresses_of, parse_invite_code
+from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.training.devices.memory import available_bytes
 from psyche_p2p.training.devices.select import choose_device, describe_driver, find_device_problem
 from psyche_p2p.wire.requests import Service
@@ -53,6 +54,10 @@ def examine_machine(home: Path) -> Iterator[Finding]:
     disk = shutil.disk_usage(nearest).free
     remedy = "free some space, or choose another --home" if disk < _LOW_BYTES else None
     yield Finding("disk", f"{disk / 1e9:.1f} GB free for {home}", remedy)
+    try:
+        open_home(home)
+    except PsycheError as error:
+        yield Finding("home", error.cause, error.cure)
 
 
 async def examine_upnp() -> Finding:

@@ -35,6 +35,7 @@ from psyche_p2p.node.joining import invite_code, knock
 from psyche_p2p.node.options import RUN_FILE, TrustedBlock
 from psyche_p2p.node.storage.block_log import read_log_head
 from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS, OWNER_KEY, Home, RunFolder
+from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.node.storage.issued import Issued, IssuedInvitation
 from psyche_p2p.runs.datasets import REST_IS_UNUSED
 from psyche_p2p.runs.resume import count_pass_tokens
@@ -280,7 +281,7 @@ class Run:
 
     @property
     def _home(self) -> Home:
-        return Home(Path(self.home).expanduser())
+        return open_home(self.home)
 
     @property
     def _run_file(self) -> Path | None:

@@ -22,6 +22,7 @@ from psyche_p2p.node.joining.invite_code import addresses_of, parse_invite_code,
 from psyche_p2p.node.options import RUN_FILE, PeerOptions, find_host_name
 from psyche_p2p.node.run_directory import add_files_beside
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.observe.dashboard import Dashboard, write_report
 from psyche_p2p.observe.event_log import EventLog, follow_events
 from psyche_p2p.observe.telemetry import export_telemetry
@@ -36,7 +37,11 @@ def with_environment(options: PeerOptions) -> PeerOptions:
     """Add this machine's name, and the Hugging Face hub that its environment selects.
 
     The host of HF_ENDPOINT is the operator's own choice, so it joins the allowed hosts.
+
+    Raises:
+        VersionError: The home belongs to another release.
     """
+    open_home(options.home)
     if options.upload:
         _require_login(options.upload)
     options = replace(options, name=options.name or find_host_name())
@@ -67,7 +72,7 @@ def with_directory(options: PeerOptions, directory: Path) -> PeerOptions:
 def with_invitation(options: PeerOptions, code: str | None) -> PeerOptions:
     """Return the options that join the run of an invite code, or else the LAN's only run."""
     given = None if code is None else parse_invite_code(code)
-    found = given or find_lan_run(Home(options.home))
+    found = given or find_lan_run(open_home(options.home))
     return replace(
         options,
         bootstrap=addresses_of(found),

@@ -13,7 +13,7 @@ from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import LocalError, StorageError
 from psyche_p2p.common.events import Event, Invited
 from psyche_p2p.node.options import MODEL_FOLDER, RUN_FILE, PeerOptions
-from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.runs.progress import SILENT, Progress
 from psyche_p2p.runs.stages import STAGES, StagedPlan, configure_stage, create_stage
 
@@ -38,7 +38,7 @@ def train_stages(
     teacher's `psyche-peer join`.
     """
     stages = [stage for stage in STAGES if plan.tokens[stage]]
-    home = Home(plan.out / _TEACHER)
+    home = open_home(plan.out / _TEACHER)
     with home.locked():
         teacher = home.identity().peer_id
     for stage in stages:  # called only to validate: fail now, and not after days

@@ -13,8 +13,14 @@ import click
 from psyche_p2p.cli.options import with_options
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.node.joining.invite_code import parse_invite_code
+from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.script import launch as launcher
-from psyche_p2p.script.environment import JOIN_VARIABLE, MACHINES_VARIABLE, OPTIONS_VARIABLE
+from psyche_p2p.script.environment import (
+    JOIN_VARIABLE,
+    MACHINES_VARIABLE,
+    OPTIONS_VARIABLE,
+    parse_home,
+)
 
 _NODE_OPTIONS = {
     "--home": ("DIR", "The directory for this peer's key and log. One per peer."),
@@ -84,6 +90,7 @@ def launch(
             options += [name, value]
     if args["serve"]:
         options.append("--serve")
+    open_home(parse_home(options))  # like the code, before the script loads its model
     environment = os.environ | {
         JOIN_VARIABLE: code or "",
         MACHINES_VARIABLE: str(machines),

@@ -21,6 +21,7 @@ from psyche_p2p.cli.service import write_service
 from psyche_p2p.cli.terminal import has_terminal
 from psyche_p2p.common.errors import ConfigError, ExitCode
 from psyche_p2p.common.ids import Helper
+from psyche_p2p.config import load_run_config
 from psyche_p2p.node.following import read_following, unfollow, write_following
 from psyche_p2p.node.joining.invite_code import (
     SCHEME,
@@ -232,6 +233,8 @@ def witness(**args: Any) -> int:
         options = read_peer_options(args | _parse_run_selection(args))
     else:
         options = with_invitation(read_peer_options(args), None)
+    if options.run_file is not None:
+        load_run_config(options.run_file)  # only to refuse a bad file before the peer starts
     return run_peer(options, args["dashboard_port"], args["track"])
 
 

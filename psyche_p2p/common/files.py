@@ -16,7 +16,7 @@ import resource
 import shutil
 import stat
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -128,6 +128,11 @@ def new_folder(target: Path, *, replace: bool = False) -> Iterator[Path]:
             os.close(lock)
     except OSError as error:
         raise storage_error("cannot write", target, error) from error
+
+
+def find_folder(parent: Path, names: Iterable[str]) -> Path | None:
+    """Return the first of these directories that `parent` has."""
+    return next((parent / name for name in names if (parent / name).is_dir()), None)
 
 
 def make_folder(folder: Path, mode: int = 0o777) -> None:

@@ -54,11 +54,16 @@ def _flatten(values: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str,
             yield prefix + key, value
 
 
+def read_config_version(data: bytes) -> int | None:
+    """Return the protocol version in the first line of a canonical configuration, if it has one."""
+    header = _HEADER.match(data)
+    return None if header is None else int(header[1])
+
+
 def require_config_version(data: bytes, source: str) -> None:
     """Raise VersionError if the first line of a canonical configuration states another version."""
-    header = _HEADER.match(data)
-    if header is not None:
-        require_protocol_version(int(header[1]), source)
+    if (version := read_config_version(data)) is not None:
+        require_protocol_version(version, source)
 
 
 def decode_run_config(data: bytes, source: str) -> RunConfig:

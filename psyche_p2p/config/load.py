@@ -18,10 +18,15 @@ from typing import Any
 from pydantic import ValidationError
 from pydantic_core import ErrorDetails
 
-from psyche_p2p.common.errors import ConfigError
-from psyche_p2p.common.version import MAX_PROTOCOL_VERSION, require_protocol_version
+from psyche_p2p.common.errors import ConfigError, VersionError
+from psyche_p2p.common.version import (
+    MAX_PROTOCOL_VERSION,
+    PROTOCOL_VERSION,
+    require_protocol_version,
+)
 from psyche_p2p.config.rules import InvalidConfigError, Problem, find_contradictions, show_value
 from psyche_p2p.config.schema import ConfigSection, RunConfig
+from psyche_p2p.config.upgrade import EARLIER_RUN_FILE, EarlierRun, advise_run_directory
 
 if sys.version_info >= (3, 11):
     import tomllib
@@ -65,6 +70,7 @@ def load_run_config(path: Path) -> RunConfig:
         ConfigError: The file is unreadable or invalid.
         VersionError: The file states another protocol version.
     """
+    _refuse_earlier_run_directory(path)
     return parse_run_config(_read(path), str(path))
 
 
@@ -77,6 +83,7 @@ def read_run_values(path: Path, *, without_model: bool = False) -> dict[str, Any
         without_model: Drop `[model]`, for a pretrained model to replace it. A file keeps its
             `max_tier`; a built-in configuration does not, since its tiers are for pre-training.
     """
+    _refuse_earlier_run_directory(path)
     values: dict[str, Any] = _parse(_read(path), str(path))
     _require_stated_version(values, str(path))
     if without_model:
@@ -187,6 +194,18 @@ def _is_built_in(path: Path) -> bool:
     return str(path) in shipped_names() and not path.is_file()
 
 
+def _refuse_earlier_run_directory(path: Path) -> None:
+    """Raise VersionError with advice if an earlier release wrote this file into a run directory."""
+    if path.name != EARLIER_RUN_FILE:
+        return
+    values = _parse(_read(path), str(path))
+    stated = _find_stated_version(values)
+    if stated is not None and stated < PROTOCOL_VERSION:
+        run = EarlierRun(stated, values)
+        cure = advise_run_directory(run, path.parent, shipped_names())
+        raise VersionError(run.describe(path.parent, "run directory"), cure)
+
+
 def _read(path: Path) -> bytes:
     if _is_built_in(path):
         path = SHIPPED / f"{path}.toml"
@@ -219,10 +238,15 @@ def _parse(data: bytes, source: str) -> Any:
 
 def _require_stated_version(values: Mapping[str, Any], source: str) -> None:
     """Check run.protocol_version before the schema: another version may have other keys."""
+    if (stated := _find_stated_version(values)) is not None:
+        require_protocol_version(stated, source)
+
+
+def _find_stated_version(values: Mapping[str, Any]) -> int | None:
+    """Return run.protocol_version; None if it is absent, or invalid, which the schema reports."""
     section = values.get("run")
     stated = section.get("protocol_version") if isinstance(section, Mapping) else None
-    if type(stated) is int and 1 <= stated <= MAX_PROTOCOL_VERSION:  # else the schema reports it
-        require_protocol_version(stated, source)
+    return stated if type(stated) is int and 1 <= stated <= MAX_PROTOCOL_VERSION else None
 
 
 def _require_known_keys(keys: Iterable[str]) -> None:

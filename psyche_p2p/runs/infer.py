@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -15,8 +14,9 @@ import torch
 from torch import Tensor
 
 from psyche_p2p.common.errors import ConfigError, DataError, ModelError, VersionError
+from psyche_p2p.common.files import find_folder
 from psyche_p2p.common.ids import Tier
-from psyche_p2p.config import DataConfig, load_run_config, run_id
+from psyche_p2p.config import DataConfig, RunConfig, load_run_config, run_id
 from psyche_p2p.data.load import Downloads, load_samples
 from psyche_p2p.data.prepare.documents import Cursor, find_sources, read_pieces
 from psyche_p2p.data.prepare.encoders import (
@@ -72,6 +72,7 @@ from psyche_p2p.node.options import (
     TOKENS_FOLDER,
 )
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.objectives import evaluation
 from psyche_p2p.objectives.evaluation import TierLoss
 from psyche_p2p.objectives.objective import make_objective
@@ -160,14 +161,16 @@ def find_checkpoint(
 
     Raises:
         ModelError: There is no such model.
+        VersionError: It is a run directory or a home of another release. The models in those can
+            be named themselves.
     """
     folder = find_model(source)
     if is_adapter(folder):
         return FoundModel(folder, find_base_of(folder))
-    latest = None if home is None else _find_latest(folder, Home(home.expanduser()))
+    latest = _find_latest(folder, home)
     results = (ADAPTER_FOLDER, MODEL_FOLDER) if prefers_adapter else (MODEL_FOLDER, ADAPTER_FOLDER)
-    result = _find_first_folder(folder, results)
-    initial = _find_first_folder(folder, (CHECKPOINT_FOLDER, BASE_FOLDER))
+    result = find_folder(folder, results)
+    initial = find_folder(folder, (CHECKPOINT_FOLDER, BASE_FOLDER))
     if latest and (result is None or result.stat().st_mtime < latest.stat().st_mtime):
         if not is_adapter(latest):
             return FoundModel(latest, initial)
@@ -177,17 +180,25 @@ def find_checkpoint(
     return FoundModel(initial or folder) if result is None else FoundModel(result, initial)
 
 
-def _find_first_folder(parent: Path, names: Sequence[str]) -> Path | None:
-    return next((parent / name for name in names if (parent / name).is_dir()), None)
-
-
-def _find_latest(folder: Path, home: Home) -> Path | None:
+def _find_latest(folder: Path, home: Path | None) -> Path | None:
     """Return a peer's latest agreed checkpoint, given the run's directory or the peer's home."""
-    run = Home(folder).newest_run()
-    with suppress(ConfigError, VersionError):  # an unreadable run file must not hide the result
-        if (folder / RUN_FILE).exists():
-            run = home.locate_run(run_id(load_run_config(folder / RUN_FILE)))
+    run = open_home(folder).newest_run()
+    config = _read_run_file(folder)
+    if home is None:
+        return None
+    if config is not None:
+        # Whatever else this home holds does not matter: the run's id names the only directory read.
+        run = Home(home.expanduser()).locate_run(run_id(config))
     return None if run is None else run.find_latest_checkpoint()
+
+
+def _read_run_file(folder: Path) -> RunConfig | None:
+    try:
+        return load_run_config(folder / RUN_FILE)
+    except VersionError:
+        raise
+    except ConfigError:  # a missing or damaged run file must not hide the result
+        return None
 
 
 def load_checkpoint(

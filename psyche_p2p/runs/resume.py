@@ -35,6 +35,7 @@ from psyche_p2p.node.options import (
     read_options,
 )
 from psyche_p2p.node.storage.home import Home, RunFolder
+from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.node.succession.successor import Predecessor, Successor, make_successor
 from psyche_p2p.runs.datasets import REST_IS_UNUSED, limit_to_budget, plan_dataset, tokenize_dataset
 from psyche_p2p.runs.progress import SILENT, Progress
@@ -80,7 +81,7 @@ def find_predecessor(source: Path | None, home: Path) -> Predecessor:
     Raises:
         ConfigError: This home has no such run.
     """
-    here = Home(home)
+    here = open_home(home)
     folder = here.newest_run() if source is None else _locate(source, here)
     if folder is None or not folder.log.exists():
         what = "no run" if source is None else f"no run of {str(source)!r}"
@@ -125,7 +126,9 @@ def _locate(source: Path, home: Home) -> RunFolder | None:
         if (place / RUN_FILE).is_file():
             return home.locate_run(run_id(find_original(load_run_config(place / RUN_FILE), home)))
         if RunFolder(place).log.is_file():
-            return RunFolder(place.absolute())
+            folder = RunFolder(place.absolute())
+            open_home(folder.home)  # which need not be `home`
+            return folder
     return None
 
 

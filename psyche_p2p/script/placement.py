@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 import shlex
 import shutil
@@ -17,10 +16,15 @@ from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.node.options import CHECKPOINT_FOLDER, RUN_FILE
 from psyche_p2p.node.run_directory import make_run_folder, write_run_file
-from psyche_p2p.node.storage.home import DEFAULT_HOME
+from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.runs.create import pin_initial_weights
 from psyche_p2p.script.child_node import say
-from psyche_p2p.script.environment import JOIN_VARIABLE, MACHINES_VARIABLE, OPTIONS_VARIABLE
+from psyche_p2p.script.environment import (
+    JOIN_VARIABLE,
+    MACHINES_VARIABLE,
+    OPTIONS_VARIABLE,
+    parse_home,
+)
 from psyche_p2p.script.recipe import Recipe, count_steps
 
 RUN_FOLDER = "_psyche-run"
@@ -66,9 +70,7 @@ class Placement:
 
     @property
     def home(self) -> Path:
-        parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-        parser.add_argument("--home", type=Path, default=DEFAULT_HOME)
-        return Path(parser.parse_known_args(self.options)[0].home).expanduser()
+        return parse_home(self.options)
 
 
 def find_placement(
@@ -77,6 +79,7 @@ def find_placement(
     """Complete a script's arguments from the environment, which `psyche-peer launch` sets."""
     if options is None:
         options = shlex.split(os.environ.get(OPTIONS_VARIABLE, ""))
+    open_home(parse_home(options))  # before the run directory is written
     return Placement(
         code=join or os.environ.get(JOIN_VARIABLE) or None,
         machines=machines or int(os.environ.get(MACHINES_VARIABLE) or 1),

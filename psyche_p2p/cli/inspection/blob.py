@@ -29,6 +29,7 @@ from psyche_p2p.common.errors import ExitCode, StorageError
 from psyche_p2p.common.files import map_file, storage_error
 from psyche_p2p.common.ids import BlobHash
 from psyche_p2p.node.storage.home import DEFAULT_HOME
+from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.wire import BlobKind
 
 _LARGEST_BYTES = 1 << 40
@@ -99,7 +100,7 @@ def open_source(text: str, stores: Path) -> BlobSource:
         )
     matches = {
         blob_hash: folders
-        for folders in _find_stores(stores)
+        for folders in _find_stores(open_home(stores).path)
         for blob_hash in _matching(folders, text)
     }
     if len(matches) > 1:

@@ -11,6 +11,7 @@ import click
 from psyche_p2p.cli.options import PATH
 from psyche_p2p.common.errors import StorageError
 from psyche_p2p.node.storage.home import DEFAULT_HOME, EVENTS
+from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.observe.dashboard import Dashboard, write_report
 
 
@@ -33,9 +34,9 @@ def dashboard(place: Path, port: int, report: Path | None) -> None:
     HOME is the peer's home directory (default: that of `psyche-peer start`), an event log, or the
     directory of `tools/localnet --keep`.
 
-    Exit codes: 5: there is no event log. 10: the port is in use.
+    Exit codes: 3: HOME is of another release. 5: there is no event log. 10: the port is in use.
     """
-    place = place.expanduser()
+    place = open_home(place).path
     paths = [path for path in (place, place / EVENTS) if path.is_file()]
     # A local network's directory holds one home for each peer.
     paths = paths or sorted(place.glob(f"*/{EVENTS}"))

@@ -27,7 +27,8 @@ from psyche_p2p.coordinator.log_format import (
     decode_log_entries,
     decode_log_head,
 )
-from psyche_p2p.node.storage.home import DEFAULT_HOME, Home, RunFolder
+from psyche_p2p.node.storage.home import DEFAULT_HOME, RunFolder
+from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.wire import DecidedBlock, FrameDecoder
 from psyche_p2p.wire.commands import CloseRound, OwnerCommand
 
@@ -39,7 +40,10 @@ def _find_log(_ctx: click.Context, _param: click.Parameter, path: Path) -> Path:
     folder = path.expanduser()
     if not folder.is_dir():
         return folder
-    newest = RunFolder(folder) if (folder / "log").is_file() else Home(folder).newest_run()
+    if RunFolder(folder).log.is_file():
+        open_home(folder.absolute().parent.parent)  # HOME/runs/RUN
+        return RunFolder(folder).log
+    newest = open_home(folder).newest_run()
     if newest is None:
         raise StorageError(f"no log of a run is in {str(path)!r}", "name a peer's home directory")
     return newest.log

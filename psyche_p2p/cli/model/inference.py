@@ -23,6 +23,7 @@ from psyche_p2p.model.checkpoint.reader import LoadPlan, LoadStrategy
 from psyche_p2p.model.nn.generation import Sampling
 from psyche_p2p.model.spec.lora import BasePrecision
 from psyche_p2p.node.options import RUN_FILE
+from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.objectives.evaluation import TierLoss
 from psyche_p2p.runs import infer
 from psyche_p2p.runs.benchmarks import Harness
@@ -121,7 +122,7 @@ def evaluate_checkpoint(data: str | None, as_json: bool, **args: Any) -> None:
             raise click.UsageError("--tasks takes no --data, and one tier: --matformer-tier")
         _score_tasks(args, as_json=as_json)
         return
-    run_file = Path(args["model"]).expanduser() / RUN_FILE
+    run_file = open_home(Path(args["model"])).path / RUN_FILE  # MODEL may be a home
     if data is None and not run_file.exists():
         raise click.UsageError(f"{args['model']} has no {RUN_FILE}: give a text with --data")
     # DPO's reference is the base model without the adapter, so the adapter must be loaded unmerged.

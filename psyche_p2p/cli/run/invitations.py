@@ -33,6 +33,7 @@ from psyche_p2p.node.joining.invite_code import (
 )
 from psyche_p2p.node.joining.knock import FOLLOW, parse_knock_code
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.node.storage.issued import SHORT_ID_DIGITS, Issued, IssuedInvitation
 from psyche_p2p.wire.messages import InviteCode, OwnerAction
 
@@ -94,7 +95,7 @@ def invite(
 
     Exit codes: as for `psyche-peer run amend`; 7 also means a wrong CODE.
     """
-    home = Home(args["home"].expanduser())
+    home = open_home(args["home"])
     now_ms = SystemClock().time_ms()
     if delegate and (args["key_path"] or whom or standing):
         raise click.UsageError("--delegate takes no --key, --standing, CODE or PEER")
@@ -166,7 +167,7 @@ def _revoke(text: str, args: Mapping[str, Any]) -> None:
     key_path = args["key_path"]
     bootstrap = args["bootstrap"]
     as_json = args["as_json"]
-    here = Home(args["home"].expanduser())
+    here = open_home(args["home"])
     target = Run(home=args["home"], key_path=key_path)
     code, entry = _find_invitation(text, Issued(here))
     invitation = entry.signed.invitation

@@ -315,6 +315,18 @@ def read_log_head(path: Path) -> LogHead:
         raise storage_error("cannot read", path, error) from error
 
 
+def read_config_frame(path: Path) -> bytes:
+    """Read a log's configuration without decoding it. It is empty if it cannot be read."""
+    try:
+        with path.open("rb") as file:
+            frames = _list_frames(file.fileno(), 0, os.fstat(file.fileno()).st_size)
+            next(frames, None)  # the magic
+            _, config = next(frames, (0, b""))
+            return config
+    except OSError:
+        return b""  # a command that needs this log reports the error
+
+
 def _open(path: Path, head: LogHead) -> tuple[int, _Index]:
     """Open a log's file, mend its head, cut off what is not intact, and index the rest."""
     encoded_head = encode_log_head(head)

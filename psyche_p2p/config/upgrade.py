@@ -1,0 +1,87 @@
+"""What the user is told about a run that an earlier release has left on this machine.
+
+No release continues the runs of an earlier protocol version, but every release reads their models.
+An earlier run's configuration need not fit today's schema, so it is read here as plain values.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from psyche_p2p.common.files import find_folder
+from psyche_p2p.common.version import PROTOCOL_VERSION
+
+_RELEASES = {9: "0.1"}
+"""The release that spoke each earlier protocol version."""
+
+# The layout of their run directories, which stays what it was if today's changes.
+EARLIER_RUN_FILE = "run.toml"
+RESULT_FOLDERS = ("model", "adapter")  # a LoRA run has `model` only if its adapter was merged
+_INITIAL_FOLDERS = ("checkpoint", "base")
+
+
+@dataclass(frozen=True, slots=True)
+class EarlierRun:
+    """A run of an earlier protocol version than this software's."""
+
+    version: int
+    values: Mapping[str, Any]
+    """The sections of its configuration, not validated."""
+
+    @property
+    def label(self) -> str:
+        """The release's number, or else the protocol version, for use in a file name."""
+        return _RELEASES.get(self.version, f"protocol-{self.version}")
+
+    def describe(self, place: Path, kind: str) -> str:
+        """Say that `place` is a home or a run directory of an earlier release."""
+        release = _RELEASES.get(self.version, "before 0.1")
+        return (
+            f"{str(place)!r} is a {kind} of psyche-p2p {release} (protocol version {self.version}, "
+            f"this software speaks {PROTOCOL_VERSION})"
+        )
+
+    @property
+    def is_of_script(self) -> bool:
+        """True if the model is a script's own, from which `run create` cannot start."""
+        return self._get("model", "architecture") == "custom"
+
+    def format_create_command(self, model: Path, presets: Collection[str]) -> str:
+        """Return the command that creates a run like this one from `model`.
+
+        A run does not record where its data or its run file came from, so the command has a
+        placeholder in capitals for them.
+        """
+        name = self._get("run", "name")
+        words = ["psyche-peer", "run", "create"]
+        if self._get("model", "pretrained", "config"):
+            words += ["--from", str(model), "--data", "YOUR_DATA"]
+        else:
+            is_preset = isinstance(name, str) and name in presets
+            words += [name if is_preset else "YOUR_RUN_FILE", "--from", str(model)]
+        # Without this option all weights would be trained, which few LoRA users have memory for.
+        if rank := self._get("model", "lora", "rank"):
+            words += ["--lora-rank", str(rank)]
+        return shlex.join([*words, "--out", "new-run"])
+
+    def _get(self, *keys: str) -> Any:
+        value: Any = self.values
+        for key in keys:
+            value = value.get(key) if isinstance(value, Mapping) else None
+        return value
+
+
+def advise_run_directory(run: EarlierRun, folder: Path, presets: Collection[str]) -> str:
+    """Say how to go on from an earlier release's run directory."""
+    if run.is_of_script:
+        return "move it away, and the script starts a new run"
+    if (result := find_folder(folder, RESULT_FOLDERS)) is not None:
+        return f"start a new run from its model: {run.format_create_command(result, presets)}"
+    if (initial := find_folder(folder, _INITIAL_FOLDERS)) is not None:
+        command = run.format_create_command(initial, presets)
+        return f"it holds no result, so start a new run from its initial model: {command}"
+    return "it holds no model, so repeat the `psyche-peer run create` that made it"

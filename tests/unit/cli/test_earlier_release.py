@@ -1,0 +1,259 @@
+"""A run directory or a home of 0.1 is refused in one line with advice, and stays as it is.
+
+The archive holds what psyche-p2p 0.1.0 left after `run create --lora-rank 4` and `start`, on the
+model of `write_chat_model`. Its paths were moved to /home/ada. Keys, invitations, later events and
+the larger files (tokens, blobs, the WAL, the merged model) are left out.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import click
+import pytest
+
+import psyche_p2p
+from psyche_p2p.api.doctor import examine_machine
+from psyche_p2p.cli.main import cli
+from psyche_p2p.common.errors import ExitCode, VersionError
+from psyche_p2p.common.version import PROTOCOL_VERSION
+from psyche_p2p.config import load_run_config
+from psyche_p2p.node.storage.home_version import open_home
+from psyche_p2p.runs.infer import find_checkpoint
+from psyche_p2p.script.placement import find_placement
+from tests.support.cli import shell
+from tests.support.coordinator.world import identity
+from tests.support.model.chat_model import as_chats, make_pairs, write_chat_model, write_rows
+from tests.support.paths import ROOT
+
+HOME = Path(".psyche-p2p")
+RUN = HOME / "runs" / "f0318aeefc764362"
+OF_0_1 = f"of psyche-p2p 0.1 (protocol version 9, this software speaks {PROTOCOL_VERSION})"
+CREATE = "psyche-peer run create --from {} --data YOUR_DATA --lora-rank 4 --out new-run"
+PEER = identity(1).peer_id
+WITH_HOME = (
+    "start my-run",
+    "join",
+    "join --unfollow",
+    "join --follow --service",
+    "witness",
+    "launch train.py",
+    "run status",
+    "run invite",
+    "run invite --list",
+    "run invite --revoke 12345678",
+    "run amend --tokens 9000",
+    "run continue",
+    f"run continue {RUN} --home other",
+    f"run ban {PEER}",
+    "run rewind 1",
+    "run payout --amount 1",
+    "dashboard --report report.html",
+    f"generate {HOME} --prompt hello",
+    f"eval {HOME}",
+    "inspect log",
+    f"inspect log {RUN}",
+    "inspect audit",
+    "inspect blob 0123456789abcdef",
+)
+WITH_RUN_DIRECTORY = (
+    "start my-run --home other",
+    "start --run-file my-run/run.toml --home other",
+    "witness --run-file my-run/run.toml --home other",
+    "run create my-run/run.toml --out new-run",
+    "run create nano --from my-run --out new-run",
+    "run amend my-run --tokens 9000 --home other",
+    "run continue my-run --home other",
+    "run payout my-run --amount 1 --home other",
+    "generate my-run --prompt hello",
+    "eval my-run",
+    "inspect run my-run/run.toml",
+    "inspect model my-run/run.toml",
+)
+
+
+@pytest.fixture
+def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The user's own directory and the working directory, with my-run and the default home."""
+    archive = ROOT / "tests" / "support" / "cli" / "release-0.1.tar.xz"
+    subprocess.run(["tar", "-xf", archive, "-C", tmp_path], check=True)
+    options = tmp_path / RUN / "options.json"
+    options.write_text(options.read_text().replace("/home/ada", str(tmp_path)))
+    (tmp_path / "train.py").touch()
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delattr(os, "execve")  # with which `launch` would replace pytest by the script
+    return tmp_path
+
+
+def read_tree(*folders: Path) -> dict[Path, tuple[int, bytes | None]]:
+    """Return all contents and modification times. A directory's also tells of a deleted file."""
+    paths = [path for folder in folders for path in (folder, *folder.rglob("*"))]
+    return {
+        path: (path.stat().st_mtime_ns, path.read_bytes() if path.is_file() else None)
+        for path in paths
+    }
+
+
+def read_refusal(line: str, capsys: pytest.CaptureFixture[str]) -> str:
+    """Run a command that must change no file, and return its error."""
+    before = read_tree(Path())
+    capsys.readouterr()
+    assert shell.run(*line.split()) == ExitCode.CONFIG
+    assert read_tree(Path()) == before
+    said = capsys.readouterr()
+    assert said.out == ""
+    # Before it, a command may only have said what it is busy with.
+    (error,) = re.sub(r"(?m)^(creating .*|.* \.\.\. \d+ s)\n", "", said.err).splitlines()
+    return error
+
+
+def list_commands(group: click.Group, prefix: str = "") -> Iterator[tuple[str, click.Command]]:
+    context = click.Context(group)
+    for name in group.list_commands(context):
+        command = group.get_command(context, name)
+        if isinstance(command, click.Group):
+            yield from list_commands(command, f"{prefix}{name} ")
+        elif command is not None:
+            yield prefix + name, command
+
+
+def test_the_line_has_the_commands_to_type(user: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    home = user / HOME
+    assert read_refusal("start my-run", capsys) == (
+        f"error: '{home}' is a home {OF_0_1}; move it aside: mv {home} {home}-0.1; "
+        f"then start a new run from its model: {CREATE.format(user / 'my-run' / 'adapter')}"
+    )
+    assert read_refusal("start my-run --home other", capsys) == (
+        f"error: 'my-run' is a run directory {OF_0_1}; "
+        f"start a new run from its model: {CREATE.format('my-run/adapter')}"
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("line", [*WITH_HOME, *WITH_RUN_DIRECTORY])
+@pytest.mark.usefixtures("user")
+def test_every_command_refuses(line: str, capsys: pytest.CaptureFixture[str]) -> None:
+    error = read_refusal(line, capsys)
+    assert f"is a {'home' if line in WITH_HOME else 'run directory'} {OF_0_1}" in error
+    assert error.endswith(CREATE.partition("{}")[2])
+
+
+@pytest.mark.slow
+def test_no_command_with_a_home_is_missing_above() -> None:
+    for name, command in list_commands(cli):
+        has_home = any(parameter.name == "home" for parameter in command.params)
+        if has_home and name != "doctor":  # which reports it
+            assert any(line.startswith(name) for line in WITH_HOME), name
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda: psyche_p2p.train("my-run"),
+        lambda: psyche_p2p.join(),
+        lambda: psyche_p2p.Run().status(),
+        lambda: psyche_p2p.Run(Path("my-run"), home=Path("other")).status(),
+        lambda: psyche_p2p.load_model("my-run"),
+        lambda: psyche_p2p.load_model(HOME),
+        lambda: find_placement(None, None, "out", None),  # of `attach` and `Optimizer`
+    ],
+)
+def test_python_api_refuses(call: Callable[[], object], user: Path) -> None:
+    before = read_tree(user)
+    with pytest.raises(VersionError, match=r"of psyche-p2p 0\.1 .* psyche-peer run create --from"):
+        call()
+    assert read_tree(user) == before
+
+
+@pytest.mark.slow
+def test_doctor_reports_the_home(user: Path) -> None:
+    (found,) = (finding for finding in examine_machine(user / HOME) if finding.subject == "home")
+    assert OF_0_1 in found.detail
+    assert (found.remedy or "").startswith("move it aside: mv ")
+
+
+@pytest.mark.slow
+def test_advice_makes_a_run_from_the_old_adapter(
+    user: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (user / "my-run" / "base").symlink_to(write_chat_model(user / "chat"))
+    write_rows(user / "YOUR_DATA" / "chats.jsonl", as_chats(make_pairs(200, "sum", "yes", "no")))
+    _, move, create = read_refusal("start my-run", capsys).split("; ")
+    subprocess.run(shlex.split(move.partition(": ")[2]), check=True)
+    old = (user / "my-run", user / f"{HOME}-0.1")
+    before = read_tree(*old)
+    assert shell.run(*shlex.split(create.partition(": psyche-peer ")[2])) == ExitCode.OK
+    assert load_run_config(Path("new-run/run.toml")).model.lora.rank == 4
+    assert "the adapter is merged into its base model" in capsys.readouterr().err
+    assert read_tree(*old) == before
+
+
+@pytest.mark.slow
+def test_old_home_does_not_keep_a_model_from_being_used(user: Path) -> None:
+    (user / "my-run" / "base").symlink_to(write_chat_model(user / "chat"))
+    assert find_checkpoint("my-run/adapter", home=user / HOME).folder == Path("my-run/adapter")
+    assert find_checkpoint("chat", home=user / HOME).folder == Path("chat")
+
+
+def advise_home() -> str:
+    with pytest.raises(VersionError) as raised:
+        open_home(HOME)
+    return raised.value.cure
+
+
+def test_a_model_in_the_home_is_named_where_it_will_be_after_the_move(user: Path) -> None:
+    moved = user / f"{HOME}-0.1" / RUN.relative_to(HOME)
+    # A joiner has no run directory.
+    (RUN / "options.json").write_text(json.dumps({"result_dir": None}))
+    shutil.move("my-run/adapter", RUN)
+    assert advise_home().endswith(CREATE.format(moved / "adapter"))
+    # It resumed, and was killed.
+    (RUN / "checkpoints" / "round-00000099").mkdir()
+    os.utime(RUN / "adapter", (0, 0))
+    os.utime(RUN / "checkpoints" / "round-00000099", (1, 1))
+    assert advise_home().endswith(CREATE.format(moved / "checkpoints" / "round-00000099"))
+    # A witness has no model.
+    shutil.rmtree(RUN / "adapter")
+    shutil.rmtree(RUN / "checkpoints")
+    assert advise_home() == f"move it aside: mv {user / HOME} {user / HOME}-0.1"
+
+
+@pytest.mark.usefixtures("user")
+def test_a_damaged_version_in_a_log_is_left_for_the_peer_to_mend() -> None:
+    log = RUN / "log"
+    log.write_bytes(log.read_bytes().replace(b"run config 9\n", b"run config 8\n", 1))
+    assert open_home(HOME).path == HOME
+
+
+@pytest.mark.parametrize(
+    ("keys", "folders", "advice"),
+    [
+        (
+            'name = "nano"',
+            "checkpoint model",
+            "psyche-peer run create nano --from model",
+        ),
+        ('name = "mine"', "model", "create YOUR_RUN_FILE --from model --out new-run"),
+        ('name = "nano"', "checkpoint", "its initial model: .* --from checkpoint"),
+        ("", "", "it holds no model"),
+        ('[model]\narchitecture = "custom"', "model", "move it away, and the script starts"),
+    ],
+)
+def test_advice_fits_the_kind_of_run(
+    keys: str, folders: str, advice: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("run.toml").write_text(f"[run]\nprotocol_version = 9\n{keys}\n")
+    for name in folders.split():
+        Path(name).mkdir()
+    with pytest.raises(VersionError, match=advice):
+        load_run_config(Path("run.toml"))
