@@ -25,6 +25,7 @@ from typing import Any, NoReturn
 
 ROOT = Path(__file__).resolve().parent.parent
 OLDEST_PYTHON = (3, 10)
+NEWEST_PYTHON = (3, 14)
 EXIT_RESOURCES = 10
 _SERVED_BY = {"run": {"run", "dev"}, "dev": {"dev"}}
 _CPU_INDEX = "https://download.pytorch.org/whl/cpu"
@@ -240,8 +241,8 @@ def _say(line: str) -> None:
 def launch(launcher: str) -> NoReturn:
     """Become the program of this launcher (its path), run by the environment's interpreter."""
     profile, *words = TOOLS[Path(launcher).name]
-    if sys.version_info < OLDEST_PYTHON:
-        _say(f"error: Python 3.10 or newer is needed, this is {platform.python_version()}")
+    if not OLDEST_PYTHON <= sys.version_info[:2] <= NEWEST_PYTHON:
+        _say(f"error: Python 3.10 to 3.14 is needed, this is {platform.python_version()}")
         sys.exit(EXIT_RESOURCES)
     try:
         python = str(Environment(ROOT, install_profile).ensure(profile))

@@ -8,6 +8,7 @@ from configparser import ConfigParser
 from pathlib import Path
 
 from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
 from tests.support.paths import ROOT
@@ -21,6 +22,14 @@ def read_requirements(*extras: str) -> dict[str, Requirement]:
     for extra in extras:
         lines += setup["options.extras_require"][extra].strip().splitlines()
     return {canonicalize_name(found.name): found for found in map(Requirement, lines)}
+
+
+def read_pythons() -> list[str]:
+    """Return the versions that `python_requires` admits, such as 3.10, from the oldest on."""
+    setup = ConfigParser()
+    setup.read(ROOT / "setup.cfg")
+    admitted = SpecifierSet(setup["options"]["python_requires"])
+    return list(admitted.filter(f"3.{minor}" for minor in range(100)))
 
 
 def install_apart(folder: Path, *arguments: str) -> Path:

@@ -13,11 +13,13 @@ import pytest
 from lab.scripts.machines import open_machines
 
 from psyche_p2p.common.child import module_command
-from tests.support.extras import read_requirements
+from tests.support.extras import read_pythons, read_requirements
 from tests.support.model.chat_model import write_chat_model
 from tests.support.paths import ROOT
 
 _UV_PIP = (sys.executable, "-m", "uv", "--quiet", "pip")
+_PURE_SDISTS = ("prefetch-generator", "python-baseconv", "varint")
+"""Dependencies of hivemind that have no wheel, and nothing to compile."""
 _TRAINER = """
 import sys
 from datasets import Dataset
@@ -50,6 +52,13 @@ def test_requirements_resolve_beside_the_newest(package: str) -> None:
     # Pinned, or the resolver would go back to any old release that fits.
     (newest,) = resolve([package], "--no-deps")
     assert newest in resolve([newest, *map(str, read_requirements().values())])
+
+
+@pytest.mark.parametrize("python", read_pythons())
+def test_every_admitted_python_installs_without_a_compiler(python: str) -> None:
+    requirements = map(str, read_requirements().values())
+    sources = (f"--no-binary={name}" for name in _PURE_SDISTS)
+    assert resolve(requirements, f"--python-version={python}", "--only-binary=:all:", *sources)
 
 
 def read_floors() -> dict[str, str]:

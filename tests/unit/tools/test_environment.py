@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.extras import read_pythons
 from tests.support.paths import ROOT
 
 TOOLS = ROOT / "tools"
@@ -34,6 +35,11 @@ def test_the_program_of_every_launcher_is_there(name: str) -> None:
     assert Path(script).is_file()
     if words:
         assert importlib.util.find_spec(words[0]) is not None
+
+
+def test_launchers_accept_the_pythons_of_the_package() -> None:
+    pythons = [tuple(map(int, version.split("."))) for version in read_pythons()]
+    assert (pythons[0], pythons[-1]) == (_environment.OLDEST_PYTHON, _environment.NEWEST_PYTHON)
 
 
 def project(folder: Path) -> Path:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import configparser
 import os
+import re
 from importlib.metadata import distributions
 from itertools import product
 from pathlib import Path
@@ -13,7 +14,7 @@ from packaging.requirements import Requirement
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
-from tests.support.extras import read_requirements
+from tests.support.extras import read_pythons, read_requirements
 from tests.support.paths import ROOT
 
 
@@ -33,6 +34,14 @@ def test_every_data_file_of_the_package_is_shipped() -> None:
         if not name.endswith(".py") and not folder.endswith("__pycache__")
     }
     assert found == shipped
+
+
+def test_classifiers_launchers_and_documents_name_the_pythons_that_are_admitted() -> None:
+    pythons = read_pythons()
+    assert re.findall(r"Python :: (3\.\d+)", (ROOT / "setup.cfg").read_text()) == pythons
+    for name in ("README.md", "docs/install.md", "tools/_environment.py"):
+        stated = re.findall(r"Python\s(3\.\d+)\sto\s(3\.\d+)", (ROOT / name).read_text())
+        assert set(stated) == {(pythons[0], pythons[-1])}, name
 
 
 VULNERABLE = [
@@ -60,7 +69,7 @@ def read_lock() -> list[Requirement]:
 @pytest.mark.slow
 def test_installed_pins_support_every_python_that_they_are_locked_for() -> None:
     installed = {canonicalize_name(found.name): found for found in distributions()}
-    for pin, python in product(read_lock(), ("3.10", "3.11", "3.12", "3.13", "3.14")):
+    for pin, python in product(read_lock(), read_pythons()):
         found = installed.get(canonicalize_name(pin.name))
         release = f"{python}.2"  # Debian 12 has 3.11.2
         applies = pin.marker is None or pin.marker.evaluate({"python_full_version": release})
