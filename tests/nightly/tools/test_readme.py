@@ -1,4 +1,8 @@
-"""The README's commands, run word for word on machines that have only the wheel."""
+"""The README's commands, run word for word on machines that have only the wheel.
+
+The wheel borrows its dependencies from this environment. With PSYCHE_TEST_TORCH=VERSION it gets
+that torch and the newest of all others instead, as a user would: PyPI's torch downloads gigabytes.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +16,7 @@ import subprocess
 import sys
 import sysconfig
 import venv
+from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
 from itertools import chain, product, repeat
@@ -45,7 +50,7 @@ _OPENINGS = ("", "Hello! ", "Hi. ", "One question: ", "Please help. ", "Hey! ", 
 
 
 @pytest.fixture(scope="module")
-def programs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def programs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Where the commands of the release's wheel are, which is built from its sdist."""
     folder = tmp_path_factory.mktemp("wheel")
     packages = install_apart(folder / "builders", "build", "twine")
@@ -58,7 +63,11 @@ def programs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     run([sys.executable, "-m", "build", "--outdir", folder / "dist"])
     wheel, sdist = sorted((folder / "dist").iterdir())
     run([sys.executable, "-m", "twine", "check", "--strict", wheel, sdist])
-    return install(folder, f"pip install {wheel}")
+    if torch_version := os.environ.get("PSYCHE_TEST_TORCH"):
+        yield install_with_torch(folder, wheel, torch_version)
+    else:
+        yield install(folder, f"pip install {wheel}")
+    shutil.rmtree(folder)
 
 
 def copy_source(folder: Path) -> Path:
@@ -80,6 +89,15 @@ def install(folder: Path, command: str) -> Path:
     # our own environment has this tree, which must not count as installed
     arguments = [*command.split()[1:], "--no-deps", "--ignore-installed"]
     subprocess.run([*pip, *arguments], cwd=folder / "source", check=True)
+    return python.parent
+
+
+def install_with_torch(folder: Path, wheel: Path, version: str) -> Path:
+    """Install the wheel into a new environment that borrows nothing and ignores the lock."""
+    venv.create(folder / "env")
+    python = folder / "env" / "bin" / "python"
+    uv = [sys.executable, "-m", "uv", "pip", "install", "--no-cache", f"--python={python}"]
+    subprocess.run([*uv, str(wheel), f"torch=={version}"], check=True)
     return python.parent
 
 
