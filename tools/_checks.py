@@ -18,10 +18,8 @@ STATIC_CHECKS = {
     "format": ["ruff", "format", "--check", "--quiet"],
     "lint": ["ruff", "check", "--quiet"],
     "imports": ["lint-imports"],
+    "types": ["mypy", "--no-error-summary"],
 }
-_TYPES = ["mypy", "--no-error-summary"]
-_MACOS_TYPES = [*_TYPES, "--platform=darwin", "--cache-dir=.mypy_cache/darwin"]
-"""In place of `_TYPES` in CI, whose tests run what is specific to Linux: both would cost twice."""
 _MOST_WORKERS = 4
 
 
@@ -43,13 +41,13 @@ class Tier:
 
 
 UNIT = Tier(
-    STATIC_CHECKS | {"types": _TYPES},
+    STATIC_CHECKS,
     ("tests/unit", "tests/scenarios"),
     samples="fast",
     markers="not slow",
 )
 INTEGRATION = Tier(
-    STATIC_CHECKS | {"unused": ["vulture"], "types on macOS": _MACOS_TYPES},
+    STATIC_CHECKS | {"unused": ["vulture"]},
     (*UNIT.parallel, "tests/integration"),
     alone=("tests/networks",),
     workers_per_core=2,
