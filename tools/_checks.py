@@ -38,6 +38,8 @@ class Tier:
     """A pytest expression that selects among the parallel tests."""
     workers_per_core: int = 1
     """Unit tests compute, whereas tests of processes and sockets spend much time waiting."""
+    spared_cores: int = 0
+    """The cores that are left to the static checks."""
 
 
 UNIT = Tier(
@@ -45,6 +47,8 @@ UNIT = Tier(
     ("tests/unit", "tests/scenarios"),
     samples="fast",
     markers="not slow",
+    # Every worker imports and collects all tests, which takes a seventh of these tests' own time.
+    spared_cores=1,
 )
 INTEGRATION = Tier(
     STATIC_CHECKS | {"unused": ["vulture"]},
@@ -60,13 +64,12 @@ def main() -> int:
     tier = options.tier or (replace(INTEGRATION, checks=UNIT.checks) if arguments else UNIT)
     # chosen tests run after the checks, which keeps the terminal free for options such as --pdb
     parallel, alone = ((), tier.parallel + tier.alone) if arguments else (tier.parallel, tier.alone)
-    workers = min(tier.workers_per_core * (os.cpu_count() or 1), _MOST_WORKERS)
-    # whole files, in the order of collection: fixtures of a module are made once
-    spread = [f"-n{workers}", "--dist=loadfile", "--no-loadscope-reorder", "--durations=10"]
     with ThreadPoolExecutor(1) as beside:  # a first type check takes most of a minute, on one core
         checks = [beside.submit(_static_check, *check) for check in tier.checks.items()]
         try:
-            is_tested = _tests(tier, parallel, ["-m", tier.markers, *spread])
+            is_tested = _tests(
+                tier, parallel, ["-m", tier.markers, "--durations=10", *_spread(tier)]
+            )
             wait(checks)
             is_tested &= _tests(tier, alone, arguments or ["--durations=10"])
         except KeyboardInterrupt:
@@ -91,6 +94,16 @@ def _parse_arguments() -> tuple[argparse.Namespace, list[str]]:
     ):
         tiers.add_argument(option, dest="tier", action="store_const", const=tier, help=meaning)
     return parser.parse_known_args()
+
+
+def _spread(tier: Tier) -> list[str]:
+    """Return the options that spread the tests over workers; none if pytest itself is enough."""
+    cores = (os.cpu_count() or 1) - tier.spared_cores
+    workers = min(tier.workers_per_core * cores, _MOST_WORKERS)
+    if workers <= 1:
+        return []
+    # whole files, in the order of collection: fixtures of a module are made once
+    return [f"-n{workers}", "--dist=loadfile", "--no-loadscope-reorder"]
 
 
 def _static_check(name: str, command: list[str]) -> str | None:

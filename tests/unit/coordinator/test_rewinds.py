@@ -142,6 +142,7 @@ def test_a_point_whose_roots_the_log_skipped_is_replaced() -> None:
     assert [point.round for point in note_points(later).rewind_points] == [0, POINT_ROUNDS + 1]
 
 
+@pytest.mark.slow
 def test_points_thin_out_with_age_and_keep_the_first_and_the_last_four() -> None:
     state = replace(_train()[1][0], open_rounds=())
     for count in map(RoundIndex, range(POINT_ROUNDS, 10_000, POINT_ROUNDS)):

@@ -54,6 +54,7 @@ def list_samples(batches: dict[str, range]) -> list[int]:
 
 
 @pytest.mark.parametrize("speeds", [(1000, 1000), (1000, 200), (1000, 58), (1000, 700, 300)])
+@pytest.mark.slow
 def test_each_round_is_one_batch_of_the_recipe(speeds: tuple[int, ...]) -> None:
     """At 58, other runs would give the slow trainer a sample on top of the batch."""
     rounds = finish(start(speeds))
@@ -62,6 +63,7 @@ def test_each_round_is_one_batch_of_the_recipe(speeds: tuple[int, ...]) -> None:
 
 
 @pytest.mark.parametrize("speeds", [(1000, 1000, 1000, 1000), (300, 300, 300, 3000)])
+@pytest.mark.slow
 def test_lost_machine_costs_two_steps_and_each_row_counts_once(speeds: tuple[int, ...]) -> None:
     world = start(speeds)
     world.run_until(Phase.TRAIN, rounds=3)

@@ -109,6 +109,7 @@ def read_whole(folder: Path) -> list[int]:
     return list(map(int, row))
 
 
+@pytest.mark.slow
 def test_chats_from_parquet_and_remote_files_give_the_same_tokens(tmp_path: Path) -> None:
     """Through fsspec, which reads `hf://` and the like the same way."""
     pyarrow = pytest.importorskip("pyarrow")

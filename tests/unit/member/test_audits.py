@@ -49,6 +49,7 @@ def list_finals(effects: list[Effect]) -> list[int]:
 
 
 @pytest.mark.parametrize(("me", "count"), [(JUDGE, 1), (FOUNDER, 0), (CHEAT, 0), (SMALL, 0)])
+@pytest.mark.slow
 def test_each_other_holder_of_the_tier_replays_an_accusation_once(me: PeerId, count: int) -> None:
     world = start(Phase.TRAIN)
     peer = Follower(world, CONFIG, me)

@@ -72,6 +72,7 @@ def test_third_divergence_in_a_row_stops_the_peer(
     assert stopped.value.exit_code is ExitCode.DIVERGED
 
 
+@pytest.mark.slow
 def test_recovery_ends_the_streak(equal_voters: RoundHistory) -> None:
     streak = DivergenceStreak(equal_voters)
     for loaded in (1, 12, 23):

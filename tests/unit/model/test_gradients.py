@@ -23,6 +23,7 @@ def measure_s(dtype: torch.dtype) -> float:
     return min(times)
 
 
+@pytest.mark.slow
 def test_cpu_uses_bf16_only_if_it_is_faster() -> None:
     """Emulated bf16 is twenty times slower, so the margin can be wide."""
     chosen, other = torch.float32, torch.bfloat16

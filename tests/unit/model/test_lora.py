@@ -36,6 +36,7 @@ def test_quantized_linear_has_small_error_and_exact_input_gradient(
 
 
 @pytest.mark.parametrize("precision", BasePrecision)
+@pytest.mark.slow
 def test_product_in_slices_is_that_of_the_whole_matrix(
     precision: BasePrecision, monkeypatch: pytest.MonkeyPatch
 ) -> None:

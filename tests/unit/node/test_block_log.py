@@ -70,6 +70,7 @@ def test_entry_torn_at_any_byte_is_dropped_and_can_be_rewritten(
     assert path.read_bytes() == whole
 
 
+@pytest.mark.slow
 def test_each_of_100_flipped_bits_leaves_the_blocks_before_it(tmp_path: Path) -> None:
     path = tmp_path / "log"
     with closing(filled(path)) as store:

@@ -33,6 +33,7 @@ from tests.unit.training.test_distillation import config_with, train, trainer_in
 events = test_telemetry.events
 
 
+@pytest.mark.slow
 def test_unknown_metric_of_the_trainer_reaches_every_sink(
     tmp_path: Path, events: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

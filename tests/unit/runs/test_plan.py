@@ -91,6 +91,7 @@ def test_only_a_planned_batch_may_grow(choices: dict[str, Any], growth: int) -> 
 
 
 @pytest.mark.parametrize("minutes", [10, 60, 6000])
+@pytest.mark.slow
 def test_minutes_pay_for_start_up_steps_and_evaluations_too(minutes: int) -> None:
     planner = make_planner(minutes=minutes)
     config = planner.plan_fine_tuning()
