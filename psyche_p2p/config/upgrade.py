@@ -48,7 +48,7 @@ class EarlierRun:
     @property
     def is_of_script(self) -> bool:
         """True if the model is a script's own, from which `run create` cannot start."""
-        return self._get("model", "architecture") == "custom"
+        return bool(self._get("model", "architecture") == "custom")
 
     def format_create_command(self, model: Path, presets: Collection[str]) -> str:
         """Return the command that creates a run like this one from `model`.
