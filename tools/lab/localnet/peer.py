@@ -250,20 +250,30 @@ def _read_lines(path: Path) -> list[str]:
         return []
 
 
-def end_all(peers: Sequence[Peer], grace_s: float = _GRACE_S) -> list[str]:
-    """Interrupt all peers, kill those left after `grace_s` or a Ctrl-C, and return the problems."""
-    leaving = [peer for peer in peers if peer.is_up]
-    for peer in leaving:
+def _interrupt_all(peers: Sequence[Peer], grace_s: float, good_codes: Sequence[int]) -> list[str]:
+    """Interrupt the peers that are up, wait up to `grace_s` for them, and name the bad exits."""
+    for peer in peers:
         peer.interrupt()
     deadline_s = time.monotonic() + grace_s
     problems = []
+    while any(peer.is_up for peer in peers) and time.monotonic() < deadline_s:
+        time.sleep(_POLL_S)
+        for peer in peers:
+            if peer.update() and peer.exit_code not in good_codes:
+                cause = f"exit code {peer.exit_code}: {peer.last_log_line()}"
+                problems.append(f"peer {peer.number} left with {cause}")
+    return problems
+
+
+def end_all(peers: Sequence[Peer], grace_s: float = _GRACE_S) -> list[str]:
+    """Interrupt all peers, twice if need be, kill those left, and return the problems."""
+    leaving = [peer for peer in peers if peer.is_up]
+    problems: list[str] = []
     try:
-        while any(peer.is_up for peer in leaving) and time.monotonic() < deadline_s:
-            time.sleep(_POLL_S)
-            for peer in leaving:
-                if peer.update() and peer.exit_code not in (0, _INTERRUPTED):
-                    code, last_line = peer.exit_code, peer.last_log_line()
-                    problems.append(f"peer {peer.number} left with exit code {code}: {last_line}")
+        problems += _interrupt_all(leaving, grace_s, (0, _INTERRUPTED))
+        # The second Ctrl-C skips the evaluation of an early stop, and that peer exits with 0. One
+        # that it cuts short in anything else has failed to leave in time.
+        problems += _interrupt_all(leaving, grace_s, (0,))
     finally:
         for peer in leaving:
             if peer.is_up:
