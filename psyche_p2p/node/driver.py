@@ -382,10 +382,10 @@ class Driver:
         result = await self._model.save_result(freezes=True)
         if result is None:
             return None
-        # The evaluation gets the device to itself, and no round is decided or missed meanwhile.
-        await self._tree.end()
         # A second Ctrl-C cancels this task. The peer is ending anyway, so it keeps its result.
         with suppress(asyncio.CancelledError):
+            # The evaluation gets the device to itself, and no round is decided or missed meanwhile.
+            await self._tree.end()
             await self._model.evaluate_stopped(result)
         return result
 
