@@ -12,6 +12,8 @@ import click
 from psyche_p2p.cli.run.control import directory_argument, find_target, owners_options, print_order
 from psyche_p2p.cli.run.report import describe_amendment
 from psyche_p2p.config.schema import MAX_INTEGER
+from psyche_p2p.node.reporting import run_event
+from psyche_p2p.observe.units import find_units
 
 _POSITIVE = click.FloatRange(0, MAX_INTEGER, min_open=True)
 _CHANGES = ("tokens", "passes", "minutes", "learning_rate", "epoch")
@@ -64,9 +66,11 @@ def amend(**args: Any) -> None:
         print_order(target.pause() if args["pauses"] else target.resume(), args)
         return
     _check_options(args)
-    signed = find_target(args).amend(**{name: args[name] for name in _CHANGES}).envelope
+    decided = find_target(args).amend(**{name: args[name] for name in _CHANGES})
+    signed = decided.envelope
     values = asdict(signed.message.amendment) | {"run_id": signed.run_id.hex()}
-    text = f"in the log: {describe_amendment(values)}"
+    units = find_units(run_event(decided.config))
+    text = f"in the log: {describe_amendment(values, units)}"
     click.echo(json.dumps(values) if args["as_json"] else text)
 
 

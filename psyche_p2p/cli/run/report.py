@@ -13,6 +13,7 @@ from psyche_p2p.common.ids import PeerId, short_id
 from psyche_p2p.common.text import make_printable
 from psyche_p2p.observe.run_history import Curve, Point, RunHistory
 from psyche_p2p.observe.summary import describe_figures, describe_setup
+from psyche_p2p.observe.units import Units
 
 
 def run_sheets(report: Mapping[str, Any]) -> list[Sheet]:
@@ -42,7 +43,8 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
             ("height", f"{report['height']}, every certificate checked"),
             ("param root", f"{report['param_root']} after {report['param_round']} rounds"),
         ]
-    facts += [("amended", describe_amendment(entry)) for entry in report.get("amendments", ())]
+    for amendment in report.get("amendments", ()):
+        facts.append(("amended", describe_amendment(amendment, seen.units)))
     if report.get("paid_until_epoch"):
         facts.append(("paid", f"up to epoch {report['paid_until_epoch']}, says the owner"))
     facts += _describe_rewinds(report)
@@ -72,13 +74,13 @@ def _describe_rewinds(report: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
         yield "rewind points", ", ".join(map(str, points))
 
 
-def describe_amendment(amendment: Mapping[str, Any]) -> str:
+def describe_amendment(amendment: Mapping[str, Any], units: Units) -> str:
     """Say what an amendment changes, and from when."""
-    forms = {
-        "total_tokens": "a budget of {:,} tokens",
-        "learning_rate": "a peak learning rate of {:g}",
-    }
-    changes = (form.format(amendment[key]) for key, form in forms.items() if amendment[key])
+    changes = []
+    if tokens := amendment["total_tokens"]:
+        changes.append(f"a budget of {units.show_work(tokens)}")
+    if rate := amendment["learning_rate"]:
+        changes.append(f"a peak learning rate of {rate:g}")
     epoch = "the next epoch" if amendment["epoch"] is None else f"epoch {amendment['epoch']}"
     return f"{', '.join(changes)}, from {epoch}"
 

@@ -44,6 +44,7 @@ class DecidedOrder:
     state: State
     """The state at the head of the log."""
     envelope: Envelope
+    config: RunConfig
 
 
 def require_owner(config: RunConfig, key: Identity) -> None:
@@ -147,7 +148,7 @@ async def _submit(
             # `look` calls `note_if_done` with each new state, which may set `done_at`.
             state = await client.look(note_if_done)
             if done_at is not None and state is not None:
-                return DecidedOrder(done_at, state, sealed)
+                return DecidedOrder(done_at, state, sealed, client.config)
             if clock() >= give_up_at:
                 raise Unavailable(
                     f"the log does not hold the order after {wait_s:.0f} s",

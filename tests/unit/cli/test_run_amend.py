@@ -12,6 +12,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from psyche_p2p.api.run import Run
+from psyche_p2p.cli.run.report import describe_amendment
 from psyche_p2p.common.errors import ConfigError, ExitCode
 from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import with_changes
@@ -19,6 +20,7 @@ from psyche_p2p.coordinator import State
 from psyche_p2p.node.blocks.orders import sign_order
 from psyche_p2p.node.blocks.stopped_run import read_local_state
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.observe.units import Units
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.messages import Amendment, OwnerOrder
 from tests.support.cli import shell
@@ -50,7 +52,7 @@ def logged(
             make(with_changes(CONFIG, {"data.truncated": is_truncated}), state),
         )
         amendments.append(signed.message.amendment)
-        return Mock(envelope=signed)
+        return Mock(envelope=signed, config=CONFIG)
 
     monkeypatch.setattr(Run, "submit", submit)
     with home.locked():
@@ -152,3 +154,9 @@ def test_finished_run_points_to_run_continue(
     assert command in capsys.readouterr().err
     with pytest.raises(ConfigError, match=command):
         finished.start_edited("run", total_tokens=9 * ROUND)
+
+
+def test_amended_budget_is_in_the_unit_of_the_run() -> None:
+    amendment = {"total_tokens": 640, "learning_rate": None, "epoch": 2}
+    text = describe_amendment(amendment, Units("reward", "prompts", 64))
+    assert text == "a budget of 10 prompts, from epoch 2"
