@@ -133,7 +133,7 @@ def start(directory: Path | None, **args: Any) -> int:
       9    training data mismatch
       10   memory, device, port or clock problem; home or identity in use
       12   the loss diverged, or the weights differed from the run's three times in a row
-      130  second Ctrl-C
+      130  second Ctrl-C, unless it only skips an evaluation
     """
     if directory is not None and args["run_file"] is not None:
         raise click.UsageError("give either RUN or --run-file")
