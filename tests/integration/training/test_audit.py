@@ -62,9 +62,18 @@ def test_student_is_reexecuted_with_its_teacher_targets(tmp_path: Path, name: st
 
 @each_optimizer
 def test_moe_whose_routing_flips_under_bf16(tmp_path: Path, name: str) -> None:
-    """With some seeds, a route flips in the auditor's own replay of the cheat, and it abstains."""
-    config = make_config(name, model=MOE, run={"seed": 2})
-    check(AuditedRun(tmp_path, config, (BF16, FP32)), (BF16, FP32))
+    """Where a route flips in the auditor's own replay of a cheat, it abstains.
+
+    In which rounds that happens depends on the CPU's rounding, so the cheat is tried in each.
+    """
+    run = AuditedRun(tmp_path, make_config(name, model=MOE), (BF16, FP32))
+    cheats = []
+    for _ in range(6):
+        run.play()
+        assert "fail" not in (run.audit(0).outcome, run.audit(1).outcome)
+        cheats.append(run.audit(1, run.train_on_other_samples(1, SAMPLES)).outcome)
+    assert "pass" not in cheats
+    assert "fail" in cheats
 
 
 def test_auditor_abstains_on_moe_work_that_flipped_routes_may_explain(tmp_path: Path) -> None:
