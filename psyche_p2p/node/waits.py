@@ -133,6 +133,8 @@ class WaitWatch:
             return Waiting(
                 "admission", "the voters have not taken this machine's request to join", ()
             )
+        if member.lacks_weights and state.closed_count == 0:
+            return Waiting("own work", "this machine is preparing the initial weights", ())
         if member.lacks_weights:
             return Waiting("catching up", "this machine's weights are behind the run's", ())
         exclusion = self._explain_exclusion(state, member.peer) if is_moving else None

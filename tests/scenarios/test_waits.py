@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import ROUND_TOKENS, start_run
+from lab.virtual.scenes import ROUND_TOKENS, start_run, tiny_run
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
@@ -56,6 +56,13 @@ def test_trainer_that_cannot_apply_the_rounds_says_so(world: World) -> None:
     world.until_round(1)
     friend.device.weights_s = 100
     assert until_told(world, friend).reason == "catching up"
+
+
+def test_founder_is_not_behind_a_run_that_has_no_round_yet(world: World) -> None:
+    founder = world.add()
+    founder.device.weights_s = 100
+    world.start_run(tiny_run())
+    assert "initial weights" in until_told(world, founder).cause
 
 
 def test_long_rounds_are_no_wait_once_their_length_is_known(world: World) -> None:
