@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from statistics import pstdev
 
 import pytest
 import torch
@@ -106,7 +107,10 @@ def test_momentum_does_not_move_an_expert_without_tokens() -> None:
 def test_experts_are_balanced_through_the_codec(
     tmp_path: Path, optimizer: str, peak_rate: float, rounds: int, steps: int
 ) -> None:
-    """Without the balancing term, the loads end at about 0 and above 3."""
+    """The loads' deviation ends at 0.2 to 0.5, and at 1 to 1.5 without the balancing term.
+
+    The text is this Python's library, and the least and the largest load vary too much with it.
+    """
     experts = {"num_experts": 8, "experts_per_token": 2, "intermediate_size": 16, "max_tier": 0}
     trainer = open_trainer(tmp_path, make_config(optimizer, experts | {"init_std": 0.02}))
     trainer.gradients.micro_batch = 8
@@ -117,8 +121,7 @@ def test_experts_are_balanced_through_the_codec(
     state = trainer._state
     state.working.load(state.masters)
     state.model(torch.from_numpy(state.samples.train_samples(BatchInterval(5000, 5128)))[:, :-1])
-    least, *_, most = measure_loads(state.model)
-    assert 0.25 < least <= most < 2
+    assert pstdev(measure_loads(state.model)) < 0.7
 
 
 def test_slice_is_initialized_as_a_prefix_of_the_full_model() -> None:
