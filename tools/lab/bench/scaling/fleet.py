@@ -41,18 +41,21 @@ MIN_ACCEPTED = 0.9
 _FEWEST_SURVIVORS = 2
 _REMEDY = "run it with --keep, and read the peers' logs"
 _PATIENCE_S = 300
-"""The timeout of a warm-up, a round and a stall: all peers share this machine's cores."""
+"""The timeout of a warm-up and of a round: all peers share this machine's cores."""
+_STALL_S = 3 * _PATIENCE_S
+"""Between two rounds, an epoch can end and the next one wait for a peer that was killed."""
 _CHANGES = (
     "members.open=false",  # as a user's run is; a local network is open
     f"rounds.warmup_s={_PATIENCE_S}",
     f"rounds.max_round_train_s={_PATIENCE_S}",
+    "rounds.epoch_s=3600",  # the default; nano's ten minutes would be a dozen of these rounds
     # Keep the rounds as they are. The run would enlarge them, since its trainers mostly wait.
     "optimizer.local_steps=1",
     "optimizer.max_local_steps=1",
     "rounds.equal_batches=true",
 )
 _CROWD = 16
-_CROWDED = ("committee.witness_nodes=8", "network.anti_entropy_s=4")
+_CROWDED = ("committee.witness_nodes=8", "members.min_members=8", "network.anti_entropy_s=4")
 """Fewer votes and comparisons, where more than `_CROWD` peers share this machine's cores."""
 _100M_CHANGES = (
     "members.min_members=1",  # the preset waits for four
@@ -102,14 +105,18 @@ class _Killer(Supervisor):
                 peer.is_stranded = True  # and does not wait for this one
 
 
+def list_changes(scene: Scene) -> tuple[str, ...]:
+    """Return the settings in which a scene's run differs from its built-in one."""
+    crowded = _CROWDED if scene.peers > _CROWD else ()
+    return (*_CHANGES, *crowded, f"rounds.global_batch_size={scene.peers}", *scene.changes)
+
+
 def train(scene: Scene, seed: int, folder: Path) -> tuple[list[Peer], Outcome]:
     """Train a scene to the end of its budget, with the shipped trainers."""
     base = load_run_config(Path(scene.config))
     data_dir = prepare_speeches(base.model.vocab_size, folder) if base.data.files else None
-    plan = Plan((0,) * scene.peers, seed=seed, give_up_after_s=_PATIENCE_S, data_dir=data_dir)
-    crowded = _CROWDED if scene.peers > _CROWD else ()
-    changes = (*_CHANGES, *crowded, f"rounds.global_batch_size={scene.peers}", *scene.changes)
-    config = make_run_config(base, plan, scene.rounds, changes)
+    plan = Plan((0,) * scene.peers, seed=seed, give_up_after_s=_STALL_S, data_dir=data_dir)
+    config = make_run_config(base, plan, scene.rounds, list_changes(scene))
     network = LocalNetwork(plan, config, folder, None)
     peers = network.assemble()
     return peers, _Killer(network, scene).run(config.run.total_tokens)
