@@ -18,9 +18,9 @@ _TRIES = 3
 """The most repetitions of a timing, of which the fastest counts."""
 _ENOUGH_S = 0.25
 """The total seconds after which a timing is not repeated, since scheduling noise is then small."""
-_FIRST_ENOUGH_S = 3.0
-"""On a CPU, a first pass that takes at least this many seconds is used as the timing: its one-time
-allocations are then a small part of it.
+_FIRST_ENOUGH_S = 20.0
+"""On a CPU, a first pass that takes at least this many seconds is used as the timing. Its one-time
+costs, which can take seconds on a busy machine even for a tiny model, are then a small part of it.
 """
 _SATURATED_S = 0.02
 """A pass of fewer seconds may be mostly launch overhead, so it is timed again with more samples."""

@@ -238,13 +238,14 @@ def test_benchmark_changes_no_update_and_no_generator(
 
 
 @pytest.mark.slow
-def test_speed_separates_gradients_from_optimizer_steps(
+def test_speed_separates_gradients_from_optimizer_steps_and_from_first_costs(
     trainer: Trainer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now_s = [0.0]
 
     def compute(model: Any, batch: Any, **named: Any) -> Any:
-        now_s[0] += 0.5 * len(batch)
+        first_s = 4.0 if now_s[0] == 0 else 0.0
+        now_s[0] += first_s + 0.5 * len(batch)
         return accumulate_gradients(model, batch, **named)
 
     def step(*_: object) -> None:
