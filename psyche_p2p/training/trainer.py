@@ -22,10 +22,12 @@ from psyche_p2p.common.errors import (
     Unavailable,
 )
 from psyche_p2p.common.ids import BlobHash, Tier
+from psyche_p2p.config import Quantization
 from psyche_p2p.data.manifest import encode_manifest
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.nn.moe import measure_loads
+from psyche_p2p.model.nn.quantized import choose_nf4_backend
 from psyche_p2p.optim.optimizer import split_samples
 from psyche_p2p.training.audits.precision import PrecisionTest
 from psyche_p2p.training.batches import RoundBatch, open_batch_maker
@@ -113,7 +115,14 @@ class Trainer(Replicator):
         )
 
     def warm_up(self) -> None:
-        """Compile now, by way of a benchmark, or the first round would be late."""
+        """Pay the first pass's one-time costs now, or the first round would be late.
+
+        A restarted peer remembers its speed, so it runs no benchmark that would pay them.
+        """
+        state = self._state
+        if state.config.model.lora.quantization is Quantization.NF4:
+            # This imports bitsandbytes, which takes seconds.
+            choose_nf4_backend(state.device, self.gradients.precision.dtype)
         if self.gradients.compiles:
             with suppress(PsycheError), self.use_device():  # a round will report it
                 self.measure()

@@ -79,6 +79,16 @@ def test_the_checkpoints_own_values_are_not_rounded_in_slices_either(
     require_same_work(stage, run, "cpu")
 
 
+def test_first_round_in_nf4_does_not_wait_for_bitsandbytes(stage: Stage) -> None:
+    run = make_run(stage, "llama", Quantization.NF4)
+    peer = Peer(stage, run, device="cpu")
+    quantized.choose_nf4_backend.cache_clear()
+    peer.trainer.warm_up()
+    chosen = quantized.choose_nf4_backend.cache_info().misses
+    peer.train(order_training(run[0], 0))
+    assert quantized.choose_nf4_backend.cache_info().misses == chosen == 1
+
+
 @pytest.mark.parametrize("quantization", Quantization)
 def test_dpo_and_its_reference_pass_offload(stage: Stage, quantization: Quantization) -> None:
     config, options = SCENES["dpo"].make_run(stage)
