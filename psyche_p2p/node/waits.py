@@ -138,7 +138,10 @@ class WaitWatch:
         if member.lacks_weights:
             return Waiting("catching up", "this machine's weights are behind the run's", ())
         exclusion = self._explain_exclusion(state, member.peer) if is_moving else None
-        return exclusion or _explain_standstill(state, member.mempool.statements())
+        waiting = exclusion or _explain_standstill(state, member.mempool.statements())
+        if waiting.reason == "updates" and waiting.peers == (member.peer,):
+            return Waiting("own work", "this machine has not finished its share of the round", ())
+        return waiting
 
     def _explain_exclusion(self, state: State, me: PeerId) -> Waiting | None:
         """Say why rounds close without a trainer that has the weights; None if it has work now."""

@@ -30,6 +30,14 @@ def test_round_names_the_trainers_that_it_waits_for_once(world: World) -> None:
     assert founder.seen(events.Waiting) == [waiting]
 
 
+def test_trainer_that_holds_the_round_up_does_not_name_itself_as_another_peer(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    world.until_round(1)
+    founder.device.tokens_per_s = 0.1
+    waiting = until_told(world, founder)
+    assert (waiting.reason, waiting.peers) == ("own work", ())
+
+
 def test_peers_outside_the_run_each_name_their_own_step(world: World) -> None:
     (founder,) = start_run(world, [0])
     loading = world.add()
