@@ -15,14 +15,23 @@ import pytest
 from lab.gpu.plug import plug_in
 
 _HANGS_AFTER_S = 300
+_YEARS = range(1980, 2020)
 
 
 def main(kind: str, *names: str) -> int:
     meter = plug_in(kind)
+    from lab.text import read_speeches
+
+    from psyche_p2p.data import samples
+    from psyche_p2p.data.manifest import make_manifest
     from psyche_p2p.model.nn import precision
     from tests.support.training.gpu.checks import BUGS, CHECKS
     from tests.support.training.gpu.scenes import SCENES, Stage
 
+    # The built-in text differs between Pythons, and with it the tokens that lie between two
+    # experts, where rounding decides whether the precision self-test keeps bf16.
+    text = read_speeches(_YEARS)
+    corpus = make_manifest("bytes", [("speeches", text)]), text
     plays, failures = {name: scene.play for name, scene in SCENES.items()} | CHECKS, {}
     for name in names or [name for name in plays if kind == "cuda" or name not in BUGS]:
         faulthandler.dump_traceback_later(_HANGS_AFTER_S, exit=True)
@@ -30,6 +39,7 @@ def main(kind: str, *names: str) -> int:
         with (
             TemporaryDirectory() as folder,
             patch.object(precision, "FLOAT32_PARAMETERS", 0),  # tiny models compute like real ones
+            patch.object(samples, "load_stdlib", lambda: corpus),
             patch.multiple(meter, capacity_bytes=meter.capacity_bytes, spoiled=range(0)),
         ):
             try:

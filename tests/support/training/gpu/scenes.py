@@ -109,10 +109,8 @@ class Scene:
     make_run: Callable[[Stage], Run]
     third: Options | None = None
     """The setup of a second GPU peer, if there is one."""
-    has_experts: bool = False
-    """Rounding may send a token to another expert, depending on the text and the CPU. An audit may
-    then abstain, and the precision self-test may give up bf16.
-    """
+    outcomes: tuple[str, ...] = ("pass",)
+    """The results that an audit may have."""
 
     def play(self, stage: Stage) -> None:
         run = self.make_run(stage)
@@ -122,25 +120,19 @@ class Scene:
         initial = gpu.snapshot()
         first, last = (_play_round(peers, index) for index in (0, 1))
         own = partial(gpu.train, order_training(run[0], 2))
-        outcomes = ("pass", "abstain") if self.has_experts else ("pass",)
         for update in last.accepted:
             work = Work(EpochIndex(0), last, update, initial, (first,))
             results = [cpu.audit(work), gpu.audit(work, own)]
             if update.trainer == peers[-1].state.peer and _has_tier_teacher(peers[-1]):
                 results += [each.audit(replace(work, is_targets=True)) for each in (cpu, gpu)]
-            assert all(result.outcome in outcomes for result in results), results
+            assert all(result.outcome in self.outcomes for result in results), results
         _use_weights(stage, gpu, cpu)
         for peer in (gpu, cpu):
             peer.ask(messages.Load(initial, rounds=3))  # a rewind
         _play_round([gpu, cpu], 3)
         for peer in (each for each in peers if each is not cpu):
-            assert peer.state.device.type == stage.kind
-            if self.has_experts and peer.trainer.gradients.precision is Precision.FLOAT32:
-                (warning,) = peer.warnings
-                assert "bf16 gradient is at distance" in warning, warning
-            else:
-                found = peer.trainer.gradients.precision, peer.warnings
-                assert found == (Precision.BFLOAT16, []), found
+            found = peer.state.device.type, peer.trainer.gradients.precision, peer.warnings
+            assert found == (stage.kind, Precision.BFLOAT16, []), found
 
 
 def _has_tier_teacher(peer: Peer) -> bool:
@@ -233,6 +225,7 @@ def taught(**on_policy: Any) -> Callable[[Stage], Run]:
 
 DISTILLATION = {"enabled": True, "start_round": 0, "warmup_rounds": 0, "top_k": 9}
 _EXPERTS = {"num_experts": 4, "experts_per_token": 2}
+_ROUTED = ("pass", "abstain")
 _PAIRS = list(chat_model.make_pairs(60, "Who jumps", "The fox.", "Not the dog."))
 SCENES = {
     "adamw": Scene(built_in("adamw")),
@@ -240,7 +233,7 @@ SCENES = {
     "32-local-steps": Scene(built_in("muloco", 32)),
     "tiers": Scene(built_in("muloco"), third={"tier": 1}),
     "helper": Scene(built_in("adamw"), third={"helper": Helper(Tier(1), 50)}),
-    "moe": Scene(built_in("adamw", model=_EXPERTS), has_experts=True),
+    "moe": Scene(built_in("adamw", model=_EXPERTS), outcomes=_ROUTED),
     "distillation": Scene(built_in("adamw", distillation=DISTILLATION), third={"tier": 1}),
     "named-teacher": Scene(taught(), third={}),
     "on-policy": Scene(
@@ -252,8 +245,8 @@ SCENES = {
     "lora": Scene(pretrained("llama", "none")),
     "lora-nf4": Scene(pretrained("llama", "nf4")),
     "lora-muloco": Scene(pretrained("qwen3", "none", "muloco")),
-    "lora-qwen3_moe": Scene(pretrained("qwen3_moe", "nf4"), has_experts=True),
-    "lora-gemma4": Scene(pretrained("gemma4_text", "none"), has_experts=True),
+    "lora-qwen3_moe": Scene(pretrained("qwen3_moe", "nf4"), outcomes=_ROUTED),
+    "lora-gemma4": Scene(pretrained("gemma4_text", "none"), outcomes=_ROUTED),
     "llama": Scene(pretrained("llama", optimizer="muloco")),
     **{name: Scene(pretrained(name)) for name in ("gemma3_text", "gpt2", "qwen3_5_text")},
 }
