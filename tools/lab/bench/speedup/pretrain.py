@@ -38,13 +38,14 @@ METHODS: dict[str, Callable[[Entry], Result]] = {
 RIVALS = tuple(name for name in METHODS if name != OURS)
 MIN_TIER_SHARE = 0.8
 
-# Recipes were tuned coarsely, on seed 100. The lone machine had eight tries. At 4:4:4:1 DiLoCo had
-# eleven, DDP four and psyche-p2p three. The rivals' recipes at 16:4:1 were not searched.
+# Recipes were tuned coarsely, on seed 100. The lone machine had ten tries, and four equal peers
+# four. At 4:4:4:1 DiLoCo had eleven, DDP four and psyche-p2p five. The rivals' recipes at 16:4:1
+# were not searched.
 ALONE = {1.0: Recipe(0.012, 4), 1.4: Recipe(0.012, 4), 2.5: Recipe(0.01, 8), 3.8: Recipe(0.01, 8)}
 """By the run's length, in `SECONDS`. The bounds are among these, so they need no interpolation."""
 PEERS = {
     (1, 1): (Recipe(0.013, 4), 1.4),
-    (1, 1, 1, 1): (Recipe(0.015, 8), 2.5),
+    (1, 1, 1, 1): (Recipe(0.013, 4), 2.5),
     (1,) * 8: (Recipe(0.015, 8), 3.8),
     (4, 1, 1, 1, 1): (Recipe(0.013, 4), 1.3),
 }
