@@ -15,7 +15,7 @@ from typing import Any
 from psyche_p2p.common.files import find_folder
 from psyche_p2p.common.version import PROTOCOL_VERSION
 
-_RELEASES = {9: "0.1"}
+_RELEASES = {9: "0.1", 10: "0.2"}
 """The release that spoke each earlier protocol version."""
 
 # The layout of their run directories, which stays what it was if today's changes.

@@ -257,3 +257,11 @@ def test_advice_fits_the_kind_of_run(
         Path(name).mkdir()
     with pytest.raises(VersionError, match=advice):
         load_run_config(Path("run.toml"))
+
+
+@pytest.mark.parametrize(("version", "release"), [(8, "before 0.1"), (9, "0.1"), (10, "0.2")])
+def test_a_run_is_named_by_its_release(version: int, release: str, tmp_path: Path) -> None:
+    path = tmp_path / "run.toml"
+    path.write_text(f"[run]\nprotocol_version = {version}\n")
+    with pytest.raises(VersionError, match=rf"psyche-p2p {release} \(protocol version {version},"):
+        load_run_config(path)
