@@ -30,7 +30,7 @@ from psyche_p2p.net.tasks import end_tasks
 from psyche_p2p.net.transport.auth import MemberTrust
 from psyche_p2p.node.blocks.stopped_run import resolve_run_file
 from psyche_p2p.node.cached_base import link_cached_base
-from psyche_p2p.node.consent import Prompt, count_pending_bytes, list_terms, obtain_consent
+from psyche_p2p.node.consent import Prompt, count_pending_bytes, obtain_consent
 from psyche_p2p.node.following import Following, read_following, write_following
 from psyche_p2p.node.founding import (
     BEGIN_ANEW,
@@ -69,6 +69,7 @@ from psyche_p2p.node.succession.search import (
     recall_successor,
     release_unasked_runs,
 )
+from psyche_p2p.node.terms import Consent
 from psyche_p2p.wire.messages import Ticket
 
 _KEPT_ADDRESSES = 16
@@ -351,9 +352,9 @@ def _record_admission(local: LocalPeer, run: LocalRun, admission: Admission) -> 
         return
     following = read_following(local.home)
     if following is None or following.owner != config.run.owner:
-        terms = tuple(sorted(list_terms(options, run.model.footprint)))
+        consent = Consent.of(config, options, run.model.footprint)
         limits = options.limits or Limits()
-        following = Following(config.run.owner, limits, terms, ticket=None, addresses=())
+        following = Following(config.run.owner, limits, consent, ticket=None, addresses=())
     if ticket is not None and ticket.signed.invitation.run_id == ANY_RUN:
         following = replace(following, ticket=ticket)
     if following.run != run_id(config).hex() and following.is_next(config):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -13,16 +13,15 @@ from psyche_p2p.common.errors import ConfigError, LocalError, StorageError
 from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.common.text import round_off, show_some
 from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.data.load import list_places
-from psyche_p2p.model.spec.schema import count_parameters
 from psyche_p2p.node.cached_base import CachedBase, find_cached_base
-from psyche_p2p.node.following import DOWNLOAD_BASE, DOWNLOAD_DATA, Following, read_following
+from psyche_p2p.node.following import Following, read_following
 from psyche_p2p.node.footprint import Footprint, compute_footprint
-from psyche_p2p.node.founding import Lineage, is_announced, locate_owner_key
+from psyche_p2p.node.founding import is_announced, locate_owner_key
 from psyche_p2p.node.options import Limits, PeerOptions
 from psyche_p2p.node.reporting import name_model
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.storage.records import read_record, write_record
+from psyche_p2p.node.terms import Consent, name_cache_term
 
 Prompt: TypeAlias = Callable[[str], Coroutine[Any, Any, str]]
 """Asks the operator a question, and returns the line that was typed."""
@@ -30,48 +29,6 @@ _SHOWN_PATTERNS = 4
 _SHOWN_EXCESS = 8
 _STAT_BLOCK_BYTES = 512  # the unit of `st_blocks`, whatever the file system's block size
 _log = get_logger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class Consent:
-    """What a run takes on this machine. Once accepted, it also bounds the owner's successors."""
-
-    run: str
-    lineage: Lineage
-    terms: frozenset[str]
-    """What was permitted, such as contacting a host; see `list_terms`. Options can change it."""
-    file_uses: frozenset[str]
-    """The local files that are read, by hash, and what is served to whom."""
-    sizes: dict[str, int]
-    """The model's number of parameters, and the bytes of memory, disk and downloads."""
-
-    @classmethod
-    def of(cls, config: RunConfig, options: PeerOptions, footprint: Footprint) -> Consent:
-        sizes = {
-            # a witness's footprint has no model, but it loads one to recheck a result
-            "parameters": count_parameters(config.model),
-            "memory": footprint.memory_bytes,
-            "disk": footprint.disk_bytes,
-            "download": footprint.download_bytes,
-        }
-        file_uses = frozenset(_list_file_uses(config, options, footprint))
-        terms = list_terms(options, footprint)
-        return cls(run_id(config).hex(), Lineage.of(config), terms, file_uses, sizes)
-
-    def list_excess(self, needed: Consent) -> list[str]:
-        """List what the consent `needed` permits beyond this one."""
-        larger = [name for name, size in needed.sizes.items() if size > self.sizes.get(name, 0)]
-        return [
-            *(f"more {name}" for name in larger),
-            *sorted(needed.terms - self.terms),
-            *sorted(needed.file_uses - self.file_uses),
-        ]
-
-    def union(self, other: Consent) -> Consent:
-        """Add what was accepted for the same run with other options."""
-        sizes = {name: max(size, other.sizes.get(name, 0)) for name, size in self.sizes.items()}
-        file_uses = self.file_uses | other.file_uses
-        return replace(self, terms=self.terms | other.terms, file_uses=file_uses, sizes=sizes)
 
 
 async def obtain_consent(
@@ -82,9 +39,9 @@ async def obtain_consent(
     The run's directory is created only then, and records the answer. The operator is asked again
     only if other options add a host, a download or a local directory to the footprint. A run file,
     or a run that this home's owner key has signed, is the operator's own choice, and needs no
-    confirmation unless it contacts a web server or reads the Hugging Face cache. A follower is not
-    asked about a run within its agreed limits. Any other peer is not asked about the owner's
-    successor of an accepted run, if the successor takes no more than that run did.
+    confirmation unless it contacts a web server or reads the Hugging Face cache. Nor is the
+    operator asked about a run that an earlier consent covers: the owner's successor of an accepted
+    run or, for a follower, any later run of that owner.
 
     Args:
         prompt: None if the peer has no terminal.
@@ -101,15 +58,15 @@ async def obtain_consent(
     accepted = _read_consent(folder)
     if accepted is not None and accepted.run != needed.run:
         accepted = None  # the directory's name has only a part of the id
-    earlier = _list_earlier_consents(home, config)
     summary = list(describe_footprint(config, options, footprint))
     following = read_following(home) if options.follows else None
+    earlier = _list_earlier_consents(home, config, following)
     is_signed_here = is_announced(config) and locate_owner_key(config, home, None) is not None
     is_own = options.run_file is not None or is_signed_here
     must_ask = (
         not is_own or options.follows or bool(footprint.hosts.public or footprint.cached_base)
     )
-    other_way = "raise --limits" if options.follows else "add --yes"
+    other_way = "raise --limits if only they are exceeded" if options.follows else "add --yes"
     # The first case that applies decides: an owner that is newly followed, this run's own consent,
     # a follower's limits, or the consent to a run that this one continues.
     if options.follows and (following is None or following.owner != config.run.owner):
@@ -118,14 +75,18 @@ async def obtain_consent(
     elif accepted is not None and needed.terms <= accepted.terms:
         must_ask = False
     elif following is not None and following.is_next(config):
-        if not (excess := following.list_excess(config, footprint, needed.terms, now_ms)):
+        excess = _list_least_excess(earlier, needed)
+        if following.is_out_of_hours(config, now_ms):
+            excess.append(f"more than {following.limits.hours:g} hours")
+        if not excess:
             # No consent is recorded: its absence marks a run as joined unasked, within the limits.
             home.run_folder(run_id(config))
             return footprint
-        summary.append(f"exceeds:  what you agreed to follow with: {', '.join(excess)}")
+        shown = show_some(excess, _SHOWN_EXCESS)
+        summary.append(f"limits:   {following.limits} (--limits)")
+        summary.append(f"exceeds:  what you agreed to follow with: {shown}")
     elif earlier and following is None:
-        # One consent must cover it all: two may not add up to a run that nobody has seen.
-        excess = min((consent.list_excess(needed) for consent in earlier), key=len)
+        excess = _list_least_excess(earlier, needed)
         must_ask = must_ask and bool(excess)
         summary.append(f"exceeds:  the run that it continues: {show_some(excess, _SHOWN_EXCESS)}")
         if not _is_named(config, options):
@@ -149,17 +110,11 @@ async def _look_in_cache(config: RunConfig, options: PeerOptions, home: Home) ->
     if options.is_witness or options.base or not config.model.lora.rank:
         return None
     following = read_following(home) if options.follows else None
-    agreed = [consent.terms for consent in _list_earlier_consents(home, config)]
-    if following is not None and following.owner == config.run.owner:
-        agreed = [frozenset(following.terms)]
-    term = _name_cache_term(config.model.pretrained.name.rstrip("/"))
-    if agreed and not any(term in terms for terms in agreed):
+    earlier = _list_earlier_consents(home, config, following)
+    term = name_cache_term(config.model.pretrained.name.rstrip("/"))
+    if earlier and not any(term in consent.terms for consent in earlier):
         return None
     return await find_cached_base(config.model, home.locate_run(run_id(config)).base)
-
-
-def _name_cache_term(model: str) -> str:
-    return f"read {model} in the Hugging Face cache"
 
 
 def _is_named(config: RunConfig, options: PeerOptions) -> bool:
@@ -172,12 +127,14 @@ def _is_named(config: RunConfig, options: PeerOptions) -> bool:
 
 
 def is_agreed(following: Following, config: RunConfig, options: PeerOptions, now_ms: int) -> bool:
-    """Return True if a follower would join a run unasked."""
+    """Return True if a follower would join a run of its owner unasked."""
     try:
         footprint = compute_footprint(config, options)
     except LocalError:
         return False
-    return not following.list_excess(config, footprint, list_terms(options, footprint), now_ms)
+    earlier = _list_earlier_consents(Home(options.home), config, following)
+    excess = _list_least_excess(earlier, Consent.of(config, options, footprint))
+    return not excess and not following.is_out_of_hours(config, now_ms)
 
 
 async def confirm(prompt: Prompt, question: str) -> bool:
@@ -263,41 +220,6 @@ async def _ask(
         )
 
 
-def list_terms(options: PeerOptions, footprint: Footprint) -> frozenset[str]:
-    """List what accepting the footprint permits. The run id fixes all sizes."""
-    terms = ["join", *(f"contact {host}" for host in footprint.hosts.public)]
-    if not options.is_witness:
-        terms.append("train")
-    if footprint.data_bytes:
-        terms.append(DOWNLOAD_DATA)
-    if footprint.base_bytes:
-        terms.append(DOWNLOAD_BASE)
-    if footprint.cached_base is not None:
-        terms.append(_name_cache_term(footprint.cached_base.name))
-    if footprint.local_patterns and options.data_dir is not None:
-        terms.append(f"read {str(options.data_dir.resolve())!r}")
-    return frozenset(terms)
-
-
-def _list_file_uses(config: RunConfig, options: PeerOptions, footprint: Footprint) -> Iterator[str]:
-    """Yield a run's uses of this machine's files, which a successor could change."""
-    if footprint.local_patterns:
-        for place in list_places(config.data):
-            for pattern in place.files:
-                yield f"read {pattern!r} with hash {place.manifest}"
-    if options.base and config.model.lora.rank:
-        for pin in config.model.lora.files + config.model.pretrained.files:
-            yield f"read {pin!r} in --base"
-    if options.reward is not None and config.objective.reward_hash:
-        yield f"run the reward with hash {config.objective.reward_hash}"
-    if footprint.serves_data:
-        yield "serve the data"
-    if footprint.serves_base:
-        yield "serve the base model"
-    if config.members.open:
-        yield "admit anyone"
-
-
 def _read_consent(folder: RunFolder) -> Consent | None:
     try:
         return read_record(Consent, folder.consent)
@@ -305,12 +227,21 @@ def _read_consent(folder: RunFolder) -> Consent | None:
         return None
 
 
-def _list_earlier_consents(home: Home, config: RunConfig) -> list[Consent]:
-    """List what was accepted for the runs that the owner has replaced by this one."""
-    if not (config.resume.run and is_announced(config)):
-        return []
+def _list_earlier_consents(
+    home: Home, config: RunConfig, following: Following | None
+) -> list[Consent]:
+    """List the consents that may cover a run: to the runs it replaces, and to follow its owner."""
     given = filter(None, map(_read_consent, home.list_runs()))
-    return [consent for consent in given if consent.lineage.is_replaced_by(config)]
+    earlier = [consent for consent in given if consent.lineage.is_replaced_by(config)]
+    if following is None or following.owner != config.run.owner:
+        return earlier
+    return [consent.with_limits(following.limits) for consent in (following.consent, *earlier)]
+
+
+def _list_least_excess(earlier: Sequence[Consent], needed: Consent) -> list[str]:
+    """List what a run needs beyond the earlier consent that comes closest to covering it."""
+    # One consent must cover it all: two may not add up to a run that nobody has seen.
+    return min((consent.list_excess(needed) for consent in earlier), key=len)
 
 
 def count_missing(size_bytes: int, directory: Path) -> int:

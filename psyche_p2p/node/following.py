@@ -8,18 +8,14 @@ from dataclasses import dataclass
 from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.errors import ResourceError
 from psyche_p2p.common.files import storage_error
-from psyche_p2p.common.text import show_bytes
 from psyche_p2p.config import RunConfig, run_id
-from psyche_p2p.node.footprint import Footprint
 from psyche_p2p.node.founding import get_number, is_announced
 from psyche_p2p.node.options import Limits
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.storage.records import read_record, write_record
+from psyche_p2p.node.terms import Consent
 from psyche_p2p.wire.messages import Ticket
 
-DOWNLOAD_DATA = "download data"
-DOWNLOAD_BASE = "download base model"
-"""Two terms of a consent that a follower need not have: its download limit replaces them."""
 _HOUR_MS = 3_600_000
 _POLL_S = 60.0
 
@@ -30,8 +26,8 @@ class Following:
 
     owner: str
     limits: Limits
-    terms: tuple[str, ...]
-    """The hosts, local directories and roles that were agreed to."""
+    consent: Consent
+    """The consent to the first run. With `limits` for its sizes, it bounds all later runs."""
     ticket: Ticket | None
     """The standing invitation, which admits this peer to all of the owner's runs."""
     addresses: tuple[str, ...]
@@ -63,22 +59,9 @@ class Following:
         """Return True if this is the run that was joined last, and it is over."""
         return self.is_finished and run_id(config).hex() == self.run
 
-    def list_excess(
-        self, config: RunConfig, footprint: Footprint, terms: frozenset[str], now_ms: int
-    ) -> list[str]:
-        """List what a run needs beyond the agreement."""
-        limits = self.limits
-        excess = sorted(terms.difference(self.terms, (DOWNLOAD_DATA, DOWNLOAD_BASE)))
-        for name, need, limit in (
-            ("memory", footprint.memory_bytes, limits.memory_bytes),
-            ("disk", footprint.disk_bytes, limits.disk_bytes),
-            ("download", footprint.download_bytes, limits.download_bytes),
-        ):
-            if need > limit:
-                excess.append(f"{show_bytes(need)} of {name} (limit {show_bytes(limit)})")
-        if run_id(config).hex() == self.run and not self.is_finished and now_ms >= self.until_ms:
-            excess.append(f"more than {limits.hours:g} hours")
-        return excess
+    def is_out_of_hours(self, config: RunConfig, now_ms: int) -> bool:
+        """Return True if this run was joined last, and is unfinished after the agreed hours."""
+        return run_id(config).hex() == self.run and not self.is_finished and now_ms >= self.until_ms
 
 
 class LimitReached(ResourceError):

@@ -58,7 +58,8 @@ def test_follower_trains_in_three_runs_and_refuses_a_fourth_beyond_its_limits(wo
     large = found_next(world, founder, "model.hidden_size=2048", "model.intermediate_size=4096")
     founder.device.start_s = 10**6  # it only has to describe the run
     world.until(lambda: follower.has_logged("this run is passed over"))
-    assert follower.has_logged("of memory (limit 1 GB)")
+    assert follower.has_logged("what you agreed to follow with: more memory")
+    assert follower.has_logged("memory=1,")
     assert not (follower.options.home / "runs" / large[:16]).exists()
     founder.device.start_s = 3
     runs.append(found_next(world, founder))

@@ -15,15 +15,24 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.crypto.hashing import hash_bytes
 from psyche_p2p.model.checkpoint.pretrained import find_revision
 from psyche_p2p.node.cached_base import link_cached_base
-from psyche_p2p.node.consent import list_terms, obtain_consent
+from psyche_p2p.node.consent import obtain_consent
 from psyche_p2p.node.following import Following, write_following
 from psyche_p2p.node.footprint import Footprint, compute_footprint
 from psyche_p2p.node.options import Limits, PeerOptions
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.terms import Consent
 from psyche_p2p.training.base_files import download_base
 from tests.support.data.web_server import Request, WebServer
 from tests.support.node.builders import options_of
-from tests.unit.node.test_consent import OWNER, PIN, TOKENS, Operator, make_owned, succeed
+from tests.unit.node.test_consent import (
+    OTHER_LINE,
+    OWNER,
+    PIN,
+    TOKENS,
+    Operator,
+    make_owned,
+    succeed,
+)
 
 NAME = "acme/model"
 REVISION = "1" * 40
@@ -169,9 +178,9 @@ async def test_follower_uses_the_cache_only_for_a_model_that_it_accepted(joiner:
     joiner.options = replace(joiner.options, follows=True, share_base=True)
     accepted = await joiner.join(config, Operator(agrees=True))
     for number, agreed in enumerate((accepted, compute_footprint(config, joiner.options)), 1):
-        terms = tuple(list_terms(joiner.options, agreed))
-        write_following(home, Following(OWNER.peer_id, Limits(), terms, None, ()))
-        later = succeed(config, {}, number)
+        consent = Consent.of(config, joiner.options, agreed)
+        write_following(home, Following(OWNER.peer_id, Limits(), consent, None, ()))
+        later = succeed(config, OTHER_LINE, number)
         assert (await joiner.join(later, None)).cached_base == agreed.cached_base
 
 

@@ -16,11 +16,13 @@ from psyche_p2p.config import RunConfig, run_id
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.data.prepare.tokenizer_sandbox import count_sandbox_bytes
 from psyche_p2p.model.spec.memory import estimate_bytes
-from psyche_p2p.node.consent import obtain_consent
+from psyche_p2p.node.consent import is_agreed, obtain_consent
+from psyche_p2p.node.following import Following, write_following
 from psyche_p2p.node.footprint import compute_footprint
 from psyche_p2p.node.founding import sign_run
-from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.options import Limits, PeerOptions
 from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.terms import Consent
 from psyche_p2p.wire.messages import InviteCode
 from tests.support.coordinator.world import identity
 from tests.support.node.builders import make_config, options_of
@@ -205,6 +207,8 @@ def test_footprint_counts_the_tokenizer_in_every_checkpoint(options: PeerOptions
 
 OWNER = identity(1)
 LARGER = {"model.num_layers": 8}
+OTHER_LINE = {"resume.first_run": HASH}
+"""Makes a later run of the same owner that replaces no accepted run."""
 
 
 def make_owned(**sections: Any) -> RunConfig:
@@ -279,3 +283,44 @@ async def test_consent_carries_over_to_no_other_run(options: PeerOptions) -> Non
     for other in (forged, members_own, older, unrelated):
         with pytest.raises(ConfigError, match="needs your consent"):
             await obtain_consent(other, options, None, 0)
+
+
+async def follow(config: RunConfig, options: PeerOptions) -> Following:
+    """Accept a first run, and record its owner as a follower does once it is admitted."""
+    footprint = await obtain_consent(config, options, Operator(agrees=True), 0)
+    following = Following(OWNER.peer_id, Limits(), Consent.of(config, options, footprint), None, ())
+    write_following(Home(options.home), following)
+    return following
+
+
+@pytest.mark.parametrize(
+    ("changes", "excess"),
+    [
+        ({"data.files": ["secret/*.bin"]}, "read 'secret/*.bin'"),
+        ({"data.manifest": "cd" * 32}, "read '**/*.bin' with hash cdcd"),
+        ({"data.serve_to_peers": True}, "serve the data"),
+        ({"members.open": True}, "admit anyone"),
+    ],
+)
+async def test_follower_is_asked_about_another_use_of_its_files(
+    options: PeerOptions, changes: dict[str, Any], excess: str
+) -> None:
+    options = replace(options, follows=True, data_dir=Path("/datasets"), share_data=True)
+    first = make_owned(data=TOKENS | PIN)
+    following = await follow(first, options)
+    later = succeed(first, OTHER_LINE | changes)
+    operator = Operator(agrees=True)
+    await obtain_consent(later, options, operator, 0)
+    (question,) = operator.questions
+    assert f"what you agreed to follow with: {excess}" in question
+    assert not is_agreed(following, later, options, 0)
+    await obtain_consent(succeed(later, {}, number=2), options, None, 0)  # the answer carries over
+
+
+async def test_follower_downloads_and_serves_unasked_within_limits(options: PeerOptions) -> None:
+    options = replace(options, follows=True, hub="")
+    await follow(make_owned(), options)
+    served = make_owned(model=LORA, data=TOKENS | PIN | {"serve_to_peers": True})
+    footprint = await obtain_consent(succeed(served, LARGER), options, None, 0)
+    assert footprint.serves_data
+    assert footprint.serves_base
