@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
@@ -99,6 +100,16 @@ async def obtain_consent(
     if consent != accepted:
         write_record(home.run_folder(run_id(config)).consent, consent)
     return footprint
+
+
+def require_script_run(config: RunConfig, home: Home) -> None:
+    """Raise ConfigError unless scripts train this run, each with its own model and data."""
+    if config.model.architecture != "custom":
+        command = shlex.join(["psyche-peer", "join", "CODE", "--home", str(home.path)])
+        raise ConfigError(
+            f"run {config.run.name} trains no script's model",
+            f"join it without a script, with the same code: {command}",
+        )
 
 
 async def _look_in_cache(config: RunConfig, options: PeerOptions, home: Home) -> CachedBase | None:

@@ -45,6 +45,7 @@ _OF_ONE_START = (
     "invite_code",
     "checkpoint",
     "assume_yes",
+    "is_script_only",
     "follows",
     "serves_result",
 )
@@ -222,6 +223,8 @@ class PeerOptions(TrainingOptions):
     """Accept the run's hosts, downloads and disk use without asking: for scripts and services.
     A successor that needs more asks all the same.
     """
+    is_script_only: Annotated[bool, Flag("--script-only", is_hidden=True, only=("join",))] = False
+    """Refuse any run but a script's. A script passes it with --yes, which its user never typed."""
     follows: Annotated[bool, Flag("--follow", only=("join",))] = False
     """Also join this owner's later runs and successors, unasked within --limits, and wait for the
     next when a run is over.

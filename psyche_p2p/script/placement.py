@@ -66,7 +66,7 @@ class Placement:
             return ("start", "--run-file", str(self.folder / _FINISHED_FILE), *self.options)
         if self.code is None:
             return ("start", str(self.folder), *self.options)
-        return ("join", self.code, "--yes", *self.options)
+        return ("join", self.code, "--yes", "--script-only", *self.options)
 
     @property
     def home(self) -> Path:
