@@ -13,6 +13,11 @@ _UNPRINTABLE = re.compile(
 """Line breaks, bidirectional and invisible controls, space look-alikes, and private use."""
 _TERMINAL_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """The C0 and C1 control characters and DEL, except for tab and line feed."""
+_URL_USERINFO = re.compile(
+    # After `user:` that is no `host:port`, the password may hold an unescaped /, ? or #.
+    r"(?<=://)(?:[^/?#:@\[\s]*:(?!:|\d*[/?#])[^@]*(?=@))?[^/?#]*@"
+)
+_URL_QUERY = re.compile(r"(://[^?#]*)[?#].*", re.DOTALL)
 
 
 def round_off(number: float) -> str:
@@ -58,6 +63,15 @@ def show_some(items: Iterable[str], most: int) -> str:
 def make_printable(text: str) -> str:
     """Replace the control and hidden characters of one line of untrusted text."""
     return _UNPRINTABLE.sub("\N{REPLACEMENT CHARACTER}", text)
+
+
+def redact_url(text: str) -> str:
+    """Remove a URL's user, password, query and fragment, any of which may be a secret.
+
+    A local path or a hub name is returned as it is. A message that quotes a URL is cut off at the
+    query, since nothing tells where that ends.
+    """
+    return _URL_QUERY.sub(r"\1", _URL_USERINFO.sub("", text))
 
 
 def remove_terminal_controls(text: str) -> str:

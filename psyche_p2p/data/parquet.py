@@ -26,6 +26,7 @@ from typing_extensions import Self
 
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.files import map_file, storage_error
+from psyche_p2p.common.text import redact_url
 from psyche_p2p.config import DataConfig
 from psyche_p2p.data.manifest import BlockHasher, Manifest, ManifestEntry, digest_of_blocks
 from psyche_p2p.data.samples import PADDING, Samples, SlotSamples, without_prediction
@@ -143,9 +144,10 @@ def parquet_errors(name: str) -> Iterator[None]:
     try:
         yield
     except (pa.ArrowException, ValueError, OSError) as error:
-        reason = (str(error).splitlines() or [type(error).__name__])[0][:120]
+        # The error of a remote file may quote its URL, so it is also kept out of tracebacks.
+        reason = (redact_url(str(error)).splitlines() or [type(error).__name__])[0][:120]
         cause = f"{name} cannot be read as parquet: {reason}"
-        raise DataError(cause, "copy or write it again") from error
+        raise DataError(cause, "copy or write it again") from None
 
 
 class _Spool:

@@ -311,7 +311,7 @@ def evaluate(
     model = loaded.model
     objective = None  # cross-entropy, unless a run file names another
     with progress.track_steps("reading the data", 0):
-        if source == _BUILTIN or source.endswith(".toml"):
+        if source == _BUILTIN or (source.endswith(".toml") and "://" not in source):
             downloads = Downloads(allowed_hosts=allowed_hosts)
             samples = _open_run_data(loaded, source, data_dir, downloads)
             if source != _BUILTIN:

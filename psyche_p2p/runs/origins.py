@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.ids import BatchInterval
-from psyche_p2p.common.text import is_printable
+from psyche_p2p.common.text import is_printable, redact_url
 from psyche_p2p.config import OptimizerConfig, RunConfig
 from psyche_p2p.config.load import read_run_values
 from psyche_p2p.config.schema import MAX_INTEGER
@@ -107,7 +107,7 @@ def open_source(request: Request, progress: Progress) -> Callable[[Checkpoint | 
     if isinstance(source, RunFile):
         values = read_run_values(source.path, without_model=request.pretrained is not None)
         return partial(_FromFile, source, values)
-    progress.on_step(f"opening {source.place}")
+    progress.on_step(f"opening {redact_url(source.place)}")
     objective = request.choices.changes.get(OBJECTIVE_KEY)
     # The ByteEncoder is a placeholder, which `add_model` replaces with the model's tokenizer.
     plan = plan_dataset(source, ByteEncoder(), objective, has_lora=bool(request.lora_rank))
@@ -318,13 +318,13 @@ class _FromDataset:
                 return choose_chat_length(self.base.config, self.preparation.size_bytes)
 
     def _name_data(self) -> str | None:
-        """Return the dataset's name as other peers see it, without any local path.
+        """Return the dataset's name as other peers see it, without any local path or credentials.
 
         None if the dataset is private, or if its name is unprintable or too long.
         """
         if self.dataset.is_private:
             return None
-        place = self.dataset.place
+        place = redact_url(self.dataset.place)
         is_public = "://" in place or find_hub_name(place) is not None
         name = place if is_public else Path(place).resolve().name
         return name if _fits_description(name) else None

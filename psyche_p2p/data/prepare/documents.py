@@ -35,7 +35,7 @@ from fsspec.utils import infer_compression
 from psyche_p2p.common.errors import DataError, PsycheError, require_library
 from psyche_p2p.common.files import storage_error
 from psyche_p2p.common.log import get_logger
-from psyche_p2p.common.text import make_printable
+from psyche_p2p.common.text import make_printable, redact_url
 from psyche_p2p.data.parquet import parquet_errors
 from psyche_p2p.data.prepare.formats import (
     LAUNCH,
@@ -60,6 +60,7 @@ from psyche_p2p.data.prepare.records import (
 )
 from psyche_p2p.data.prepare.splits import (
     Selection,
+    describe_failure,
     find_hub_name,
     find_other_splits,
     list_hub_files,
@@ -135,6 +136,7 @@ class InputFile:
     """An input file, with its size and modification stamp when preparation began."""
 
     path: str
+    """For HTTP, the whole URL with its credentials: show `name` instead."""
     size_bytes: int
     changed: str
     files: Any
@@ -153,11 +155,17 @@ class InputFile:
 
     @property
     def name(self) -> str:
-        return make_printable(PurePosixPath(self.path).name)
+        return make_printable(PurePosixPath(redact_url(self.path)).name)
 
     @property
     def suffix(self) -> str:
         return _suffix_of(self.path)
+
+    @property
+    def compression(self) -> str | None:
+        """The name that fsspec has for the file's compression, by its suffix."""
+        compression: str | None = infer_compression(self.name)
+        return compression
 
     @property
     def is_local(self) -> bool:
@@ -169,7 +177,7 @@ class InputFile:
 
     def open(self) -> BinaryIO:
         """Open the file, decompressing it if needed."""
-        file: BinaryIO = self.files.open(self.path, "rb", compression="infer")
+        file: BinaryIO = self.files.open(self.path, "rb", compression=self.compression)
         if isinstance(file, AbstractBufferedFile):  # a remote file's `readline` takes no limit
             return io.BufferedReader(file)
         return file
@@ -220,12 +228,12 @@ def find_sources(
         wanted = [source for source in files if source not in reasons]
         if not wanted:
             cure = f"files in a directory must end in {' '.join(endings)}; for others, {LAUNCH}"
-            raise DataError(f"{place!r} holds no text", cure)
+            raise DataError(f"{redact_url(place)!r} holds no text", cure)
         if folder is not None and tries_files:
             reasons |= _find_unusable(wanted, field)
         for source in files:
             if source in reasons:
-                name = make_printable(source.path.removeprefix(folder or ""))
+                name = make_printable(redact_url(source.path.removeprefix(folder or "")))
                 listing.left_out[name] = reasons[source]
             else:
                 listing.sources.append(source)
@@ -304,7 +312,7 @@ def _find(place: str, selection: Selection) -> _Place:
     found = _find_remote(place) if "://" in place else _find_local(place)
     if found.folder is None and not selection.is_whole_dataset:
         cure = "leave out --subset, and give no --split but train or a slice of it"
-        raise DataError(f"{place!r} is one file", cure)
+        raise DataError(f"{redact_url(place)!r} is one file", cure)
     return found
 
 
@@ -349,8 +357,9 @@ def _find_remote(place: str) -> _Place:
             name: details["size"] if "size" in details else files.size(name)
             for name, details in listing.items()
         }
+        # The `ukey` of a URL is its hash, from which a password could be guessed.
         sources = [
-            InputFile(name, int(sizes[name] or 0), str(files.ukey(name)), files)
+            InputFile(name, int(sizes[name] or 0), str(files.ukey(redact_url(name))), files)
             for name in sorted(listing, key=str.encode)
             if not _is_hidden(PurePosixPath(name.removeprefix(path)).parts)
             and not name.endswith("/")  # an object that stands for a directory
@@ -475,9 +484,9 @@ def _read_whole(source: InputFile, file: BinaryIO) -> bytes:
 
 
 def _suffix_of(name: str) -> str:
-    """Return a file's suffix, ignoring a compression suffix."""
-    path = PurePosixPath(name)
-    is_compressed = infer_compression(name) is not None
+    """Return a file's suffix, ignoring a compression suffix and a URL's query."""
+    path = PurePosixPath(redact_url(name))
+    is_compressed = infer_compression(path.name) is not None
     return (path.with_suffix("") if is_compressed else path).suffix.lower()
 
 
@@ -505,12 +514,12 @@ def _reading_from(place: str) -> Iterator[None]:
         yield
     except PsycheError:
         raise
-    except Exception as error:
-        reason = (str(error).strip() or type(error).__name__).splitlines()[0]
+    except Exception as error:  # noqa: BLE001 - not chained, since it may quote credentials
+        reason = describe_failure(error, place).splitlines()[0]
         store = _STORES.get(place.partition("://")[0])
         access = "a gated dataset needs `hf auth login`" if store is None else store.access
         cure = f"check the address and the network; {access}"
-        raise DataError(f"cannot read {place!r}: {reason[:200]}", cure) from error
+        raise DataError(f"cannot read {redact_url(place)!r}: {reason[:200]}", cure) from None
 
 
 def _seek(file: BinaryIO, position: int) -> int:

@@ -9,8 +9,6 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from fsspec.utils import infer_compression
-
 from psyche_p2p.common.errors import DataError
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.data.prepare.documents import LARGE_BYTES, InputFile, count_rows, find_row_end
@@ -62,7 +60,7 @@ def _estimate_bytes(part: InputFile, start: int, stop: int, total: int | None) -
     # The positions count bytes or characters of the text, after any decompression.
     if part.end is not None:
         return min(part.size_bytes, part.end - part.begin)
-    if infer_compression(part.path) is not None:
+    if part.compression is not None:
         return part.size_bytes  # the length of its text is unknown
     return max(0, part.size_bytes - part.begin)
 

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from psyche_p2p.common.errors import DataError, PsycheError
-from psyche_p2p.common.text import make_printable
+from psyche_p2p.common.text import make_printable, redact_url
 from psyche_p2p.data.prepare.formats import LAUNCH
 
 _HUB_NAME = re.compile(r"(?:hf://datasets/)?(\w[\w.-]*/\w[\w.-]*)/?")
@@ -100,7 +100,7 @@ def find_hub_name(place: str) -> str | None:
 
 def list_hub_files(name: str, selection: Selection) -> list[str]:
     """Return the URLs of a split's files, at the dataset's current revision."""
-    with _asking(f"{name!r} is no local path, and as a dataset on the hub"):
+    with _asking(name, f"{name!r} is no local path, and as a dataset on the hub"):
         splits = _read_splits(name, selection.subset)
     return list(splits[_choose_split(name, splits, selection)])
 
@@ -118,10 +118,10 @@ def find_other_splits(folder: str, names: Sequence[str], selection: Selection) -
     is_strict = is_described or selection != Selection()
     if not (is_strict or any(map(_MAY_NAME_SPLIT.search, names))):
         return {}  # importing datasets takes seconds
-    with _asking(f"the splits of {folder!r} are unclear"):
+    with _asking(folder, f"the splits of {redact_url(folder)!r} are unclear"):
         splits = _read_splits(folder, selection.subset) if is_described else _guess_splits(folder)
     if selection.subset and not is_described:
-        raise DataError(f"{folder!r} has no subsets", "leave out --subset")
+        raise DataError(f"{redact_url(folder)!r} has no subsets", "leave out --subset")
     if len(splits) == 1 and not is_strict:
         return {}
     chosen = _choose_split(folder, splits, selection)
@@ -131,6 +131,19 @@ def find_other_splits(folder: str, names: Sequence[str], selection: Selection) -
     for split in (*others, chosen):  # a file of several splits counts for the chosen one
         found |= {url.partition(f"{root}/")[2]: split for url in splits[split]}
     return {name: split for name, split in found.items() if split != chosen}
+
+
+def describe_failure(error: Exception, place: str) -> str:
+    """Say why a library could not read a place, without the secrets of any URL.
+
+    Raise the result `from None`, or a traceback would show the library's own message.
+    """
+    kind = type(error).__name__
+    if redact_url(place) == place:
+        return redact_url(str(error).strip()) or kind  # a redirect may have led to a signed URL
+    # A library may quote any part of the URL in any encoding, so none of its text is safe.
+    status = getattr(error, "status", None)
+    return f"HTTP status {status}" if isinstance(status, int) else kind
 
 
 def _has_configs(readme: Path) -> bool:
@@ -158,12 +171,13 @@ def _choose_split(place: str, splits: Mapping[str, object], selection: Selection
     wanted = selection.split_name
     if wanted not in splits:
         listed = make_printable(", ".join(sorted(splits)))[:200]
-        raise DataError(f"{place!r} has no split {wanted!r}, but {listed}", "choose one: --split")
+        cause = f"{redact_url(place)!r} has no split {wanted!r}, but {listed}"
+        raise DataError(cause, "choose one: --split")
     return wanted
 
 
 @contextmanager
-def _asking(cause: str) -> Iterator[None]:
+def _asking(place: str, cause: str) -> Iterator[None]:
     """Translate the errors of `datasets` and the hub's client, which are of many kinds."""
     from datasets.utils import disable_progress_bars
 
@@ -172,9 +186,10 @@ def _asking(cause: str) -> Iterator[None]:
         yield
     except PsycheError:
         raise
-    except Exception as error:
-        reason = make_printable(" ".join(str(error).partition("Example of usage")[0].split()))
+    except Exception as error:  # noqa: BLE001 - not chained, since it may quote credentials
+        message = describe_failure(error, place).partition("Example of usage")[0]
+        reason = make_printable(" ".join(message.split()))
         cure = "check the name and --subset; a gated dataset needs `hf auth login`"
         if type(error) is RuntimeError:  # `datasets` has no class of its own for a loading script
             cure = f"no loading script is ever run: use a copy in parquet or JSON, or {LAUNCH}"
-        raise DataError(f"{cause}: {reason[:300] or type(error).__name__}", cure) from error
+        raise DataError(f"{cause}: {reason[:300]}", cure) from None
