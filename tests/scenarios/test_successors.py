@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import numpy as np
 import pytest
 from lab.localnet.plan import write_run_file
 from lab.virtual.machine import Machine
@@ -15,8 +16,12 @@ from psyche_p2p.common.errors import ModelError, Rejected
 from psyche_p2p.config import run_id
 from psyche_p2p.config.load import with_changes
 from psyche_p2p.crypto.identity import Identity, save_key
+from psyche_p2p.data.load import load_samples, pin_data
 from psyche_p2p.node import connect
+from psyche_p2p.node.blocks.orders import revoke_invitation
 from psyche_p2p.node.founding import is_announced
+from psyche_p2p.node.joining.invite_code import open_voucher
+from psyche_p2p.node.options import TOKENS_FOLDER
 from psyche_p2p.node.storage.home import OWNER_KEY
 from psyche_p2p.wire.messages import OwnerAction
 
@@ -222,3 +227,35 @@ def test_wrong_key_and_a_damaged_update_leave_no_successor(world: World) -> None
     with pytest.raises(ModelError, match="has no snapshot"):
         continue_on(world, founder)
     assert not list(founder.options.home.glob("continued/*"))
+
+
+@pytest.mark.quick
+def test_revoked_code_does_not_admit_to_the_successor(world: World) -> None:
+    (founder,) = start_run(world, [0])
+    leaked = world.invite(is_standing=True).voucher
+    assert leaked is not None
+    signed, _ = open_voucher(world.code.run_id, leaked)
+    world.until_round(0)
+    world.visit(lambda client: revoke_invitation(client, world.owner, signed, world.timeline, 60))
+    founder.kill()
+    continue_on(world, founder, key_path=world.folder / OWNER_KEY)
+    thief = world.join(world.add(), replace(world.code, voucher=leaked))
+    with pytest.raises(Rejected, match="has been revoked"):
+        world.until_training(thief)
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_successor_shares_local_data_only_if_it_was_shared(world: World, is_shared: bool) -> None:
+    folder = world.folder / "corpus"
+    folder.mkdir()
+    (np.arange(20_000) % 256).astype("<u2").tofile(folder / "a.bin")
+    template = tiny_run("data.provider=tokens", 'data.files=["*.bin"]', "data.serve_to_peers=true")
+    founder = world.add(data_dir=folder, share_data=is_shared)
+    world.start_run(pin_data(template, load_samples(template, folder)))
+    world.until_round(0)
+    founder.kill()
+    out = world.folder / "successor"
+    continue_on(world, founder, out=out)
+    assert founder.options.share_data == is_shared
+    assert (out / TOKENS_FOLDER).exists() == is_shared, "`start` shares what it finds there"
