@@ -92,6 +92,7 @@ def find_contradictions(config: RunConfig) -> list[Problem]:
         *_tiers(config),
         *_data(config),
         *_objective(config),
+        *_tensor_decays(config),
         *_schedule(config),
         *_distillation(config),
         *_unused_schedules(config),
@@ -181,6 +182,14 @@ def _custom(model: ModelConfig) -> Iterator[Problem]:
         if not line.startswith(CUSTOM_PREFIX) or "*" in line:
             allowed = f"must begin with {CUSTOM_PREFIX} and name one tensor"
             yield Problem("model.pretrained.tensors", line, allowed)
+
+
+def _tensor_decays(config: RunConfig) -> Iterator[Problem]:
+    decays = config.optimizer.tensor_decays
+    names = {line.split()[0] for line in config.model.pretrained.tensors}
+    if decays and (config.model.architecture != "custom" or len(decays) != len(names)):
+        allowed = "must be empty, or have a value for each tensor of a custom model"
+        yield Problem("optimizer.tensor_decays", None, allowed)
 
 
 def _tokenizer_files(lines: tuple[str, ...]) -> Iterator[Problem]:

@@ -488,9 +488,11 @@ class ScriptConfig(ConfigSection):
     settings: Annotated[tuple[SettingLine, ...], Field(strict=False, max_length=64)] = ()
     """The lines `name=value` in which all scripts must agree: their loss, batch size and labels."""
     data_hash: HashText | Literal[""] = ""
-    """The hash of some of the host's rows. A machine with another hash has private data."""
+    """The hash of some of the host's rows. A machine with another hash needs `--own-data`."""
     steps_per_epoch: Count = 0
     """The steps of one pass over the host's data; 0 for a stream."""
+    gpus: Count = 0
+    """The GPUs that the host's Trainer sees, by which it multiplies its batch size."""
 
 
 class ObjectiveConfig(ConfigSection):
@@ -539,6 +541,12 @@ class OptimizerConfig(ConfigSection):
     weight_decay: Annotated[float, Field(ge=0, lt=1, allow_inf_nan=False)] = 0.0
     """Decoupled weight decay: each step shrinks the weights, but not norms and biases, by the
     fraction learning rate * `weight_decay`.
+    """
+    tensor_decays: Annotated[
+        tuple[NonNegativeFloat, ...], Field(strict=False, max_length=8192)
+    ] = ()
+    """In a script's run: the weight decay of each tensor, sorted by name, as the script's parameter
+    groups have it. It takes the place of `weight_decay`.
     """
     adam_beta1: Decay = 0.9
     """For `adamw`: the decay of the gradients' moving average."""

@@ -45,7 +45,8 @@ def deal_rows(
     state: State, sharing: Sequence[Slot], private: Sequence[Slot]
 ) -> tuple[State, tuple[Slot, ...]]:
     """Give a round's planned slots their samples."""
-    state, dealt = deal_samples(state, sharing)
+    # A trainer keeps its place in the batch from step to step, so its loader can read ahead.
+    state, dealt = deal_samples(state, sorted(sharing, key=lambda slot: slot.trainer))
     # When too few samples are left, other runs give trainers spare ones from beyond the budget. In
     # a script's run those would begin another pass over the data, so such slots are dropped.
     slots = [slot for slot in dealt if not slot.is_spare]

@@ -54,10 +54,11 @@ class Replica:
     ) -> None:
         """The caller fills in the initial `weights`."""
         self.optimizer = make_optimizer(config, model)
-        self._weight_decay = config.weight_decay
         self._model = model
         self._tier = tier
         self._layout = _find_layout(model, tier)
+        self._decays = _choose_decays(config, self._layout)
+        self._has_decay = any(self._decays.values())
         self._weights_n = np.zeros(self._layout.size, np.float32)
         self._moments = {
             STATE_PREFIX + name: np.zeros(self._layout.size, np.float32)
@@ -76,7 +77,7 @@ class Replica:
             stripe, mean_n = pair
             part = stripe.parts[self._tier]
             state = [vector[part] for vector in (self._weights_n, *self._moments.values())]
-            if self._weight_decay:
+            if self._has_decay:
                 self._decay(stripe, step, out_n=state[0])
             self.optimizer.step(state, mean_n, step, self._step_count)
 
@@ -134,13 +135,19 @@ class Replica:
         self.rounds = rounds
 
     def _decay(self, stripe: Stripe, step: Step, out_n: Vector) -> None:
-        """Write a stripe's decayed weights. As in transformers, norms and biases do not decay."""
-        kept = max(0.0, 1 - step.learning_rate * step.local_steps * self._weight_decay)
+        """Write a stripe's decayed weights."""
         weights_n = self._weights_n[stripe.parts[self._tier]]
-        layout = stripe.layouts[self._tier]
-        for name, part in layout.parts.items():
-            factor = np.float32(kept if len(layout.shapes[name]) > 1 else 1)
-            np.multiply(weights_n[part], factor, out=out_n[part])
+        for name, part in stripe.layouts[self._tier].parts.items():
+            kept = max(0.0, 1 - step.learning_rate * step.local_steps * self._decays[name])
+            np.multiply(weights_n[part], np.float32(kept), out=out_n[part])
+
+
+def _choose_decays(config: OptimizerConfig, layout: VectorLayout) -> dict[str, float]:
+    """Return each tensor's weight decay. By default, as in transformers, vectors have none."""
+    if config.tensor_decays:
+        return dict(zip(sorted(layout.shapes), config.tensor_decays, strict=True))
+    shapes = layout.shapes.items()
+    return {name: config.weight_decay if len(shape) > 1 else 0.0 for name, shape in shapes}
 
 
 def compute_optimizer_roots(

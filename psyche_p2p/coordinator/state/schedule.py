@@ -31,6 +31,9 @@ def compute_learning_rate_bits(rules: Rules, samples: range) -> int:
     tokens = range(samples.start * length, samples.stop * length)
     rate = compute_learning_rate(rules.schedule, rules.total_tokens, tokens)
     if rules.is_scripted:
+        warmup = rules.schedule.warmup_tokens
+        if tokens.start < warmup:  # as in transformers, where the first step has the rate 0
+            rate = Fraction(rules.schedule.learning_rate) * _progress(tokens.start, 0, warmup)
         # A short round makes up for a failed machine. At the full rate, AdamW would move a whole
         # step further than the recipe does.
         rate *= Fraction(len(samples), rules.batch_size)

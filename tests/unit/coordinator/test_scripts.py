@@ -77,6 +77,10 @@ def test_lost_machine_costs_two_steps_and_each_row_counts_once(speeds: tuple[int
         assert learning_rate_from_bits(opened.learning_rate_bits) == rate
 
 
+def test_trainer_keeps_its_place_in_the_batch() -> None:
+    assert len({batches[GUEST].start % BATCH for batches in finish(start())}) == 1
+
+
 def test_private_rows_come_on_top_of_the_hosts_batch() -> None:
     world = start(own_samples=3)
     assert decode_state(encode_state(world.state), CONFIG) == world.state
