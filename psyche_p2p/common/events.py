@@ -107,6 +107,8 @@ class MembersListed(Event):
     samples: tuple[int, ...]
     """The batch size of each member in the newest round."""
     points: tuple[int, ...]
+    own_samples: tuple[int, ...] = ()
+    """The most samples that a script with `--own-data` adds to a step; 0 for other members."""
 
 
 @dataclass(frozen=True, slots=True)

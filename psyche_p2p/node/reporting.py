@@ -180,6 +180,7 @@ def members_event(state: State) -> events.MembersListed:
         tokens_per_s=tuple(member.tokens_per_s for member in members),
         samples=tuple(samples.get(member.peer, 0) for member in members),
         points=tuple(earned[member.peer] for member in members),
+        own_samples=tuple(member.join.capabilities.own_samples or 0 for member in members),
     )
 
 
