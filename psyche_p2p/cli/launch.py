@@ -16,9 +16,12 @@ from psyche_p2p.node.joining.invite_code import parse_invite_code
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.script import launch as launcher
 from psyche_p2p.script.environment import (
+    HASH_SEED_VARIABLE,
     JOIN_VARIABLE,
     MACHINES_VARIABLE,
     OPTIONS_VARIABLE,
+    OWN_DATA_VARIABLE,
+    SEED_VARIABLE,
     parse_home,
 )
 
@@ -51,6 +54,20 @@ validates them, and takes any other option of `start` from $PSYCHE_OPTIONS.
     default=1,
     show_default=True,
     help="On the host: the number of machines that the first step waits for.",
+)
+@click.option(
+    "--own-data",
+    is_flag=True,
+    help="Join with other rows than the host's, which then come on top of its batches. Every "
+    "member can recover a row's tokens from the gradients.",
+)
+@click.option(
+    "--seed",
+    type=click.IntRange(0, 2**32 - 1),
+    default=0,
+    show_default=True,
+    help="The seed of random, numpy, torch and string hashes, until the script sets its own. "
+    "All machines need the same.",
 )
 @click.option("-m", "is_module", is_flag=True, help="SCRIPT is a module, as for python -m.")
 @with_options(
@@ -95,6 +112,9 @@ def launch(
         JOIN_VARIABLE: code or "",
         MACHINES_VARIABLE: str(machines),
         OPTIONS_VARIABLE: shlex.join(options),
+        OWN_DATA_VARIABLE: "1" if args["own_data"] else "",
+        SEED_VARIABLE: str(args["seed"]),
+        HASH_SEED_VARIABLE: str(args["seed"]),  # it orders `list(set(labels))`
     }
     target = ["-m", script] if args["is_module"] else [script]
     # A new interpreter, so that the script finds none of our imports, handlers and log settings.

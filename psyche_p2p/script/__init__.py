@@ -7,5 +7,6 @@ the place of its optimizer.
     trainer.py     a transformers Trainer as a peer, whose batches `loaders.py` reads
     optimizer.py   a plain PyTorch loop as a peer
     peer.py        what both share: wait for a share, load the weights, submit the gradient
+    edits.py       notices what the script changes, and the run would undo
     child_node.py  the node's process, and the replicated state
 """

@@ -32,6 +32,7 @@ from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import ExitCode, LocalError, PsycheError, local_error
 from psyche_p2p.common.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER
 from psyche_p2p.config import RunConfig, decode_run_config
+from psyche_p2p.script.environment import HASH_SEED_VARIABLE
 from psyche_p2p.script.recipe import Recipe
 from psyche_p2p.training.devices.awake import keep_awake
 from psyche_p2p.training.dispatcher import respond
@@ -153,14 +154,17 @@ class Exited:
 class ChildNode:
     """A `psyche-peer` process that runs a command such as `join CODE` for this script."""
 
-    def __init__(self, recipe: Recipe, command: Sequence[str]) -> None:
+    def __init__(self, recipe: Recipe, command: Sequence[str], *, allows_own_data: bool) -> None:
         self._recipe = recipe
+        self._allows_own_data = allows_own_data
         self._folder = TemporaryDirectory(prefix="psyche-script-")
         address = str(Path(self._folder.name, "trainer"))
         self._listener = socket.create_server(address, family=socket.AF_UNIX)
         relay = shlex.join((*module_command("psyche_p2p.script.relay"), address))
         self._process = subprocess.Popen(
             (*module_command("psyche_p2p.cli"), "--log-json", *command, "--trainer-command", relay),
+            # Strangers choose keys of the node's tables, and could make known hashes collide.
+            env={name: value for name, value in os.environ.items() if name != HASH_SEED_VARIABLE},
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
@@ -242,6 +246,8 @@ class ChildNode:
         try:
             config = decode_run_config(setup.config.encode(), "the run")
             self._recipe.require_same(config)
+            if not self._allows_own_data:
+                self._recipe.require_same_data(config)
             replica = SharedReplica(open_replica_state(setup))
         except PsycheError as error:
             pipe.send(Failed.by("Setup", error))

@@ -9,6 +9,8 @@ runs, because scripts set environment variables first, and Unsloth must precede 
 
 from __future__ import annotations
 
+import os
+import random
 import runpy
 import sys
 from collections.abc import Callable, Sequence
@@ -19,8 +21,8 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any
 
-_PEER_MODULE = "psyche_p2p.script.peer"
-"""Whatever makes a script a peer imports this."""
+from psyche_p2p.script.environment import JOIN_VARIABLE, SEED_VARIABLE, became_peer
+from psyche_p2p.script.publishing import GUEST_PATCHES
 
 
 class _AfterImport:
@@ -75,8 +77,48 @@ def _attach_first_trainer(module: ModuleType) -> None:
     module.Trainer.train = train
 
 
+def _after_import(name: str, on_import: Callable[[ModuleType], None]) -> None:
+    if name in sys.modules:  # by a `sitecustomize`
+        on_import(sys.modules[name])
+    else:
+        sys.meta_path.insert(0, _AfterImport(name, on_import))
+
+
+def _seed_generators(seed: int) -> None:
+    """Make a script without seeds split and shuffle alike on all machines, and after a restart."""
+    option = f"all machines need launch --seed {seed}" if seed else "launch --seed changes it"
+    _say(f"random, numpy, torch and string hashes start from the seed {seed}; {option}")
+    random.seed(seed)
+    _after_import("numpy.random", lambda module: module.seed(seed))
+    _after_import("torch", lambda module: module.manual_seed(seed))
+
+
+def _warn_if_alone() -> None:
+    if not became_peer.is_set():
+        _warn(
+            "the script has trained no Trainer in its own process, so launch has shared nothing; "
+            "if it starts another program, launch that one, and give a loop psyche_p2p.Sampler"
+        )
+
+
+def _warn_before(execute: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a function with which a script becomes another program, and so never returns to us."""
+
+    @wraps(execute)
+    def warn_and_execute(path: Any, *arguments: Any, **named: Any) -> Any:
+        if isinstance(path, int) or os.access(path, os.X_OK):  # `execvp` tries all of $PATH
+            _warn_if_alone()
+        return execute(path, *arguments, **named)
+
+    return warn_and_execute
+
+
+def _say(line: str) -> None:
+    print(f"psyche: {line}", file=sys.stderr, flush=True)  # noqa: T201
+
+
 def _warn(line: str) -> None:
-    print(f"psyche: warning: {line}", file=sys.stderr)  # noqa: T201
+    _say(f"warning: {line}")
 
 
 def _run(arguments: Sequence[str]) -> None:
@@ -103,9 +145,18 @@ def _skip_launcher(traceback: TracebackType | None) -> TracebackType | None:
 def _main() -> int:
     if not getattr(sys.flags, "safe_path", False):
         del sys.path[0]  # this directory, whose modules must not shadow the script's
-    sys.meta_path.insert(0, _AfterImport("transformers.trainer", _attach_first_trainer))
+    _seed_generators(int(os.environ[SEED_VARIABLE]))
+    _after_import("transformers.trainer", _attach_first_trainer)
+    if os.environ.get(JOIN_VARIABLE):
+        for name, patch in GUEST_PATCHES.items():
+            _after_import(name, patch)
+    os.execv = _warn_before(os.execv)
+    os.execve = _warn_before(os.execve)
     try:
         _run(sys.argv[1:])
+    except SystemExit:
+        _warn_if_alone()
+        raise
     except Exception as error:  # noqa: BLE001 - shown as the interpreter would show it
         from psyche_p2p.common.errors import PsycheError
 
@@ -115,8 +166,7 @@ def _main() -> int:
         traceback = _skip_launcher(error.__traceback__)
         sys.excepthook(type(error), error.with_traceback(traceback), traceback)
         return 1
-    if _PEER_MODULE not in sys.modules:
-        _warn("the script has trained no Trainer, so it ran alone; a loop needs psyche_p2p.Sampler")
+    _warn_if_alone()
     return 0
 
 

@@ -11,6 +11,7 @@ from itertools import chain, count, islice, pairwise
 from typing import Any
 
 import numpy as np
+from blake3 import blake3
 from torch.utils.data import IterableDataset
 from transformers import Trainer
 
@@ -23,13 +24,17 @@ from psyche_p2p.script.parts import (
     select,
     split_evenly,
 )
+from psyche_p2p.script.speedup import Reading
+from psyche_p2p.script.workers import Row, Workers, read_rows
 
 _ROW_WISE_TRAINERS = ("SFTTrainer", "DPOTrainer", "RewardTrainer", "ORPOTrainer", "CPOTrainer")
 """Trainers whose loss is a sum over rows. Wrappers such as Unsloth's only prefix these names."""
 _KEPT_STREAM_STEPS = 8
 """The rows of a machine that failed are dealt again within fewer steps."""
+_MARGIN = 16
+"""Shares change a little with the machines' speeds, so workers read 1/16 more at either end."""
 MicroBatch = Sequence[Any]
-"""The indices of its rows in the dataset, or for a stream the rows themselves."""
+"""A `Row` for each of its rows, or for a stream the rows themselves."""
 
 
 class Part(Enum):
@@ -63,7 +68,10 @@ class _Indexed:
         rows, offsets = self._epochs[epoch]
         first = index * self._accumulation
         bounds = offsets[first : first + self._accumulation + 1]
-        return [rows[start:stop].tolist() for start, stop in pairwise(bounds)]
+        return [
+            [Row(epoch, position, int(rows[position])) for position in range(start, stop)]
+            for start, stop in pairwise(bounds)
+        ]
 
     def _draw(self, epoch: int) -> tuple[Any, Any]:
         with seeded(self._seed + epoch):
@@ -74,10 +82,17 @@ class _Indexed:
         return rows, np.cumsum([0, *map(len, batches)])
 
     def fetch(self, batch: MicroBatch) -> list[Any]:
-        dataset = self._loader.dataset
-        if hasattr(dataset, "__getitems__"):
-            return list(dataset.__getitems__(list(batch)))
-        return [dataset[index] for index in batch]
+        return read_rows(self._loader.dataset, batch)
+
+    def fingerprint(self) -> str:
+        """Hash the rows and their order, which a script's own sampler may draw without a seed."""
+        rows = fingerprint_dataset(
+            self._loader.dataset,
+            num_workers=self._loader.num_workers,
+            multiprocessing_context=self._loader.multiprocessing_context,
+        )
+        order = [row.dataset_index for batch in self.read_step(0) for row in batch]
+        return blake3(f"{rows} {order}".encode()).hexdigest()
 
 
 class _Streamed:
@@ -129,6 +144,9 @@ class _Streamed:
     def fetch(self, batch: MicroBatch) -> list[Any]:
         return list(batch)
 
+    def fingerprint(self) -> str:
+        return fingerprint_stream(self._dataset)
+
 
 def _cut(items: Iterator[Any], size: int) -> Iterator[list[Any]]:
     while piece := list(islice(items, size)):
@@ -154,10 +172,17 @@ class DealtLoader:
         self._batch_size: int = args.train_batch_size
         self._accumulation: int = args.gradient_accumulation_steps
         self._part_rows = self._count_part_rows(args)
-        self._is_stream = isinstance(loader.dataset, IterableDataset)
-        source = _Streamed if self._is_stream else _Indexed
+        is_stream = isinstance(loader.dataset, IterableDataset)
+        source = _Streamed if is_stream else _Indexed
         self._source = source(loader, self._accumulation, args.seed)
         self.parts_per_step = self._batch_size * self._accumulation // self._part_rows
+        workers = getattr(loader, "base_dataloader", loader).num_workers
+        self.ignores_workers = is_stream and workers > 0
+        self.reading = Reading(workers, self._accumulation) if workers else None
+        """The time of what the script alone would have left to its workers, if it has any."""
+        self._workers = None
+        if self.reading is not None and not is_stream:
+            self._workers = Workers(loader, self.reading)
 
     def _count_part_rows(self, args: Any) -> int:
         match self.part:
@@ -171,9 +196,7 @@ class DealtLoader:
                 return self._batch_size * self._accumulation
 
     def describe_data(self) -> Data:
-        fingerprint = fingerprint_stream if self._is_stream else fingerprint_dataset
-        steps_per_epoch = self._source.steps_per_epoch
-        return Data(self.parts_per_step, steps_per_epoch, fingerprint(self._loader.dataset))
+        return Data(self.parts_per_step, self._source.steps_per_epoch, self._source.fingerprint())
 
     def explain_indivisible(self) -> str | None:
         """Return why only one machine can train a step, with the remedy; None if several can."""
@@ -190,24 +213,62 @@ class DealtLoader:
             case Part.STEP:
                 return "this trainer keeps rollouts from one micro-batch to the next"
 
-    def seek(self, parts: range) -> None:
-        """Find a share's place, which for a late joiner's stream means reading all before it."""
-        self._source.read_step(parts.start // self.parts_per_step)
+    def seek(self, parts: range) -> int:
+        """Find a share's step, and return the micro-batches that it has on one machine.
 
-    def read(self, parts: range) -> Batches:
-        """Collate a share. It has no more micro-batches than a whole step."""
-        selected = select(parts, self.parts_per_step, self._list_parts)
-        if self.part is Part.GROUP:
-            # The trainer takes all prompts at once, and cuts their rollouts into micro-batches.
-            prompts = [row for group in selected for row in group]
-            count = len(prompts) // self._batch_size
-            inputs = [self._collate(prompts)] * count if prompts else []
-            return Batches(inputs, [self._batch_size] * count)
+        For a late joiner's stream, that means reading all before it.
+        """
+        return len(self._source.read_step(parts.start // self.parts_per_step))
+
+    def count_passes(self, parts: int) -> int:
+        """Return how often so many parts pay the fixed cost of a pass, or of sampling rollouts."""
         if self.part is Part.ROW:
-            selected = split_evenly(selected, self._batch_size)
-        elif self.part is Part.STEP:
-            selected = [batch for step in selected for batch in step]
-        return Batches([self._collate(batch) for batch in selected], list(map(len, selected)))
+            return math.ceil(parts / self._batch_size)
+        return parts if self.part is Part.MICRO_BATCH else 1
+
+    def read(self, parts: range, expected: range | None = None) -> Batches:
+        """Collate a share. It has no more micro-batches than a whole step.
+
+        `expected` is the likely next share. With it, the script's workers do the reading.
+        """
+        batches = self._list_batches(parts)
+        if self._workers is None or expected is None:
+            inputs = [self._loader.collate_fn(self._source.fetch(batch)) for batch in batches]
+        else:
+            inputs = self._workers.read(batches, ahead=self._list_ahead(parts, expected))
+        if self.part is Part.GROUP and batches:
+            # The trainer takes all prompts at once, and cuts their rollouts into micro-batches.
+            count = len(batches[0]) // self._batch_size
+            return Batches(inputs * count, [self._batch_size] * count)
+        return Batches(inputs, list(map(len, batches)))
+
+    def close(self) -> None:
+        if self._workers is not None:
+            self._workers.close()
+
+    def _list_ahead(self, parts: range, expected: range) -> list[Row]:
+        """Return the rows to read ahead. As alone, none is read before its epoch has begun."""
+        assert self._source.steps_per_epoch is not None, "a stream has no workers"
+        size = self.parts_per_step
+        epoch_size = size * self._source.steps_per_epoch
+        margin = math.ceil(len(expected) / _MARGIN) if self.part is Part.ROW else 0
+        start = max(expected.start - margin, expected.start // size * size)
+        step_end = math.ceil(expected.stop / size) * size
+        epoch_end = math.ceil(parts.stop / epoch_size) * epoch_size
+        stop = min(expected.stop + margin, step_end, epoch_end)
+        return [row for batch in self._list_batches(range(start, stop)) for row in batch]
+
+    def _list_batches(self, parts: range) -> list[MicroBatch]:
+        selected = select(parts, self.parts_per_step, self._list_parts)
+        match self.part:
+            case Part.ROW:
+                return split_evenly(selected, self._batch_size)
+            case Part.MICRO_BATCH:
+                return selected
+            case Part.GROUP:
+                return [[row for group in selected for row in group]] if selected else []
+            case Part.STEP:
+                return [batch for step in selected for batch in step]
 
     def _list_parts(self, step: int) -> Sequence[Any]:
         batches = self._source.read_step(step)
@@ -220,9 +281,6 @@ class DealtLoader:
                 return list(_cut(iter(batches[0]), self._part_rows)) if batches else []
             case Part.STEP:
                 return [batches]
-
-    def _collate(self, batch: MicroBatch) -> Any:
-        return self._loader.collate_fn(self._source.fetch(batch))
 
 
 def _choose_part(trainer: Any, loader: Any) -> Part:

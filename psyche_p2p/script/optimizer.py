@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import math
+import time
 from collections.abc import Callable, Iterator, Sequence, Sized
 from functools import lru_cache
 from pathlib import Path
@@ -14,10 +15,12 @@ from torch import Tensor, nn
 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.script.child_node import say
+from psyche_p2p.script.edits import CHANGES_OPTIMIZER, describe_groups, refuse_edit
 from psyche_p2p.script.parts import Data, fingerprint_dataset, select
-from psyche_p2p.script.peer import ScriptPeer, Share, open_peer
+from psyche_p2p.script.peer import ScriptPeer, Share, Training, open_peer
 from psyche_p2p.script.placement import find_placement
-from psyche_p2p.script.recipe import Schedule, read_recipe, refuse_scheduler
+from psyche_p2p.script.recipe import Schedule, read_recipe
+from psyche_p2p.script.speedup import TimeSheet
 
 
 class RunOptimizer(torch.optim.Optimizer):  # type: ignore[misc]
@@ -33,13 +36,24 @@ class RunOptimizer(torch.optim.Optimizer):  # type: ignore[misc]
         """The rows or tokens that the next gradient is a mean over. By default, its rows."""
         self.loss: Tensor | float = 0.0
         """The next step's loss, for the dashboard."""
+        self._groups = describe_groups(self)
+
+    def follow_rate(self) -> None:
+        """Show the run's learning rate where scripts look for it."""
+        self._require_unedited()
+        self.param_groups[0]["lr"] = self.peer.learning_rate
+        self._groups = describe_groups(self)
+
+    def _require_unedited(self) -> None:
+        if describe_groups(self) != self._groups:
+            self.peer.refuse(refuse_edit(CHANGES_OPTIMIZER))
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         """Publish the gradient. The weights change when the next batch is drawn."""
+        self._require_unedited()
         with torch.enable_grad():
             loss = None if closure is None else closure()
         if getattr(self, "found_inf", False):  # these rows are skipped, as on one machine
-            self.zero_grad()
             self.peer.submit(0, 0.0)
             return loss
         scale = getattr(self, "grad_scale", None)
@@ -116,11 +130,10 @@ class Sampler:
         peer = optimizer.peer
         rows = select(share.parts, self._batch_size, self._read_step)
         optimizer.weight = len(rows)
-        optimizer.param_groups[0]["lr"] = peer.learning_rate
+        optimizer.follow_rate()
         peer.begin_passes()
         if not rows:  # the epoch's last batch is too short for all machines
-            optimizer.zero_grad()
-            optimizer.step()
+            peer.submit(0, 0.0)
             return
         yield rows
         if peer.share is share and not share.is_rehearsal:
@@ -166,11 +179,13 @@ class Optimizer(RunOptimizer):
         max_grad_norm: Each machine clips its gradient to this norm.
         join: The host's invite code. Default: $PSYCHE_JOIN; without that, this machine hosts.
         machines: The number of machines that the host's first step waits for. Default: 1.
+        own_data: Join with other rows than the host's, as `launch --own-data` does.
         folder: The host keeps `_psyche-run` in it, so that a restart resumes the run.
         options: Options of `psyche-peer start`, such as `--home`. Default: $PSYCHE_OPTIONS.
 
     Raises:
         ConfigError: Peers cannot replicate the optimizer, or the run has other hyperparameters.
+        DataError: The host has other rows, and `own_data` is not set.
         ModelError: The run has another model, or trains other parameters.
     """
 
@@ -187,15 +202,17 @@ class Optimizer(RunOptimizer):
         max_grad_norm: float | None = None,
         join: str | None = None,
         machines: int | None = None,
+        own_data: bool = False,
         folder: str | Path = ".",
         options: Sequence[str] | None = None,
     ) -> None:
+        times = TimeSheet(time.monotonic(), sampler.data, count_passes=lambda _parts: 1)
         course = Schedule(schedule, warmup_steps, min_lr)
         recipe = read_recipe(
             model, optimizer, course, max_grad_norm, sampler.settings, sampler.data
         )
-        placement = find_placement(join, machines, folder, options)
-        super().__init__(open_peer(model, recipe, steps, placement))
+        placement = find_placement(join, machines, folder, options, own_data=own_data)
+        super().__init__(open_peer(Training(model, optimizer, recipe, steps, times), placement))
         sampler.optimizer = self
         atexit.register(self.close)
 
@@ -208,12 +225,6 @@ class Optimizer(RunOptimizer):
     def is_finished(self) -> bool:
         """True once the sampler has reached the run's end. The model then has the final weights."""
         return self.peer.is_finished
-
-    def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Publish the gradient. The weights change when the next batch is drawn."""
-        if self.param_groups[0]["lr"] != self.peer.learning_rate:
-            raise refuse_scheduler()
-        return super().step(closure)
 
     def end_run(self) -> None:
         """On the host: stop early. The sampler ends on all machines within two further steps."""

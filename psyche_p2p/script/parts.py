@@ -19,6 +19,7 @@ import numpy as np
 import pyarrow as pa
 import torch
 from blake3 import blake3
+from torch.utils.data import DataLoader
 
 from psyche_p2p.coordinator.state.integers import ceil_div
 
@@ -85,8 +86,31 @@ def seeded(seed: int) -> Iterator[None]:
         np.random.set_state(numpy_state)
 
 
-def fingerprint_dataset(dataset: Any) -> str:
-    """Hash a dataset's length, evenly spaced rows, and if it is cheap all its text and integers."""
+@contextmanager
+def seeded_by(*keys: object) -> Iterator[None]:
+    """Give a block noise of its own, such as dropout's or a rollout's, on the host and on GPUs."""
+    seed = int.from_bytes(blake3(repr(keys).encode()).digest(7), "little")
+    with seeded(seed):
+        torch.manual_seed(seed)  # which also reaches every device
+        yield
+
+
+class _RowHashes:
+    """The hash of each row of a dataset, which is the same whichever process reads it."""
+
+    def __init__(self, dataset: Any) -> None:
+        self._dataset = dataset
+
+    def __getitem__(self, index: int) -> str:
+        with seeded(index):
+            return blake3(b"".join(_encode(self._dataset[index]))).hexdigest()
+
+
+def fingerprint_dataset(dataset: Any, **workers: Any) -> str:
+    """Hash a dataset's length, evenly spaced rows, and if it is cheap all its text and integers.
+
+    `workers` are arguments of the DataLoader that reads those rows.
+    """
     size = len(dataset)
     count = min(size, _HASHED_ROWS)
     hasher = blake3(f"{size} rows".encode())
@@ -96,7 +120,9 @@ def fingerprint_dataset(dataset: Any) -> str:
             for name in sorted(table.column_names):
                 for piece in _encode_column(table[name].combine_chunks()):
                     hasher.update(piece)
-    return _hash_rows(hasher, (dataset[i * size // count] for i in range(count)))
+    indices = [i * size // count for i in range(count)]
+    hashes = DataLoader(_RowHashes(dataset), batch_size=None, sampler=indices, **workers)
+    return _hash_rows(hasher, hashes)
 
 
 def _encode_column(array: Any) -> Iterator[bytes]:

@@ -7,30 +7,35 @@ The loop that `trainer.py` and `optimizer.py` both drive:
 
     while not peer.is_finished:
         if share := peer.wait_for_share():   # the model now has the step's weights
+            peer.begin_passes()
             ...                              # backpropagate the share's rows
             peer.submit(weight, loss)
 """
 
 from __future__ import annotations
 
+import math
 import shutil
 import time
 from collections import deque
 from collections.abc import Mapping
 from concurrent.futures import Future
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import NoReturn
 
 import torch
 from torch import Tensor, nn
 
 from psyche_p2p.common import events
-from psyche_p2p.common.errors import LocalError, PsycheError
+from psyche_p2p.common.errors import LocalError, LossDiverged, PsycheError
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import learning_rate_from_bits
 from psyche_p2p.node.storage.home import EVENTS
 from psyche_p2p.observe.event_log import EventTail
+from psyche_p2p.script.buffers import Buffers
 from psyche_p2p.script.child_node import (
     ChildNode,
     Connected,
@@ -40,9 +45,13 @@ from psyche_p2p.script.child_node import (
     count_own_parts,
     say,
 )
+from psyche_p2p.script.edits import EditWatch, refuse_edit
+from psyche_p2p.script.environment import became_peer
+from psyche_p2p.script.parts import seeded_by
 from psyche_p2p.script.placement import Placement, prepare_run, retire_run
 from psyche_p2p.script.recipe import PART_TOKENS, Recipe, count_steps
 from psyche_p2p.script.report import Report, StepTimes
+from psyche_p2p.script.speedup import TimeSheet
 from psyche_p2p.training.gradients import wait_for_device
 from psyche_p2p.training.ipc.messages import Measure, Measured, Train, Trained
 from psyche_p2p.training.ipc.rounds import MAX_SCRIPT_WEIGHT
@@ -52,12 +61,19 @@ _NOTICE = (
     "no row leaves this machine, but gradients can reveal data. "
     "This run is not audited, so invite only machines that you trust."
 )
+_OWN_DATA_NOTICE = (
+    "warning: --own-data does not keep rows secret: every member of this run can recover a row's "
+    "tokens from this machine's gradients"
+)
 _POLL_S = 0.05
 _WEIGHT_UNIT = 256
 """The fixed-point scale of an update's weight. The wire has only integers, but a small private
 dataset weighs a fraction of a row in each step."""
 _FIRST_PASS_ENOUGH_S = 3.0
 """A shorter first pass is timed again: it may be mostly allocation and the loading of kernels."""
+_AWAITED_STEPS = 3
+"""The first steps, whose result a machine awaits where it would otherwise look ahead. Without
+moments, AdamW moves each weight by its gradient's sign, which one share often has wrong."""
 _SETTLED_STEPS = 8
 """The number of a machine's own steps after which its share reflects its speed."""
 
@@ -67,8 +83,22 @@ class Share:
     """The parts that this machine trains next."""
 
     parts: range
+    expected: range | None = None
+    """The parts that will probably follow; None after a rehearsal."""
     is_rehearsal: bool = False
     """True if the gradient only serves to measure this machine's speed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Training:
+    """What a script would train alone."""
+
+    model: nn.Module
+    optimizer: torch.optim.Optimizer
+    """The script's own, which never takes a step."""
+    recipe: Recipe
+    steps: int
+    times: TimeSheet
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,8 +158,7 @@ class ScriptPeer:
 
     def __init__(
         self,
-        model: nn.Module,
-        recipe: Recipe,
+        training: Training,
         placement: Placement,
         node: ChildNode,
         replica: SharedReplica,
@@ -138,6 +167,7 @@ class ScriptPeer:
         is_new_run: bool,
     ) -> None:
         config = replica.state.config
+        recipe = training.recipe
         relative_size = recipe.compare_data(config)
         self.recipe = recipe
         self.steps = count_steps(config)
@@ -152,7 +182,13 @@ class ScriptPeer:
         self.is_finished = False
         """True once the run is over for this machine. The model then has the agreed weights."""
         self.own_data = None if relative_size is None else OwnData(relative_size, config)
-        self._model = model
+        self._times = training.times
+        self._edits = EditWatch(training.model, training.optimizer)
+        self._buffers = Buffers(training.model)
+        self._seed = torch.initial_seed()
+        """The script's own, or else the launcher's."""
+        self._noise = ExitStack()
+        self._last_loss = 0.0
         self._placement = placement
         self._node = node
         self._replica = replica
@@ -163,8 +199,10 @@ class ScriptPeer:
         self._is_run_finished = False
         self._is_new_run = is_new_run
         self._is_closed = False
-        self._has_stopped = False
-        """True once the script has asked to stop early."""
+        self._first_step: int | None = None
+        """The step of this script's first share."""
+        self._stopped_at: int | None = None
+        """The step at which the script has asked to stop early."""
         self._is_order_due = False
         """True if the run has refused the order to end, which is then given again."""
         self._has_caught_up = False
@@ -172,8 +210,6 @@ class ScriptPeer:
         self._is_warm = False
         self._speed: Measured | None = None
         self._steps_trained = 0
-        self._first_buffers = _copy_buffers(model)
-        self._passes_began_s = 0.0
         self._passes_ended_s: float | None = None
         self._waited_s = 0.0
         self._loading_s = 0.0
@@ -195,6 +231,11 @@ class ScriptPeer:
         Returns None at the run's end, and whenever the run takes a step without this machine, so
         that an idle script can still evaluate, save and stop.
         """
+        with self._times.overhead():
+            self._wait_for_share()
+        return self.share
+
+    def _wait_for_share(self) -> None:
         while self.share is None and not self.is_finished:
             # The node sends a round's turn before it applies the round before. So if no turn
             # follows this reading, the round after `applied` has no share for this machine.
@@ -215,20 +256,42 @@ class ScriptPeer:
                     self.steps_done = applied
                     break
             self._follow_run()
-        return self.share
 
     def begin_passes(self) -> None:
-        """Start the clock of the share that is due: an evaluation before it is not its time."""
-        self._passes_began_s = time.monotonic()
+        """Start the clock and the noise of the share that is due.
+
+        All machines have the same seed, so they would draw the same dropout, masks and rollouts.
+        Between shares the CPU's generators are the script's again, so that all evaluate alike.
+        """
+        assert self.share is not None, "`wait_for_share` has returned one"
+        self._noise.close()
+        keys = (self._seed, self.recipe.data.fingerprint, self.steps_done, self.share.parts.start)
+        self._noise.enter_context(seeded_by(*keys))
+        self._times.begin_passes()
 
     def submit(self, weight: float, loss: float) -> None:
-        """Publish the parameters' gradients, which are a mean over `weight` rows or tokens."""
+        """Publish the parameters' gradients, which are a mean over `weight` rows or tokens.
+
+        With the weight 0 they count for nothing, whatever they are.
+        """
         turn = self._turn
         share = self.share
         if turn is None or share is None:
             raise LocalError("no rows are due", "call step() once after each batch of the sampler")
         wait_for_device(self._get_device())
-        passes_s = time.monotonic() - self._passes_began_s
+        passes_s = self._times.end_passes(len(share.parts), is_rehearsal=share.is_rehearsal)
+        self._noise.close()
+        with self._times.overhead():
+            self._require_unedited(self._edits.find_any())
+            self._buffers.on_passes(None if share.is_rehearsal else self.steps_done)
+            try:
+                self._answer(turn, share, weight, loss, passes_s)
+            except LossDiverged as error:
+                self.refuse(error)
+
+    def _answer(
+        self, turn: Turn, share: Share, weight: float, loss: float, passes_s: float
+    ) -> None:
         if isinstance(turn.command, Train):
             self._publish(turn, turn.command, weight, loss, passes_s)
         elif self._is_warm or passes_s >= _FIRST_PASS_ENOUGH_S:
@@ -247,10 +310,21 @@ class ScriptPeer:
     ) -> None:
         ended_s = time.monotonic()
         parts = command.batch.size
-        gradient = self._read_gradient()
+        gradient = self._read_gradient(is_void=not weight)
         is_zero = not any(tensor.any() for tensor in gradient.values())
-        factor = 1.0 if self.own_data is None else self.own_data.weigh(parts)
-        scaled = min(max(1, round(weight * factor * _WEIGHT_UNIT)), MAX_SCRIPT_WEIGHT)
+        if not math.isfinite(loss):
+            # A mean over no labels is 0 / 0, and unlike any other NaN it has no gradient.
+            if not is_zero:
+                cure = "lower the learning rate, or look for a row that causes it"
+                raise LossDiverged(f"the loss of step {command.round + 1:,} is {loss}", cure)
+            weight = 0
+        scaled = 0
+        if weight:
+            factor = 1.0 if self.own_data is None else self.own_data.weigh(parts)
+            scaled = min(max(1, round(weight * factor * _WEIGHT_UNIT)), MAX_SCRIPT_WEIGHT)
+            self._last_loss = loss
+        else:
+            loss = self._last_loss  # a 0 would show as a dip on the dashboard
         update = turn.quantize(gradient)
         if weight or self._speed is None:  # a share without rows says nothing about the speed
             fixed_s = self._loading_s + time.monotonic() - ended_s
@@ -260,12 +334,10 @@ class ScriptPeer:
             Trained, loss=loss, tokens=round(weight), seconds=passes_s, speed=self._speed
         )
         stored = turn.publish(update, scaled, loss, describe)
-        times = StepTimes(command.round, parts, passes_s, self._waited_s, update_bytes=0)
+        times = StepTimes(command.round, passes_s, self._waited_s, update_bytes=0)
         self._unstored.append(_UnstoredStep(stored, times, is_zero))
         self._passes_ended_s = ended_s
         self._steps_trained += 1
-        if self._steps_trained == 1:
-            self._warn_of_buffers()
         if self._steps_trained == _SETTLED_STEPS and self.own_data is not None:
             self.own_data.check_passes(parts)
 
@@ -274,27 +346,48 @@ class ScriptPeer:
 
         Otherwise each machine is one step ahead of the agreed weights, by its own gradient.
         """
+        with self._times.overhead():
+            if not self.is_finished:
+                self._require_unedited(self._edits.find_overwritten())
+            self._load_agreed_weights()
+
+    def _load_agreed_weights(self) -> None:
         turn = self._turn
         if turn is None or isinstance(turn.command, Measure):
             with self._replica.lock:
                 self._load(self._replica.state.masters)
             return
-        while turn.replica.rounds < turn.command.round:
-            if self._node.has_message:  # the node has failed or begun again
-                return
+        if self._wait_for_earlier_steps(turn.replica, turn.command):
+            with turn.open_start() as weights:
+                self._load(weights)
+
+    def _wait_for_earlier_steps(self, replica: SharedReplica, command: Train) -> bool:
+        """Return True once they are applied, or False if the node has failed or begun again."""
+        while replica.rounds < command.round:
+            if self._node.has_message:
+                return False
             self._report_stored()  # the round would wait for an update that was not stored
             time.sleep(_POLL_S)
-        with turn.open_start() as weights:
-            self._load(weights)
+        return True
+
+    def refuse(self, error: PsycheError) -> NoReturn:
+        """Stop the script at something that the run cannot honour, with the agreed weights."""
+        self._load_agreed_weights()
+        raise error
+
+    def _require_unedited(self, edit: str | None) -> None:
+        if edit is not None:
+            self.refuse(refuse_edit(edit))
 
     def end_run(self) -> None:
         """Have the run end after its open steps, which only the host can."""
-        if self._has_stopped:
+        if self._stopped_at is not None:
             return
-        self._has_stopped = True
+        self._stopped_at = self.steps_done
         if self._placement.is_host:
             say("this script stops early, so the run ends after the steps that are in flight")
-            self._order_end()
+            with self._times.overhead():
+                self._order_end()
         else:
             say("this script would stop here, but the host's decides; Ctrl-C leaves the run")
 
@@ -318,27 +411,45 @@ class ScriptPeer:
         self.share = None
         self.is_finished = True
         self._is_closed = True
-        try:
-            if self._is_run_finished:
-                self._node.wait_for_exit()
-        finally:
-            self._node.leave(turn)
-            self._tail.close()
+        self._noise.close()
+        with self._times.overhead():
+            try:
+                if self._is_run_finished:
+                    self._node.wait_for_exit()
+            finally:
+                self._node.leave(turn)
+                self._tail.close()
         if self._placement.is_host and self._is_run_finished:
             retire_run(self._placement)
         elif self._is_new_run and not (self.has_trained or self._replica.rounds):
             # A script that failed before the first step is usually changed, and resumes nothing.
             shutil.rmtree(self._placement.folder, ignore_errors=True)
         if self._is_run_finished:
-            say(self._report.describe_end(self.steps_done))
+            self._tell_of_end()
+
+    def _tell_of_end(self) -> None:
+        self._buffers.warn_if_stale(self.steps_done)
+        # With other rows, or for a part of the run, there is no lone training to compare with.
+        is_comparable = self._first_step == 0 and not self._report.with_own_data
+        steps_alone = min(self._stopped_at or self.steps_done, self.steps)
+        times = self._times.describe(steps_alone if is_comparable else None)
+        say(f"{self._report.describe_end(self.steps_done)} {times}")
+        if not (self._has_caught_up or self._placement.is_host):
+            say(
+                "the run was over before this machine caught up; a host with --machines 2 waits for it"
+            )
 
     def _begin(self, turn: Turn) -> None:
         self._turn = turn
         command = turn.command
         if isinstance(command, Measure):
-            self.share = Share(range(1), is_rehearsal=True)
+            parts = min(self._buffers.fewest_rows, self.recipe.data.parts_per_step)
+            self.share = Share(range(parts), is_rehearsal=True)
             return
+        if command.round <= _AWAITED_STEPS:
+            self._wait_for_earlier_steps(turn.replica, command)
         began_s = time.monotonic()
+        self._require_unedited(self._edits.find_overwritten())
         with turn.open_start() as weights:
             self._load(weights)
         loaded_s = time.monotonic()
@@ -347,10 +458,15 @@ class ScriptPeer:
         self._has_caught_up = True
         self.steps_done = command.round
         self.learning_rate = learning_rate_from_bits(command.learning_rate_bits)
+        if self._first_step is None:
+            self._first_step = command.round
         if self.own_data is None:
-            self.share = Share(range(command.batch.start, command.batch.end))
+            dealt = range(command.batch.start, command.batch.end)
+            stride = self.recipe.data.parts_per_step
         else:
-            self.share = Share(self.own_data.take(command.round, command.batch.size))
+            dealt = self.own_data.take(command.round, command.batch.size)
+            stride = len(dealt)
+        self.share = Share(dealt, expected=range(dealt.start + stride, dealt.stop + stride))
 
     def _report_stored(self) -> None:
         """Report the steps whose updates are stored; raise the error of one that cannot be."""
@@ -377,6 +493,8 @@ class ScriptPeer:
         if not self._is_run_finished:
             cause = "this machine has left the run before it had the final weights"
             raise LocalError(cause, "see the log above; the same command joins again")
+        if (edit := self._edits.find_overwritten()) is not None:  # an error would lose the result
+            say(f"warning: this script {edit} after its last step, which the final weights undo")
         with self._replica.lock:
             self._load(self._replica.state.masters)
             self.steps_done = self._replica.rounds
@@ -389,37 +507,35 @@ class ScriptPeer:
     def _load(self, weights: Mapping[str, Tensor]) -> None:
         for name, parameter in self.recipe.parameters.items():
             parameter.copy_(weights[name].view(parameter.shape))
+        self._edits.on_load()
 
     @torch.no_grad()
-    def _read_gradient(self) -> dict[str, Tensor]:
+    def _read_gradient(self, *, is_void: bool) -> dict[str, Tensor]:
         """Return the gradients on one device, in fp32. A parameter that was not used has zeros."""
         device = self._get_device()
         gradient = {}
         for name, parameter in self.recipe.parameters.items():
-            found = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
+            found = parameter.grad
+            if found is None or is_void:
+                found = torch.zeros_like(parameter)
             found = found.to(device, torch.float32)
             gradient[name] = found if found.ndim else found.view(1)  # the run has no scalars
         return gradient
 
-    def _warn_of_buffers(self) -> None:
-        now = _copy_buffers(self._model)
-        before = self._first_buffers
-        self._first_buffers = {}
-        changed = [name for name in before if not torch.equal(before[name], now[name])]
-        if changed:
-            say(
-                f"warning: training changes {len(changed)} buffers, such as {changed[0]}, which "
-                "stay each machine's own, so the machines' models will differ in them"
-            )
 
-
-def open_peer(model: nn.Module, recipe: Recipe, steps: int, placement: Placement) -> ScriptPeer:
+def open_peer(training: Training, placement: Placement) -> ScriptPeer:
     """Start the node, and wait until it has a run that this script can train."""
-    is_new_run = placement.is_host and prepare_run(recipe, steps, placement)
+    recipe = training.recipe
+    is_new_run = placement.is_host and prepare_run(recipe, training.steps, placement)
+    became_peer.set()
     say(_NOTICE)
+    if placement.allows_own_data:
+        say(_OWN_DATA_NOTICE)
+    if is_new_run and training.optimizer.state:
+        say("warning: the optimizer has moments of an earlier training, and the run begins without")
     tail = EventTail(placement.home / EVENTS)
     tail.skip_to_end()
-    node = ChildNode(recipe, placement.command)
+    node = ChildNode(recipe, placement.command, allows_own_data=placement.allows_own_data)
     try:
         replica = node.wait_for_run()
     except BaseException:
@@ -428,9 +544,12 @@ def open_peer(model: nn.Module, recipe: Recipe, steps: int, placement: Placement
         if is_new_run:
             shutil.rmtree(placement.folder, ignore_errors=True)
         raise
-    peer = ScriptPeer(model, recipe, placement, node, replica, tail, is_new_run=is_new_run)
+    peer = ScriptPeer(training, placement, node, replica, tail, is_new_run=is_new_run)
     if not placement.is_host:
         _tell_of_data(peer, count_own_parts(recipe, replica.state.config))
+    if peer.steps != training.steps and peer.own_data is None:
+        say(f"warning: the run takes the host's {peer.steps:,} steps, and not {training.steps:,}")
+    training.times.on_opened()
     return peer
 
 
@@ -438,18 +557,5 @@ def _tell_of_data(peer: ScriptPeer, own_parts: int | None) -> None:
     if peer.own_data is None or own_parts is None:
         say("this machine has the host's data, so it trains a share of each batch")
         return
-    say(
-        "this machine has private data, which joins each of the host's batches and weighs by its "
-        "rows; if it is meant to be the host's, give its shuffles and splits a seed"
-    )
+    say("this machine has its own data, which joins the host's batches and weighs by its rows")
     peer.own_data.check_passes(own_parts)
-
-
-def _copy_buffers(model: nn.Module) -> dict[str, Tensor]:
-    """Copy the buffers that a checkpoint would hold, such as batch norm's statistics."""
-    return {
-        f"{prefix}.{name}".lstrip("."): buffer.detach().to("cpu", copy=True)
-        for prefix, module in model.named_modules()
-        for name, buffer in module.named_buffers(recurse=False)
-        if name not in module._non_persistent_buffers_set
-    }

@@ -23,6 +23,7 @@ from psyche_p2p.script.environment import (
     JOIN_VARIABLE,
     MACHINES_VARIABLE,
     OPTIONS_VARIABLE,
+    OWN_DATA_VARIABLE,
     parse_home,
 )
 from psyche_p2p.script.recipe import Recipe, count_steps
@@ -44,6 +45,8 @@ class Placement:
     """The run's directory, which only the host has."""
     options: tuple[str, ...]
     """Further arguments of the node's command."""
+    allows_own_data: bool = False
+    """True if the user has said that this machine's rows may differ from the host's."""
 
     @property
     def is_host(self) -> bool:
@@ -74,7 +77,12 @@ class Placement:
 
 
 def find_placement(
-    join: str | None, machines: int | None, folder: str | Path, options: Sequence[str] | None
+    join: str | None,
+    machines: int | None,
+    folder: str | Path,
+    options: Sequence[str] | None,
+    *,
+    own_data: bool = False,
 ) -> Placement:
     """Complete a script's arguments from the environment, which `psyche-peer launch` sets."""
     if options is None:
@@ -85,6 +93,7 @@ def find_placement(
         machines=machines or int(os.environ.get(MACHINES_VARIABLE) or 1),
         folder=Path(folder, RUN_FOLDER).absolute(),
         options=tuple(options),
+        allows_own_data=own_data or bool(os.environ.get(OWN_DATA_VARIABLE)),
     )
 
 
@@ -125,11 +134,11 @@ def retire_run(placement: Placement) -> None:
 
 def _require_resumable(recipe: Recipe, steps: int, run: RunConfig, folder: Path) -> None:
     cure = f"that run is unfinished in {str(folder)!r}; delete it to begin another"
+    try:
+        recipe.require_same(run)  # first, since another seed or batch size also changes the data
+    except LocalError as error:
+        raise ConfigError(error.cause, cure) from error
     if recipe.compare_data(run) is not None:
         raise ConfigError("this script has other data than the run had", cure)
     if steps != count_steps(run):
         raise ConfigError(f"this script takes {steps:,} steps, the run {count_steps(run):,}", cure)
-    try:
-        recipe.require_same(run)
-    except LocalError as error:
-        raise ConfigError(error.cause, cure) from error

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -13,12 +14,13 @@ import torch
 from blake3 import blake3
 from torch import Tensor, nn
 
-from psyche_p2p.common.errors import ConfigError, ModelError
+from psyche_p2p.common.errors import ConfigError, DataError, ModelError
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.config.schema import CUSTOM_PREFIX, MAX_GRAD_NORM, MAX_SETTING_CHARACTERS
 from psyche_p2p.data.samples import NoSamples
 from psyche_p2p.model.spec.schema import describe_parameters
+from psyche_p2p.script.environment import SEED_VARIABLE
 from psyche_p2p.script.parts import Data
 
 PART_TOKENS = 4096
@@ -37,6 +39,7 @@ _ADAMW_NAME = re.compile(r"(Paged)?AdamW(\d+bit|Fp8)?")
 moments. Ours are on the host, so they take none of the device's memory."""
 _LONGEST_STEP_S = 3600.0
 _SAME_SCRIPT = "run the same script as the host, with the same arguments"
+_LAUNCH_SEED = "launch --seed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,11 +60,15 @@ class Recipe:
     """The trained ones, by their names in the run."""
     frozen_hash: str
     optimizer: Mapping[str, float]
+    decays: Mapping[str, float]
+    """The weight decay of each trained parameter."""
     learning_rate: float
     schedule: Schedule
     settings: Mapping[str, object]
     """Whatever else changes a gradient, by the name that the user knows it by."""
     data: Data
+    gpus: int = 0
+    """The GPUs by which a Trainer has multiplied its batch size."""
 
     def configure(self, steps: int, machines: int = 1) -> RunConfig:
         """Return the configuration of a run with this recipe, before its founding."""
@@ -69,6 +76,7 @@ class Recipe:
         warmup_steps = math.ceil(warmup if warmup >= 1 else steps * warmup)
         step_tokens = self.data.parts_per_step * PART_TOKENS
         model = describe_parameters({name: p.shape or (1,) for name, p in self.parameters.items()})
+        decays = [self.decays[name] for name in sorted(self.decays)]
         values = {
             "run": {"name": "script", "total_tokens": steps * step_tokens},
             "members": {"init_min_members": machines},
@@ -87,8 +95,9 @@ class Recipe:
                 "settings": [_write_setting(*setting) for setting in self.settings.items()],
                 "data_hash": self.data.fingerprint,
                 "steps_per_epoch": self.data.steps_per_epoch or 0,
+                "gpus": self.gpus,
             },
-            "optimizer": {"name": "adamw", **self.optimizer},
+            "optimizer": {"name": "adamw", "tensor_decays": decays, **self.optimizer},
             "schedule": {
                 "kind": _SCHEDULES[self.schedule.kind],
                 "learning_rate": self.learning_rate,
@@ -100,9 +109,6 @@ class Recipe:
 
     def require_same(self, run: RunConfig) -> None:
         """Raise an error that names the first difference from a run. Data and steps may differ."""
-        if run.model.architecture != "custom":
-            cure = "join it with: psyche-peer join CODE"
-            raise ConfigError("this run trains no script's model", cure)
         ours = self.configure(count_steps(run))
         for mine, theirs in zip_longest(_list_tensors(ours), _list_tensors(run)):
             if mine != theirs:
@@ -116,9 +122,33 @@ class Recipe:
         for name in our_values | run_values:
             mine = our_values.get(name, "not set")
             theirs = run_values.get(name, "not set")
+            if name == _LAUNCH_SEED and not (name in our_values and name in run_values):
+                continue  # a notebook has no launcher
             if mine != theirs:
                 cause = f"{name} is {mine} in this script, {theirs} in the run"
-                raise ConfigError(cause, _SAME_SCRIPT)
+                raise ConfigError(cause, self._advise_on_difference(run))
+
+    def _advise_on_difference(self, run: RunConfig) -> str:
+        if max(1, self.gpus) == max(1, run.script.gpus):
+            return _SAME_SCRIPT
+        return (
+            f"a Trainer multiplies its batch size by its GPUs, {self.gpus} here and "
+            f"{run.script.gpus} on the host, so give each script one with CUDA_VISIBLE_DEVICES=0, "
+            "and the same arguments"
+        )
+
+    def require_same_data(self, run: RunConfig) -> None:
+        """Raise DataError unless this machine has the host's rows, in the host's order.
+
+        Most differences are accidents, after which a guest would train on the host's test rows.
+        """
+        if self.compare_data(run) is not None:
+            raise DataError(
+                "this script's rows, or their order, are not the host's",
+                "look for another file, an unseeded stream, split or generator, or a chat template "
+                "with the date, and use the same code again. To add other rows on purpose, pass "
+                "launch --own-data (in Python: own_data=True)",
+            )
 
     def compare_data(self, run: RunConfig) -> float | None:
         """Return the size of this machine's own data relative to the host's; None if it has that.
@@ -150,8 +180,18 @@ def read_recipe(
         cause = f"peers cannot replicate the learning rate schedule {schedule.kind!r}"
         raise ConfigError(cause, f"use one of {', '.join(_SCHEDULES)}")
     group = _require_adamw(optimizer)
-    chosen = {id(p) for each in optimizer.param_groups for p in each["params"] if p.requires_grad}
+    chosen = {
+        id(parameter): each
+        for each in optimizer.param_groups
+        for parameter in each["params"]
+        if parameter.requires_grad
+    }
     named = dict(model.named_parameters())
+    if any(parameter.is_meta for parameter in named.values()):
+        cure = "load it on one device, in 4 bits if need be"
+        raise ConfigError("peers cannot share a model that its device_map offloads", cure)
+    if seed := os.environ.get(SEED_VARIABLE):
+        settings = {_LAUNCH_SEED: int(seed), **settings}
     trained = {_name_tensor(name): p for name, p in named.items() if id(p) in chosen}
     if not trained or len(trained) != len(chosen):
         raise ConfigError("the optimizer must train parameters of the model, and no others")
@@ -160,13 +200,13 @@ def read_recipe(
         "adam_beta1": group["betas"][0],
         "adam_beta2": group["betas"][1],
         "adam_epsilon": group["eps"],
-        "weight_decay": group["weight_decay"],
         "max_grad_norm": max_grad_norm if clips else 0.0,
     }
     return Recipe(
         parameters=trained,
         frozen_hash=_hash_frozen({name: p for name, p in named.items() if id(p) not in chosen}),
         optimizer={key: float(value) for key, value in values.items()},
+        decays={name: float(chosen[id(p)]["weight_decay"]) for name, p in trained.items()},
         learning_rate=float(group["lr"]),
         schedule=schedule,
         settings={**settings, **dict(_list_model_settings(model))},
@@ -175,7 +215,7 @@ def read_recipe(
 
 
 def _require_adamw(optimizer: torch.optim.Optimizer) -> Mapping[str, Any]:
-    """Return the hyperparameters that all matrices share. Norms and biases never decay."""
+    """Return the hyperparameters that all groups share, which are all but the weight decay."""
     kind = type(optimizer)
     defaults = {"amsgrad": False, "maximize": False}
     groups = [defaults | group for group in optimizer.param_groups if group["params"]]
@@ -185,11 +225,11 @@ def _require_adamw(optimizer: torch.optim.Optimizer) -> Mapping[str, Any]:
         raise ConfigError(f"peers cannot replicate the optimizer {kind.__name__}", cure)
     if any("initial_lr" in group for group in groups):  # which torch's schedulers write
         raise refuse_scheduler()
-    with_matrices = [g for g in groups if any(p.ndim > 1 for p in g["params"])] or groups
-    first: dict[str, Any] = with_matrices[0] | defaults
-    for key in ("lr", "betas", "eps", "amsgrad", "maximize", "weight_decay"):
-        compared = with_matrices if key == "weight_decay" else groups
-        if any(group[key] != first[key] for group in compared):
+    if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
+        raise ConfigError("peers cannot replicate a hook on the optimizer's step", "remove it")
+    first: dict[str, Any] = groups[0] | defaults
+    for key in ("lr", "betas", "eps", "amsgrad", "maximize"):
+        if any(group[key] != first[key] for group in groups):
             cause = f"peers cannot replicate this use of AdamW's {key}"
             raise ConfigError(cause, f"give all parameters {key}={first[key]}")
     return first
@@ -228,11 +268,14 @@ def _write_setting(name: str, value: object) -> str:
 
 
 def _hash_frozen(parameters: Mapping[str, Tensor]) -> str:
-    """Hash weights in bf16, so that machines may hold one checkpoint in different precisions."""
+    """Hash the signs of weights, so that machines may hold one checkpoint in any precision.
+
+    fp16 and bf16 round different weights, but keep every sign, while any fine-tuning flips some.
+    """
     hasher = blake3()
     for name in sorted(parameters):
         weight = parameters[name].detach()
-        weight = weight.to(torch.bfloat16) if weight.is_floating_point() else weight
+        weight = weight.to(torch.bfloat16).signbit() if weight.is_floating_point() else weight
         hasher.update(f"{name} {list(weight.shape)}".encode())
         hasher.update(weight.cpu().contiguous().view(-1).view(torch.uint8).numpy().data)
     return hasher.hexdigest()
@@ -254,5 +297,7 @@ def _list_values(config: RunConfig) -> Iterator[tuple[str, object]]:
     yield "learning_rate", schedule.learning_rate
     yield "min_lr", schedule.final_ratio * schedule.learning_rate
     yield "warmup_steps", schedule.warmup_tokens // config.round_tokens
-    for key in ("adam_beta1", "adam_beta2", "adam_epsilon", "weight_decay", "max_grad_norm"):
+    for key in ("adam_beta1", "adam_beta2", "adam_epsilon", "max_grad_norm"):
         yield key, getattr(config.optimizer, key)
+    for tensor, decay in zip(_list_tensors(config), config.optimizer.tensor_decays, strict=False):
+        yield f"the weight_decay of {tensor}", decay

@@ -1,15 +1,14 @@
-"""What a script tells its user: where its time goes, and at the end what the run has gained."""
+"""What a script tells its user: where its time goes, and who has trained which rows."""
 
 from __future__ import annotations
 
-import time
 from collections import Counter, deque
 from dataclasses import dataclass
+from itertools import compress
 from statistics import median
 
 from psyche_p2p.common import events
 from psyche_p2p.common.ids import BlobHash, PeerId, short_id
-from psyche_p2p.common.text import show_duration
 from psyche_p2p.script.child_node import say
 from psyche_p2p.wire.records import ClosedRound
 
@@ -24,7 +23,6 @@ class StepTimes:
     """Where the time of one of this machine's steps went."""
 
     round: int
-    parts: int
     passes_s: float
     """The script's own work: reading its rows, and the forward and backward passes."""
     waited_s: float
@@ -41,14 +39,11 @@ class Report:
         self._parts = Counter[PeerId]()
         """The accepted parts of each machine, since this one's first step."""
         self._first_round: int | None = None
-        self._own_parts = 0
-        self._passes_s = 0.0
-        self._elapsed_s = 0.0
+        self.with_own_data: set[PeerId] = set()
+        """The machines that have brought other rows than the host's."""
         self._recent = deque[StepTimes](maxlen=_JUDGED_STEPS)
         self._fetches_s = deque[float](maxlen=_JUDGED_STEPS)
         self._zero_payloads: set[BlobHash] = set()
-        self._submitted_s = 0.0
-        self._applied_s = 0.0
         self._has_told_of_waits = False
         self._has_told_of_copies = False
 
@@ -56,8 +51,18 @@ class Report:
         """Take note of one of the node's events."""
         if isinstance(event, events.MembersListed):
             self._names.update(zip(event.peers, event.names, strict=True))
+            for peer in compress(event.peers, event.own_samples):
+                self._on_own_data(peer)
         elif isinstance(event, events.Attested):
             self._fetches_s.append(event.fetch_s)
+
+    def _on_own_data(self, peer: PeerId) -> None:
+        if peer != self._me and peer not in self.with_own_data:
+            say(
+                f"warning: {self._name(peer)} has joined with --own-data, so the model also learns "
+                "rows that this machine cannot see, and which may include its test rows"
+            )
+        self.with_own_data.add(peer)
 
     def on_zero_gradient(self, payload: BlobHash) -> None:
         """Excuse an update that others may have too, as after a GRPO step without any advantage."""
@@ -67,10 +72,6 @@ class Report:
         """Count one of this machine's steps. With `may_wait`, it has little to do by design."""
         if self._first_round is None:
             self._first_round = times.round
-        self._own_parts += times.parts
-        self._passes_s += times.passes_s
-        self._elapsed_s += times.passes_s + times.waited_s
-        self._submitted_s = time.monotonic()
         self._recent.append(times)
         if len(self._recent) == _JUDGED_STEPS and not (may_wait or self._has_told_of_waits):
             self._tell_of_waits()
@@ -79,7 +80,6 @@ class Report:
         """Count a round's accepted updates, and warn if another machine has sent ours."""
         if self._first_round is None or closed.round < self._first_round:
             return
-        self._applied_s = time.monotonic()
         for update in closed.accepted:
             self._parts[update.trainer] += update.batch.size
         ours = {update.payload_hash for update in closed.accepted if update.trainer == self._me}
@@ -118,22 +118,15 @@ class Report:
         say(f"warning: this script waits for {share:.0%} of its time: {cause}; {remedy}")
 
     def describe_end(self, steps: int) -> str:
-        """Return the last line: each machine's share of the rows, and the speedup."""
+        """Return the sentences on the steps, and on each machine's share of the rows."""
         total = sum(self._parts.values())
-        if not (total and self._own_parts):
-            return f"done after {steps:,} steps, of which this machine has trained none"
+        if not total:
+            return f"done after {steps:,} steps, of which this machine has trained none."
         shares = ", ".join(
             f"{self._name(peer)} {parts / total:.0%}" for peer, parts in self._parts.most_common()
         )
         since = f" since step {self._first_round:,}" if self._first_round else ""
-        # Evaluations are left out on both sides, since every machine does all of its own.
-        elapsed_s = self._elapsed_s + max(0.0, self._applied_s - self._submitted_s)
-        alone_s = total * self._passes_s / self._own_parts
-        return (
-            f"done after {steps:,} steps. Rows{since}: {shares}. That took "
-            f"{show_duration(elapsed_s)}, about {alone_s / elapsed_s:.1f} times as fast as this "
-            "machine alone"
-        )
+        return f"done after {steps:,} steps. Rows{since}: {shares}."
 
     def _name(self, peer: PeerId) -> str:
         return "this machine" if peer == self._me else self._names.get(peer) or short_id(peer)

@@ -8,21 +8,29 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Iterator, Sequence
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from functools import wraps
+from dataclasses import replace
+from functools import partial, wraps
 from typing import Any
 
 import torch
+from accelerate.utils import send_to_device
+from torch.optim.lr_scheduler import LambdaLR
+from transformers import Trainer
 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.script.child_node import say
+from psyche_p2p.script.edits import refuse_edit
 from psyche_p2p.script.loaders import Batches, DealtLoader, Part
 from psyche_p2p.script.optimizer import RunOptimizer
 from psyche_p2p.script.parts import seeded
-from psyche_p2p.script.peer import ScriptPeer, Share, open_peer
+from psyche_p2p.script.peer import ScriptPeer, Share, Training, open_peer
 from psyche_p2p.script.placement import Placement, find_placement
+from psyche_p2p.script.publishing import mute_trainer
 from psyche_p2p.script.recipe import Recipe, Schedule, read_recipe, refuse_scheduler
+from psyche_p2p.script.speedup import TimeSheet
 
 _COMPARED_ARGUMENTS = (
     *("seed", "data_seed", "train_sampling_strategy", "dataloader_drop_last"),
@@ -33,6 +41,7 @@ _COMPARED_ARGUMENTS = (
 """The arguments that decide the order of the rows, the loss and the rollouts."""
 _TOKEN_MEAN_LOSSES = ("dapo", "cispo", "vespo")
 """GRPO's losses that are a mean over all of a step's tokens, and not over its rollouts."""
+_IGNORED_LABEL = -100
 _ABSENT = object()
 
 
@@ -41,21 +50,24 @@ def attach(
     *,
     join: str | None = None,
     machines: int | None = None,
+    own_data: bool = False,
     options: Sequence[str] | None = None,
 ) -> None:
     """Make `trainer.train()` share its work with other machines, as `psyche-peer launch` does.
 
     Batch, order and steps stay those of one machine, and each machine trains a share of each batch.
     `train()` raises ConfigError or ModelError for a setting that peers cannot replicate, or that
-    differs from the host's.
+    differs from the host's, and DataError for other rows. Unlike `launch`, this comes too late to
+    seed the script's splits and shuffles, so give them a seed.
 
     Args:
         trainer: A `transformers.Trainer` with AdamW, and a constant, linear or cosine schedule.
         join: The host's invite code. Default: $PSYCHE_JOIN; without that, this machine hosts.
         machines: The number of machines that the host's first step waits for. Default: 1.
+        own_data: Join with other rows than the host's, as `launch --own-data` does.
         options: Options of `psyche-peer start`, such as `--home`. Default: $PSYCHE_OPTIONS.
     """
-    placement = find_placement(join, machines, trainer.args.output_dir, options)
+    placement = find_placement(join, machines, trainer.args.output_dir, options, own_data=own_data)
     train_alone = type(trainer).train
 
     @wraps(train_alone)
@@ -74,20 +86,39 @@ def is_attached(trainer: Any) -> bool:
 @contextmanager
 def attached(trainer: Any, placement: Placement, resume_from_checkpoint: object) -> Iterator[None]:
     """Make a trainer a peer for one call of its `train`, which must not resume by itself."""
+    began_s = time.monotonic()
     if resume_from_checkpoint:
         if placement.is_host and not (placement.is_unfinished or placement.is_serving):
             cure = "leave it out, or load that checkpoint as the model"
             raise ConfigError("a new run cannot begin with resume_from_checkpoint", cure)
         say("resume_from_checkpoint is ignored: the run has the weights and the step")
     recipe, loader, steps = read_trainer(trainer)
-    if (cause := loader.explain_indivisible()) is not None:
-        say(f"warning: a step cannot be divided, so further machines save no time: {cause}")
+    for warning in _list_warnings(trainer.args, loader):
+        say(f"warning: {warning}")
+    times = TimeSheet(began_s, recipe.data, loader.count_passes, loader.reading)
+    training = Training(trainer.model, _get_optimizer(trainer), recipe, steps, times)
     with ExitStack() as stack:
-        peer = stack.enter_context(closing(open_peer(trainer.model, recipe, steps, placement)))
+        peer = stack.enter_context(closing(open_peer(training, placement)))
+        stack.callback(loader.close)
         if not placement.is_host:
-            _leave_the_hub_to_the_host(trainer)
+            mute_trainer(trainer)
         _DealtLoop(trainer, peer, loader).install(stack)
         yield
+
+
+def _list_warnings(args: Any, loader: DealtLoader) -> Iterator[str]:
+    """Yield what will differ from one machine, though the training can go on."""
+    if (cause := loader.explain_indivisible()) is not None:
+        yield f"a step cannot be divided, so further machines save no time: {cause}"
+    elif getattr(args, "scale_rewards", None) == "batch":
+        yield 'scale_rewards="batch" scales within each machine\'s share; "group" is as alone'
+    if loader.ignores_workers:
+        yield (
+            "a stream is read without dataloader_num_workers, which may be slower than alone and "
+            "give another order; load the dataset without streaming"
+        )
+    if getattr(args, "sync_ref_model", False):
+        yield "with sync_ref_model, a machine that misses steps has another reference model"
 
 
 def read_trainer(trainer: Any) -> tuple[Recipe, DealtLoader, int]:
@@ -107,12 +138,38 @@ def read_trainer(trainer: Any) -> tuple[Recipe, DealtLoader, int]:
     if loader.part is not Part.ROW:
         settings["per_device_train_batch_size"] = args.train_batch_size
     settings |= {name: getattr(args, name) for name in _COMPARED_ARGUMENTS if hasattr(args, name)}
-    optimizer = trainer.create_optimizer()
-    optimizer = getattr(optimizer, "optimizer", optimizer)  # accelerate's wrapper, if it trained
+    trainer.create_optimizer()
+    optimizer = _get_optimizer(trainer)
     schedule = _read_schedule(args, float(optimizer.param_groups[0]["lr"]))
     data = loader.describe_data()
     recipe = read_recipe(trainer.model, optimizer, schedule, args.max_grad_norm, settings, data)
-    return recipe, loader, steps
+    _require_named_schedule(trainer, steps)
+    return replace(recipe, gpus=args.n_gpu), loader, steps
+
+
+def _get_optimizer(trainer: Any) -> Any:
+    """Return a trainer's optimizer without accelerate's wrapper, which it has once it trained."""
+    return getattr(trainer.optimizer, "optimizer", trainer.optimizer)
+
+
+def _require_named_schedule(trainer: Any, steps: int) -> None:
+    """Refuse a `create_scheduler` of the script's own, unless it does what the arguments say."""
+    if getattr(trainer.create_scheduler, "__func__", None) is Trainer.create_scheduler:
+        return
+
+    def list_factors(create: Callable[..., Any]) -> list[float]:
+        # A scheduler writes to its optimizer's groups, so it gets copies.
+        copy = torch.optim.AdamW([dict(group) for group in trainer.optimizer.param_groups])
+        with _replaced(trainer, optimizer=copy, lr_scheduler=None, _created_lr_scheduler=False):
+            create(num_training_steps=steps)
+            scheduler = trainer.lr_scheduler
+        if type(scheduler) is not LambdaLR:  # as all of the named schedules are
+            raise refuse_scheduler()
+        return [factor(step) for factor in scheduler.lr_lambdas for step in range(steps)]
+
+    named = partial(Trainer.create_scheduler, trainer)
+    if list_factors(trainer.create_scheduler) != list_factors(named):
+        raise refuse_scheduler()
 
 
 def _forget_earlier_training(trainer: Any) -> None:
@@ -152,10 +209,14 @@ def _read_schedule(args: Any, learning_rate: float) -> Schedule:
     return Schedule(kind, warmup_steps, min_lr or min_lr_rate * learning_rate)
 
 
-def _leave_the_hub_to_the_host(trainer: Any) -> None:
-    """Keep a joiner from publishing the model, as only rank 0 does under torchrun."""
-    trainer.args.push_to_hub = False
-    trainer.push_to_hub = lambda *_, **__: say("only the host pushes the model to the hub")
+def _count_labels(trainer: Any, batch: Any) -> int | None:
+    """Return the labels that a micro-batch's loss is a mean over; None unless they are classes."""
+    labels = batch.get("labels") if isinstance(batch, Mapping) else None
+    if not isinstance(labels, torch.Tensor) or labels.is_floating_point():
+        return None
+    if labels.ndim > 1 and getattr(trainer, "_loss_shifts_labels", False):
+        labels = labels[..., 1:]  # nothing predicts the first token
+    return int((labels != _IGNORED_LABEL).sum())
 
 
 @contextmanager
@@ -208,7 +269,16 @@ class _DealtLoop:
         self._own_get_batch_samples = trainer.get_batch_samples
         self._own_training_step = trainer.training_step
         self._own_call_event = trainer.callback_handler.call_event
-        self._batches = Batches([], [])
+        self._weights: list[int] = []
+        """The labels or rows that the loss of each of the share's micro-batches is a mean over."""
+        self._is_unlabelled: list[bool] = []
+        self._stretch = 1.0
+        """The micro-batches of the whole step over those of the share.
+
+        Some losses, such as BERT's, ignore the count of tokens and add up a mean for each
+        micro-batch. So divisors and the gradient are both multiplied by this. That changes no other
+        loss, and gives these the size that they have alone, whatever the share.
+        """
         self._trained_batches = 0
         self._epoch = 0
         self._shown_step = 0
@@ -222,6 +292,9 @@ class _DealtLoop:
             trainer,
             optimizer=self._optimizer,
             lr_scheduler=_RunsRate(self._peer),
+            # A subclass's might make new ones, and so train this machine's rows apart.
+            create_optimizer=lambda *_, **__: trainer.optimizer,
+            create_scheduler=lambda *_, **__: trainer.lr_scheduler,
             set_initial_training_values=self._count_steps,
             get_batch_samples=self._get_batch_samples,
             training_step=self._training_step,
@@ -248,7 +321,7 @@ class _DealtLoop:
         inputs: list[Any] = []
         items = None
         if share is None:
-            self._batches = Batches([], [])
+            self._weights = []
         else:
             trainer.state.global_step = self._peer.steps_done
             inputs, items = self._read(share, device)
@@ -262,40 +335,68 @@ class _DealtLoop:
 
     def _read(self, share: Share, device: Any) -> tuple[list[Any], Any]:
         """Return a share's micro-batches, and the tokens that their loss is a mean over, if so."""
-        self._loader.seek(share.parts)
+        trainer = self._trainer
+        if _get_optimizer(trainer) is not self._optimizer or not is_attached(trainer):
+            self._peer.refuse(refuse_edit("replaces its optimizer or scheduler"))
+        self._optimizer.follow_rate()
+        step_batches = self._loader.seek(share.parts)
         self._peer.begin_passes()
-        self._batches = self._loader.read(share.parts)
+        batches = self._loader.read(share.parts, share.expected)
+        if share.is_rehearsal and self._loader.reading is not None:
+            self._peer.begin_passes()  # in a real step, the workers have read ahead
+        kept = self._weigh(batches, share)
+        placed = send_to_device(kept, device)  # as accelerate's loader does
+        inputs, items = self._own_get_batch_samples(iter(placed), len(placed), device)
+        self._stretch = step_batches / max(1, len(kept))
         self._trained_batches = 0
-        count = len(self._batches.inputs)
-        inputs, items = self._own_get_batch_samples(iter(self._batches.inputs), count, device)
+        self._optimizer.loss = 0.0
         if items is None:
-            self._optimizer.weight = sum(self._batches.rows)
+            self._optimizer.weight = sum(self._weights)
         else:
             # With several GPUs there is an entry for each: the whole count, or else its part.
             counts = torch.as_tensor(items, dtype=torch.float32)
-            is_whole = self._trainer.args.average_tokens_across_devices
+            is_whole = trainer.args.average_tokens_across_devices
             self._optimizer.weight = float(counts.mean() if is_whole else counts.sum())
-        self._optimizer.loss = 0.0
-        self._optimizer.param_groups[0]["lr"] = self._peer.learning_rate
         return inputs, items
 
+    def _weigh(self, batches: Batches, share: Share) -> list[Any]:
+        """Note the weights of a share's micro-batches, and return those that are to be trained."""
+        # An unknown loss may have terms that need no labels, and a rehearsal must take its time.
+        goes_by_labels = self._loader.part is Part.ROW and not share.is_rehearsal
+        self._weights = []
+        self._is_unlabelled = []
+        kept = []
+        for batch, rows in zip(batches.inputs, batches.rows, strict=True):
+            labels = _count_labels(self._trainer, batch)
+            weight = labels if goes_by_labels and labels is not None else rows
+            if weight:
+                kept.append(batch)
+                self._weights.append(weight)
+                self._is_unlabelled.append(labels == 0)
+        return kept
+
     def _training_step(self, model: Any, inputs: Any, items: Any = None) -> Any:
-        trainer = self._trainer
-        rows = self._batches.rows
         index = self._trained_batches
         self._trained_batches += 1
-        if index >= len(rows):  # padding
-            return torch.zeros((), device=trainer.args.device)
-        if self._loader.part is Part.GROUP:
-            loss = self._train_rollouts(model, inputs, items, index)
-        else:
-            # A loss that is a mean over a micro-batch is divided by this, so rows weigh alike.
-            is_recut = self._loader.part is Part.ROW
-            divisor = sum(rows) / rows[index] if is_recut else len(rows)
-            trainer.current_gradient_accumulation_steps = divisor
-            loss = self._own_training_step(model, inputs, items)
-        self._optimizer.loss += loss
+        if index >= len(self._weights):  # padding
+            return torch.zeros((), device=self._trainer.args.device)
+        train = self._train_rollouts if self._loader.part is Part.GROUP else self._train_rows
+        loss = train(model, inputs, items, index)
+        self._optimizer.loss += loss.nan_to_num() if self._is_unlabelled[index] else loss
         return loss
+
+    def _train_rows(self, model: Any, inputs: Any, items: Any, index: int) -> Any:
+        weights = self._weights
+        stretch = self._stretch
+        # A loss that is a mean over a micro-batch is divided by this, so labels weigh alike.
+        divisor = sum(weights) / weights[index] if self._loader.part is Part.ROW else len(weights)
+        self._trainer.current_gradient_accumulation_steps = divisor * stretch
+        loss = self._own_training_step(model, inputs, None if items is None else items * stretch)
+        if stretch != 1 and index == len(weights) - 1:
+            for parameter in self._peer.recipe.parameters.values():
+                if parameter.grad is not None:
+                    parameter.grad.mul_(stretch)
+        return loss * stretch
 
     def _train_rollouts(self, model: Any, prompts: Any, items: Any, index: int) -> Any:
         """Train a micro-batch as if the share were the whole step.
@@ -303,7 +404,7 @@ class _DealtLoop:
         The trainer samples anew whenever its `_step` is a multiple of `steps_per_generation`.
         """
         trainer = self._trainer
-        count = len(self._batches.rows)
+        count = len(self._weights)
         trainer._step = index
         trainer.current_gradient_accumulation_steps = count
         with _replaced(trainer.args, steps_per_generation=count, gradient_accumulation_steps=count):
@@ -330,9 +431,12 @@ class _DealtLoop:
             self._begin_training(state, control)
         elif event == "on_step_end":
             self._end_step(args, state, control)
+        is_epoch_over = control.should_epoch_stop
         control = self._own_call_event(event, args, state, control, **named)
         if self._peer.is_finished:
             return control
+        if control.should_epoch_stop and not (is_epoch_over or control.should_training_stop):
+            self._peer.refuse(refuse_edit("cuts an epoch short"))
         if control.should_training_stop:  # all scripts end at the same step, which the run names
             control.should_training_stop = False
             self._peer.end_run()
@@ -350,7 +454,7 @@ class _DealtLoop:
 
     def _end_step(self, args: Any, state: Any, control: Any) -> None:
         peer = self._peer
-        own_steps = 1 if self._batches.rows else 0
+        own_steps = 1 if self._weights else 0
         if not self._is_idle:
             self._wait_for_step()
         # The run may have taken several steps, past one at which something was due.

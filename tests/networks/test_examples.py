@@ -52,6 +52,8 @@ def test_loop_is_joined_late_left_and_resumed(tmp_path: Path, machines: Machines
         "other", "--join", code, edit("plain_loop.py", tmp_path, "0.03", "0.01")
     )
     other.read(r"error: learning_rate is 0\.01 in this script, 0\.03 in the run")
+    wider = edit("plain_loop.py", tmp_path, "-3, 3", "-4, 4")
+    machines.launch("wider", "--join", code, wider).read("error: .*rows.* are not the host's")
     guest = machines.launch("guest", "--join", code, script)
     guest.read(r"step \d+:")
     host.process.send_signal(signal.SIGINT)
@@ -103,13 +105,14 @@ def test_trainers_learn_each_others_private_files(tmp_path: Path, machines: Mach
     rows = {name: as_chats(make_pairs(64, *topic)) for name, topic in _TOPICS.items()}
     files = {name: write_rows(tmp_path / name / "mine.jsonl", rows[name]) for name in _TOPICS}
     host = machines.launch("host", "--machines", 2, EXAMPLES / "sft.py", base, files["host"], "out")
-    attach = f"__import__('psyche_p2p').attach(trainer, join={host.code!r})\ntrainer.train()"
-    script = edit("sft.py", tmp_path, "trainer.train()", attach)
+    attach = f"__import__('psyche_p2p').attach(trainer, join={host.code!r}, own_data=True)"
+    script = edit("sft.py", tmp_path, "trainer.train()", f"{attach}\ntrainer.train()")
     guest = machines.run("guest", script, base, files["guest"], "out")
     for machine in (host, guest):
         machine.finish()
         machine.read("gradients can reveal data. This run is not audited")
-    guest.read("this machine has private data")
+    guest.read("every member of this run can recover a row's tokens")
+    host.read("has joined with --own-data")
     assert read_weights(host) == read_weights(guest)
     # all that a node sends or receives, it keeps in its home
     stored = [path.read_bytes() for path in tmp_path.glob("*/home/**/*") if path.is_file()]

@@ -57,13 +57,33 @@ def test_script_gets_its_arguments_path_and_exit_code(machines: Machines, tmp_pa
     )
     script = launch(machines, tmp_path, text, "--join", "x", "-m", "--help")
     assert script.process.wait(PATIENCE_S) == 7
-    assert script.output == "__main__ ['--join', 'x', '-m', '--help'] beside the script\nset()\n"
+    lines = [line for line in script.output.splitlines() if not line.startswith("psyche: ")]
+    assert lines == ["__main__ ['--join', 'x', '-m', '--help'] beside the script", "set()"]
 
 
-def test_script_without_a_trainer_is_told_so(machines: Machines, tmp_path: Path) -> None:
-    script = launch(machines, tmp_path, "pass")
+def test_script_without_seeds_draws_alike_everywhere(machines: Machines, tmp_path: Path) -> None:
+    (path := tmp_path / "train.py").write_text(
+        "import random, numpy, torch\n"
+        "print('drawn', hash('a'), random.random(), numpy.random.rand(), torch.rand(1).item())"
+    )
+    scripts = (
+        machines.launch("a", path),
+        machines.launch("b", path),
+        machines.launch("c", "--seed", 7, path),
+    )
+    first, second, other = (set(script.read("drawn (.*)\n").split()) for script in scripts)
+    assert first == second
+    assert not first & other
+    scripts[2].read("from the seed 7")
+
+
+@pytest.mark.parametrize(
+    "text", ["pass", "raise SystemExit", "import os; os.execvp('true', ['true'])"]
+)
+def test_script_without_a_trainer_is_told_so(machines: Machines, tmp_path: Path, text: str) -> None:
+    script = launch(machines, tmp_path, text)
     script.finish()
-    assert "has trained no Trainer" in script.output
+    assert script.output.count("has trained no Trainer") == 1
 
 
 def test_traceback_is_the_scripts_own(machines: Machines, tmp_path: Path) -> None:
@@ -71,7 +91,7 @@ def test_traceback_is_the_scripts_own(machines: Machines, tmp_path: Path) -> Non
     assert script.process.wait(PATIENCE_S) == 1
     direct = machines.run("direct", tmp_path / "train.py")
     assert direct.process.wait(PATIENCE_S) == 1
-    assert script.output == direct.output
+    assert script.output.splitlines()[1:] == direct.output.splitlines()  # after the seed
 
 
 @pytest.mark.parametrize("words", [("missing.py",), ("--join", "psyche:x", __file__)])
@@ -92,6 +112,8 @@ def test_script_that_dies_in_training_leaves_no_process(
     script.read("training changes 3 buffers, such as 0.running_mean")
     children = psutil.Process(script.process.pid).children(recursive=True)
     assert len(children) >= 2
+    (node,) = (child for child in children if "--trainer-command" in child.cmdline())
+    assert "PYTHONHASHSEED" not in node.environ()
     if is_killed:
         script.process.kill()
     else:

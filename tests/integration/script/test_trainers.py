@@ -12,6 +12,11 @@ from peft import LoraConfig, get_peft_model
 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.config import canonical_bytes, decode_run_config
+from psyche_p2p.coordinator.state.rules import rules_of
+from psyche_p2p.coordinator.state.schedule import (
+    compute_learning_rate_bits,
+    learning_rate_from_bits,
+)
 from psyche_p2p.script.loaders import Part
 from psyche_p2p.script.trainer import read_trainer
 
@@ -105,6 +110,46 @@ def test_difference_is_named(model: dict[str, Any], settings: dict[str, Any], me
     run = read_trainer(make_trainer())[0].configure(18)
     with pytest.raises(ConfigError, match=message):
         read_trainer(make_trainer(make_model(**model), **settings))[0].require_same(run)
+
+
+def test_second_card_on_either_machine_names_its_remedy() -> None:
+    trainer = make_trainer()
+    trainer.args._n_gpu = 2
+    one, two = (read_trainer(each)[0] for each in (make_trainer(), trainer))
+    for host, guest in ((one, two), (two, one)):
+        with pytest.raises(ConfigError, match="CUDA_VISIBLE_DEVICES"):
+            guest.require_same(host.configure(18))
+
+
+def test_offloaded_model_is_refused() -> None:
+    make_model().unload().save_pretrained("model")
+    model = transformers.AutoModelForCausalLM.from_pretrained(
+        "model", device_map={"model": "cpu", "lm_head": "disk"}, offload_folder="disk"
+    )
+    with pytest.raises(ConfigError, match="device_map offloads; load it on one device"):
+        read_trainer(make_trainer(get_peft_model(model, LoraConfig())))
+
+
+class _OwnSchedule(transformers.Trainer):  # type: ignore[misc]
+    def create_scheduler(self, num_training_steps: int) -> Any:
+        return super().create_scheduler(max(num_training_steps, 20))
+
+
+def test_subclass_may_only_make_the_schedule_that_its_arguments_name() -> None:
+    read_trainer(make_trainer(kind=_OwnSchedule, max_steps=20))
+    with pytest.raises(ConfigError, match="a scheduler object"):
+        read_trainer(make_trainer(kind=_OwnSchedule, max_steps=19))
+
+
+@pytest.mark.parametrize("kind", ["constant_with_warmup", "linear", "cosine"])
+def test_each_step_has_the_rate_that_it_has_alone(kind: str) -> None:
+    trainer = make_trainer(lr_scheduler_type=kind, warmup_steps=0.2)
+    recipe, _, steps = read_trainer(trainer)
+    rules = rules_of(recipe.configure(steps))
+    factor = trainer.create_scheduler(steps).lr_lambdas[0]
+    for step in range(steps):
+        bits = compute_learning_rate_bits(rules, range(4 * step, 4 * step + 4))
+        assert learning_rate_from_bits(bits) == pytest.approx(recipe.learning_rate * factor(step))
 
 
 def list_steps(trainer: Any, cut: int) -> list[list[int]]:

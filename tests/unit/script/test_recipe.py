@@ -48,6 +48,30 @@ def test_precision_initial_weights_and_steps_may_differ() -> None:
     describe(other).require_same(describe(make_model()).configure(70))
 
 
+def test_fp16_joins_bf16_though_it_rounds_other_weights() -> None:
+    def load(dtype: torch.dtype) -> Recipe:
+        model = make_model()
+        model.get_parameter("0.bias").copy_(torch.tensor([1e-7, -1e-9, 3e-6, 0.5]))
+        return describe(model.to(dtype))
+
+    load(torch.float16).require_same(load(torch.bfloat16).configure(70))
+
+
+def test_launchers_need_one_seed_but_a_notebook_has_none(monkeypatch: pytest.MonkeyPatch) -> None:
+    notebook = describe(make_model())
+    monkeypatch.setenv("PSYCHE_SEED", "7")
+    run = describe(make_model()).configure(70)
+    notebook.require_same(run)
+    monkeypatch.setenv("PSYCHE_SEED", "0")
+    with pytest.raises(ConfigError, match="launch --seed is 0 in this script, 7 in the run"):
+        describe(make_model()).require_same(run)
+
+
+def test_run_has_a_weight_decay_for_each_tensor() -> None:
+    with pytest.raises(ConfigError, match="tensor_decays"):
+        replace(describe(make_model()), decays={"scale": 0.1}).configure(70)
+
+
 @pytest.mark.parametrize(
     ("make", "message"),
     [
@@ -62,6 +86,7 @@ def test_precision_initial_weights_and_steps_may_differ() -> None:
             r"learning_rate is 0\.1 in this script, 0\.001 in",
         ),
         (lambda: describe(make_model(), betas=(0.9, 0.9)), r"adam_beta2 is 0\.9 in this script"),
+        (lambda: describe(make_model(), weight_decay=0.5), r"weight_decay of 1\.bias .* is 0\.5"),
         (lambda: describe(make_model(), "cosine"), "the schedule is cosine in this script"),
         (
             lambda: replace(describe(make_model()), settings={"seed": 0, "beta": 0.2}),

@@ -20,7 +20,7 @@ def play(waited_s: float, fetch_s: float = 0.0, theirs: BlobHash = THEIRS) -> Re
     report.on_event(events.MembersListed((FRIEND,), ("anna",), (0,), ("cpu",), (1,), (1,), (0,)))
     for index in range(20):
         report.on_event(events.Attested(index, 2, 2, fetch_s, 0.0))
-        report.on_step(StepTimes(index, 6, 0.3, waited_s, 21_000_000), may_wait=False)
+        report.on_step(StepTimes(index, 0.3, waited_s, 21_000_000), may_wait=False)
         accepted = (
             AttestedBlob(BatchInterval(0, 6), ME, OURS, OURS),
             AttestedBlob(BatchInterval(6, 8), FRIEND, theirs, theirs),
@@ -29,10 +29,9 @@ def play(waited_s: float, fetch_s: float = 0.0, theirs: BlobHash = THEIRS) -> Re
     return report
 
 
-def test_last_line_has_shares_and_speedup(capsys: pytest.CaptureFixture[str]) -> None:
+def test_last_line_has_the_shares(capsys: pytest.CaptureFixture[str]) -> None:
     line = play(waited_s=0.02).describe_end(20)
     assert "Rows: this machine 75%, anna 25%." in line
-    assert "about 1.2 times as fast" in line
     assert capsys.readouterr().err == ""
 
 
