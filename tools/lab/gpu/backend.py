@@ -109,7 +109,7 @@ def _patch_core(meter: Meter) -> None:
     methods = {"__init__": _ignore, "record": _ignore, "synchronize": lambda _: meter.wait()}
     _replace(torch, Event=type("Event", (), methods))
     _replace(torch.random, fork_rng=lambda *_, **__: nullcontext())
-    _replace(torch.accelerator, synchronize=lambda *_: meter.wait())
+    _replace(torch.accelerator, synchronize=lambda *_: meter.wait(), empty_cache=_ignore)
     _replace(torch.cuda, _lazy_init=_ignore)
 
 
@@ -120,6 +120,8 @@ def _patch_cuda(meter: Meter) -> None:
         device_count=lambda: 1,
         current_device=lambda: 0,
         device=lambda _: nullcontext(),
+        set_device=_ignore,
+        get_device_capability=lambda *_: (8, 9) if meter.has_bfloat16 else (7, 5),
         get_device_name=lambda *_: "simulated GPU",
         is_bf16_supported=lambda including_emulation=True: (
             including_emulation or meter.has_bfloat16
@@ -136,6 +138,7 @@ def _patch_cuda(meter: Meter) -> None:
 
 def _patch_metal(meter: Meter) -> None:
     _replace(torch.backends.mps, is_available=lambda: True, is_macos_or_newer=lambda *_: True)
+    _replace(torch.backends.mps, is_built=lambda: True)
     _replace(
         torch.mps,
         recommended_max_memory=lambda: meter.capacity_bytes,
