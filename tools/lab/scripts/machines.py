@@ -36,6 +36,12 @@ class Script:
     def code(self) -> str:
         return self.read(r"join (psyche:\w+:\w+)")
 
+    @property
+    def claimed_speedup(self) -> float | None:
+        """The speedup in a finished script's last line, if that has one."""
+        found = re.search(r"about ([\d.]+) times as fast", self.output)
+        return None if found is None else float(found[1])
+
     def read(self, pattern: str) -> str:
         """Wait for a pattern in the output, and return its last match."""
         for _ in self._poll(f"no {pattern!r}"):
@@ -75,6 +81,11 @@ class Script:
     def steps_done(self) -> int:
         """The last step count that a watched script's callbacks have seen."""
         return int(self._read_notes("steps_done")[-1]["steps_done"])
+
+    @property
+    def train_call_s(self) -> float:
+        """The time of a watched script's whole `train()`."""
+        return float(self._read_notes("train_s")[-1]["train_s"])
 
     @property
     def training_s(self) -> float:

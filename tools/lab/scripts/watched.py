@@ -59,6 +59,13 @@ def _watch(row_s: float) -> None:
     recorder = _Recorder()
     initialize = transformers.Trainer.__init__
     take_step = transformers.Trainer.training_step
+    train = transformers.Trainer.train
+
+    def train_timed(*arguments: Any, **named: Any) -> Any:
+        began_s = time.monotonic()
+        result = train(*arguments, **named)
+        _note({"train_s": time.monotonic() - began_s})
+        return result
 
     def initialize_watched(trainer: Any, *arguments: Any, **named: Any) -> None:
         initialize(trainer, *arguments, **named)
@@ -76,6 +83,7 @@ def _watch(row_s: float) -> None:
 
     transformers.Trainer.__init__ = initialize_watched
     transformers.Trainer.training_step = take_watched_step
+    transformers.Trainer.train = train_timed
 
 
 if __name__ == "__main__":

@@ -37,6 +37,7 @@ _LENGTH = 128
 _ROW_WORDS = 100
 _HELDOUT_ROWS = 32
 _MAX_LOSS_GAP = 0.01
+_MAX_CLAIM_ERROR = 0.15
 _PATIENCE_S = 3600.0
 
 
@@ -87,6 +88,8 @@ def time_peers(trial: Trial) -> Result:
     return {
         "wall_s": wall_s,
         "training_s": host.training_s,
+        "train_call_s": host.train_call_s,
+        "claimed": host.claimed_speedup or 0.0,
         "steps": host.steps_done,
         "adapters": len(adapters),
         "loss": _score(trial, host.folder / "out"),
@@ -103,6 +106,7 @@ def time_alone(trial: Trial) -> Result:
     return {
         "wall_s": time.monotonic() - began_s,
         "training_s": alone.training_s,
+        "train_call_s": alone.train_call_s,
         "steps": alone.steps_done,
         "loss": _score(trial, alone.folder / "out"),
         "base_loss": _score(trial, trial.base),
@@ -124,6 +128,10 @@ def compare(peers: Result, alone: Result, *, is_full: bool) -> Iterator[Figure]:
     speedup = alone["training_s"] / peers["training_s"]
     yield Figure("speedup, first step to last", speedup, least=MIN_SPEEDUP if is_full else 1.0)
     yield Figure("speedup, command to exit", alone["wall_s"] / peers["wall_s"])
+    of_call = alone["train_call_s"] / peers["train_call_s"]
+    yield Figure("speedup of train()", of_call)
+    error = _MAX_CLAIM_ERROR * of_call
+    yield Figure("the host's claim", peers["claimed"], least=of_call - error, most=of_call + error)
     for side, result in (("alone", alone), ("two peers", peers)):
         yield Figure(f"{side}, first step to last", result["training_s"], "s")
         yield Figure(f"{side}, command to exit", result["wall_s"], "s")
