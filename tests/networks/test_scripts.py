@@ -11,6 +11,7 @@ import pytest
 from lab.scripts.machines import PATIENCE_S, Machines, Script, open_machines
 
 from psyche_p2p.common.errors import ExitCode
+from tests.support.habits.table import play_habit
 from tests.support.scripts import (
     SFT,
     Recipes,
@@ -88,6 +89,10 @@ def test_two_machines_take_the_steps_of_one(
     assert count_rows(guest).total() > 315 / 4 < count_rows(host).total()
     assert read_weights(host) == read_weights(guest)
     assert not (host.folder / "out" / "_psyche-run" / "run.toml").exists()
+
+
+def test_only_the_host_publishes(tmp_path: Path) -> None:
+    play_habit("hub", tmp_path, is_timed=False)
 
 
 def test_each_row_counts_once_though_a_late_joiner_is_killed(

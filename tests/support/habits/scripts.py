@@ -1,0 +1,461 @@
+"""Small training scripts, each with one common habit. None of them knows of other machines.
+
+    scripts.py HABIT ROW_S            one training, which sets no seed
+    scripts.py HABIT ROW_S SEED ...   one for each seed, of which only the first is paced
+
+A sleep of ROW_S for each row stands in for a real model's passes. Each training adds a line to
+`results.jsonl`, also if it fails.
+"""
+
+from __future__ import annotations
+
+import json
+import random
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import tokenizers
+import torch
+import transformers as hf
+from datasets import Dataset
+from torch import nn
+
+Rows = list[dict[str, Any]]
+_WORDS = ["<pad>", "</s>", "<unk>", "<mask>", *(f"w{number}" for number in range(60))]
+_SIZES = {
+    "vocab_size": len(_WORDS),
+    "hidden_size": 32,
+    "intermediate_size": 64,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "initializer_range": 0.1,
+    "pad_token_id": 0,
+    "eos_token_id": 1,
+}
+_ARGUMENTS = {
+    "output_dir": "out",
+    "use_cpu": True,
+    "bf16": False,
+    "gradient_checkpointing": False,
+    "disable_tqdm": True,
+    "save_strategy": "no",
+    "learning_rate": 1e-2,
+    "per_device_train_batch_size": 16,
+    "per_device_eval_batch_size": 100,
+    "num_train_epochs": 2,
+}
+_TEST_ROWS = 300
+_ROWS = _TEST_ROWS + 193  # an epoch's last batch has a single row
+_IS_GUEST = Path.cwd().name == "guest"
+_pace = {"row_s": 0.0}
+
+
+def _make_tokenizer() -> Any:
+    numbers = {word: number for number, word in enumerate(_WORDS)}
+    core = tokenizers.Tokenizer(tokenizers.models.WordLevel(numbers, "<unk>"))
+    core.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    special = zip(("pad_token", "eos_token", "unk_token", "mask_token"), _WORDS, strict=False)
+    names = ["input_ids", "attention_mask"]
+    return hf.PreTrainedTokenizerFast(
+        tokenizer_object=core, model_input_names=names, **dict(special)
+    )
+
+
+TOKENIZER = _make_tokenizer()
+
+
+def make_rows(label: Callable[[list[int], int], Any] = lambda _ids, topic: topic) -> Rows:
+    """Return sentences on three topics, each of which has four favourite words."""
+    dice = random.Random(0)
+    rows = []
+    for number in range(_ROWS):
+        topic = number % 3
+        words = [*range(4, 64), *list(range(4 + 4 * topic, 8 + 4 * topic)) * 20]
+        ids = dice.choices(words, k=dice.randrange(6, 16))
+        rows.append({"input_ids": ids, "labels": label(ids, topic)})
+    return rows
+
+
+def make_texts() -> list[str]:
+    return [TOKENIZER.decode(row["input_ids"]) for row in make_rows()]
+
+
+def make_bert(kind: Any = None) -> Any:
+    dropout = {"hidden_dropout_prob": 0.0, "attention_probs_dropout_prob": 0.0}
+    config = hf.BertConfig(num_labels=3, max_position_embeddings=32, **dropout, **_SIZES)
+    return (kind or hf.BertForSequenceClassification)(config)
+
+
+def make_llama() -> Any:
+    return hf.LlamaForCausalLM(hf.LlamaConfig(**_SIZES))
+
+
+def make_trainer(
+    model: Any = None,
+    rows: Rows | None = None,
+    kind: Any = hf.Trainer,
+    config: Any = hf.TrainingArguments,
+    given: dict[str, Any] | None = None,
+    **settings: Any,
+) -> Any:
+    """Return a trainer, by default of a classifier. `given` are further arguments of its class."""
+    rows = rows or make_rows()
+    data = {
+        "train_dataset": Dataset.from_list(rows[_TEST_ROWS:]),
+        "eval_dataset": Dataset.from_list(rows[:_TEST_ROWS]),
+        "processing_class": TOKENIZER,
+    }
+    args = config(**_ARGUMENTS | settings)
+    return kind(model=model or make_bert(), args=args, **data | (given or {}))
+
+
+def make_sft(rows: Rows, **settings: Any) -> Any:
+    import trl
+
+    return make_trainer(make_llama(), rows, trl.SFTTrainer, trl.SFTConfig, **settings)
+
+
+def at_step(trainer: Any, event: str, step: int, action: Callable[[], object]) -> Any:
+    """Add a callback that acts at an event, from a step on."""
+
+    def act(_self: Any, _args: Any, state: Any, *_: Any, **__: Any) -> None:
+        if state.global_step >= step:
+            action()
+
+    trainer.add_callback(type("Habit", (hf.TrainerCallback,), {event: act}))
+    return trainer
+
+
+# Data
+
+
+def unseeded() -> Any:
+    """Random labels, so that only training on the test rows can beat a third."""
+    dice = random.Random(1)
+    names = [dice.choice(["bad", "fair", "good"]) for _ in range(_ROWS)]
+    classes = list(set(names))
+    rows = [r | {"labels": classes.index(n)} for r, n in zip(make_rows(), names, strict=True)]
+    random.shuffle(rows)
+    split = Dataset.from_list(rows).shuffle().train_test_split(200)
+    train, _ = torch.utils.data.random_split(split["train"], [288, 5])
+    given = {
+        "train_dataset": list(train),
+        "eval_dataset": split["test"],
+        "compute_metrics": lambda p: {"accuracy": (p.predictions.argmax(1) == p.label_ids).mean()},
+    }
+    return make_trainer(given=given, num_train_epochs=12, per_device_train_batch_size=64)
+
+
+def labels() -> Any:
+    names = ["bad", "fair", "good"]
+    classes = list(set(names))
+    return make_trainer(rows=make_rows(lambda _, topic: classes.index(names[topic])))
+
+
+def own_generator() -> Any:
+    """No global seed reaches it."""
+    rows = make_rows()
+    return make_trainer(rows=[rows[i] for i in np.random.default_rng().permutation(len(rows))])
+
+
+def dated() -> Any:
+    today = "w2" if _IS_GUEST else "w1"
+    TOKENIZER.chat_template = today + "{% for m in messages %} {{ m.content }}{% endfor %}"
+    return make_sft([{"messages": [{"role": "user", "content": text}]} for text in make_texts()])
+
+
+class _SlowRows(torch.utils.data.Dataset):  # type: ignore[misc]
+    def __init__(self) -> None:
+        self._rows = make_rows()[_TEST_ROWS:]
+
+    def __len__(self) -> int:
+        return 1280
+
+    def __getitem__(self, index: int) -> Any:
+        time.sleep(_pace["row_s"] * 8 / 3)
+        return self._rows[index % len(self._rows)]
+
+
+def workers() -> Any:
+    sizes = {"per_device_train_batch_size": 64, "num_train_epochs": 1}
+    return make_trainer(
+        None, given={"train_dataset": _SlowRows()}, dataloader_num_workers=4, **sizes
+    )
+
+
+def stream() -> Any:
+    rows = Dataset.from_list(make_rows()[_TEST_ROWS:]).to_iterable_dataset(2).shuffle(seed=0)
+    return make_trainer(given={"train_dataset": rows}, max_steps=12, dataloader_num_workers=2)
+
+
+# Losses
+
+
+def masked() -> Any:
+    """A third of the rows has no label, as when a long prompt has pushed out the answer."""
+    rows = make_rows(lambda ids, topic: ids if topic else [-100] * len(ids))
+    given = {"data_collator": hf.DataCollatorForSeq2Seq(TOKENIZER)}
+    return make_trainer(
+        make_llama(), rows, given=given, per_device_train_batch_size=2, max_steps=40
+    )
+
+
+def mlm() -> Any:
+    """Many a short row gets no mask."""
+    return make_trainer(
+        make_bert(hf.BertForMaskedLM),
+        [{"input_ids": row["input_ids"]} for row in make_rows()],
+        given={"data_collator": hf.DataCollatorForLanguageModeling(TOKENIZER)},
+        per_device_train_batch_size=1,
+        gradient_accumulation_steps=8,
+    )
+
+
+def tagging() -> Any:
+    return make_trainer(
+        make_bert(hf.BertForTokenClassification),
+        make_rows(lambda ids, topic: [topic if number % 2 else -100 for number in ids]),
+        given={"data_collator": hf.DataCollatorForTokenClassification(TOKENIZER)},
+        label_smoothing_factor=0.1,
+    )
+
+
+class _WeightedTrainer(hf.Trainer):  # type: ignore[misc]
+    def compute_loss(self, model: Any, inputs: Any, return_outputs: bool = False, **_: Any) -> Any:
+        classes = inputs.pop("labels")
+        outputs = model(**inputs)
+        loss = nn.functional.cross_entropy(outputs.logits, classes, torch.tensor([1.0, 2.0, 3.0]))
+        return (loss, outputs) if return_outputs else loss
+
+
+def class_weights() -> Any:
+    return make_trainer(
+        kind=_WeightedTrainer, per_device_train_batch_size=4, gradient_accumulation_steps=4
+    )
+
+
+def diverging() -> Any:
+    trainer = make_trainer()
+    spoil = trainer.model.classifier.register_forward_hook
+    return at_step(trainer, "on_step_begin", 5, lambda: spoil(lambda _, __, out: out * torch.nan))
+
+
+def packing() -> Any:
+    return make_sft(
+        [{"text": text} for text in make_texts()],
+        packing=True,
+        packing_strategy="wrapped",
+        max_length=12,
+        neftune_noise_alpha=5,
+    )
+
+
+def completions() -> Any:
+    from peft import LoraConfig
+
+    rows = [{"prompt": "w50 w51", "completion": f" {text}"} for text in make_texts()]
+    lora = LoraConfig(target_modules="all-linear", use_dora=True, task_type="CAUSAL_LM")
+    return make_sft(rows, given={"peft_config": lora}, gradient_checkpointing=True)
+
+
+def preferences() -> Any:
+    """The reference is the model with its adapter switched off, which freezes it for a moment."""
+    import trl
+    from peft import LoraConfig
+
+    texts = make_texts()
+    rows = [
+        {"prompt": "w50", "chosen": f" {texts[3 * (i % 163)]}", "rejected": f" {text}"}
+        for i, text in enumerate(texts)
+    ]
+    given = {"peft_config": LoraConfig(target_modules="all-linear", task_type="CAUSAL_LM")}
+    return make_trainer(make_llama(), rows, trl.DPOTrainer, trl.DPOConfig, given)
+
+
+# Models
+
+
+def _with_peft(name: str, **config: Any) -> Any:
+    import peft
+
+    return peft.get_peft_model(make_bert(), getattr(peft, name)(task_type="SEQ_CLS", **config))
+
+
+def lora_head() -> Any:
+    model = _with_peft("LoraConfig", target_modules="all-linear", lora_alpha=16)
+    return make_trainer(model, lr_scheduler_type="cosine", warmup_steps=0.2)
+
+
+def adalora() -> Any:
+    model = _with_peft("AdaLoraConfig", tinit=4, tfinal=4, total_step=26)
+    trainer = make_trainer(model)
+
+    def allocate() -> None:
+        model.base_model.update_and_allocate(trainer.state.global_step)
+
+    return at_step(trainer, "on_optimizer_step", 0, allocate)
+
+
+def batch_norm() -> Any:
+    model = make_bert()
+    model.classifier = nn.Sequential(nn.BatchNorm1d(32), model.classifier)
+    return make_trainer(model, dataloader_drop_last=True)
+
+
+def unfreeze() -> Any:
+    model = make_bert()
+    model.bert.requires_grad_(False)
+    trainer = make_trainer(
+        model, given={"optimizers": (torch.optim.AdamW(model.parameters()), None)}
+    )
+    return at_step(trainer, "on_epoch_end", 0, model.requires_grad_)
+
+
+def prune() -> Any:
+    trainer = make_trainer()
+    return at_step(trainer, "on_optimizer_step", 5, trainer.model.classifier.weight.data[0].zero_)
+
+
+# Optimizers
+
+
+def decay() -> Any:
+    """One of T5's matrices is named like a bias, and so does not decay."""
+    sizes = {"d_model": 32, "d_kv": 16, "d_ff": 64, "num_layers": 1, "num_heads": 2}
+    config = hf.T5Config(vocab_size=64, decoder_start_token_id=0, dropout_rate=0.0, **sizes)
+    return make_trainer(
+        hf.T5ForConditionalGeneration(config),
+        make_rows(lambda ids, _: ids[:3]),
+        hf.Seq2SeqTrainer,
+        hf.Seq2SeqTrainingArguments,
+        weight_decay=0.5,
+    )
+
+
+class _OwnOptimizerTrainer(hf.Trainer):  # type: ignore[misc]
+    def create_optimizer(self) -> None:
+        body = {"params": self.model.bert.parameters(), "weight_decay": 3.0}
+        head = {"params": self.model.classifier.parameters(), "weight_decay": 8.0}
+        self.optimizer = torch.optim.AdamW([body, head], self.args.learning_rate)
+
+
+def own_optimizer() -> Any:
+    return make_trainer(kind=_OwnOptimizerTrainer)
+
+
+class _OneCycleTrainer(hf.Trainer):  # type: ignore[misc]
+    def create_scheduler(self, num_training_steps: int) -> None:
+        one_cycle = torch.optim.lr_scheduler.OneCycleLR
+        self.lr_scheduler = one_cycle(self.optimizer, 1e-2, num_training_steps)
+
+
+def scheduler() -> Any:
+    return make_trainer(kind=_OneCycleTrainer)
+
+
+def rate_callback() -> Any:
+    trainer = make_trainer()
+    return at_step(
+        trainer, "on_step_end", 5, lambda: trainer.optimizer.param_groups[0].update(lr=0)
+    )
+
+
+def lora_plus() -> Any:
+    from peft.optimizers import create_loraplus_optimizer
+
+    model = _with_peft("LoraConfig")
+    adamw = create_loraplus_optimizer(model, torch.optim.AdamW, lr=1e-3, loraplus_lr_ratio=16)
+    return make_trainer(model, given={"optimizers": (adamw, None)})
+
+
+# The script's life
+
+
+def best_model() -> Any:
+    """Evaluations take a third of its time."""
+    trainer = make_trainer(
+        eval_strategy="epoch", save_strategy="epoch", load_best_model_at_end=True
+    )
+    return at_step(trainer, "on_evaluate", 1, lambda: time.sleep(100 * _pace["row_s"]))
+
+
+def short_epochs() -> Any:
+    trainer = make_trainer()
+    return at_step(
+        trainer, "on_step_end", 5, lambda: vars(trainer.control).update(should_epoch_stop=True)
+    )
+
+
+def hub() -> Any:
+    """The hub is offline, so any call of it fails. Only the guest tries."""
+    trainer = make_trainer(push_to_hub=_IS_GUEST, report_to="tensorboard", save_strategy="epoch")
+    if _IS_GUEST:
+        trainer.push_to_hub()
+        for pretrained in (trainer.model, TOKENIZER, _with_peft("LoraConfig")):
+            pretrained.push_to_hub("owner/model")
+            pretrained.save_pretrained("copy", push_to_hub=True)
+    return trainer
+
+
+def twice() -> Any:
+    first = make_trainer(max_steps=6)
+    first.train()
+    return make_trainer(first.model, max_steps=6)
+
+
+def child() -> Any:
+    sys.exit(subprocess.call([sys.executable, __file__, "labels", "0"]))
+
+
+def _evaluate(trainer: Any) -> dict[str, float]:
+    with torch.random.fork_rng():
+        torch.manual_seed(0)  # the same masks for every model
+        return dict(trainer.evaluate())
+
+
+def _train(trainer: Any) -> Iterator[tuple[str, object]]:
+    """Train, and yield what is to be compared."""
+    take_step = trainer.training_step
+    ends_s: list[float] = []
+
+    def take_paced_step(model: Any, inputs: Any, *more: Any) -> Any:
+        time.sleep(_pace["row_s"] * len(inputs["input_ids"]))
+        return take_step(model, inputs, *more)
+
+    trainer.training_step = take_paced_step
+    at_step(trainer, "on_step_end", 0, lambda: ends_s.append(time.monotonic()))
+    yield "loss_before", _evaluate(trainer)["eval_loss"]
+    began_s = time.monotonic()
+    trainer.train()
+    yield "train_s", time.monotonic() - began_s
+    yield "step_s", float(np.median(np.diff(ends_s)))
+    _pace["row_s"] = 0.0
+    yield from _evaluate(trainer).items()
+
+
+def main(habit: str, row_s: str, *seeds: str) -> None:
+    _pace["row_s"] = float(row_s)
+    for seed in seeds or [None]:
+        if seed is not None:
+            hf.set_seed(int(seed))
+            _ARGUMENTS["seed"] = 42 + int(seed)
+        trainer = globals()[habit]()
+        result: dict[str, object] = {}
+        try:
+            result.update(_train(trainer))
+        finally:
+            weights = nn.utils.parameters_to_vector(trainer.model.parameters()).detach()
+            result["weights"] = sha256(weights.numpy().tobytes()).hexdigest()
+            result["steps"] = trainer.state.global_step
+            with Path("results.jsonl").open("a") as file:
+                file.write(json.dumps(result) + "\n")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
