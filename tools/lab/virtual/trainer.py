@@ -13,7 +13,9 @@ import torch
 from typing_extensions import Self
 
 from lab.trainer.byzantine import TamperedSamples
+from lab.virtual.script import VirtualScript
 from psyche_p2p.common.errors import PsycheError, Unavailable
+from psyche_p2p.config import decode_run_config
 from psyche_p2p.member.effects import MakeTargets
 from psyche_p2p.node.jobs.trainer_client import TrainerFailed
 from psyche_p2p.optim.replica import Replica
@@ -132,6 +134,24 @@ class _Engine:
                 return device.weights_s
 
 
+class _ScriptEngine(_Engine):
+    """The trainer of a script's run: a replica without a model, and a script for its gradients."""
+
+    def __init__(self, setup: messages.Setup, device: Device, home: Path) -> None:
+        super().__init__(replace(setup, only_applies=True), device, home)
+        self._script = VirtualScript(self.state, self.trainer)
+
+    def execute(self, command: messages.Command) -> Any:
+        speed = messages.Measured(self._device.tokens_per_s, self._device.step_s)
+        match command:
+            case messages.Measure():
+                return speed
+            case messages.Train():
+                return self._script.train(command, speed, self.compute_cost_s(command))
+            case _:
+                return super().execute(command)
+
+
 class VirtualTrainer:
     """A `TrainerLink` with the lanes of `CommandDispatcher`, and the pipe's encoding."""
 
@@ -177,7 +197,7 @@ class VirtualTrainer:
         assert isinstance(setup, messages.Setup), "the first command"
         await asyncio.sleep(self._device.start_s)
         try:
-            engine = _Engine(setup, self._device, self._home)
+            engine = _open_engine(setup, self._device, self._home)
         except PsycheError as error:
             raise TrainerFailed(messages.Failed.by("Setup", error)) from error
         self.replica = engine.state.replica
@@ -221,6 +241,13 @@ class VirtualTrainer:
         """Report a kill as a dead process. A bug is passed on as it is, and ends the peer."""
         error = None if serving.cancelled() else serving.exception()
         self._responses.put_nowait(error or Unavailable("the trainer process is gone"))
+
+
+def _open_engine(setup: messages.Setup, device: Device, home: Path) -> _Engine:
+    """Return the kind of trainer that the run needs."""
+    config = decode_run_config(setup.config.encode(), "the run")
+    kind = _ScriptEngine if config.model.architecture == "custom" else _Engine
+    return kind(setup, device, home)
 
 
 def _respond(engine: _Engine, command: messages.Command) -> tuple[Any, float]:
