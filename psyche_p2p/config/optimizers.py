@@ -38,8 +38,8 @@ class OptimizerTraits:
     """The number of model-sized state vectors that peers replicate beside the weights."""
     device_copies: int
     """The number of model-sized vectors that a trainer keeps on its device."""
-    min_bits: int
-    """The fewest bits per parameter that a run chooses for an update by itself."""
+    tolerates_signs: bool
+    """True if a run may fall back on updates of one bit, for a joiner or a missed deadline."""
 
 
 TRAITS: dict[OptimizerName, OptimizerTraits] = {
@@ -49,7 +49,7 @@ TRAITS: dict[OptimizerName, OptimizerTraits] = {
         orthogonalizes=False,
         moments=2,
         device_copies=2,  # working weights and gradients
-        min_bits=1,
+        tolerates_signs=True,
     ),
     "muloco": OptimizerTraits(
         replicated_step=ReplicatedStep.NESTEROV,
@@ -57,6 +57,6 @@ TRAITS: dict[OptimizerName, OptimizerTraits] = {
         orthogonalizes=True,
         moments=1,
         device_copies=4,  # also Muon's momentum and the sum of its steps
-        min_bits=2,  # one bit keeps only signs, which is too coarse for a sum of local steps
+        tolerates_signs=False,  # they are too coarse for a sum of local steps
     ),
 }

@@ -18,6 +18,9 @@ nor a proposer can change the size.
 
 A trainer that catches up must download updates faster than they are made, and no wait shows that.
 So the same steps are taken for it by a schedule, for a bounded number of rounds.
+
+Waits never take a run below two bits. Where the rules allow one bit, it serves only a joiner, or
+updates that miss the deadline, and ends with that need.
 """
 
 from __future__ import annotations
@@ -196,6 +199,13 @@ def _is_link_slow(state: State, timing: RoundTiming, factor: int = 1) -> bool:
     return 100 * factor * timing.transfer_ms >= percent * timing.round_ms
 
 
+def _fits_twice_the_bits(state: State, timing: RoundTiming) -> bool:
+    """Return True if a round without growth would meet its deadline with twice the bits."""
+    training_ms = timing.planned_ms // state.sizing.growth
+    # Twice the transfer, and half of that again as a margin: a miss loses the round's work.
+    return training_ms + 3 * timing.transfer_ms <= state.rules.max_round_ms
+
+
 def _choose(state: State, sizing: Sizing, recent: Sequence[RoundTiming]) -> Sizing:
     """Take at most one step, given the timings of enough rounds of one size."""
     *_, typical, busiest = sorted(recent, key=lambda timing: _compute_busy(state, timing))
@@ -215,17 +225,17 @@ def _choose(state: State, sizing: Sizing, recent: Sequence[RoundTiming]) -> Sizi
     if sizing.growth > most:
         return replace(sizing, growth=most, reason=SizeReason.DEADLINE)
 
-    # After such a failure, fewer bits are tried again only once trainers are a tenth less busy.
+    # Signs were taken for a joiner or a deadline. Waits alone are not worth their cost in quality.
+    slow_link_bits = state.rules.slow_link_bits
+    if sizing.bits < slow_link_bits and all(_fits_twice_the_bits(state, each) for each in recent):
+        return replace(sizing, bits=slow_link_bits, reason=SizeReason.ROOM)
+
+    # If fewer bits did not help, they are tried again only once trainers are a tenth less busy.
     is_futile = sizing.futile_permille > 0 and 10 * best > 9 * sizing.futile_permille
-    # If the link is never idle, and trainers wait a third of the time, halving will not be enough.
-    is_saturated = all(timing.transfer_ms >= timing.round_ms for timing in recent)
-    is_far_off = is_saturated and 3 * busy < 2 * WHOLE_PERMILLE
-    bits = state.rules.min_bits if is_far_off else sizing.bits // 2
-    # Short waits are not worth the quality that updates of 1 bit (signs only) lose.
-    is_waiting = (best < aim) if bits == 1 else _is_gain(best, WHOLE_PERMILLE)
+    is_waiting = _is_gain(best, WHOLE_PERMILLE)
     is_link_slow = all(_is_link_slow(state, timing) for timing in recent)
-    if sizing.bits > state.rules.min_bits and is_waiting and is_link_slow and not is_futile:
-        tried = replace(sizing, bits=bits, before=typical, before_bits=sizing.bits)
+    if sizing.bits > slow_link_bits and is_waiting and is_link_slow and not is_futile:
+        tried = replace(sizing, bits=slow_link_bits, before=typical, before_bits=sizing.bits)
         return _defer_probe(state, replace(tried, reason=SizeReason.SLOW_LINK))
 
     if best < aim and sizing.growth < most:

@@ -182,7 +182,7 @@ def predict_speedup(
     bits = rules.max_bits
     growth = 1
     max_growth = find_max_growth(rules)
-    while bits > rules.min_bits and not is_busy(bits, growth):
+    while bits > rules.slow_link_bits and not is_busy(bits, growth):
         if estimate(bits, growth).round_s < _LEAST_GAIN * estimate(bits // 2, growth).round_s:
             break  # the link is not what they wait for
         bits //= 2

@@ -71,11 +71,34 @@ def test_friend_that_needs_a_snapshot_trains_within_60_rounds(world: World) -> N
     assert friend.seen(events.Resynced)
 
 
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"rounds.max_batch_growth": 1},
+        {"run.total_tokens": 127 * BATCH_TOKENS},
+        {"distillation.enabled": True, "model.max_tier": 1},
+    ],
+    ids=["fixed batch", "short run", "teachers"],
+)
+def test_run_that_cannot_grow_takes_one_bit_only_until_its_friend_is_in(
+    world: World, changes: dict[str, object]
+) -> None:
+    founder, friend = join_late(world, HOME_MBIT, age=6, run=with_changes(RUN, changes))
+    ready_round = world.last_round
+    world.until(lambda: friend.id in world.rounds[world.last_round].trainers)
+    assert world.last_round - ready_round <= 60
+    world.pass_rounds(12)
+    sizes = [(size.bits, size.samples) for size in founder.seen(events.RoundResized)]
+    assert sizes == [(1, 16), (2, 16)]
+    assert friend.id in world.rounds[world.last_round].trainers
+
+
 def test_friend_that_cannot_catch_up_says_so_and_frees_the_uplink(world: World) -> None:
     fixed_batch = with_changes(RUN, {"rounds.max_batch_growth": 1})
     founder, friend = join_late(world, HOME_MBIT / 2, age=2, run=fixed_batch, batch_s=BATCH_S / 1.5)
     world.until(lambda: friend.seen(events.CatchingUp, trend="resting"))
     assert friend.has_logged("cannot catch up")
+    assert friend.has_logged("--batch-size")
     world.until(lambda: founder.has_logged("has not caught up"), within_s=35)
     sent_bytes = founder.link.sent_bytes
     world.wait(20)

@@ -73,10 +73,8 @@ def test_trainer_that_slows_down_gets_fewer_samples_and_stays(world: World) -> N
     assert not list_dropped(world)
 
 
-@pytest.mark.parametrize(("optimizer", "bits"), [("adamw", 1), ("muloco", 2)])
-def test_rounds_adapt_to_a_saturated_link_and_its_peer_stays(
-    world: World, optimizer: str, bits: int
-) -> None:
+@pytest.mark.parametrize("optimizer", ["adamw", "muloco"])
+def test_rounds_adapt_to_a_saturated_link_and_its_peer_stays(world: World, optimizer: str) -> None:
     model = ("model.hidden_size=128", "model.intermediate_size=256")
     growing = (f"optimizer.name={optimizer}", "rounds.max_batch_growth=16")
     founder, remote = start_run(world, (0, 0), *model, *growing)
@@ -86,7 +84,7 @@ def test_rounds_adapt_to_a_saturated_link_and_its_peer_stays(
     world.until_training(founder, remote)
     world.expect_one_root()
     size = founder.seen(events.RoundResized)[-1]
-    assert (size.bits, size.samples > 12) == (bits, True)
+    assert (size.bits, size.samples > 12) == (2, True)
     assert not list_dropped(world)
 
 

@@ -40,6 +40,9 @@ MAX_CONTRIBUTIONS = 264
 """The number of contributions that fit in a block beside the largest committee's attestations."""
 _MAX_CHOSEN_BITS = 4
 """The most bits per parameter that the planner chooses: more do not improve training."""
+_MIN_LASTING_BITS = 2
+"""The fewest bits per parameter that keep a recipe's quality. One bit keeps only signs, which costs
+a small classifier several points of accuracy (docs/benchmarks.md, "Bits")."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +83,10 @@ class Rules:
     is_scripted: bool
     """True if the trainers are users' scripts, whose recipe fixes every step (`scripts.py`)."""
     max_bits: int
+    slow_link_bits: int
+    """The bits per parameter that the planner takes to shorten the waits for a slow link."""
     min_bits: int
+    """The bits that it takes only for a joiner, or because updates miss the deadline."""
     max_growth: int
     """The largest multiplier on a round's samples."""
     has_local_steps: bool
@@ -132,6 +138,9 @@ def rules_of(config: RunConfig) -> Rules:
     members = config.members
     rounds = config.rounds
     optimizer = config.optimizer
+    is_scripted = config.model.architecture == "custom"
+    # A script may train any model, and must end with the result that it has alone.
+    tolerates_signs = optimizer.traits.tolerates_signs and not is_scripted
     return Rules(
         run_id=run_id(config),
         total_samples=ceil_div(config.run.total_tokens, config.data.sequence_length),
@@ -159,9 +168,10 @@ def rules_of(config: RunConfig) -> Rules:
         max_round_ms=_milliseconds(rounds.max_round_train_s),
         batch_size=rounds.global_batch_size,
         has_equal_batches=rounds.equal_batches,
-        is_scripted=config.model.architecture == "custom",
+        is_scripted=is_scripted,
         max_bits=optimizer.bits or _MAX_CHOSEN_BITS,
-        min_bits=optimizer.bits or optimizer.traits.min_bits,
+        slow_link_bits=optimizer.bits or _MIN_LASTING_BITS,
+        min_bits=optimizer.bits or (1 if tolerates_signs else _MIN_LASTING_BITS),
         max_growth=_max_growth(config),
         has_local_steps=optimizer.traits.has_local_steps,
         local_steps=optimizer.steps_per_round,

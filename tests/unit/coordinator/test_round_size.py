@@ -78,10 +78,10 @@ def start(
     [
         (150, 8, [(4, 1)]),
         (300, 8, [(4, 1), (2, 1)]),
-        (700, 8, [(4, 1), (1, 1)]),
-        (3000, 8, [(4, 1), (1, 1), (1, 3)]),
-        (3000, 2, [(4, 1), (1, 1), (1, 2)]),
-        (3000, 1, [(4, 1), (1, 1)]),
+        (700, 8, [(4, 1), (2, 1), (2, 2)]),
+        (1500, 8, [(4, 1), (2, 1), (2, 3)]),
+        (3000, 2, [(4, 1), (2, 1), (2, 2)]),
+        (3000, 1, [(4, 1), (2, 1)]),
     ],
 )
 def test_adamw_lowers_its_bits_and_then_grows_as_far_as_it_may(
@@ -154,7 +154,7 @@ def test_bits_that_did_not_help_are_tried_again_once_the_link_slows_down() -> No
     run.latency_ms = 900
     assert run.list_changes(16) == [(4, 1), (2, 1), (4, 1)]
     run.bit_ms = 1000
-    assert run.play(12)[-1] == (1, 1)
+    assert run.play(12)[-1] == (2, 1)
 
 
 @pytest.mark.slow
@@ -166,21 +166,21 @@ def test_growth_is_undone_at_once_if_the_waits_show_room() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("later_bit_ms", "probed", "last"), [(700, 4, 1), (300, 12, 2)])
+@pytest.mark.parametrize(("later_bit_ms", "probed", "last"), [(350, 4, 2), (150, 12, 4)])
 def test_with_overlap_more_bits_are_tried_rarely(later_bit_ms: int, probed: int, last: int) -> None:
-    run = start(bit_ms=700)
-    assert run.play(3)[-1] == (1, 1)
+    run = start(bit_ms=350)
+    assert run.play(3)[-1] == (2, 1)
     run.bit_ms = later_bit_ms
     bits = [bits for bits, _ in run.play(PROBE_INTERVAL_ROUNDS + 11)]
-    assert (bits.count(2), bits[-1]) == (probed, last)
+    assert (bits.count(4), bits[-1]) == (probed, last)
 
 
 @pytest.mark.slow
 def test_bits_return_at_once_if_the_transfers_show_room() -> None:
     run = start(bit_ms=700)
-    assert run.play(7)[-1] == (1, 1)
+    assert run.play(7)[-1] == (2, 1)
     run.bit_ms = 10
-    assert run.list_changes(8) == [(1, 1), (2, 1), (4, 1)]
+    assert run.list_changes(8) == [(2, 1), (4, 1)]
 
 
 @pytest.mark.slow
@@ -251,15 +251,36 @@ def test_round_in_which_no_trainer_finishes_halves_the_growth_at_once() -> None:
     assert (sizing.bits, sizing.growth) == (4, 2)
 
 
-def test_round_whose_updates_do_not_arrive_in_time_takes_the_fewest_bits_at_once() -> None:
-    world = start().world
+def miss_deadline(world: World) -> None:
+    """Close a round whose updates were made, but have reached no other member."""
     commitments = commitments_of(world)
     own = [holding(world, signed.sender, [signed]) for signed in commitments]
     world.wait(world.state.rules.max_round_ms / 1000)
     statements = Statements(commitments=tuple(commitments), attestations=tuple(own))
     world.decide(make_close_round(world.state, head(world), statements))
     assert not world.state.closed_rounds[-1].accepted
+
+
+def test_round_whose_updates_do_not_arrive_in_time_takes_the_fewest_bits_at_once() -> None:
+    world = start().world
+    miss_deadline(world)
     assert world.state.sizing.bits == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("bit_ms", "expected"), [(3000, [1, 2]), (8000, [1])])
+def test_one_bit_lasts_only_while_two_would_miss_the_deadline(
+    bit_ms: int, expected: list[int]
+) -> None:
+    run = start(bit_ms=bit_ms, rounds={"max_round_train_s": 15.0})
+    miss_deadline(run.world)
+    assert [bits for bits, _ in run.list_changes(12)] == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bit_ms", [0, 3000])
+def test_configured_sign_updates_stay_on_any_link(bit_ms: int) -> None:
+    assert start(bit_ms=bit_ms, optimizer={"bits": 1}).list_changes(8) == [(1, 1)]
 
 
 def test_grace_period_grows_before_the_first_larger_round() -> None:
@@ -276,4 +297,4 @@ def test_new_epoch_keeps_the_round_size() -> None:
     run.world.wait(100)
     run.world.run_until(Phase.COOLDOWN)
     run.world.run_until(Phase.TRAIN)
-    assert {opened.bits for opened in run.world.state.open_rounds} == {1}
+    assert {opened.bits for opened in run.world.state.open_rounds} == {2}

@@ -18,6 +18,7 @@ from psyche_p2p.wire.records import OpenRound, Slot
 from tests.support.coordinator.scripted import BATCH, STEPS, make_script_config
 from tests.support.coordinator.world import World, identity, make_config, make_join
 from tests.unit.coordinator.test_owner import OWNER, order
+from tests.unit.coordinator.test_round_size import miss_deadline
 
 HOST, GUEST = identity(1).peer_id, identity(2).peer_id
 CONFIG = make_script_config(OWNER.peer_id)
@@ -106,7 +107,7 @@ def test_identical_gradients_add_no_steps() -> None:
     assert [len(batches) for batches in rounds] == [2] * STEPS
 
 
-@pytest.mark.parametrize(("link_ms", "expected"), [(0, 4), (700, 1)])
+@pytest.mark.parametrize(("link_ms", "expected"), [(0, 4), (700, 2)])
 def test_bits_fall_for_a_slow_link_but_not_for_an_evaluation(link_ms: int, expected: int) -> None:
     """Apart from the link and the evaluation, trainers wait for a fifth of their time."""
     world = start(config=make_script_config(steps=40))
@@ -119,6 +120,12 @@ def test_bits_fall_for_a_slow_link_but_not_for_an_evaluation(link_ms: int, expec
         world.transfers_ms = dict.fromkeys((HOST, GUEST), exchange_ms)
         world.run_until(Phase.TRAIN, rounds=index + 1)
     assert world.state.sizing.bits == expected
+
+
+def test_missed_deadline_leaves_a_script_two_bits() -> None:
+    world = start()
+    miss_deadline(world)
+    assert world.state.sizing.bits == 2
 
 
 def test_owner_ends_the_run_after_its_open_rounds() -> None:

@@ -67,5 +67,5 @@ def test_change_of_bits_in_an_epochs_last_rounds_is_reported_with_its_reason() -
     for state in (after, ending):
         reported = report_step(before, state, run.world.blocks[-1])
         (resized,) = [event for event in reported if isinstance(event, events.RoundResized)]
-        assert (resized.round, resized.bits) == (4, 1)
+        assert (resized.round, resized.bits) == (4, 2)
         assert "link" in resized.reason

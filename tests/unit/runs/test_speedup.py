@@ -83,10 +83,11 @@ def test_gpu_waits_only_for_a_slower_host_and_for_the_work_between_gradients(
     [
         (25, {}, 4, 1, 2),
         (15, {}, 2, 1, 2),
-        (7, {}, 1, 1, 2),
-        (1.6, {}, 1, 1, 0.5),
-        (1.6, {"rounds.max_batch_growth": 16}, 1, 4, 2),
-        (1.6, {"rounds.max_batch_growth": 16, "run.total_tokens": 128 * 48 * 1024}, 1, 2, 1),
+        (6, {}, 2, 1, 1),
+        (7, {"optimizer.bits": 1}, 1, 1, 2),
+        (3, {}, 2, 1, 0.5),
+        (3, {"rounds.max_batch_growth": 16}, 2, 4, 2),
+        (3, {"rounds.max_batch_growth": 16, "run.total_tokens": 128 * 48 * 1024}, 2, 2, 1),
         (25, {"optimizer.bits": 8, "optimizer.overlap": False}, 8, 1, 48 / (24 + 44)),
         (1000, MULOCO, 4, 1, 1.7 * 0.98),
         (13, MULOCO, 2, 3, 1.7 * 72 / (72 + 22)),
@@ -116,9 +117,9 @@ def advise(**choices: Any) -> str:
 
 
 def test_summary_says_when_a_second_machine_will_not_help_and_what_would() -> None:
-    slow = advise(link_mbit=5)
+    slow = advise(link_mbit=10)
     assert "a second machine will not help" in slow
-    for remedy in ("a link of 50 Mbit/s", "--batch-size 64 and --tokens", "--lora-rank 8"):
+    for remedy in ("a link of 100 Mbit/s", "--batch-size 64 and --tokens", "--lora-rank 8"):
         assert f" times with {remedy}" in slow
     fast = advise(link_mbit=1000)
     assert "will not help" not in fast
