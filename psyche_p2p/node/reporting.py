@@ -31,7 +31,7 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.slowdown import explain_slowdown
 from psyche_p2p.observe.model_card import MODEL_CARD_FILE, describe_model
 from psyche_p2p.observe.overfitting import find_warnings
-from psyche_p2p.observe.run_history import CATCH_UP_REMEDY, RunHistory, advise_ban
+from psyche_p2p.observe.run_history import RunHistory, advise_ban, advise_catching_up
 from psyche_p2p.observe.summary import describe_difference, describe_progress
 from psyche_p2p.wire import Block, Phase, Role
 from psyche_p2p.wire.records import Member, MemberStatus, SizeReason
@@ -388,14 +388,14 @@ def _log_stall(event: events.Stalled) -> None:
         _log.info("the run goes on")
 
 
-def _log_catching_up(event: events.CatchingUp | events.JoinerHelped) -> None:
+def _log_catching_up(event: events.CatchingUp | events.JoinerHelped, history: RunHistory) -> None:
     match event:
         case events.CatchingUp(trend="resting"):
             _log.warning(
                 "this peer cannot catch up, and rests until the epoch ends or it is restarted",
                 rounds_behind=event.rounds_behind,
                 cause="the run makes updates faster than it gets and applies them",
-                remedy=CATCH_UP_REMEDY,
+                remedy=advise_catching_up(history.run),
             )
         case events.CatchingUp():
             _log.info("catching up", rounds_behind=event.rounds_behind, trend=event.trend)
@@ -406,7 +406,7 @@ def _log_catching_up(event: events.CatchingUp | events.JoinerHelped) -> None:
                 "a trainer has not caught up, and rounds are no longer sized for it",
                 peer=event.name,
                 cause="it is gone, or the run makes updates faster than it gets and applies them",
-                remedy=CATCH_UP_REMEDY,
+                remedy=advise_catching_up(history.run),
             )
 
 
@@ -434,7 +434,7 @@ def _log_progress(event: events.Event, history: RunHistory) -> None:
         case events.Metrics():
             _log_distillation(event)
         case events.CatchingUp() | events.JoinerHelped():
-            _log_catching_up(event)
+            _log_catching_up(event, history)
         case events.Waiting():
             _log.info("this peer waits", cause=event.cause)
         case events.Slowdown():

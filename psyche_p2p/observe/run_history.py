@@ -61,9 +61,6 @@ _MOST_POINTS = 1000
 _ROUNDS_SHOWN = 48
 _OPEN_ROUNDS = 8
 """Upper bound on simultaneously open rounds; updates of older ones are dropped."""
-CATCH_UP_REMEDY = (
-    "a faster link, or a run with a larger batch (--batch-size) or fewer trained parameters"
-)
 _MAX_NOTICES = 50
 _MAX_DIFFERENCES = 3
 _MOST_CREDITS = 1000
@@ -366,7 +363,7 @@ class RunHistory:
                 self._on_measurement(time_ms, event)
         if peer in self.members:
             self.catching_up = None
-        if notice := _as_notice(time_ms, event, peer):
+        if notice := _as_notice(time_ms, event, peer, self.run):
             self.notices.append(notice)
 
     def _on_measurement(self, time_ms: int, event: Event) -> None:
@@ -529,7 +526,22 @@ def advise_ban(peer: PeerId, failed_round: int) -> str:
     return f"psyche-peer run ban {peer} --failed-round {failed_round}"
 
 
-def _as_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
+def advise_catching_up(run: RunFound | None) -> str:
+    """Say what a trainer needs that cannot catch up with this run."""
+    is_of_script = run is not None and run.unit == "steps"
+    if not is_of_script:
+        return (
+            "a faster link, or a run with a larger batch (--batch-size) or fewer trained parameters"
+        )
+    # The host's command would resume the unfinished run, and `--machines` counts only in a new one.
+    # That run waits for the same link in every step, so it need not be faster.
+    return (
+        "a faster link, or a new run that waits for it and may be slower than the host alone: "
+        "stop the host, delete its _psyche-run directory, and launch it with --machines 2"
+    )
+
+
+def _as_notice(time_ms: int, event: Event, peer: PeerId, run: RunFound | None) -> Notice | None:
     match event:
         case MemberChanged():
             return Notice(time_ms, event.what, event.peer, event.reason, is_own=False)
@@ -543,7 +555,7 @@ def _as_notice(time_ms: int, event: Event, peer: PeerId) -> Notice | None:
             )
         case JoinerHelped(what="has not caught up"):
             return Notice(
-                time_ms, event.what, event.peer, f"it needs {CATCH_UP_REMEDY}", is_own=False
+                time_ms, event.what, event.peer, f"it needs {advise_catching_up(run)}", is_own=False
             )
         case JoinRefused():
             return Notice(time_ms, "was refused admission", event.peer, event.reason, is_own=False)

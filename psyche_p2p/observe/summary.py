@@ -14,13 +14,13 @@ from psyche_p2p.common.events import DifferenceReported
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.common.text import show_bytes, show_count, show_duration
 from psyche_p2p.observe.run_history import (
-    CATCH_UP_REMEDY,
     Curve,
     Notice,
     PeerHistory,
     RunHistory,
     TimelineRound,
     advise_ban,
+    advise_catching_up,
     find_best_informed,
 )
 from psyche_p2p.observe.units import Units
@@ -279,7 +279,7 @@ def describe_wait(history: PeerHistory) -> str:
         return _STATES["waiting"] if _is_waiting(history) else "verifying updates"
     if (behind := history.run_history.catching_up) is not None:
         if behind.trend == "resting":
-            return f"cannot catch up: it needs {CATCH_UP_REMEDY}"
+            return f"cannot catch up: it needs {advise_catching_up(history.run_history.run)}"
         return f"catching up: {behind.rounds_behind} rounds behind, {behind.trend}"
     return "waiting to be given work" if _is_waiting(history) else "waiting for the round to close"
 

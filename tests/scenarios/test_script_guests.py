@@ -1,0 +1,88 @@
+"""A guest joins a script's run over a slow link. Such a run keeps its batch, and two bits.
+
+Links are given in *updates a step*: the 2-bit updates that they carry while the host alone takes
+one step. Below 1 no guest can catch up.
+"""
+
+from __future__ import annotations
+
+import pytest
+from lab.virtual.machine import Machine
+from lab.virtual.scenes import list_dropped, script_run
+from lab.virtual.world import World
+
+from psyche_p2p.common import events
+from psyche_p2p.config import RunConfig
+from psyche_p2p.script.placement import RUN_FOLDER
+from tests.scenarios.test_round_size import list_bits
+
+STEPS = 256
+LATE_STEPS = 8
+STEP_S = 1.3
+TOO_SLOW = 0.8
+WIDTH = 768
+"""With a much smaller model, consensus would outweigh the updates."""
+UPDATE_MBIT = 2.2e-6 * WIDTH**2
+
+
+def add_machines(world: World, updates_a_step: float) -> RunConfig:
+    """Add a host and an equal guest, and return the template of their run."""
+    host = world.add()
+    guest = world.add()
+    run = script_run(world, host, STEPS, width=WIDTH)
+    for machine in (host, guest):
+        machine.device.tokens_per_s = run.round_tokens / STEP_S
+        machine.link.mbit = updates_a_step * UPDATE_MBIT / STEP_S
+    return run
+
+
+def join_late(world: World, updates_a_step: float) -> tuple[Machine, Machine]:
+    """Return the host, and a guest that starts once the run is under way."""
+    run = add_machines(world, updates_a_step)
+    host, guest = world.machines
+    world.create_run(run, host)
+    host.start()
+    world.until_round(LATE_STEPS)
+    return host, world.join(guest)
+
+
+@pytest.mark.parametrize(
+    ("updates_a_step", "most_steps"), [pytest.param(8, 20, marks=pytest.mark.quick), (2, 100)]
+)
+def test_late_guest_catches_up_at_two_bits(
+    world: World, updates_a_step: float, most_steps: int
+) -> None:
+    """It first fetches a snapshot, which is as large as 44 updates."""
+    host, guest = join_late(world, updates_a_step)
+    world.until(lambda: guest.id in world.rounds[world.last_round].trainers)
+    assert world.last_round - LATE_STEPS <= most_steps
+    world.expect_one_root()
+    assert list_bits(world) == {4, 2}
+    assert not host.has_logged("--machines 2")
+
+
+def test_guest_that_cannot_catch_up_and_its_host_are_told_to_begin_together(world: World) -> None:
+    host, guest = join_late(world, TOO_SLOW)
+    began_s = world.now_s
+    world.until(lambda: host.has_logged("has not caught up"), within_s=STEPS * STEP_S)
+    assert guest.seen(events.CatchingUp, trend="resting")
+    for machine in (host, guest):
+        assert machine.has_logged(
+            f"delete its {RUN_FOLDER} directory, and launch it with --machines 2"
+        )
+    assert list_bits(world) == {4, 2}
+    alone_s = (world.last_round - LATE_STEPS) * STEP_S
+    assert world.now_s - began_s < 1.05 * alone_s, "the attempt has not held the host up"
+
+
+def test_run_that_waits_for_that_guest_trains_with_it_and_says_that_it_is_slower(
+    world: World,
+) -> None:
+    world.start_run(add_machines(world, TOO_SLOW))  # as with `--machines 2`
+    host, guest = world.machines
+    world.until_round(20)
+    assert all(guest.id in closed.trainers for closed in world.rounds.values())
+    world.expect_one_root()
+    assert list_bits(world) == {4, 2}
+    assert host.seen(events.Slowdown)
+    assert not list_dropped(world)
