@@ -8,12 +8,12 @@ import pytest
 from lab.bench.pace.narrow_run import RANK, Plan, describe_base
 from lab.bench.pace.peers import Steady
 from lab.bench.pace.report import Cell, format_tables
-from lab.bench.pace.rounds import PeerRecord, measure_whole_rate, time_rounds
+from lab.bench.pace.rounds import PeerRecord, list_bits, measure_whole_rate, time_rounds
 from lab.bench.pace.trace import Span
 from lab.bench.pace.workloads import WORKLOADS
 from lab.processes import Usage
 
-from psyche_p2p.common.events import Recorded, RoundClosed, Trained
+from psyche_p2p.common.events import Recorded, RoundClosed, RoundResized, Trained
 from psyche_p2p.common.ids import PeerId
 from psyche_p2p.config import LoRAConfig, ModelConfig
 from psyche_p2p.model.spec.schema import count_parameters, parameter_shapes
@@ -37,7 +37,7 @@ def make_records(missed_round: int | None = None) -> list[PeerRecord]:
 
 def make_cell(link: str, alone_s: float, ddp_s: float = 1.0) -> Cell:
     """Return a cell whose peers take 1 s a round, or 1.5 s with audits."""
-    steady = Steady(time_rounds(make_records(), range(4)), Usage(0, 0, 0, 0), 4, 4, 1.0)
+    steady = Steady(time_rounds(make_records(), range(4)), Usage(0, 0, 0, 0), (4,), 4, 1.0)
     return Cell("run", WORKLOADS["1b-1.3"], link, steady, alone_s, ddp_s, None, None)
 
 
@@ -61,7 +61,7 @@ def test_samples_that_the_run_did_not_accept_do_not_count() -> None:
 def test_check_holds_peers_to_the_bars_and_on_gigabit_to_ddp() -> None:
     assert is_met(make_cell("loopback", alone_s=1.76))
     assert not is_met(make_cell("loopback", alone_s=1.74))
-    assert not is_met(make_cell("20", alone_s=1.59))
+    assert not is_met(make_cell("20", alone_s=1.29))
     assert is_met(make_cell("1000", alone_s=1.9, ddp_s=1.01))
     assert not is_met(make_cell("1000", alone_s=1.9, ddp_s=0.99))
 
@@ -70,6 +70,14 @@ def test_check_holds_the_plan_to_the_speedup_with_audits() -> None:
     cell = make_cell("100", alone_s=1.5)
     verdicts = [is_met(replace(cell, plan=Plan(each, 0))) for each in (0.84, 0.86, 1.14, 1.16)]
     assert verdicts == [False, True, True, False]
+
+
+def test_a_speedup_names_the_bits_of_all_its_rounds() -> None:
+    resizes = [RoundResized(round=8, bits=2, samples=16, local_steps=1, reason="")]
+    found = [list_bits(resizes, range(first, first + 8)) for first in (0, 4, 8)]
+    assert found == [(4,), (2, 4), (2,)]
+    (figure,) = make_cell("20", alone_s=1.5).list_bounded()
+    assert figure.name.endswith("speedup at 4 bits")
 
 
 def test_tables_are_markdown() -> None:

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lab.bench.network import follow
-from lab.bench.pace.rounds import PeerRecord, Timing, measure_whole_rate, time_rounds
+from lab.bench.pace.rounds import PeerRecord, Timing, list_bits, measure_whole_rate, time_rounds
 from lab.bench.pace.trace import read_trace
 from lab.bench.pace.workloads import LINKS, MICRO_BATCH, Machine, Workload
 from lab.localnet.peer import Peer, Tally
@@ -35,8 +35,6 @@ _SETTLING_ROUNDS = 2
 _PATIENCE = 4
 """Rounds that keep changing their size are measured after so many times the steady rounds."""
 _LONGEST_JOIN_S = 300.0
-_FIRST_BITS = 4
-"""The bits with which a run begins; no event states them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +44,8 @@ class Steady:
     timing: Timing
     usage: Usage
     """Of a mean peer in a mean round."""
-    bits: int
+    bits: tuple[int, ...]
+    """Of the measured rounds, in ascending order: several if the run has not settled."""
     rounds: int
     """All that the run has had, since the founder began alone."""
     whole_samples_per_s: float
@@ -131,11 +130,11 @@ class Pair:
         last = max(usages)
         first = max(index for index in usages if index <= last - count)
         records = [_read_record(peer) for peer in self._peers]
-        sizes = [each for each in self._list_sizes() if each.round < last]
+        measured = range(last - count, last)
         return Steady(
-            timing=time_rounds(records, range(last - count, last)),
+            timing=time_rounds(records, measured),
             usage=usages[last].average_since(usages[first], len(self._peers) * (last - first)),
-            bits=sizes[-1].bits if sizes else _FIRST_BITS,
+            bits=list_bits(self._list_sizes(), measured),
             rounds=last,
             whole_samples_per_s=measure_whole_rate(records, last),
         )

@@ -14,7 +14,7 @@ LEAST_SPEEDUPS = {
     ("1b-0.4", "loopback"): 1.3,
     ("1b-1.3", "loopback"): 1.75,
     ("8b-8.2", "loopback"): 1.85,
-    ("1b-1.3", "20"): 1.6,
+    ("1b-1.3", "20"): 1.3,  # an update of 2 bits is on that link for half of a lone step
 }
 """By workload and link, audits aside. On gigabit the bound is DDP's speedup."""
 _GIGABIT = "1000"
@@ -40,6 +40,10 @@ class Cell:
     def name(self) -> str:
         return f"{self.kind} {self.workload.name} {self.link}"
 
+    @property
+    def bits(self) -> str:
+        return " and ".join(map(str, self.steady.bits))
+
     def to_speedup(self, samples_per_s: float) -> float:
         return samples_per_s * self.alone_s / BATCH
 
@@ -50,7 +54,8 @@ class Cell:
         if self.link == _GIGABIT:
             least = self.alone_s / self.ddp_s
         if least is not None:
-            yield Figure(f"{self.name}: speedup", self.to_speedup(timing.samples_per_s), "", least)
+            name = f"{self.name}: speedup at {self.bits} bits"
+            yield Figure(name, self.to_speedup(timing.samples_per_s), "", least)
         if self.plan is not None:
             ratio = self.plan.speedup / self.to_speedup(timing.audited_samples_per_s)
             bounds = (1 - _MAX_PREDICTION_ERROR, 1 + _MAX_PREDICTION_ERROR)
@@ -70,7 +75,7 @@ class Cell:
             "with audits": f"{self.to_speedup(timing.audited_samples_per_s):.2f}",
             "plan": "" if self.plan is None else f"{self.plan.speedup:.2f}",
             "with joining": joining,
-            "bits": str(self.steady.bits),
+            "bits": self.bits,
         }
 
     def describe_round(self) -> dict[str, str]:

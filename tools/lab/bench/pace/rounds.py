@@ -7,8 +7,11 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from lab.bench.pace.trace import Span
-from psyche_p2p.common.events import Applied, Attested, Recorded, RoundClosed, Trained
+from psyche_p2p.common.events import Applied, Attested, Recorded, RoundClosed, RoundResized, Trained
 from psyche_p2p.common.ids import PeerId
+
+_FIRST_BITS = 4
+"""The bits with which a run begins; no event states them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +107,13 @@ def time_rounds(records: Sequence[PeerRecord], rounds: range) -> Timing:
         apply_s=_mean(each.seconds for each in applied),
         gpu_cpu_s=fmean(each.gpu_cpu_s for each in every),
     )
+
+
+def list_bits(resizes: Sequence[RoundResized], rounds: range) -> tuple[int, ...]:
+    """Return all the bits per parameter that these rounds have had, in ascending order."""
+    earlier = [each.bits for each in resizes if each.round <= rounds.start]
+    first = earlier[-1] if earlier else _FIRST_BITS
+    return tuple(sorted({first, *(each.bits for each in resizes if each.round in rounds)}))
 
 
 def measure_whole_rate(records: Sequence[PeerRecord], last: int) -> float:
