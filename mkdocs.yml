@@ -1,5 +1,5 @@
 site_name: psyche-p2p
-site_description: Decentralized transformer training on heterogeneous, untrusted machines
+site_description: Decentralized transformer training on heterogeneous machines
 theme:
   name: material
   font: false

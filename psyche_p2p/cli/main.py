@@ -90,7 +90,7 @@ _COMMANDS = {
     help="The minimum level of the log lines on standard error.",
 )
 def cli(log_json: bool, log_level: str) -> None:
-    """Train a transformer on several machines, with no server and no need to trust them."""
+    """Train a transformer on several ordinary machines, with no server."""
     configure_logging(level=getattr(logging, log_level.upper()), as_json=log_json)
 
 
