@@ -435,9 +435,7 @@ class ScriptPeer:
         times = self._times.describe(steps_alone if is_comparable else None)
         say(f"{self._report.describe_end(self.steps_done)} {times}")
         if not (self._has_caught_up or self._placement.is_host):
-            say(
-                "the run was over before this machine caught up; a host with --machines 2 waits for it"
-            )
+            say("this machine never caught up; a host with --machines 2 would wait for it")
 
     def _begin(self, turn: Turn) -> None:
         self._turn = turn

@@ -50,7 +50,7 @@ def _mute_pretrained(module: ModuleType) -> None:
     """Mute the base class of models, adapters, tokenizers and processors, before they exist."""
     mixin = module.PushToHubMixin
 
-    def on_subclass(kind: Any, **named: Any) -> None:
+    def on_subclass(kind: Any, /, **named: Any) -> None:
         super(mixin, kind).__init_subclass__(**named)
         if "push_to_hub" in vars(kind):
             kind.push_to_hub = _skip_push

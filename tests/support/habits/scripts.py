@@ -183,10 +183,8 @@ class _SlowRows(torch.utils.data.Dataset):  # type: ignore[misc]
 
 
 def workers() -> Any:
-    sizes = {"per_device_train_batch_size": 64, "num_train_epochs": 1}
-    return make_trainer(
-        None, given={"train_dataset": _SlowRows()}, dataloader_num_workers=4, **sizes
-    )
+    sizes: dict[str, Any] = {"per_device_train_batch_size": 64, "num_train_epochs": 1}
+    return make_trainer(given={"train_dataset": _SlowRows()}, dataloader_num_workers=4, **sizes)
 
 
 def stream() -> Any:
