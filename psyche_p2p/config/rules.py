@@ -92,7 +92,7 @@ def find_contradictions(config: RunConfig) -> list[Problem]:
         *_tiers(config),
         *_data(config),
         *_objective(config),
-        *_tensor_decays(config),
+        *_script_optimizer(config),
         *_schedule(config),
         *_distillation(config),
         *_unused_schedules(config),
@@ -184,10 +184,15 @@ def _custom(model: ModelConfig) -> Iterator[Problem]:
             yield Problem("model.pretrained.tensors", line, allowed)
 
 
-def _tensor_decays(config: RunConfig) -> Iterator[Problem]:
+def _script_optimizer(config: RunConfig) -> Iterator[Problem]:
+    is_custom = config.model.architecture == "custom"
+    # Peers of different tiers would find different norms.
+    if config.optimizer.max_mean_norm and not is_custom:
+        allowed = "must be 0 unless the model is custom"
+        yield Problem("optimizer.max_mean_norm", config.optimizer.max_mean_norm, allowed)
     decays = config.optimizer.tensor_decays
     names = {line.split()[0] for line in config.model.pretrained.tensors}
-    if decays and (config.model.architecture != "custom" or len(decays) != len(names)):
+    if decays and (not is_custom or len(decays) != len(names)):
         allowed = "must be empty, or have a value for each tensor of a custom model"
         yield Problem("optimizer.tensor_decays", None, allowed)
 

@@ -538,6 +538,10 @@ class OptimizerConfig(ConfigSection):
     """Each trainer clips its gradient to this norm. With `adamw` a longer update is invalid, which
     limits what one trainer can do between audits. 0 disables both.
     """
+    max_mean_norm: NonNegativeFloat = 0.0
+    """In a script's run: the mean of a round's gradients is clipped to this norm, as the script
+    alone clips its batch's. 0 disables it.
+    """
     weight_decay: Annotated[float, Field(ge=0, lt=1, allow_inf_nan=False)] = 0.0
     """Decoupled weight decay: each step shrinks the weights, but not norms and biases, by the
     fraction learning rate * `weight_decay`.

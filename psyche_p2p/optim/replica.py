@@ -9,7 +9,9 @@ So "a smaller tier" below means a smaller model, and a higher number.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from typing import Any, TypeAlias
 
@@ -26,7 +28,7 @@ from psyche_p2p.model.spec.param_root import ParamTree, bind_roots
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.optim.adamw import AdamW
 from psyche_p2p.optim.muloco import MuLoCo
-from psyche_p2p.optim.optimizer import Optimizer, Overlapping, Step, Vector
+from psyche_p2p.optim.optimizer import Optimizer, Overlapping, Step, Vector, flush_tiny_
 
 Means: TypeAlias = Iterable[tuple[Stripe, Vector]]
 """A round's mean update, stripe by stripe, at the replica's tier. The stripes of a void shard (one
@@ -35,6 +37,8 @@ for which the round has no sum) are absent.
 Arrays: TypeAlias = Mapping[str, NDArray[Any]]
 STATE_PREFIX = "optimizer."
 STEP_COUNT = f"{STATE_PREFIX}step"
+_LANES = 1 << 14
+"""The number of running sums in an exact norm. They fit in a core's cache."""
 
 
 def make_optimizer(config: OptimizerConfig, model: ModelConfig) -> Optimizer:
@@ -54,6 +58,7 @@ class Replica:
     ) -> None:
         """The caller fills in the initial `weights`."""
         self.optimizer = make_optimizer(config, model)
+        self._max_mean_norm = config.max_mean_norm
         self._model = model
         self._tier = tier
         self._layout = _find_layout(model, tier)
@@ -71,6 +76,7 @@ class Replica:
 
     def step(self, means: Means, step: Step, threads: int = 1) -> None:
         """Take the optimizer's next step."""
+        means = self._clip(means, _sum_squares_exactly)
         self._step_count += 1
 
         def take(pair: tuple[Stripe, Vector]) -> None:
@@ -90,6 +96,7 @@ class Replica:
         """
         optimizer = self.optimizer
         assert isinstance(optimizer, Overlapping), "only its rounds overlap"
+        means = self._clip(means, lambda mean_n: float(np.einsum("n,n", mean_n, mean_n)))
         ahead_n = np.empty_like(self._weights_n)
 
         def take(pair: tuple[Stripe, Vector]) -> None:
@@ -134,12 +141,40 @@ class Replica:
         self._step_count = int(arrays[STEP_COUNT][0])
         self.rounds = rounds
 
+    def _clip(self, means: Means, sum_squares: Callable[[Vector], float]) -> Means:
+        """Clip a script's mean gradient.
+
+        If each machine clipped its share, a small share's hard rows would count less than alone.
+        """
+        if not self._max_mean_norm:
+            yield from means
+            return
+        pending = deque(means)
+        norm = math.sqrt(math.fsum(sum_squares(mean_n) for _, mean_n in pending))
+        while pending:  # which frees each stripe once it is used
+            stripe, mean_n = pending.popleft()
+            if norm > self._max_mean_norm:
+                mean_n *= np.float32(self._max_mean_norm / norm)
+                flush_tiny_(mean_n)
+            yield stripe, mean_n
+
     def _decay(self, stripe: Stripe, step: Step, out_n: Vector) -> None:
         """Write a stripe's decayed weights."""
         weights_n = self._weights_n[stripe.parts[self._tier]]
         for name, part in stripe.layouts[self._tier].parts.items():
             kept = max(0.0, 1 - step.learning_rate * step.local_steps * self._decays[name])
             np.multiply(weights_n[part], np.float32(kept), out=out_n[part])
+
+
+def _sum_squares_exactly(values_n: Vector) -> float:
+    """Return the same sum on every CPU: in a fixed order, and in float64, where none underflows."""
+    sums = np.zeros(_LANES, np.float64)
+    for begin in range(0, len(values_n), _LANES):
+        squares = np.square(values_n[begin : begin + _LANES], dtype=np.float64)
+        sums[: len(squares)] += squares
+    while half := len(sums) // 2:
+        sums = sums[:half] + sums[half:]
+    return float(sums[0])
 
 
 def _choose_decays(config: OptimizerConfig, layout: VectorLayout) -> dict[str, float]:

@@ -176,7 +176,7 @@ class Optimizer(RunOptimizer):
         schedule: `constant`, `linear` or `cosine`, after the warm-up.
         warmup_steps: A number of steps, or below 1 a fraction of all.
         min_lr: The rate at the schedule's end.
-        max_grad_norm: Each machine clips its gradient to this norm.
+        max_grad_norm: The whole batch's gradient is clipped to this norm.
         join: The host's invite code. Default: $PSYCHE_JOIN; without that, this machine hosts.
         machines: The number of machines that the host's first step waits for. Default: 1.
         own_data: Join with other rows than the host's, as `launch --own-data` does.

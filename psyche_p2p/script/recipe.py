@@ -200,7 +200,8 @@ def read_recipe(
         "adam_beta1": group["betas"][0],
         "adam_beta2": group["betas"][1],
         "adam_epsilon": group["eps"],
-        "max_grad_norm": max_grad_norm if clips else 0.0,
+        "max_grad_norm": 0.0,
+        "max_mean_norm": max_grad_norm if clips else 0.0,
     }
     return Recipe(
         parameters=trained,
@@ -297,7 +298,8 @@ def _list_values(config: RunConfig) -> Iterator[tuple[str, object]]:
     yield "learning_rate", schedule.learning_rate
     yield "min_lr", schedule.final_ratio * schedule.learning_rate
     yield "warmup_steps", schedule.warmup_tokens // config.round_tokens
-    for key in ("adam_beta1", "adam_beta2", "adam_epsilon", "max_grad_norm"):
+    yield "max_grad_norm", config.optimizer.max_mean_norm
+    for key in ("adam_beta1", "adam_beta2", "adam_epsilon"):
         yield key, getattr(config.optimizer, key)
     for tensor, decay in zip(_list_tensors(config), config.optimizer.tensor_decays, strict=False):
         yield f"the weight_decay of {tensor}", decay

@@ -268,6 +268,7 @@ class _DealtLoop:
         self._own_counts = trainer.set_initial_training_values
         self._own_get_batch_samples = trainer.get_batch_samples
         self._own_training_step = trainer.training_step
+        self._own_clip = trainer.accelerator.clip_grad_norm_
         self._own_call_event = trainer.callback_handler.call_event
         self._weights: list[int] = []
         """The labels or rows that the loss of each of the share's micro-batches is a mean over."""
@@ -302,6 +303,12 @@ class _DealtLoop:
         stack.enter_context(methods)
         stack.enter_context(_replaced(trainer.callback_handler, call_event=self._call_event))
         stack.enter_context(_replaced(trainer.args, max_grad_norm=trainer.args.max_grad_norm or 0))
+        stack.enter_context(_replaced(trainer.accelerator, clip_grad_norm_=self._clip))
+
+    def _clip(self, parameters: Any, max_norm: float, *more: Any, **named: Any) -> Any:
+        """Only measure a share's gradient, since the run clips the whole step's."""
+        is_the_runs = max_norm == self._trainer.args.max_grad_norm
+        return self._own_clip(parameters, math.inf if is_the_runs else max_norm, *more, **named)
 
     def _count_steps(self, args: Any, loader: Any) -> tuple[int, ...]:
         """Make epochs endless in length and number. `_end_step` ends each when the run does."""

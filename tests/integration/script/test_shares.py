@@ -56,7 +56,7 @@ def make_uncounted() -> Any:
 def test_shares_add_up_to_the_gradient_alone(
     tmp_path: Path, make_model: Any, accumulation: int, labelled: tuple[int, ...]
 ) -> None:
-    def make() -> Any:
+    def make(max_grad_norm: float) -> Any:
         torch.manual_seed(0)
         return make_trainer(
             make_model(),
@@ -64,14 +64,14 @@ def test_shares_add_up_to_the_gradient_alone(
             per_device_train_batch_size=8 // accumulation,
             gradient_accumulation_steps=accumulation,
             train_sampling_strategy="sequential",
-            max_grad_norm=0,
+            max_grad_norm=max_grad_norm,
             max_steps=1,
         )
 
     with deal(tmp_path, range(2), range(2, 6), range(6, 8)) as dealer:
-        psyche_p2p.attach(trainer := make())
+        psyche_p2p.attach(trainer := make(max_grad_norm=0.01))  # which is for their mean
         trainer.train()
-    alone = make()
+    alone = make(max_grad_norm=0)
     at_step(alone, "on_pre_optimizer_step", 0, lambda: dealer.expect_gradient_of(alone.model))
     assert alone.train().global_step == 1
 

@@ -36,10 +36,10 @@ class Loop:
         self.optimizer: Any = None
 
     @contextmanager
-    def host(self, *shares: range, rate: float = 0.0) -> Iterator[Dealer]:
+    def host(self, *shares: range, rate: float = 0.0, **more: Any) -> Iterator[Dealer]:
         with deal(self.folder, *shares, rate=rate) as dealer:
             self.optimizer = psyche_p2p.Optimizer(
-                self.model, self.adamw, self.sampler, steps=len(shares), folder=self.folder
+                self.model, self.adamw, self.sampler, steps=len(shares), folder=self.folder, **more
             )
             with closing(self.optimizer):
                 yield dealer
@@ -87,16 +87,17 @@ def test_other_nan_is_not_published(loop: Loop) -> None:
     assert dealer.blobs == []
 
 
-def test_weight_decay_follows_the_groups(tmp_path: Path) -> None:
+def test_clipping_and_each_groups_weight_decay_are_as_alone(tmp_path: Path) -> None:
     """The run's own rule would decay the matrix, and not the bias."""
     peer, alone = Loop(tmp_path), Loop(tmp_path)
     for loop in (peer, alone):
         groups = [{"params": loop.head.weight}, {"params": loop.head.bias, "weight_decay": 2.0}]
         loop.adamw = torch.optim.AdamW(groups, 0.1, eps=0.1, weight_decay=0.0)
-    with peer.host(*THREE_STEPS, rate=0.1):
+    with peer.host(*THREE_STEPS, rate=0.1, max_grad_norm=0.1):
         peer.train()
     for rows in THREE_STEPS:
         alone.compute_loss(rows).backward()
+        nn.utils.clip_grad_norm_(alone.model.parameters(), 0.1)
         alone.adamw.step()
     torch.testing.assert_close(peer.head.state_dict(), alone.head.state_dict(), atol=0.003, rtol=0)
 
