@@ -460,17 +460,19 @@ def _may_attest(pool: Mempool, signed: Signed) -> bool:
     return is_near and is_possible and _is_attestation_live(pool, signed)
 
 
-def _rank_attestation(pool: Mempool, signed: Signed) -> tuple[bool, int, int]:
+def _rank_attestation(pool: Mempool, signed: Signed) -> tuple[bool, int, int, bool]:
     """Rank an attestation: right number of roots, most countable blobs, fewest other blobs.
 
     A convicted trainer may have shown each witness a different update, and a proposer cannot use
     an attestation that lists an unknown one. Nor can it use one with the wrong number of roots,
-    which changes when the witness becomes a member.
+    which changes when the witness becomes a member. Among equals, the one that gives up on the
+    missing trainers is the later.
     """
     blobs = signed.message.blobs
     roots = signed.message.param_roots
     countable = len(blobs) - pool.count_convicted([blob.trainer for blob in blobs])
-    return len(roots) == pool.state.root_count_of(signed.sender), countable, -len(blobs)
+    has_right_roots = len(roots) == pool.state.root_count_of(signed.sender)
+    return has_right_roots, countable, -len(blobs), signed.message.is_deserted
 
 
 def _is_better_attestation(pool: Mempool, new: Signed, known: Signed) -> bool:

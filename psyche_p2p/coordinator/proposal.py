@@ -51,7 +51,7 @@ from psyche_p2p.coordinator.state.rules import (
     find_size_fault,
 )
 from psyche_p2p.coordinator.state.signed import Sign, Signed, latest_by_sender, trust
-from psyche_p2p.coordinator.tally import encode_held
+from psyche_p2p.coordinator.tally import RoundResult, encode_held
 from psyche_p2p.coordinator.transition import apply_command, run_block
 from psyche_p2p.crypto.hashing import DIGEST_BYTES
 from psyche_p2p.crypto.identity import SEED_CONTEXT
@@ -65,6 +65,8 @@ JOIN_BLOCK_AFTER_MS = 2000
 
 A shorter round ends so soon that the joins can wait for its closing block.
 """
+_VETO_AFTER_MS = 10_000
+"""The time in which a decider finds out whether a partner that lacks its update is slow or gone."""
 _MAX_SIDE_COMMANDS = 64
 _MAX_SIDE_BYTES = 4 * 1024  # once for urgent commands, once for joins
 _MIN_COMMAND_BYTES = PUBLIC_KEY_BYTES + SIGNATURE_BYTES  # every such command has both
@@ -201,8 +203,21 @@ def _close_round(state: State, opened: OpenRound, statements: Statements) -> wir
         _, result = require_closable(state, command, trust)
     except Rejected:
         return None
-    is_early = state.time_ms - state.head_since_ms < grace_ms(state, result.pace_ms)
+    elapsed_ms = state.time_ms - state.head_since_ms
+    if elapsed_ms < min(_VETO_AFTER_MS, state.rules.max_round_ms) and _is_vetoed(
+        state, opened, command, result
+    ):
+        return None
+    is_early = elapsed_ms < grace_ms(state, result.pace_ms) and not result.is_deserted
     return None if is_early and _lacks_partner(state, opened, command) else command
+
+
+def _is_vetoed(
+    state: State, opened: OpenRound, command: wire.CloseRound, result: RoundResult
+) -> bool:
+    """Return True if the decider has made an update, which the round would lose."""
+    lost = {contribution.slot for contribution in command.contributions} - result.delivered.keys()
+    return any(opened.slots[index].trainer == find_decider(state) for index in lost)
 
 
 def _lacks_partner(state: State, opened: OpenRound, command: wire.CloseRound) -> bool:
@@ -346,6 +361,7 @@ def make_close_round(state: State, opened: OpenRound, statements: Statements) ->
             signature=signed.signature,
             overdue_slot=signed.message.overdue_slot,
             transfer_ms=signed.message.transfer_ms,
+            is_deserted=signed.message.is_deserted,
         )
         for witness, (signed, held) in sorted(attested.items())
         # A signature covers all of an attestation's blobs, so the block must list each of them.

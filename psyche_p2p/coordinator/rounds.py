@@ -119,11 +119,14 @@ def why_not_yet(state: State, opened: OpenRound, result: RoundResult, now_ms: in
 
     It may close at once when all expected batches are delivered: those of the trainers that were
     responsive in the last round, or of all if most were not. After the grace period half of the
-    batches suffice, and at the deadline any number.
+    batches suffice, or fewer if the other trainers are gone. At the deadline any number does.
     """
     delivered = result.delivered
     elapsed_ms = now_ms - state.head_since_ms
     if elapsed_ms >= state.rules.max_round_ms:
+        return None
+    # A run's first round has no measured pace, and if it is deserted it will never have one.
+    if result.is_deserted and elapsed_ms >= grace_ms(state, opened.planned_ms):
         return None
     needed, expected = list_expected(state, opened)
     arrived = sum(index in delivered for index in needed)
@@ -140,7 +143,7 @@ def why_not_yet(state: State, opened: OpenRound, result: RoundResult, now_ms: in
 def list_expected(state: State, opened: OpenRound) -> tuple[list[int], list[int]]:
     """Return two lists of slot indices: the needed slots, and the expected ones.
 
-    Before the deadline, a round closes only with half of the needed slots. They are the trusted
+    Unless it is deserted or overdue, a round needs half of the needed slots. They are the trusted
     slots, without students' slots unless there are no others, since a teacher can hold students up.
 
     During the grace period a round waits for all expected slots. They belong to the trainers that
@@ -200,7 +203,8 @@ def due_times_ms(state: State) -> tuple[int, ...]:
     """Return the times at which the head round may become closable by timeout."""
     if state.sealed is not None:
         return (state.sealed.deadline_ms,)
-    waits = sorted({grace_ms(state), state.rules.max_round_ms})
+    planned_ms = state.open_rounds[0].planned_ms if state.open_rounds else None
+    waits = sorted({grace_ms(state, planned_ms), state.rules.max_round_ms})
     return tuple(state.head_since_ms + wait for wait in waits)
 
 
@@ -366,9 +370,11 @@ def _seal(state: State, opened: OpenRound, result: RoundResult) -> SealedRound:
     """Fix the round's accepted updates and measurements, and the waits for its sums."""
     most_ms = state.rules.max_round_ms
     patience_ms = min(max(_MIN_PATIENCE_MS, grace_ms(state, result.pace_ms)), most_ms // 2)
+    # The wait for a machine that is gone says nothing about the others' pace.
+    pace_ms = state.usual_round_ms if result.is_deserted else result.pace_ms
     return SealedRound(
         closed=_closed_round(state, opened, result),
-        pace_ms=result.pace_ms or 0,
+        pace_ms=pace_ms or 0,
         turnaround_ms=result.turnaround_ms or 0,
         patience_ms=patience_ms,
         deadline_ms=state.time_ms + patience_ms + most_ms,
@@ -453,6 +459,8 @@ def _estimate_round_ms(state: State, pace_ms: int) -> int:
     took_ms = min(max(1, state.time_ms - state.head_since_ms), state.rules.max_round_ms)
     if _find_allowances_ms(state):
         return max(usual, min(took_ms, pace_ms))
+    # Time far beyond the grace period may be a shorter sleep. If it is not, the next round shows.
+    took_ms = min(took_ms, 3 * grace_ms(state) // 2)
     estimate = _update_estimate(usual, took_ms, pace_ms)
     return min(estimate, 5 * usual // 4) if usual and is_first else estimate
 

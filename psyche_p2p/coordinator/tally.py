@@ -62,6 +62,8 @@ class RoundResult:
     """The slot that most witnesses had to wait for, if any."""
     transfer_ms: int | None
     """The time for which its updates were in transit; None if too many still are."""
+    is_deserted: bool
+    """True if a quorum has given up on the missing trainers, and holds only delivered updates."""
 
 
 def check_close_round(
@@ -77,13 +79,17 @@ def check_close_round(
     _check_witnessings(state, opened, command, present)
     if not is_checked:
         _require_attested(state, opened, command, verify)
-    quorum = _count_needed_holders(state, opened, command, present)
+    deciding = _select_holders(state, opened, command, present)
+    quorum = compute_quorum(len(deciding))
+    witnessings = [
+        each for each in command.witnessings if opened.committee[each.witness] in deciding
+    ]
     equivocators = _equivocators(opened, command.contributions)
     not_ejected = {
         member.peer for member in state.members if member.status is not MemberStatus.EJECTED
     }
     able = not_ejected.difference(equivocators)
-    holder_counts = count_holders(command)
+    holder_counts = count_holders(witnessings)
     delivered = {
         contribution.slot: contribution
         for index, contribution in enumerate(command.contributions)
@@ -110,23 +116,38 @@ def check_close_round(
         turnaround_ms=_find_median(witnessing.turnaround_ms for witnessing in command.witnessings),
         overdue_slot=_find_overdue(command.witnessings),
         transfer_ms=_find_transfer_ms(opened, command, delivered),
+        is_deserted=_count_deserted(witnessings, holder_counts, quorum) >= quorum,
     )
 
 
-def _count_needed_holders(
+def _select_holders(
     state: State, opened: OpenRound, command: CloseRound, present: frozenset[PeerId]
-) -> int:
-    """Return how many witnesses must hold an update for it to be delivered.
+) -> frozenset[PeerId]:
+    """Return the witnesses of which a quorum must hold an update for it to be delivered.
 
-    In a run of two voters the decider, which signs the blocks, suffices. Its partner counts towards
-    the quorum's size only if it attests some update.
+    In a run of two voters the decider, which signs the blocks, suffices. Its partner counts only if
+    it attests some update, and has not fallen asleep since: its attestation would veto the rest.
     """
-    holding = [
-        opened.committee[witnessing.witness]
-        for witnessing in command.witnessings
-        if any(witnessing.held)
-    ]
-    return compute_quorum(len(select_deciding(state, present).union(holding)))
+    deciding = select_deciding(state, present)
+    by_witness = {opened.committee[each.witness]: each for each in command.witnessings}
+    if all(peer in by_witness and by_witness[peer].is_deserted for peer in deciding):
+        return deciding
+    return deciding.union(peer for peer, each in by_witness.items() if any(each.held))
+
+
+def _count_deserted(
+    witnessings: Sequence[Witnessing], holder_counts: Counter[int], quorum: int
+) -> int:
+    """Count the witnesses that have given up on the missing trainers, and would lose no update.
+
+    Without the second condition, a proposer could put its own empty attestation in place of an
+    honest one, and so void the updates that have arrived.
+    """
+    return sum(
+        all(holder_counts[index] >= quorum for index in list_held(witnessing.held))
+        for witnessing in witnessings
+        if witnessing.is_deserted
+    )
 
 
 @lru_cache(maxsize=256)  # most witnesses of a round have the same bitmap
@@ -152,11 +173,9 @@ def order_blobs(blobs: Iterable[AttestedBlob]) -> tuple[AttestedBlob, ...]:
     return tuple(sorted(blobs, key=lambda blob: (blob.batch, blob.blob_hash, blob.payload_hash)))
 
 
-def count_holders(command: CloseRound) -> Counter[int]:
+def count_holders(witnessings: Iterable[Witnessing]) -> Counter[int]:
     """Return the number of witnesses that hold each contribution, by index."""
-    return Counter(
-        chain.from_iterable(list_held(witnessing.held) for witnessing in command.witnessings)
-    )
+    return Counter(chain.from_iterable(list_held(witnessing.held) for witnessing in witnessings))
 
 
 def _check_contributions(state: State, opened: OpenRound, command: CloseRound) -> None:
@@ -238,6 +257,7 @@ def _require_attested(state: State, opened: OpenRound, command: CloseRound, veri
             witnessing.turnaround_ms,
             witnessing.overdue_slot,
             witnessing.transfer_ms,
+            witnessing.is_deserted,
         )
         rebuilt = Attestation(
             epoch=command.epoch,
@@ -249,6 +269,7 @@ def _require_attested(state: State, opened: OpenRound, command: CloseRound, veri
             turnaround_ms=witnessing.turnaround_ms,
             overdue_slot=witnessing.overdue_slot,
             transfer_ms=witnessing.transfer_ms,
+            is_deserted=witnessing.is_deserted,
         )
         attestation = attestations.setdefault(content, rebuilt)
         witness = opened.committee[witnessing.witness]

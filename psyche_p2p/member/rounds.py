@@ -15,6 +15,7 @@ from psyche_p2p.coordinator import Signed, State, order_blobs
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.rewinds import list_overdue_points
 from psyche_p2p.coordinator.rounds import count_awaited, list_expected
+from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.coordinator.state.rules import find_size_fault
 from psyche_p2p.coordinator.state.signed import as_signed
 from psyche_p2p.member.actions import Actions
@@ -38,7 +39,9 @@ _RETRIES_A_ROUND = 8
 _SCRIPT_PATIENCE_MS = 600_000
 """The longest wait, in milliseconds, for a script that hangs while its node still answers."""
 _SILENCE_MS = 5000
-"""The silence, in ms per other active member, after which a script's machine counts as gone."""
+"""The silence, in ms per other active member, after which a machine counts as gone."""
+_CONGESTION_MS = 15_000
+"""The further silence that is allowed while an update is under way, and may crowd out answers."""
 KEPT_COMMITMENT_ROUNDS = 16
 """For how many rounds this peer keeps its commitments: far more than are ever open at once."""
 _Contribution: TypeAlias = tuple[PeerId, BatchInterval]
@@ -57,6 +60,8 @@ class _Round:
     """The first blob that each trainer or teacher committed to; a second is equivocation."""
     requested: set[_Contribution] = field(default_factory=set)
     """Updates that are being fetched, or were invalid and are not retried."""
+    has_given_up: bool = False
+    """True once our attestation says that the round is deserted."""
     spent_s: list[tuple[float, float]] = field(default_factory=list)
     """Fetch time and validation time of each other trainer's update."""
     attested_count: int | None = None
@@ -227,7 +232,7 @@ class Rounds:
         """The number of roots that our attestations need; it changes when we become a member."""
         self._pace = _RoundTimeEstimator()
         self._answered_ms: dict[PeerId, int] = {}
-        """In a script's run: the time at which each member's node last answered."""
+        """The time at which each member's node last answered."""
 
     def on_state(self, state: State) -> None:
         """Drop the rounds that have closed, and begin those that have opened.
@@ -373,6 +378,7 @@ class Rounds:
         if (signed.message.batch, signed.sender) not in tracked.slots:
             self._distillation.on_held(signed)
             return
+        self.on_answer(signed.sender)  # its download may have held up the answers to our calls
         tracked.spent_s.append((event.fetch_s, event.check_s))
         if tracked.slots[signed.message.batch, signed.sender].trust is Trust.TRUSTED:
             tracked.transfers_ms.append(round(1000 * event.fetch_s))
@@ -466,15 +472,46 @@ class Rounds:
         if tracked is not None:
             waited_ms = self._actions.now_ms - tracked.opened_ms
             is_due = bool(tracked.held) or 2 * waited_ms >= self._state.rules.max_round_ms
-            if is_due and not self._awaits_a_script(tracked, waited_ms):
+            if self._is_deserted(tracked, waited_ms):
+                self._attest(tracked, is_deserted=True)
+            elif is_due and not self._awaits_a_script(tracked, waited_ms):
                 self._attest(tracked)
             self._fetch_announced(tracked)
             self._attest_later(index)
 
     def on_answer(self, peer: PeerId) -> None:
         """Note that a member's node has just answered a call."""
-        if self._state.rules.is_scripted:
-            self._answered_ms[peer] = self._actions.now_ms
+        self._answered_ms[peer] = self._actions.now_ms
+
+    def _is_deserted(self, tracked: _Round, waited_ms: int) -> bool:
+        """Return True if the oldest round waits only for machines that are gone."""
+        opened = tracked.opened
+        if opened.round != self._closed_count or waited_ms < self._compute_silence_ms():
+            return False
+        needed, _ = list_expected(self._state, opened)
+        slots = (opened.slots[index] for index in needed)
+        missing = {
+            (slot.trainer, slot.batch)
+            for slot in slots
+            if (slot.batch, slot.trainer) not in tracked.held
+        }
+        awaited = {peer for peer, _ in missing}
+        if find_decider(self._state) == self._me:  # it also waits for its partner's attestation
+            awaited.update(peer for peer in opened.committee if peer != self._me)
+        elif 2 * len(missing) <= len(needed):
+            return False  # the grace period ends this round
+        is_announced = not missing.isdisjoint(tracked.first)
+        return not self._hears_any(awaited, _CONGESTION_MS if is_announced else 0)
+
+    def _compute_silence_ms(self) -> int:
+        # Anti-entropy calls one member a second, at random.
+        return _SILENCE_MS * max(1, len(self._state.active_members) - 1)
+
+    def _hears_any(self, peers: Iterable[PeerId], leeway_ms: int = 0) -> bool:
+        """Return True if one of these is this peer, or has lately answered a call."""
+        since_ms = self._actions.now_ms - self._compute_silence_ms() - leeway_ms
+        present = {peer for peer, time_ms in self._answered_ms.items() if time_ms >= since_ms}
+        return not {*present, self._me}.isdisjoint(peers)
 
     def _awaits_a_script(self, tracked: _Round, waited_ms: int) -> bool:
         """Return True if a round lacks the update of a script whose machine is still there.
@@ -486,24 +523,23 @@ class Rounds:
             return False
         active = {member.peer for member in self._state.active_members}
         missing = active.intersection(peer for _, peer in tracked.slots.keys() - tracked.held)
-        # Anti-entropy calls one member a second, at random.
-        since_ms = self._actions.now_ms - _SILENCE_MS * max(1, len(active) - 1)
-        present = {peer for peer, time_ms in self._answered_ms.items() if time_ms >= since_ms}
-        return not missing.isdisjoint({*present, self._me})
+        return self._hears_any(missing)
 
     def _attest_later(self, index: RoundIndex) -> None:
         timeout_ms = compute_retry_ms(self._state, self._mempool.time_ms, ATTEST_TIMEOUT_MS)
         self._actions.after(timeout_ms, self._attest_late, index)
 
-    def _attest(self, tracked: _Round) -> None:
+    def _attest(self, tracked: _Round, *, is_deserted: bool = False) -> None:
         """Publish the updates held for a round, and the param roots from before it opened."""
         opened = tracked.opened
         held = tracked.held
         reached = self._find_reached(opened)
         is_new = tracked.attested_count is None or len(held) > tracked.attested_count
+        is_new = is_new or (is_deserted and not tracked.has_given_up)
         if self._me not in opened.committee or reached is None or tracked.is_sealed or not is_new:
             return
         tracked.attested_count = len(held)
+        tracked.has_given_up = is_deserted
         blobs = (
             AttestedBlob(batch, sender, signed.message.blob_hash, signed.message.payload_hash)
             for (batch, sender), signed in held.items()
@@ -519,6 +555,7 @@ class Rounds:
             turnaround_ms=self._pace.measure_turnaround_ms(tracked),
             overdue_slot=_find_overdue(tracked),
             transfer_ms=_measure_transfer_ms(tracked),
+            is_deserted=is_deserted,
         )
         tracked.published[Attestation] = self._actions.publish(statement)
         spent_s = tracked.spent_s or [(0.0, 0.0)]  # no time is spent on our own update
@@ -552,6 +589,9 @@ class Rounds:
         """Drop the closed rounds, and keep fetching only the work that they recorded."""
         first = state.closed_count
         self._rounds = {index: tracked for index, tracked in self._rounds.items() if index >= first}
+        self._answered_ms = {
+            peer: time_ms for peer, time_ms in self._answered_ms.items() if state.find_member(peer)
+        }
         self._distillation.on_closed(state)
         wanted = {blob.blob_hash for closed in state.closed_rounds for blob in closed.work}
         wanted.update(held.blob_hash for closed in state.closed_rounds for held in closed.sums)

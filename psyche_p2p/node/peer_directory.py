@@ -59,7 +59,7 @@ class PeerDirectory:
         self._entropy = entropy
         self._on_trust = on_trust
         self.on_moved: list[Callable[[PeerId], None]] = []
-        """Called when a known peer changes its address or path, or starts to trust this peer."""
+        """Called when a known peer changes its address or path, rejoins, or starts to trust us."""
         self._records: dict[PeerId, FoundPeer] = {}
         self._pinned: dict[PeerId, PinnedCertificate] = {}
         """The certificate of each record, which its peer's key has signed."""
@@ -89,6 +89,14 @@ class PeerDirectory:
         wanted: dict[PeerId, bytes] = {peer: join.tls_fingerprint for peer, join in joins}
         joined = {peer: join.nonce for peer, join in joins}
         entitled = _list_entitled(state)
+        # One that is back from a sleep must be called again, or it would still count as gone.
+        for peer, nonce in joined.items():
+            if (
+                peer in self._pinned
+                and peer not in self._trust.guests
+                and nonce != self._joined.get(peer)
+            ):
+                self.notify_moved(peer)
         if joined != self._joined or entitled != self._entitled:
             self._entitled = entitled
             self._joined = joined

@@ -168,6 +168,7 @@ class Witnessing:
     signature: Signature
     overdue_slot: int | None = None
     transfer_ms: int = 0
+    is_deserted: bool = False
 
 
 @dataclass(frozen=True, slots=True)

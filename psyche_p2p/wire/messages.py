@@ -155,6 +155,7 @@ class Attestation:
         overdue_slot: The slot of a trainer whose weight is not granted, if its update came last
             and well after both the planned time and all granted trainers' updates.
         transfer_ms: The longest download of an update, without the f slowest trainers'.
+        is_deserted: True if the machines that the round waits for no longer answer.
     """
 
     epoch: EpochIndex
@@ -166,6 +167,7 @@ class Attestation:
     turnaround_ms: int
     overdue_slot: int | None = None
     transfer_ms: int = 0
+    is_deserted: bool = False
 
 
 @dataclass(frozen=True, slots=True, order=True)

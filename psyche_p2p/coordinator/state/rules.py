@@ -36,7 +36,7 @@ JOIN_AHEAD_MS = 10_000
 """Clock skew allowance: how far a join or withdrawal may be ahead of the block's time."""
 MAX_ADMIT_BYTES = 4096
 """Upper bound on the encoded size of one member in a genesis."""
-MAX_CONTRIBUTIONS = 264
+MAX_CONTRIBUTIONS = 263
 """The number of contributions that fit in a block beside the largest committee's attestations."""
 _MAX_CHOSEN_BITS = 4
 """The most bits per parameter that the planner chooses: more do not improve training."""

@@ -103,6 +103,7 @@ def _messages() -> list[Any]:
             pace_ms=41_000,
             turnaround_ms=130,
             transfer_ms=70,
+            is_deserted=True,
         ),
         wire.Vote(Height(9), View(0), wire.VoteStep.PRECOMMIT, block_hash),
         wire.Vote(Height(9), View(1), wire.VoteStep.PREVOTE, None),

@@ -125,7 +125,9 @@ def test_an_attestation_of_more_than_a_block_carries_is_not_kept() -> None:
     attestation = holding(world, witness, commitments_of(world)).message
     blobs = attestation.blobs * MAX_CONTRIBUTIONS
     assert not pool.take(envelope(world, witness, replace(attestation, blobs=blobs[:265])))
-    assert pool.take(envelope(world, witness, replace(attestation, blobs=blobs[:264])))
+    assert pool.take(
+        envelope(world, witness, replace(attestation, blobs=blobs[:MAX_CONTRIBUTIONS]))
+    )
 
 
 def test_statements_about_closed_rounds_are_dropped() -> None:

@@ -46,7 +46,17 @@ def test_the_largest_close_fits_into_a_block_beside_everything_else() -> None:
     held = encode_held(range(MAX_CONTRIBUTIONS), MAX_CONTRIBUTIONS)
     most = (1 << 32) - 1
     witnessings = tuple(
-        Witnessing(index, held, RoundIndex(HUGE), roots, most, most, signature, transfer_ms=most)
+        Witnessing(
+            index,
+            held,
+            RoundIndex(HUGE),
+            roots,
+            most,
+            most,
+            signature,
+            transfer_ms=most,
+            is_deserted=True,
+        )
         for index in range(MAX_COMMITTEE)
     )
     command = CloseRound(EpochIndex(HUGE), RoundIndex(HUGE), contributions, witnessings)

@@ -175,7 +175,7 @@ def _found_alone(world: World, friends: int) -> RunConfig:
     for machine in world.machines:
         machine.operator = partial(_consent_once, machine)
     round_s = world.rng.choice(_ROUNDS_S)
-    config = world.create_run(_plan_run(world.rng.choice(_PLANNED_ROUNDS), round_s), founder)
+    config = world.create_run(plan_home_run(world.rng.choice(_PLANNED_ROUNDS), round_s), founder)
     _draw_hardware(world, config, round_s)
     founder.start()
     return config
@@ -187,7 +187,7 @@ def _consent_once(machine: Machine, _question: str) -> str | None:
 
 
 @cache
-def _plan_run(rounds: int, round_s: float) -> RunConfig:
+def plan_home_run(rounds: int, round_s: float) -> RunConfig:
     """Return what `run create --from ... --data ...` plans for a tiny model of this pace."""
     tiny = tiny_run(f"data.sequence_length={_SAMPLE_TOKENS}", "model.max_tier=0")
     defaults = check_run_config(tiny.model_dump(include={"run", "model", "data"}), "the home")

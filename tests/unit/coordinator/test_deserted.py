@@ -1,0 +1,66 @@
+"""A deserted round closes after its grace, and no proposer or minority can fake or empty one."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+import pytest
+
+from psyche_p2p.common.errors import Rejected
+from psyche_p2p.coordinator.proposal import make_close_round
+from psyche_p2p.coordinator.rounds import grace_ms
+from psyche_p2p.wire.commands import CloseRound
+from tests.support.coordinator.closing import commitments_of, head, in_training
+from tests.support.coordinator.world import World
+
+
+@pytest.fixture
+def world() -> World:
+    return in_training(4, rounds=3)
+
+
+def make_command(world: World, held: Sequence[int], given_up: int) -> CloseRound:
+    """Three witnesses hold so many updates each, and the first few have given up on the rest."""
+    opened = head(world)
+    updates = [(signed.sender, signed.message) for signed in commitments_of(world)]
+    attestations = []
+    for number, (witness, count) in enumerate(zip(opened.committee, held, strict=False)):
+        attestation = world.attestation(opened, updates[:count], witness)
+        attestations.append(
+            world.sign(witness, replace(attestation, is_deserted=number < given_up))
+        )
+    statements = replace(world.statements(), attestations=tuple(attestations))
+    return make_close_round(world.state, opened, statements)
+
+
+def pass_grace(world: World) -> None:
+    world.wait(grace_ms(world.state, head(world).planned_ms) / 1000)
+
+
+@pytest.mark.parametrize("held", [0, 1])
+def test_quorum_closes_it_after_the_grace_with_what_has_arrived(world: World, held: int) -> None:
+    command = make_command(world, [held] * 3, given_up=3)
+    with pytest.raises(Rejected, match="before the deadline"):
+        world.decide(command)
+    pass_grace(world)
+    assert len(world.decide(command).closed_rounds[-1].accepted) == held
+
+
+@pytest.mark.parametrize(
+    ("held", "given_up"),
+    [((), 0), ((0, 0, 0), 0), ((0, 0, 0), 2), ((0, 1, 1), 3)],
+    ids=["no witness", "early empty attestations", "a minority", "a liar among the quorum"],
+)
+def test_proposer_cannot_close_it_empty(world: World, held: Sequence[int], given_up: int) -> None:
+    pass_grace(world)
+    with pytest.raises(Rejected, match="before the deadline"):
+        world.decide(make_command(world, held, given_up))
+
+
+def test_proposer_cannot_set_the_flag_for_a_witness(world: World) -> None:
+    pass_grace(world)
+    command = make_command(world, (0, 0, 0), given_up=1)
+    forged = tuple(replace(each, is_deserted=True) for each in command.witnessings)
+    with pytest.raises(Rejected, match="sign"):
+        world.decide(replace(command, witnessings=forged))
