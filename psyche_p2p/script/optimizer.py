@@ -22,6 +22,9 @@ from psyche_p2p.script.placement import find_placement
 from psyche_p2p.script.recipe import Schedule, read_recipe
 from psyche_p2p.script.speedup import TimeSheet
 
+_WATCHED_STEPS = 20
+"""The first steps, in which gradients are longest, show whether a loop clips them."""
+
 
 class RunOptimizer(torch.optim.Optimizer):  # type: ignore[misc]
     """Stands where a script expects its optimizer, and hands each gradient to the run."""
@@ -213,6 +216,8 @@ class Optimizer(RunOptimizer):
         )
         placement = find_placement(join, machines, folder, options, own_data=own_data)
         super().__init__(open_peer(Training(model, optimizer, recipe, steps, times), placement))
+        self._norms: list[float] | None = []
+        """Those of the first gradients; None once they are judged."""
         sampler.optimizer = self
         atexit.register(self.close)
 
@@ -225,6 +230,27 @@ class Optimizer(RunOptimizer):
     def is_finished(self) -> bool:
         """True once the sampler has reached the run's end. The model then has the final weights."""
         return self.peer.is_finished
+
+    def step(self, closure: Callable[[], Any] | None = None) -> Any:
+        """Publish the gradient. The weights change when the next batch is drawn."""
+        share = self.peer.share
+        if self._norms is not None and share is not None and not share.is_rehearsal:
+            self._look_for_clipping(self._norms)
+        return super().step(closure)
+
+    def _look_for_clipping(self, norms: list[float]) -> None:
+        """Warn if three gradients have the same norm."""
+        parameters = self.peer.recipe.parameters.values()
+        norm = float(nn.utils.get_total_norm(p.grad for p in parameters if p.grad is not None))
+        norms.append(norm)
+        is_clipped = sum(abs(each - norm) < 1e-5 * norm for each in norms) >= 3
+        if is_clipped:
+            say(
+                "warning: this loop seems to clip each share's gradient, where alone it clips the "
+                f"batch's; give psyche_p2p.Optimizer max_grad_norm={norm:.3g} instead"
+            )
+        if is_clipped or len(norms) == _WATCHED_STEPS:
+            self._norms = None
 
     def end_run(self) -> None:
         """On the host: stop early. The sampler ends on all machines within two further steps."""

@@ -27,6 +27,8 @@ _HASHED_ROWS = 256
 """Enough to tell two datasets apart, and quick even if each row decodes an image."""
 _MAX_ARROW_ROWS = 200_000
 """The largest table that is hashed whole, which takes seconds."""
+_MOST_SINGLE_FLOATS = 256
+"""Of more floats than this, some would round to other digits on another processor."""
 _COMPUTED_COLUMN = re.compile(r"ref_\w*logps")
 """TRL's `precompute_ref_log_probs` adds these, which differ between devices."""
 T = TypeVar("T")
@@ -182,6 +184,22 @@ def _encode(value: Any) -> Iterator[bytes]:
 def _encode_sequence(values: Sequence[Any]) -> Iterator[bytes]:
     if all(type(value) is int for value in values):  # token ids, at the speed of C
         yield repr(list(values)).encode()
+    elif (features := _as_features(values)) is not None:
+        yield from _encode(features)
     else:
         for value in values:
             yield from _encode(value)
+
+
+def _as_features(values: Sequence[Any]) -> Any:
+    """Return nested lists of many floats, such as a spectrogram, as an array; else None."""
+    first: Any = values
+    while isinstance(first, list) and first:
+        first = first[0]
+    if not isinstance(first, float):
+        return None
+    try:
+        array = np.asarray(values, np.float64)
+    except (TypeError, ValueError):  # ragged or mixed
+        return None
+    return array if array.size > _MOST_SINGLE_FLOATS else None

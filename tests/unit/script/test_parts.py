@@ -51,6 +51,14 @@ def test_random_augmentation_does_not_make_data_private() -> None:
     assert fingerprint_dataset(_Augmented()) == fingerprint_dataset(_Augmented())
 
 
+def test_computed_features_may_differ_in_their_last_bits() -> None:
+    features = np.random.default_rng(0).random((20, 300))
+    same, rounded, other = (
+        fingerprint_dataset([{"mel": (factor * features).tolist()}]) for factor in (1, 1.000002, 2)
+    )
+    assert same == rounded != other
+
+
 @pytest.mark.parametrize(
     "other",
     [[{"ids": [1, 2], "x": 0.5}] * 2, [{"ids": [1, 3], "x": 0.5}], [{"ids": [1, 2], "x": 0.6}]],

@@ -102,6 +102,18 @@ def test_clipping_and_each_groups_weight_decay_are_as_alone(tmp_path: Path) -> N
     torch.testing.assert_close(peer.head.state_dict(), alone.head.state_dict(), atol=0.003, rtol=0)
 
 
+@pytest.mark.parametrize("max_norm", [0.01, 100.0])
+def test_loop_whose_own_clipping_acts_is_warned(
+    loop: Loop, max_norm: float, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with loop.host(*THREE_STEPS, rate=0.1):
+        for rows in loop.sampler:
+            loop.compute_loss(rows).backward()
+            nn.utils.clip_grad_norm_(loop.model.parameters(), max_norm)
+            loop.optimizer.step()
+    assert ("max_grad_norm=" in capsys.readouterr().err) == (max_norm == 0.01)
+
+
 def test_each_share_has_its_own_noise_and_the_script_keeps_its_own(tmp_path: Path) -> None:
     def draw() -> set[float]:
         return {random.random(), np.random.rand(), float(torch.rand(1))}
