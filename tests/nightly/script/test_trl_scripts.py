@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -168,6 +169,24 @@ def test_host_without_rows_still_evaluates_and_saves_in_each_epoch(
     assert [int(float(epoch)) for epoch in hosts_epochs] == [1, 2, 3]
     assert [step // 7 for step in hosts_steps][:2] == [1, 2]
     assert hosts_steps[-1] == 24
+
+
+def test_host_without_rows_goes_on_after_its_guests_power_cut(
+    machines: Machines, recipes: Recipes
+) -> None:
+    flags = "--max_length 32 --use_peft --per_device_train_batch_size 2"
+    hosts, guests = (recipes.watch("sft", slice(0, 24), flags, row_s) for row_s in (1.5, 0.15))
+    host = machines.launch("host", "--machines", 2, *hosts)
+    guest = machines.launch("guest", "--join", host.code, *guests)
+    guest.wait_for_steps(8)
+    assert host.rows == {}
+    cut_power(guest)
+    cut_s = time.monotonic()
+    host.wait_for_steps(1)
+    print(f"the host has trained after {time.monotonic() - cut_s:.0f} s")  # noqa: T201
+    host.finish()
+    accepted = count_accepted_rows(host, host) + count_accepted_rows(host, guest)
+    assert list(accepted.values()) == [1] * 24
 
 
 def test_small_private_file_does_not_spoil_a_large_one(
