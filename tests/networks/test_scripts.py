@@ -82,7 +82,7 @@ def test_two_machines_take_the_steps_of_one(
     for script in (host, guest):
         script.finish()
         assert script.steps_done == alone.steps_done == 20
-        script.read(r"done after 20 steps\. Rows: .*this machine \d+%.* times as fast")
+        script.read(r"done after 20 steps\. Rows: .*this machine \d+%.* That took")
     guest.read("this machine has the host's data")
     for step, rows in alone.rows.items():
         assert sorted(host.rows.get(step, []) + guest.rows.get(step, [])) == sorted(rows)
