@@ -383,15 +383,18 @@ def _seal(state: State, opened: OpenRound, result: RoundResult) -> SealedRound:
 
 
 def _settle_transfer_ms(state: State, result: RoundResult) -> int:
-    """Return the time in transit, which is the whole round if its updates have not arrived.
-
-    But a round that closes long after its deadline had no quorum for a while. That was a partition
-    or a sleep, and says nothing about the link.
-    """
+    """Return the time in transit, which is the whole round if its updates have not arrived."""
     if result.transfer_ms is not None:
         return result.transfer_ms
-    took_ms = state.time_ms - state.head_since_ms
-    return took_ms if 4 * took_ms <= 5 * state.rules.max_round_ms else 0
+    return 0 if _has_slept(state) else state.time_ms - state.head_since_ms
+
+
+def _has_slept(state: State) -> bool:
+    """Return True if the head round closes long after its deadline.
+
+    It had no quorum for a while, in a partition or a sleep, and says nothing about link or pace.
+    """
+    return 4 * (state.time_ms - state.head_since_ms) > 5 * state.rules.max_round_ms
 
 
 def _agree_roots(state: State, result: RoundResult) -> State:
@@ -454,13 +457,13 @@ def _estimate_round_ms(state: State, pace_ms: int) -> int:
     earlier rounds say nothing about its link.
     """
     usual = state.usual_round_ms
+    if usual and _has_slept(state):
+        return usual
     is_first = state.head_since_ms == state.epoch_since_ms
     # time beyond the deadline is a sleep or a clock's jump, and would stretch every later wait
     took_ms = min(max(1, state.time_ms - state.head_since_ms), state.rules.max_round_ms)
     if _find_allowances_ms(state):
         return max(usual, min(took_ms, pace_ms))
-    # Time far beyond the grace period may be a shorter sleep. If it is not, the next round shows.
-    took_ms = min(took_ms, 3 * grace_ms(state) // 2)
     estimate = _update_estimate(usual, took_ms, pace_ms)
     return min(estimate, 5 * usual // 4) if usual and is_first else estimate
 
