@@ -125,6 +125,8 @@ def due_times_ms(state: State) -> tuple[int, ...]:
         case Phase.WARMUP:
             waits_ms = sorted({compute_warmup_ms(state), state.rules.warmup_ms})
             return tuple(state.phase_since_ms + wait_ms for wait_ms in waits_ms)
+        case Phase.TRAIN if find_decider(state) is not None and state.sealed is None:
+            return tuple(sorted({*round_due_times_ms(state), _find_veto_time_ms(state)}))
         case Phase.TRAIN:
             return round_due_times_ms(state)
         case Phase.COOLDOWN:
@@ -203,13 +205,15 @@ def _close_round(state: State, opened: OpenRound, statements: Statements) -> wir
         _, result = require_closable(state, command, trust)
     except Rejected:
         return None
-    elapsed_ms = state.time_ms - state.head_since_ms
-    if elapsed_ms < min(_VETO_AFTER_MS, state.rules.max_round_ms) and _is_vetoed(
-        state, opened, command, result
-    ):
+    if state.time_ms < _find_veto_time_ms(state) and _is_vetoed(state, opened, command, result):
         return None
+    elapsed_ms = state.time_ms - state.head_since_ms
     is_early = elapsed_ms < grace_ms(state, result.pace_ms) and not result.is_deserted
     return None if is_early and _lacks_partner(state, opened, command) else command
+
+
+def _find_veto_time_ms(state: State) -> int:
+    return state.head_since_ms + min(_VETO_AFTER_MS, state.rules.max_round_ms)
 
 
 def _is_vetoed(

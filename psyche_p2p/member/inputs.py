@@ -46,6 +46,13 @@ class HeightReported:
 
 
 @dataclass(frozen=True, slots=True)
+class CallFailed:
+    """A member has not answered a call."""
+
+    peer: PeerId
+
+
+@dataclass(frozen=True, slots=True)
 class BlobHeld:
     """The blob of a commitment is on disk and valid."""
 
@@ -219,6 +226,7 @@ Input: TypeAlias = (
     MessageReceived
     | BlocksReceived
     | HeightReported
+    | CallFailed
     | BlobHeld
     | BlobRefused
     | BlobMissing

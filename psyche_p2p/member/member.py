@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
 from psyche_p2p.common.errors import Rejected
-from psyche_p2p.common.ids import PeerId, RoundIndex, Signature, Tier, View
+from psyche_p2p.common.ids import Height, PeerId, RoundIndex, Signature, Tier, View
 from psyche_p2p.config import DistillationConfig
 from psyche_p2p.consensus import (
     ConsensusCore,
@@ -55,6 +55,7 @@ from psyche_p2p.member.inputs import (
     BlobMissing,
     BlobRefused,
     BlocksReceived,
+    CallFailed,
     ClockStepped,
     DifferenceFound,
     HeightReported,
@@ -293,11 +294,9 @@ class MemberCore:
             case BlocksReceived(blocks):
                 self._follow([step for block in blocks for step in self._voting.on_block(block)])
             case HeightReported(peer, height):
-                self._rounds.on_answer(peer)
-                self._follow(self._voting.on_height(peer, height))
-                if self._rounds.may_have_committed:
-                    self._seen_before.record(peer, height)
-                    self._bound_lost_commitments()
+                self._on_height(peer, height)
+            case CallFailed(peer):
+                self._rounds.on_failed_call(peer)
             case UpdateTrained(commitment) | TargetsMade(commitment):
                 self._rounds.commit(commitment)
                 self._shards.on_commitments(commitment.round)
@@ -306,6 +305,13 @@ class MemberCore:
             case _:
                 self._on_trainer(event)
         return self._finish()
+
+    def _on_height(self, peer: PeerId, height: Height) -> None:
+        self._rounds.on_answer(peer)
+        self._follow(self._voting.on_height(peer, height))
+        if self._rounds.may_have_committed:
+            self._seen_before.record(peer, height)
+            self._bound_lost_commitments()
 
     def _set_time(self, now_ms: int) -> None:
         self._actions.now_ms = now_ms

@@ -233,6 +233,8 @@ class Rounds:
         self._pace = _RoundTimeEstimator()
         self._answered_ms: dict[PeerId, int] = {}
         """The time at which each member's node last answered."""
+        self._unreachable: set[PeerId] = set()
+        """The members to which a call has failed since then."""
 
     def on_state(self, state: State) -> None:
         """Drop the rounds that have closed, and begin those that have opened.
@@ -482,6 +484,11 @@ class Rounds:
     def on_answer(self, peer: PeerId) -> None:
         """Note that a member's node has just answered a call."""
         self._answered_ms[peer] = self._actions.now_ms
+        self._unreachable.discard(peer)
+
+    def on_failed_call(self, peer: PeerId) -> None:
+        """Note that a call to a member's node has failed."""
+        self._unreachable.add(peer)
 
     def _is_deserted(self, tracked: _Round, waited_ms: int) -> bool:
         """Return True if the oldest round waits only for machines that are gone."""
@@ -500,6 +507,8 @@ class Rounds:
             awaited.update(peer for peer in opened.committee if peer != self._me)
         elif 2 * len(missing) <= len(needed):
             return False  # the grace period ends this round
+        elif not awaited <= self._unreachable:
+            return False  # among several, a Byzantine member can keep us from calling the others
         is_announced = not missing.isdisjoint(tracked.first)
         return not self._hears_any(awaited, _CONGESTION_MS if is_announced else 0)
 
@@ -592,6 +601,7 @@ class Rounds:
         self._answered_ms = {
             peer: time_ms for peer, time_ms in self._answered_ms.items() if state.find_member(peer)
         }
+        self._unreachable = set(filter(state.find_member, self._unreachable))
         self._distillation.on_closed(state)
         wanted = {blob.blob_hash for closed in state.closed_rounds for blob in closed.work}
         wanted.update(held.blob_hash for closed in state.closed_rounds for held in closed.sums)

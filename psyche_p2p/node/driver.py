@@ -38,6 +38,7 @@ from psyche_p2p.member.effects import (
 )
 from psyche_p2p.member.inputs import (
     BlocksReceived,
+    CallFailed,
     ClockStepped,
     HeightReported,
     Input,
@@ -348,6 +349,7 @@ class Driver:
             services.directory.members,
             lambda _, blocks: self._dispatch(BlocksReceived(blocks)),
             lambda peer, height: self._dispatch(HeightReported(peer, height)),
+            lambda peer: self._dispatch(CallFailed(peer)),
         )
         await reconciler.run()
 

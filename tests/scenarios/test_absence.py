@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
@@ -13,12 +14,12 @@ from lab.virtual.world import World
 
 from psyche_p2p.common import events
 from psyche_p2p.config import RunConfig
+from psyche_p2p.member.inputs import BlobHeld
 from psyche_p2p.member.rounds import Rounds
 
 ROUND_S = 8.0
 """The time of a round on the owner's machine alone."""
 MOST_LOST_S = 60
-_ON_HELD = Rounds.on_held
 KINDS = ("built-in", "script")
 
 
@@ -109,6 +110,28 @@ def test_both_sleep_and_the_owner_wakes_first(world: World, kind: str) -> None:
     assert list_dropped(world) == [friend]
 
 
+@contextmanager
+def withholding(trainer: Machine) -> Iterator[None]:
+    """Keep a trainer's updates from reaching the others, while all else gets through."""
+    on_held = Rounds.on_held
+
+    def filter_held(rounds: Rounds, held: BlobHeld) -> None:
+        if held.signed.sender != trainer.id:
+            on_held(rounds, held)
+
+    with patch.object(Rounds, "on_held", filter_held):
+        yield
+
+
+def test_partner_that_is_awake_holds_a_round_up_for_seconds_only(world: World) -> None:
+    run = add_machines(world, "built-in", 1)
+    for machine in world.machines:
+        machine.device.tokens_per_s = run.round_tokens
+    owner, _ = gather(world, run)
+    with withholding(owner):
+        world.until(lambda: world.rounds[world.last_round].missed, within_s=15)
+
+
 @pytest.mark.parametrize("round_s", [1.0, ROUND_S])
 def test_sleepers_attestation_of_its_own_update_vetoes_nothing(
     world: World, round_s: float
@@ -119,11 +142,7 @@ def test_sleepers_attestation_of_its_own_update_vetoes_nothing(
     owner, friend = gather(world, run)
     first = world.last_round
     # The owner's updates are made, but have not reached its friend when that falls asleep.
-    with patch.object(
-        Rounds,
-        "on_held",
-        lambda rounds, held: None if held.signed.sender == owner.id else _ON_HELD(rounds, held),
-    ):
+    with withholding(owner):
         world.until(lambda: friend.seen(events.Attested)[-1].held == 1)
         world.wait(0.1)
     friend.close_lid()

@@ -128,6 +128,7 @@ class Reconciler:
         find_members: FindMembers,
         on_blocks: OnBlocks,
         on_height: OnHeight = lambda _peer, _height: None,
+        on_failure: Callable[[PeerId], None] = lambda _peer: None,
     ) -> None:
         self._pool = pool
         self._core = core
@@ -136,6 +137,7 @@ class Reconciler:
         self._find_members = find_members
         self._on_blocks = on_blocks
         self._on_height = on_height
+        self._on_failure = on_failure
 
     async def run(self) -> None:
         """Run until cancelled; a failed exchange costs one period."""
@@ -158,6 +160,7 @@ class Reconciler:
         except (PsycheError, asyncio.TimeoutError) as error:
             _log.debug("anti-entropy failed", peer=short_id(contact.peer), cause=str(error))
             self._core.on_failure(contact.peer, self._clock.monotonic_s())
+            self._on_failure(contact.peer)
 
     async def _exchange(self, contact: Contact) -> None:
         theirs = await self._client.compare(contact, self._pool.digest())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from psyche_p2p.common.ids import Height
 from psyche_p2p.member.effects import Effect
-from psyche_p2p.member.inputs import HeightReported, UpdateTrained
+from psyche_p2p.member.inputs import CallFailed, HeightReported, UpdateTrained
 from psyche_p2p.wire import Attestation
 from tests.support.coordinator.closing import head
 from tests.support.coordinator.scripted import make_script_config
@@ -37,6 +37,19 @@ def test_round_is_not_attested_until_the_missing_machine_falls_silent() -> None:
     pair = Pair()
     assert published(Attestation, pair.wait_with_answers(120)) == []
     assert published(Attestation, pair.member.wait(60_000))
+
+
+def test_machine_that_was_never_called_has_not_deserted() -> None:
+    config = make_script_config()
+    world = in_training(config, {1: 0, 2: 0, 3: 0})
+    mine, *others = head(world).slots
+    member = Follower(world, config, mine.trainer)
+    member.start()
+    member.handle(UpdateTrained(make_commitment(world.state, head(world), mine)))
+    for other in others:
+        assert not any(said.is_deserted for said in published(Attestation, member.wait(60_000)))
+        member.handle(CallFailed(other.trainer))
+    assert published(Attestation, member.wait(60_000))[-1].is_deserted
 
 
 def test_hanging_script_is_given_up_after_ten_minutes() -> None:
