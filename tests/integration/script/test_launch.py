@@ -112,7 +112,7 @@ def test_script_that_dies_in_training_leaves_no_process(
     script.read("training changes 3 buffers, such as 0.running_mean")
     children = psutil.Process(script.process.pid).children(recursive=True)
     assert len(children) >= 2
-    (node,) = (child for child in children if "--trainer-command" in child.cmdline())
+    node = next(child for child in children if child.name().lower().startswith("python"))
     assert "PYTHONHASHSEED" not in node.environ()
     if is_killed:
         script.process.kill()

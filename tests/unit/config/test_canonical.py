@@ -156,7 +156,12 @@ def _with_other_value(config: RunConfig, key: str) -> RunConfig:
         other = (ReasoningEffortConfig(until_round=1, low=1.0),)
     elif value and isinstance(value[0], int):
         other = value[::-1]
-    elif key in ("objective.reward_weights", "objective.stop_tokens", "model.lora.eos_tokens"):
+    elif key in (
+        "objective.reward_weights",
+        "objective.stop_tokens",
+        "model.lora.eos_tokens",
+        "optimizer.tensor_decays",
+    ):
         other = (1,)
     else:
         other = (*value, "x")
