@@ -205,11 +205,17 @@ def masked() -> Any:
 
 
 def mlm() -> Any:
-    """Many a short row gets no mask."""
+    """Many a short row gets no mask. A row seeds its masks, which would move the loss by 0.1."""
+    mask = hf.DataCollatorForLanguageModeling(TOKENIZER)
+
+    def collate(rows: Rows) -> Any:
+        torch.manual_seed(hash(tuple(rows[0]["input_ids"])))
+        return mask(rows)
+
     return make_trainer(
         make_bert(hf.BertForMaskedLM),
         [{"input_ids": row["input_ids"]} for row in make_rows()],
-        given={"data_collator": hf.DataCollatorForLanguageModeling(TOKENIZER)},
+        given={"data_collator": collate},
         per_device_train_batch_size=1,
         gradient_accumulation_steps=8,
     )
