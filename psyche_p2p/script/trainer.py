@@ -273,6 +273,7 @@ class _DealtLoop:
         self._weights: list[int] = []
         """The labels or rows that the loss of each of the share's micro-batches is a mean over."""
         self._is_unlabelled: list[bool] = []
+        self._has_warned = False
         self._stretch = 1.0
         """The micro-batches of the whole step over those of the share.
 
@@ -376,11 +377,25 @@ class _DealtLoop:
         for batch, rows in zip(batches.inputs, batches.rows, strict=True):
             labels = _count_labels(self._trainer, batch)
             weight = labels if goes_by_labels and labels is not None else rows
+            if weight != rows:
+                self._warn_of_token_weights()
             if weight:
                 kept.append(batch)
                 self._weights.append(weight)
                 self._is_unlabelled.append(labels == 0)
         return kept
+
+    def _warn_of_token_weights(self) -> None:
+        """Warn once, unless the loss alone is known to be a mean over all of a step's tokens."""
+        trainer = self._trainer
+        is_causal = getattr(trainer, "_loss_shifts_labels", True)
+        if is_causal or trainer.args.gradient_accumulation_steps == 1 or self._has_warned:
+            return
+        self._has_warned = True
+        say(
+            "warning: shares weigh by their labels, where this model alone may weigh all "
+            "micro-batches alike; without gradient accumulation the two agree"
+        )
 
     def _training_step(self, model: Any, inputs: Any, items: Any = None) -> Any:
         index = self._trained_batches

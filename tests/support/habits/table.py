@@ -163,7 +163,7 @@ HABITS: dict[str, Matches | Stops | RefusesGuest | Warns] = {
     "workers": Matches(least_step_speedup=1.5, must_claim=True),
     "stream": Warns("a stream is read without dataloader_num_workers"),
     "masked": Matches(row_s=0.15),
-    "mlm": Matches(),
+    "mlm": Warns("shares weigh by their labels"),
     "tagging": Matches(),
     "class_weights": Matches(),
     "diverging": Stops("the loss of step 6 is nan", 5, ExitCode.DIVERGED),
