@@ -320,6 +320,9 @@ def _committee(config: RunConfig) -> Iterator[Problem]:
     blocked = sorted(set(committee.authorities) & set(members.denylist))
     if blocked:
         yield Problem("committee.authorities", blocked[0], "must not be in members.denylist")
+    if committee.owner_decides and (members.open or committee.authorities):
+        allowed = "is for closed runs: not with members.open or committee.authorities"
+        yield Problem("committee.owner_decides", committee.owner_decides, allowed)
 
 
 def _tiers(config: RunConfig) -> Iterator[Problem]:

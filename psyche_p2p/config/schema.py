@@ -272,6 +272,10 @@ class CommitteeConfig(ConfigSection):
     """The committee size. 0 selects every member, up to 32."""
     authorities: PeerIds = ()
     """Peer ids of a fixed committee. If empty, the committee is sampled from the members."""
+    owner_decides: bool = False
+    """The founding machine alone signs every block, so it never waits for a vote. In return the
+    others wait while it is away, and it cannot be ejected. A script's run always has this.
+    """
     audit_fraction: Annotated[float, Field(ge=0.0, le=0.5)] = 0.05
     """The fraction of its time that every trainer spends replaying the rounds of others."""
     audit_action: Literal["eject", "strict", "report"] = "eject"
@@ -749,6 +753,11 @@ class RunConfig(ConfigSection):
     distillation: DistillationConfig = DistillationConfig()
     checkpoint: CheckpointConfig = CheckpointConfig()
     network: NetworkConfig = NetworkConfig()
+
+    @property
+    def is_script(self) -> bool:
+        """True if users' scripts train this run, in place of the built-in trainer."""
+        return self.model.architecture == "custom"
 
     @property
     def is_template(self) -> bool:

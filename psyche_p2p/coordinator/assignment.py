@@ -50,12 +50,12 @@ def _open_round(state: State) -> State:
     seed = BlobHash(hash_parts("round", state.seed, round_index.to_bytes(8, "little")))
     trainers = _rank_trainers(state, seed)
     private: list[Member] = []
-    if state.rules.is_scripted:
+    if state.rules.has_fixed_batch:
         trainers, private = split_trainers(state, trainers)
     plan = _plan_round(state, trainers)
     guests = _take_turns(state, plan, seed)
     planned = tuple(_make_slots(state, plan.list_shares(guests), seed))
-    if state.rules.is_scripted:
+    if state.rules.has_fixed_batch:
         added = tuple(_make_slots(state, list_private_shares(plan, private), seed))
         state, slots = deal_rows(state, planned, added)
     else:

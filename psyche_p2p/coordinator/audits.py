@@ -27,7 +27,7 @@ from psyche_p2p.coordinator.state.budget import is_spent
 from psyche_p2p.coordinator.state.committee import MAX_COMMITTEE
 from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import State
-from psyche_p2p.coordinator.state.require import require_account, require_other_voter
+from psyche_p2p.coordinator.state.require import require_account, require_dispensable
 from psyche_p2p.coordinator.state.signed import Verify, require_signed, trust
 from psyche_p2p.wire.commands import RecordVerdict
 from psyche_p2p.wire.messages import Phase, Role, Verdict
@@ -241,13 +241,16 @@ def _make_room(state: State, accuser: Account, verdict: Verdict) -> State:
 
 
 def _convict(state: State, verdict: Verdict) -> State:
-    """Ban the trainer's principal with its delegates and rewind, unless the run only reports."""
+    """Ban the trainer's principal with its delegates and rewind.
+
+    The conviction is only reported if the run ejects nobody, or the convict decides its blocks.
+    """
     principal = state.principal_of(verdict.peer)
-    if not state.rules.has_ejections:
+    if not state.rules.has_ejections or principal == state.rules.seat:
         return _record_conviction(state, principal, verdict.round)
     keys = list_keys(state, principal)
     for key in keys:  # a convict that stayed would never be audited again
-        require_other_voter(state, key)
+        require_dispensable(state, key)
     # The work is undone even if the trainer is banned already, or getting banned would save it.
     return undo_work(ban_keys(state, keys), principal, verdict.round)
 

@@ -18,7 +18,7 @@ from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, short_id
 from psyche_p2p.coordinator.assignment import open_rounds, trainers_of
 from psyche_p2p.coordinator.audits import list_judges, list_unaudited
-from psyche_p2p.coordinator.final_roots import require_final_roots
+from psyche_p2p.coordinator.final_roots import list_closers, require_final_roots
 from psyche_p2p.coordinator.membership import (
     list_earned,
     prune_accounts,
@@ -39,7 +39,7 @@ from psyche_p2p.coordinator.state.committee import (
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import State, new_member
 from psyche_p2p.coordinator.state.require import (
-    is_last_voter,
+    is_indispensable,
     require_account,
     require_elapsed,
     require_epoch,
@@ -334,7 +334,7 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
         raise Rejected("a rewind is due first")
     require_elapsed(state, state.phase_since_ms, state.rules.cooldown_ms, "members may still save")
     require_final_roots(state, command, verify)
-    state = _drop_absent_partner(state, command)
+    state = _drop_absent_closers(state, command)
     stay = tuple(Applicant(member.peer, member.join) for member in state.active_members)
     # An amendment may raise the budget, so it acts before the run is declared finished.
     amended = enact_amendments(replace(state, epoch=EpochIndex(state.epoch + 1)))
@@ -352,18 +352,19 @@ def apply_close_epoch(state: State, command: CloseEpoch, verify: Verify) -> Stat
     return prune_accounts(vest_points(note_points(closed), _list_auditable(state)))
 
 
-def _drop_absent_partner(state: State, command: CloseEpoch) -> State:
-    """Of two voters, drop the one that the decider waited for in vain at the epoch's end.
+def _drop_absent_closers(state: State, command: CloseEpoch) -> State:
+    """Drop the voters that a decider has waited for in vain at the epoch's end.
 
-    Otherwise the next warm-up would wait for that voter again.
+    Otherwise the next warm-up would wait for them again.
     """
-    if find_decider(state) is None or command.is_recounted or is_spent(state):
+    has_waited = list_closers(state) == {find_decider(state)}
+    if not has_waited or command.is_recounted or is_spent(state):
         return state
-    signers = {signer.peer for signer in command.signatures}
+    silent = set(state.closing_committee).difference(signer.peer for signer in command.signatures)
     absent = {
         voter.peer: replace(voter, status=MemberStatus.DROPPED)
         for voter in state.active_voters
-        if voter.peer not in signers and not is_last_voter(state, voter.peer)
+        if voter.peer in silent and not is_indispensable(state, voter.peer)
     }
     return with_members(state, absent)
 

@@ -7,8 +7,8 @@ smallest model to the full one, and a *place* is an index into them.
 
 If holders disagree or fall silent, the voters recount: they reapply the last rounds to the last
 agreed weights, which is deterministic. Of f + 1 matching recounts one is honest, so they override
-the holders. In a run of two voters, the *decider* (the one that signs blocks) waits for the other
-only for `State.patience_ms`.
+the holders. A *decider*, which signs blocks alone, waits for the other voters only for
+`State.patience_ms`.
 """
 
 from __future__ import annotations
@@ -61,7 +61,8 @@ def recount_statement(state: State, param_roots: tuple[ParamRoot, ...]) -> Recou
 
 def closing_voters(state: State) -> frozenset[PeerId]:
     """Return the peers whose final attestations count toward closing this epoch."""
-    return list_closers(state).union(*list_holders(state))
+    committee = get_present(state, state.closing_committee)
+    return committee.union(list_closers(state), *list_holders(state))
 
 
 def make_close_epoch(
@@ -74,7 +75,7 @@ def make_close_epoch(
 
 
 def _is_disputed(state: State, attestations: Iterable[Signed]) -> bool:
-    """Return True if two voters attest different roots. Their decider then recounts first."""
+    """Return True if voters attest different roots. Their decider then recounts first."""
     counts = {peer: state.root_count_of(peer) for peer in _list_vouchers(state)}
     finals = latest_by_sender(
         signed
@@ -82,7 +83,7 @@ def _is_disputed(state: State, attestations: Iterable[Signed]) -> bool:
         if _is_final(state, signed.message, counts.get(signed.sender))
     )
     vectors = (signed.message.param_roots for signed in finals.values())
-    # A smaller tier's vector is shorter, so only the roots that both voters have are compared.
+    # A smaller tier's vector is shorter, so only the roots that all voters have are compared.
     return any(len(set(roots)) > 1 for roots in zip(*vectors, strict=False))
 
 

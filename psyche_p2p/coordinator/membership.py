@@ -18,10 +18,10 @@ from psyche_p2p.common.ids import PeerId, Tier, short_id
 from psyche_p2p.coordinator.state.invitations import MAX_DELEGATES, is_authentic, new_account
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import (
-    is_last_voter,
+    is_indispensable,
     require_account,
+    require_dispensable,
     require_epoch,
-    require_other_voter,
     require_phase,
 )
 from psyche_p2p.coordinator.state.rules import (
@@ -150,7 +150,7 @@ def apply_release(state: State, command: Release, verify: Verify) -> State:
     if not is_participant and not _is_waiting(state, command.peer):
         raise Rejected(f"{short_id(command.peer)} does not take part")
     if is_participant:
-        require_other_voter(state, command.peer)
+        require_dispensable(state, command.peer)
     require_made(command.withdraw.nonce, state.time_ms)
     if command.withdraw.nonce <= require_account(state, command.peer).nonce:
         raise Rejected(f"{short_id(command.peer)} has asked to join since")
@@ -169,7 +169,7 @@ def eject(state: State, peer: PeerId) -> State:
     require_account(state, peer)
     if state.is_unknown_key(peer):
         raise Rejected(f"{short_id(peer)} has never been a member")
-    require_other_voter(state, peer)
+    require_dispensable(state, peer)
     return ban_keys(state, list_keys(state, state.principal_of(peer)))
 
 
@@ -177,7 +177,7 @@ def ban(state: State, peer: PeerId) -> State:
     """Ban a peer and its delegates on the owner's order, also a peer that was never here."""
     opened, _ = _open_account(state, peer)
     require_account(opened, peer)  # raises if it is banned already
-    require_other_voter(opened, peer)
+    require_dispensable(opened, peer)
     return ban_keys(opened, list_keys(opened, peer))
 
 
@@ -214,7 +214,7 @@ def ban_keys(state: State, peers: Iterable[PeerId]) -> State:
     """
     for peer in peers:
         account = state.find_account(peer)
-        if account is None or (state.active_voters and is_last_voter(state, peer)):
+        if account is None or (state.active_voters and is_indispensable(state, peer)):
             continue
         invitations = tuple(
             replace(record, is_revoked=True) if peer in record.admitted else record

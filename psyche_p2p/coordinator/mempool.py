@@ -281,6 +281,11 @@ class Mempool:
         """Return the number of witnesses that have attested a round."""
         return sum(about == round_index for _, about in self._tables[Attestation])
 
+    def count_attested(self, witness: PeerId, round_index: RoundIndex) -> int:
+        """Return the number of a round's updates that a witness has attested."""
+        kept = self._tables[Attestation].get((witness, round_index))
+        return len(kept[0].message.blobs) if kept else 0
+
     def is_held(self, opened: OpenRound, quorum: int) -> bool:
         """Return True if a quorum holds an update from every trainer that the round waits for."""
         _, expected = list_expected(self.state, opened)
@@ -460,19 +465,25 @@ def _may_attest(pool: Mempool, signed: Signed) -> bool:
     return is_near and is_possible and _is_attestation_live(pool, signed)
 
 
-def _rank_attestation(pool: Mempool, signed: Signed) -> tuple[bool, int, int, bool]:
+def _rank_attestation(pool: Mempool, signed: Signed) -> tuple[int, ...]:
     """Rank an attestation: right number of roots, most countable blobs, fewest other blobs.
 
     A convicted trainer may have shown each witness a different update, and a proposer cannot use
     an attestation that lists an unknown one. Nor can it use one with the wrong number of roots,
     which changes when the witness becomes a member. Among equals, the one that gives up on the
-    missing trainers is the later.
+    missing trainers, or tells of a sleep, is the later.
     """
     blobs = signed.message.blobs
     roots = signed.message.param_roots
     countable = len(blobs) - pool.count_convicted([blob.trainer for blob in blobs])
     has_right_roots = len(roots) == pool.state.root_count_of(signed.sender)
-    return has_right_roots, countable, -len(blobs), signed.message.is_deserted
+    return (
+        has_right_roots,
+        countable,
+        -len(blobs),
+        signed.message.is_deserted,
+        signed.message.has_slept,
+    )
 
 
 def _is_better_attestation(pool: Mempool, new: Signed, known: Signed) -> bool:

@@ -205,6 +205,9 @@ def _close_round(state: State, opened: OpenRound, statements: Statements) -> wir
         _, result = require_closable(state, command, trust)
     except Rejected:
         return None
+    # After a long pause the deadline has passed, and the round would close before anyone can work.
+    if state.rules.seat is not None and state.rules.seat not in result.attested:
+        return None
     if state.time_ms < _find_veto_time_ms(state) and _is_vetoed(state, opened, command, result):
         return None
     elapsed_ms = state.time_ms - state.head_since_ms
@@ -225,10 +228,10 @@ def _is_vetoed(
 
 
 def _lacks_partner(state: State, opened: OpenRound, command: wire.CloseRound) -> bool:
-    """Return True if one of two voters is responsive, but has not attested an update yet.
+    """Return True if a decider's partner is responsive, but has not attested an update yet.
 
-    The attestation of the decider (the one that signs blocks) suffices to close the round. But if
-    the decider leaves, its partner needs the updates.
+    The decider's own attestation suffices to close the round. But the other voters need the updates
+    too, to train on and to go on if the decider leaves.
     """
     if find_decider(state) is None:
         return False
@@ -366,6 +369,7 @@ def make_close_round(state: State, opened: OpenRound, statements: Statements) ->
             overdue_slot=signed.message.overdue_slot,
             transfer_ms=signed.message.transfer_ms,
             is_deserted=signed.message.is_deserted,
+            has_slept=signed.message.has_slept,
         )
         for witness, (signed, held) in sorted(attested.items())
         # A signature covers all of an attestation's blobs, so the block must list each of them.

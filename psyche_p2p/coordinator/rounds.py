@@ -35,7 +35,7 @@ from psyche_p2p.coordinator.state.budget import settle_samples
 from psyche_p2p.coordinator.state.integers import ceil_div
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.require import (
-    is_last_voter,
+    is_indispensable,
     require_epoch,
     require_phase,
 )
@@ -333,7 +333,7 @@ def _update_speed(known: int, reported: int) -> int:
 
 
 def _drop_missing(state: State) -> State:
-    """Drop members that miss too many rounds, but never all voters: the log needs one.
+    """Drop members that miss too many rounds, but never the run's seat, nor all voters.
 
     They keep their voting rights until they are silent for long (`State.voters`). The last holders
     of the largest model are not dropped either, or a two-round outage could lose the weights: the
@@ -345,6 +345,7 @@ def _drop_missing(state: State) -> State:
         for member in state.active_members
         if member.missed_rounds >= most or member.silent_rounds >= WITNESS_SILENCE_FACTOR * most
     }
+    gone = {peer: member for peer, member in gone.items() if peer != state.rules.seat}
     voters = {voter.peer for voter in state.active_voters}
     if voters <= gone.keys() and not state.rules.authorities:
         gone = {peer: member for peer, member in gone.items() if peer not in voters}
@@ -361,7 +362,7 @@ def _eject_equivocators(state: State, equivocators: Iterable[PeerId]) -> State:
     """Eject the equivocators that are not banned already, except the last voter."""
     for peer in equivocators:
         account = state.find_account(peer)
-        if account is not None and not account.is_banned and not is_last_voter(state, peer):
+        if account is not None and not account.is_banned and not is_indispensable(state, peer):
             state = eject(state, peer)
     return state
 
@@ -370,6 +371,11 @@ def _seal(state: State, opened: OpenRound, result: RoundResult) -> SealedRound:
     """Fix the round's accepted updates and measurements, and the waits for its sums."""
     most_ms = state.rules.max_round_ms
     patience_ms = min(max(_MIN_PATIENCE_MS, grace_ms(state, result.pace_ms)), most_ms // 2)
+    if result.was_halted or _is_long_overdue(state):
+        # It had no quorum for a while, and says nothing about link or pace.
+        usual_ms = state.usual_round_ms or opened.planned_ms
+        turnaround_ms = usual_ms * (state.rules.pipeline_depth + 1)
+        result = replace(result, pace_ms=usual_ms, turnaround_ms=turnaround_ms, transfer_ms=0)
     # The wait for a machine that is gone says nothing about the others' pace.
     pace_ms = state.usual_round_ms if result.is_deserted else result.pace_ms
     return SealedRound(
@@ -386,14 +392,11 @@ def _settle_transfer_ms(state: State, result: RoundResult) -> int:
     """Return the time in transit, which is the whole round if its updates have not arrived."""
     if result.transfer_ms is not None:
         return result.transfer_ms
-    return 0 if _has_slept(state) else state.time_ms - state.head_since_ms
+    return state.time_ms - state.head_since_ms
 
 
-def _has_slept(state: State) -> bool:
-    """Return True if the head round closes long after its deadline.
-
-    It had no quorum for a while, in a partition or a sleep, and says nothing about link or pace.
-    """
+def _is_long_overdue(state: State) -> bool:
+    """Return True if the head round closes long after its deadline, as after a partition."""
     return 4 * (state.time_ms - state.head_since_ms) > 5 * state.rules.max_round_ms
 
 
@@ -457,8 +460,6 @@ def _estimate_round_ms(state: State, pace_ms: int) -> int:
     earlier rounds say nothing about its link.
     """
     usual = state.usual_round_ms
-    if usual and _has_slept(state):
-        return usual
     is_first = state.head_since_ms == state.epoch_since_ms
     # time beyond the deadline is a sleep or a clock's jump, and would stretch every later wait
     took_ms = min(max(1, state.time_ms - state.head_since_ms), state.rules.max_round_ms)

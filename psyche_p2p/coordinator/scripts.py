@@ -24,12 +24,15 @@ def split_trainers(state: State, trainers: Sequence[Member]) -> tuple[list[Membe
     because every batch that is dealt to a dead machine makes the run a step longer.
     """
     working = {slot.trainer for opened in state.open_rounds for slot in opened.slots}
-    reliable = [m for m in trainers if not (m.missed_rounds and m.peer in working)] or [*trainers]
-    sharing = [m for m in reliable if m.join.capabilities.own_samples is None]
-    private = [m for m in reliable if m.join.capabilities.own_samples is not None]
-    if not sharing:  # the host's data is away, and the others go on without it
+
+    def select_reliable(members: list[Member]) -> list[Member]:
+        return [m for m in members if not (m.missed_rounds and m.peer in working)]
+
+    sharing = [m for m in trainers if m.join.capabilities.own_samples is None]
+    private = [m for m in trainers if m.join.capabilities.own_samples is not None]
+    if not sharing:  # no host does this, but a round must open whatever the members claim
         return private, []
-    return sharing, private
+    return select_reliable(sharing) or sharing, select_reliable(private)
 
 
 def list_private_shares(plan: SharePlan, private: Sequence[Member]) -> list[Share]:

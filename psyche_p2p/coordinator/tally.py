@@ -18,7 +18,7 @@ from itertools import chain
 
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import EpochIndex, ParamRoot, PeerId, RoundIndex, short_id
-from psyche_p2p.coordinator.state.committee import get_present, select_deciding
+from psyche_p2p.coordinator.state.committee import find_decider, get_present, select_deciding
 from psyche_p2p.coordinator.state.integers import ceil_div
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import State, count_known, find_agreed
@@ -64,6 +64,8 @@ class RoundResult:
     """The time for which its updates were in transit; None if too many still are."""
     is_deserted: bool
     """True if a quorum has given up on the missing trainers, and holds only delivered updates."""
+    was_halted: bool
+    """True if the round had to wait for a witness that was asleep or switched off."""
 
 
 def check_close_round(
@@ -89,11 +91,11 @@ def check_close_round(
         member.peer for member in state.members if member.status is not MemberStatus.EJECTED
     }
     able = not_ejected.difference(equivocators)
-    holder_counts = count_holders(witnessings)
+    available = _select_available(state, opened, witnessings, quorum)
     delivered = {
         contribution.slot: contribution
         for index, contribution in enumerate(command.contributions)
-        if holder_counts[index] >= quorum and opened.slots[contribution.slot].trainer in able
+        if index in available and opened.slots[contribution.slot].trainer in able
     }
     auditable = _select_auditable(state, opened, delivered)
     probation = {
@@ -103,7 +105,7 @@ def check_close_round(
     }
     counted = {slot: auditable[slot] for slot in auditable if slot not in probation}
     # Scripts warn of equal gradients. Dealing their rows again would silently add steps.
-    accepted = counted if state.rules.is_scripted else _without_copies(counted)
+    accepted = counted if state.rules.has_fixed_batch else _without_copies(counted)
     return RoundResult(
         delivered=delivered,
         accepted=accepted,
@@ -116,7 +118,8 @@ def check_close_round(
         turnaround_ms=_find_median(witnessing.turnaround_ms for witnessing in command.witnessings),
         overdue_slot=_find_overdue(command.witnessings),
         transfer_ms=_find_transfer_ms(opened, command, delivered),
-        is_deserted=_count_deserted(witnessings, holder_counts, quorum) >= quorum,
+        is_deserted=_count_deserted(witnessings, available) >= quorum,
+        was_halted=_was_halted(witnessings, compute_quorum(len(select_deciding(state, present)))),
     )
 
 
@@ -125,26 +128,50 @@ def _select_holders(
 ) -> frozenset[PeerId]:
     """Return the witnesses of which a quorum must hold an update for it to be delivered.
 
-    In a run of two voters the decider, which signs the blocks, suffices. Its partner counts only if
-    it attests some update, and has not fallen asleep since: its attestation would veto the rest.
+    A decider, which signs the blocks, suffices. The other voters count once they attest an update,
+    so that rounds do not outrun a slow link. But an attestation from before a sleep, theirs or the
+    decider's, would veto all later updates.
     """
-    deciding = select_deciding(state, present)
+    decider = find_decider(state)
+    if decider is None or decider not in present:
+        return present
     by_witness = {opened.committee[each.witness]: each for each in command.witnessings}
-    if all(peer in by_witness and by_witness[peer].is_deserted for peer in deciding):
-        return deciding
-    return deciding.union(peer for peer, each in by_witness.items() if any(each.held))
+    own = by_witness.get(decider)
+    is_after_sleep = own is not None and (own.is_deserted or own.has_slept)
+    # Rounds that wait for pausing trainers also wait for one that is still downloading.
+    if is_after_sleep or state.rules.has_pausing_trainers:
+        return frozenset({decider})
+    return frozenset({decider, *(peer for peer, each in by_witness.items() if any(each.held))})
 
 
-def _count_deserted(
-    witnessings: Sequence[Witnessing], holder_counts: Counter[int], quorum: int
-) -> int:
+def _select_available(
+    state: State, opened: OpenRound, witnessings: Sequence[Witnessing], quorum: int
+) -> set[int]:
+    """Return the indices of the contributions that a quorum holds.
+
+    A run's seat must be in that quorum, because it goes on even if all other holders leave.
+    """
+    available = {index for index, count in count_holders(witnessings).items() if count >= quorum}
+    if state.rules.seat is None:
+        return available
+    seated = (each for each in witnessings if opened.committee[each.witness] == state.rules.seat)
+    return available.intersection(count_holders(seated))
+
+
+def _was_halted(witnessings: Sequence[Witnessing], quorum: int) -> bool:
+    """Return True if a witness has slept, and the rest are no quorum without it."""
+    awake = sum(not witnessing.has_slept for witnessing in witnessings)
+    return awake < min(quorum, len(witnessings))
+
+
+def _count_deserted(witnessings: Sequence[Witnessing], available: set[int]) -> int:
     """Count the witnesses that have given up on the missing trainers, and would lose no update.
 
     Without the second condition, a proposer could put its own empty attestation in place of an
     honest one, and so void the updates that have arrived.
     """
     return sum(
-        all(holder_counts[index] >= quorum for index in list_held(witnessing.held))
+        available.issuperset(list_held(witnessing.held))
         for witnessing in witnessings
         if witnessing.is_deserted
     )
@@ -258,6 +285,7 @@ def _require_attested(state: State, opened: OpenRound, command: CloseRound, veri
             witnessing.overdue_slot,
             witnessing.transfer_ms,
             witnessing.is_deserted,
+            witnessing.has_slept,
         )
         rebuilt = Attestation(
             epoch=command.epoch,
@@ -270,6 +298,7 @@ def _require_attested(state: State, opened: OpenRound, command: CloseRound, veri
             overdue_slot=witnessing.overdue_slot,
             transfer_ms=witnessing.transfer_ms,
             is_deserted=witnessing.is_deserted,
+            has_slept=witnessing.has_slept,
         )
         attestation = attestations.setdefault(content, rebuilt)
         witness = opened.committee[witnessing.witness]

@@ -61,6 +61,11 @@ class Actions:
         self._timer_count += 1  # equal times keep their order
         heapq.heappush(self._timers, (time_ms, self._timer_count, call, arguments))
 
+    @property
+    def overdue_ms(self) -> int:
+        """The time by which the driver's timer is late."""
+        return 0 if self._armed_ms is None else max(0, self.now_ms - self._armed_ms)
+
     def fire(self) -> None:
         """Run every call that is due."""
         self._armed_ms = None

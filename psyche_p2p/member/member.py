@@ -87,6 +87,8 @@ from psyche_p2p.wire.records import Applicant
 
 REPEAT_MS = 2000
 """The minimum time without progress, in ms, after which this peer retransmits its statements."""
+_SLEEP_MS = 5000
+"""A timer that is this late, or a wall clock that jumps this far, shows a system suspend."""
 _Notice: TypeAlias = HeldoutLoss | Difference | LastAudit
 """The messages that are only gossiped: no block depends on one."""
 _TrainerInput: TypeAlias = (
@@ -263,6 +265,8 @@ class MemberCore:
             self._store_for(())
             self._actions.do(Evaluate(is_last=True))
         self._update_duties()
+        if self._records:  # this peer has voted before, so the open rounds may have waited for it
+            self._rounds.on_wake()
         self._voting.poll_soon()
         return self._finish()
 
@@ -277,6 +281,7 @@ class MemberCore:
             The effects, which the driver must perform in order.
         """
         self._set_time(now_ms)
+        self._notice_sleep(event)
         match event:
             case MessageReceived(envelope):
                 if not self._on_message(envelope):
@@ -305,6 +310,13 @@ class MemberCore:
             case _:
                 self._on_trainer(event)
         return self._finish()
+
+    def _notice_sleep(self, event: Input) -> None:
+        slept_ms = self._actions.overdue_ms
+        if isinstance(event, ClockStepped):  # in a virtual machine, the uptime hides a sleep
+            slept_ms += event.offset_ms - self.clock_offset_ms
+        if slept_ms > _SLEEP_MS:
+            self._rounds.on_wake()
 
     def _on_height(self, peer: PeerId, height: Height) -> None:
         self._rounds.on_answer(peer)

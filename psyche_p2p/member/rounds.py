@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from statistics import fmean
 from typing import TypeAlias
@@ -36,10 +36,12 @@ ATTEST_TIMEOUT_MS = 2000
 """The minimum time, in ms, after which a witness that lacks updates attests those it holds."""
 _RETRIES_A_ROUND = 8
 """The number of retransmissions and partial attestations per usual round duration."""
-_SCRIPT_PATIENCE_MS = 600_000
-"""The longest wait, in milliseconds, for a script that hangs while its node still answers."""
-_SILENCE_MS = 5000
-"""The silence, in ms per other active member, after which a machine counts as gone."""
+_LONGEST_PAUSE_MS = 600_000
+"""The longest wait, in milliseconds, for a pausing trainer whose node still answers."""
+_ANSWER_MS = 3000
+"""The time, in milliseconds, within which a machine that is there answers a call."""
+_CALL_INTERVAL_MS = 2000
+"""Anti-entropy calls the members in turn, and goes on to the next after this time at most."""
 _CONGESTION_MS = 15_000
 """The further silence that is allowed while an update is under way, and may crowd out answers."""
 KEPT_COMMITMENT_ROUNDS = 16
@@ -62,6 +64,8 @@ class _Round:
     """Updates that are being fetched, or were invalid and are not retried."""
     has_given_up: bool = False
     """True once our attestation says that the round is deserted."""
+    has_slept: bool = False
+    """True if this machine was asleep or switched off while the round was open."""
     spent_s: list[tuple[float, float]] = field(default_factory=list)
     """Fetch time and validation time of each other trainer's update."""
     attested_count: int | None = None
@@ -235,6 +239,8 @@ class Rounds:
         """The time at which each member's node last answered."""
         self._unreachable: set[PeerId] = set()
         """The members to which a call has failed since then."""
+        self._woke_ms = 0
+        """The end of this machine's last sleep, which counts towards no wait for the others."""
 
     def on_state(self, state: State) -> None:
         """Drop the rounds that have closed, and begin those that have opened.
@@ -472,14 +478,24 @@ class Rounds:
         """
         tracked = self._rounds.get(index)
         if tracked is not None:
-            waited_ms = self._actions.now_ms - tracked.opened_ms
+            waited_ms = self._actions.now_ms - max(tracked.opened_ms, self._woke_ms)
             is_due = bool(tracked.held) or 2 * waited_ms >= self._state.rules.max_round_ms
             if self._is_deserted(tracked, waited_ms):
                 self._attest(tracked, is_deserted=True)
-            elif is_due and not self._awaits_a_script(tracked, waited_ms):
+            elif is_due and not self._awaits_a_pause(tracked, waited_ms):
                 self._attest(tracked)
             self._fetch_announced(tracked)
             self._attest_later(index)
+
+    def on_wake(self) -> None:
+        """Note that this machine has been asleep or switched off, and say so in the open rounds."""
+        self._woke_ms = self._actions.now_ms
+        for tracked in self._rounds.values():
+            is_outdated = tracked.attested_count is not None and not tracked.has_slept
+            tracked.has_slept = True
+            if is_outdated:
+                tracked.attested_count = None
+                self._attest(tracked, is_deserted=tracked.has_given_up)
 
     def on_answer(self, peer: PeerId) -> None:
         """Note that a member's node has just answered a call."""
@@ -503,18 +519,29 @@ class Rounds:
             if (slot.batch, slot.trainer) not in tracked.held
         }
         awaited = {peer for peer, _ in missing}
-        if find_decider(self._state) == self._me:  # it also waits for its partner's attestation
-            awaited.update(peer for peer in opened.committee if peer != self._me)
+        if find_decider(self._state) == self._me:
+            awaited.update(self._list_lagging(tracked))
         elif 2 * len(missing) <= len(needed):
             return False  # the grace period ends this round
         elif not awaited <= self._unreachable:
             return False  # among several, a Byzantine member can keep us from calling the others
         is_announced = not missing.isdisjoint(tracked.first)
-        return not self._hears_any(awaited, _CONGESTION_MS if is_announced else 0)
+        return bool(awaited) and not self._hears_any(awaited, _CONGESTION_MS if is_announced else 0)
+
+    def _list_lagging(self, tracked: _Round) -> Iterator[PeerId]:
+        """Yield the witnesses that hold up a decider, because they lack some of its updates.
+
+        One that has attested nothing vetoes nothing, so it matters only once it is silent.
+        """
+        for peer in tracked.opened.committee:
+            count = self._mempool.count_attested(peer, tracked.opened.round)
+            is_behind = peer != self._me and count < len(tracked.held)
+            if is_behind and (count or not self._hears_any([peer])):
+                yield peer
 
     def _compute_silence_ms(self) -> int:
-        # Anti-entropy calls one member a second, at random.
-        return _SILENCE_MS * max(1, len(self._state.active_members) - 1)
+        """Return the silence after which a machine counts as gone."""
+        return _ANSWER_MS + _CALL_INTERVAL_MS * max(1, len(self._state.active_members) - 1)
 
     def _hears_any(self, peers: Iterable[PeerId], leeway_ms: int = 0) -> bool:
         """Return True if one of these is this peer, or has lately answered a call."""
@@ -522,13 +549,13 @@ class Rounds:
         present = {peer for peer, time_ms in self._answered_ms.items() if time_ms >= since_ms}
         return not {*present, self._me}.isdisjoint(peers)
 
-    def _awaits_a_script(self, tracked: _Round, waited_ms: int) -> bool:
-        """Return True if a round lacks the update of a script whose machine is still there.
+    def _awaits_a_pause(self, tracked: _Round, waited_ms: int) -> bool:
+        """Return True if a round lacks the update of a pausing trainer that is still there.
 
         A script stops to evaluate and to save, for far longer than any grace period, and a missed
         round would add steps to its recipe. No round closes without attestations, so ours waits.
         """
-        if not self._state.rules.is_scripted or waited_ms >= _SCRIPT_PATIENCE_MS:
+        if not self._state.rules.has_pausing_trainers or waited_ms >= _LONGEST_PAUSE_MS:
             return False
         active = {member.peer for member in self._state.active_members}
         missing = active.intersection(peer for _, peer in tracked.slots.keys() - tracked.held)
@@ -565,6 +592,7 @@ class Rounds:
             overdue_slot=_find_overdue(tracked),
             transfer_ms=_measure_transfer_ms(tracked),
             is_deserted=is_deserted,
+            has_slept=tracked.has_slept,
         )
         tracked.published[Attestation] = self._actions.publish(statement)
         spent_s = tracked.spent_s or [(0.0, 0.0)]  # no time is spent on our own update

@@ -445,6 +445,8 @@ class Driver:
 
     async def leave(self, reason: str) -> None:
         """Announce that this peer leaves, and repeat that briefly until a block records it."""
+        if self.state.rules.seat == self._me:  # no block can release it: the run waits instead
+            return
         was_decider = find_decider(self._member.state) == self._me
         self._released.clear()
         for _ in range(_LEAVE_ATTEMPTS):

@@ -126,14 +126,14 @@ class Advertiser:
         shown = (voucher, addresses)  # a code with an older block still works
         log = _log.debug if shown == self._shown else _log.info
         self._shown = shown
-        is_scripted = self._config.model.architecture == "custom"
+        is_script = self._config.is_script
         if voucher is not None:
             secret = format_invite_code(replace(code, voucher=voucher))
-            command = f"launch --join {secret} SCRIPT ..." if is_scripted else f"join {secret}"
+            command = f"launch --join {secret} SCRIPT ..." if is_script else f"join {secret}"
             log(f"this code {describe_voucher(voucher)}: psyche-peer {command}")
         elif members.open:
             log(f"others join with: psyche-peer join {text}")
-        if inviter is not None and location.multiaddrs and not is_scripted:
+        if inviter is not None and location.multiaddrs and not is_script:
             address = choose_addresses(location.multiaddrs)[0]
             log(f"or without a code: psyche-peer start --bootstrap {address}")
         if self._advertise_on_lan is not None:

@@ -80,6 +80,7 @@ class Recipe:
         values = {
             "run": {"name": "script", "total_tokens": steps * step_tokens},
             "members": {"init_min_members": machines},
+            "committee": {"owner_decides": True},  # without audits, votes protect nothing
             "rounds": {
                 "global_batch_size": self.data.parts_per_step,
                 "max_round_train_s": _LONGEST_STEP_S,

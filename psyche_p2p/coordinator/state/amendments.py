@@ -42,12 +42,12 @@ def amend(state: State, amendment: Amendment) -> State:
 
 
 def finish_early(state: State) -> State:
-    """End a script's run after its open rounds, by cutting the budget to what is trained.
+    """End a run after its open rounds, by cutting the budget to what is trained.
 
-    Other runs end only by their budget, because their last audits must know which rounds are last.
+    An audited run ends only by its budget, because its last audits must know which rounds are last.
     """
-    if not state.rules.is_scripted:
-        raise Rejected("only a script's run can be finished early", "amend its budget instead")
+    if state.rules.audit_permille:
+        raise Rejected("a run with audits cannot be finished early", "amend its budget instead")
     if state.phase not in (Phase.TRAIN, Phase.COOLDOWN) or not state.trained_tokens:
         raise Rejected("the run is between epochs, or has not trained yet")
     cut = Amendment(EpochIndex(state.epoch + 1), state.trained_tokens)

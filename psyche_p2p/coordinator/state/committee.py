@@ -43,12 +43,15 @@ def committee_at(state: State) -> tuple[PeerId, ...]:
 
 
 def find_decider(state: State) -> PeerId | None:
-    """Return the *decider*, which alone signs blocks in a run of two voters; else None.
+    """Return the *decider*, which alone signs blocks; None if a quorum does.
 
-    A quorum of both would tolerate no Byzantine voter either, and would stop whenever one of them
+    A run with a seat has one at every size. In any other, one of exactly two voters decides: a
+    quorum of both would tolerate no Byzantine voter either, and would stop whenever one of them
     sleeps. Being dropped does not unseat a decider that still attests, since its partner can get it
     dropped.
     """
+    if state.rules.seat is not None:
+        return state.rules.seat
     if state.rules.authorities or len(state.voters) != 2:
         return None
 
@@ -95,7 +98,7 @@ def select_committee(rules: Rules, members: Iterable[Member], seed: bytes) -> tu
 
     If not all members fit, max(1, f) seats are reserved for the trainers of the lowest tiers, which
     are the largest models. So some member knows every tier's root, while those with the witness
-    role still form a quorum.
+    role still form a quorum. The machine that decides every block takes one of those seats.
     """
     if rules.authorities:
         return rules.authorities
@@ -109,8 +112,10 @@ def select_committee(rules: Rules, members: Iterable[Member], seed: bytes) -> tu
     )
     trainers = [member for member in ranked if Role.TRAINER in member.join.roles]
     reserved = max(1, max_faulty(size))
-    kept = sorted(trainers, key=lambda trainer: trainer.join.tier)[:reserved]
-    seated = {trainer.peer for trainer in kept}
+    trainers.sort(key=lambda trainer: trainer.join.tier)
+    deciding = [member for member in ranked if member.peer == rules.seat]
+    kept = (deciding + [trainer for trainer in trainers if trainer.peer != rules.seat])[:reserved]
+    seated = {member.peer for member in kept}
     others = [member.peer for member in ranked if member.peer not in seated]
     seated.update(others[: size - len(kept)])
     return tuple(member.peer for member in ranked if member.peer in seated)

@@ -21,6 +21,8 @@ def draw_groups(state: State, seed: bytes) -> tuple[Group, ...]:
     Every draw is a chance for attackers to get a whole group. So within an epoch the groups stay
     the same unless their number changes, and a spare voter takes a vacated seat.
     """
+    if state.rules.seat is not None:  # it would wait for the sums of machines that are gone
+        return ()
     size = state.rules.group_size
     weak = list_weak(state)
     able = {voter.peer for voter in state.active_voters if voter.strikes < MAX_STRIKES} - weak

@@ -50,14 +50,18 @@ def require_account(state: State, peer: PeerId) -> Account:
     return account
 
 
-def require_other_voter(state: State, peer: PeerId) -> None:
-    """Refuse to remove the last voter, without which no block could be decided."""
-    if is_last_voter(state, peer):
+def require_dispensable(state: State, peer: PeerId) -> None:
+    """Refuse to remove a peer without which no block could be decided."""
+    if peer == state.rules.seat:
+        raise Rejected(f"{short_id(peer)} decides every block of this run")
+    if is_indispensable(state, peer):
         raise Rejected(f"{short_id(peer)} is the last voter, and a log needs one")
 
 
-def is_last_voter(state: State, peer: PeerId) -> bool:
-    """Return True if no other active member votes. Always False with authorities."""
+def is_indispensable(state: State, peer: PeerId) -> bool:
+    """Return True for the run's seat, and for its last active voter unless authorities vote."""
+    if peer == state.rules.seat:
+        return True
     if state.rules.authorities:
         return False
     return all(member.peer == peer for member in state.active_voters)

@@ -80,8 +80,10 @@ class Rules:
     max_round_ms: int
     batch_size: int
     has_equal_batches: bool
-    is_scripted: bool
-    """True if the trainers are users' scripts, whose recipe fixes every step (`scripts.py`)."""
+    has_fixed_batch: bool
+    """True if a recipe fixes each step's rows and rate, however many train it (`scripts.py`)."""
+    has_pausing_trainers: bool
+    """True if trainers stop between steps for unplanned times, as a script does to evaluate."""
     max_bits: int
     slow_link_bits: int
     """The bits per parameter that the planner takes to shorten the waits for a slow link."""
@@ -95,6 +97,8 @@ class Rules:
     sequence_length: int
     witness_nodes: int
     authorities: tuple[PeerId, ...]
+    seat: PeerId | None
+    """The machine that decides every block: a deciding owner's, or a single authority."""
     audit_permille: int
     has_ejections: bool
     """False if a conviction is only reported."""
@@ -138,9 +142,8 @@ def rules_of(config: RunConfig) -> Rules:
     members = config.members
     rounds = config.rounds
     optimizer = config.optimizer
-    is_scripted = config.model.architecture == "custom"
     # A script may train any model, and must end with the result that it has alone.
-    tolerates_signs = optimizer.traits.tolerates_signs and not is_scripted
+    tolerates_signs = optimizer.traits.tolerates_signs and not config.is_script
     return Rules(
         run_id=run_id(config),
         total_samples=ceil_div(config.run.total_tokens, config.data.sequence_length),
@@ -168,7 +171,8 @@ def rules_of(config: RunConfig) -> Rules:
         max_round_ms=_milliseconds(rounds.max_round_train_s),
         batch_size=rounds.global_batch_size,
         has_equal_batches=rounds.equal_batches,
-        is_scripted=is_scripted,
+        has_fixed_batch=config.is_script,
+        has_pausing_trainers=config.is_script,
         max_bits=optimizer.bits or _MAX_CHOSEN_BITS,
         slow_link_bits=optimizer.bits or _MIN_LASTING_BITS,
         min_bits=optimizer.bits or (1 if tolerates_signs else _MIN_LASTING_BITS),
@@ -178,6 +182,7 @@ def rules_of(config: RunConfig) -> Rules:
         sequence_length=config.data.sequence_length,
         witness_nodes=config.committee.witness_nodes,
         authorities=tuple(map(PeerId, config.committee.authorities)),
+        seat=_find_seat(config),
         audit_permille=_audit_permille(config),
         has_ejections=config.committee.audit_action != "report",
         has_strict_audits=config.committee.audit_action == "strict",
@@ -201,6 +206,13 @@ def amend_rules(rules: Rules, amendments: Iterable[Amendment], epoch: EpochIndex
             schedule=rules.schedule.model_copy(update=rate),
         )
     return rules
+
+
+def _find_seat(config: RunConfig) -> PeerId | None:
+    authorities = config.committee.authorities
+    if len(authorities) == 1:
+        return PeerId(authorities[0])
+    return PeerId(config.run.founder) if config.committee.owner_decides else None
 
 
 def _max_growth(config: RunConfig) -> int:

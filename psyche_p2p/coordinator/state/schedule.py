@@ -30,7 +30,7 @@ def compute_learning_rate_bits(rules: Rules, samples: range) -> int:
     length = rules.sequence_length
     tokens = range(samples.start * length, samples.stop * length)
     rate = compute_learning_rate(rules.schedule, rules.total_tokens, tokens)
-    if rules.is_scripted:
+    if rules.has_fixed_batch:
         warmup = rules.schedule.warmup_tokens
         if tokens.start < warmup:  # as in transformers, where the first step has the rate 0
             rate = Fraction(rules.schedule.learning_rate) * _progress(tokens.start, 0, warmup)

@@ -1,8 +1,9 @@
 """Anti-entropy: members reconcile their statement pools to recover what gossip loses.
 
-Each period a peer compares its digest with that of one random member; where they differ, both end
+Each period a peer compares its digest with that of one member; where they differ, both end
 with the union. This is push-pull (Demers et al., 1987): if a fraction `p` of the peers lack a
-statement, about `p * p` lack it one exchange later.
+statement, about `p * p` lack it one exchange later. Each peer calls the members in turn, in a
+random order of its own, so that one which has not answered for a whole turn is probably gone.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from psyche_p2p.common.ids import Height, PeerId, short_id
 from psyche_p2p.common.log import get_logger
 from psyche_p2p.net.bulk.client import BulkClient, Contact
 from psyche_p2p.net.gossip.statement_pool import StatementPool
+from psyche_p2p.net.tasks import cancel_all
 from psyche_p2p.net.transport.protocol import limit_statements
 from psyche_p2p.wire import AntiEntropyDigest, DecidedBlock
 from psyche_p2p.wire.requests import PullRequest
@@ -29,6 +31,8 @@ _PENALTY_S = 60.0
 _LONGEST_PENALTY_S = 3600.0
 EXCHANGE_S = 60.0
 """The seconds that one exchange may take, so that a trickling peer cannot block anti-entropy."""
+_AWAITED_S = 2.0
+"""The seconds after which the next exchange begins beside one that hangs, as with a sleeper."""
 _log = get_logger(__name__)
 FindMembers = Callable[[], Mapping[PeerId, Contact]]
 OnBlocks = Callable[[PeerId, Sequence[DecidedBlock]], None]
@@ -60,6 +64,7 @@ class AntiEntropy:
         self._period_s = period_s
         self._choose = choose
         self._next_at: float | None = None
+        self._called_at: dict[PeerId, float] = {}
         self._strikes: dict[PeerId, int] = {}
         self._backoff_until: dict[PeerId, float] = {}
 
@@ -68,10 +73,17 @@ class AntiEntropy:
         return self._next_at
 
     def on_due(self, members: Sequence[PeerId], now: float) -> PeerId | None:
-        """Choose the next partner among the members that are not in backoff."""
+        """Choose the member whose last call is the oldest, of those that are not in backoff."""
         self._next_at = now + self._period_s
         partners = [peer for peer in members if self._backoff_until.get(peer, 0.0) <= now]
-        return self._choose(partners) if partners else None
+        if not partners:
+            return None
+        # A member that is new, or back from a failure, queues behind the others.
+        self._called_at = {peer: self._called_at.get(peer, now) for peer in partners}
+        oldest = min(self._called_at.values())
+        partner = self._choose([peer for peer in partners if self._called_at[peer] == oldest])
+        self._called_at[partner] = self._next_at
+        return partner
 
     def on_digest(self, theirs: AntiEntropyDigest) -> Exchange:
         """Compare a member's digest with ours and plan the exchange."""
@@ -141,12 +153,21 @@ class Reconciler:
 
     async def run(self) -> None:
         """Run until cancelled; a failed exchange costs one period."""
-        while True:
-            await self._wait_until_due()
-            members = self._find_members()
-            peer = self._core.on_due(sorted(members), self._clock.monotonic_s())
-            if peer is not None:
-                await self._compare_with(members[peer])
+        exchanges: dict[PeerId, asyncio.Task[None]] = {}
+        try:
+            while True:
+                await self._wait_until_due()
+                for ended in [peer for peer, task in exchanges.items() if task.done()]:
+                    exchanges.pop(ended).result()
+                members = self._find_members()
+                peer = self._core.on_due(
+                    sorted(members.keys() - exchanges), self._clock.monotonic_s()
+                )
+                if peer is not None:
+                    exchanges[peer] = asyncio.create_task(self._compare_with(members[peer]))
+                    await asyncio.wait([exchanges[peer]], timeout=_AWAITED_S)
+        finally:
+            await cancel_all(exchanges.values())
 
     async def _wait_until_due(self) -> None:
         due_at = self._core.next_deadline()

@@ -139,5 +139,5 @@ def test_owner_ends_the_run_after_its_open_rounds() -> None:
 def test_audited_run_cannot_be_finished_early() -> None:
     world = start(config=make_config(run={"owner": OWNER.peer_id}))
     world.run_until(Phase.TRAIN, rounds=3)
-    with pytest.raises(Rejected, match="only a script's run"):
+    with pytest.raises(Rejected, match="a run with audits"):
         order(world, OwnerAction.FINISH, None)

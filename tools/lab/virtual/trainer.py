@@ -246,7 +246,7 @@ class VirtualTrainer:
 def _open_engine(setup: messages.Setup, device: Device, home: Path) -> _Engine:
     """Return the kind of trainer that the run needs."""
     config = decode_run_config(setup.config.encode(), "the run")
-    kind = _ScriptEngine if config.model.architecture == "custom" else _Engine
+    kind = _ScriptEngine if config.is_script else _Engine
     return kind(setup, device, home)
 
 
