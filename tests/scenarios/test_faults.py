@@ -7,7 +7,7 @@ from functools import partial
 from itertools import pairwise
 
 import pytest
-from lab.virtual.homes import play_home
+from lab.virtual.homes import KINDS, play_home
 from lab.virtual.machine import Machine
 from lab.virtual.scenes import (
     ADAMW,
@@ -273,8 +273,9 @@ def _require_consecutive_rounds(machine: Machine) -> None:
                 last = rounds
 
 
-@pytest.mark.parametrize("home", range(6))
-def test_random_home_keeps_its_promises(world: World, home: int) -> None:
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("home", range(3))
+def test_random_home_keeps_its_promises(world: World, kind: str, home: int) -> None:
     """`tools/bench home random` plays 500."""
-    world.rng.seed(f"{world.seed} {home}")
-    play_home(world)
+    world.rng.seed(f"{world.seed} {kind} {home}")
+    play_home(world, kind)

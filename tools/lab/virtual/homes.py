@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 
 from lab.virtual.machine import Machine
-from lab.virtual.promises import Promises, require_each_sample_once, require_final_model
-from lab.virtual.scenes import ADAMW, SHORT_EPOCHS, tiny_run
+from lab.virtual.promises import OwnerWatch, Promises, require_each_sample_once, require_final_model
+from lab.virtual.scenes import ADAMW, SHORT_EPOCHS, continue_on, script_run, tiny_run
 from lab.virtual.world import World
 from psyche_p2p.common import events
 from psyche_p2p.common.errors import DiskFull, Unavailable
@@ -34,6 +34,14 @@ FAULTS = (
     "clock step",
     "power cut",
 )
+KINDS = ("built-in", "owner decides", "script")
+"""The kinds of run: by `run create`, by `run create --owner-decides`, and by `launch`."""
+_OWNER_DECIDES = {"committee.owner_decides": True}
+_WAYS_TO_STOP = ("sleep", "paused uptime", "interrupt", "kill")
+_NIGHTS_S = (60, 600, 5000)
+"""Within a round's deadline, beyond that of a built-in run, and beyond that of a script."""
+_PARTS = (1, 8, 16)
+"""Those of a script's step."""
 _CLOCK_STEPS_S = (-3600, -60, 60, 3600, 86_400)
 _SAMPLE_TOKENS = 32
 _ROUND_TOKENS = BASE_BATCH * _SAMPLE_TOKENS
@@ -43,11 +51,11 @@ _PRESET_ROUNDS = 10
 _GPU_ROUND_S = 2.0
 _ROUNDS_S = (_GPU_ROUND_S, 5.0, 12.0)
 """The times that the founder may need for a round by itself."""
-_SPEEDS = (0.25, 0.5, 1.0, 1.0, 2.0)
+_SPEEDS = (1 / 30, 0.25, 0.5, 1.0, 1.0, 2.0, 10.0, 30.0)
 """Those of friends, relative to the founder's."""
 _UPDATE_BITS = 4
 _LONGEST_S = 1500.0
-"""Guards against a hang: a round whose trainers have gone waits for a deadline of 300 s."""
+"""Guards against a hang. Nights come on top."""
 _PHONE_CALL_S = 40.0
 """The time after which an owner who has missed the end asks the friends to start their peers."""
 
@@ -62,6 +70,17 @@ class Household:
     struck: dict[Machine, str] = field(default_factory=dict)
     results: dict[Machine, TrainedModel | None] = field(default_factory=dict)
     """What each peer has returned that ended with the run."""
+    gone: set[Machine] = field(default_factory=set)
+    """The struck machines that never return."""
+    deadline_s: float = _LONGEST_S
+
+    @property
+    def is_settled(self) -> bool:
+        """True if every fault has healed that ever will."""
+        return self.struck.keys() == self.gone
+
+    def list_healthy(self) -> list[Machine]:
+        return [m for m in self.machines if m.is_running and m not in self.struck]
 
     def strike(self, machine: Machine, fault: str) -> None:
         self._note(machine, f"begins: {fault}")
@@ -121,10 +140,11 @@ Story = Iterator[Callable[[], object]]
 """A generator that acts, and yields each condition that it waits for. Stories run side by side."""
 
 
-def play_home(world: World) -> None:
-    """Play a short run of two to five machines with up to five faults, drawn from the world's seed.
+def play_home(world: World, kind: str | None = None) -> None:
+    """Play a short run of two to five machines with several faults, drawn from the world's seed.
 
-    Three quarters begin as in the README, and the others all at once, with a preset and tiers.
+    Most begin as in the README, with a run of `kind` or of any of `KINDS`. A third of the built-in
+    ones begin all at once, with a preset and tiers.
 
     Raises:
         AssertionError: An invariant of the world is broken, or a promise of `promises.py`.
@@ -132,34 +152,56 @@ def play_home(world: World) -> None:
     """
     rng = world.rng
     (friends,) = rng.choices((1, 2, 3, 4), weights=(10, 7, 2, 1))
-    if rng.random() < 0.75:
-        config = _found_alone(world, friends)
+    kind = kind or rng.choice((*KINDS, "built-in", "script"))
+    if kind != "built-in" or rng.random() < 2 / 3:
+        config = _found_alone(world, kind, friends)
         home = Household(world, world.machines[:1])
         stories = [_join_later(home, friend) for friend in world.machines[1:]]
     else:
         config = _start_together(world, friends)
         home = Household(world, list(world.machines))
         stories = []
-    stories += [_suffer(home, count_rounds(config)) for _ in range(rng.randint(1, 5))]
+    rounds = count_rounds(config)
+    stories += [_suffer(home, rounds) for _ in range(rng.randint(1, 5))]
+    stories += [story(home, rounds) for story in (_desert, _spend_night) if rng.random() < 0.4]
     stories.append(_fetch_result(home))
     _play(home, stories, Promises(world, config, home.struck))
-    require_final_model(world, home.results[world.machines[0]])
-    require_each_sample_once(world, config)
+    if world.machines[0] in home.results:
+        require_final_model(world, home.results[world.machines[0]])
+        require_each_sample_once(world, config)
+    else:
+        _finish_in_successor(home)
+
+
+def _finish_in_successor(home: Household) -> None:
+    """Do as the owner is advised when the run's quorum is gone for good."""
+    world = home.world
+    owner = home.machines[0]
+    owner.interrupt()
+    world.until_exit(owner)
+    continue_on(world, owner, change=lambda config, _: with_changes(config, _OWNER_DECIDES))
+    home.until(lambda: owner in home.results, _LONGEST_S)
+    result = home.results[owner]
+    assert result is not None, "the owner has no model"
+    assert result.is_finished, f"the owner has the successor's model of round {result.rounds}"
 
 
 def _play(home: Household, stories: Sequence[Story], promises: Promises) -> None:
-    """Play until the owner's peer has ended with the run."""
+    """Play until the owner's peer has ended with the run, or waits for machines that are gone."""
     awaited = {story: next(story) for story in stories}
+    watch = OwnerWatch(home.world, home.struck)
 
     def is_over() -> bool:
-        return home.machines[0] in home.results
+        is_stranded = bool(home.gone) and home.is_settled and watch.has_long_advised
+        return is_stranded or home.machines[0] in home.results
 
     def is_due() -> bool:
         promises.check()
+        watch.check()
         return is_over() or any(condition() for condition in awaited.values())
 
     while not is_over():
-        home.until(is_due, _LONGEST_S - home.world.now_s)
+        home.until(is_due, home.deadline_s - home.world.now_s)
         for story, condition in awaited.items():
             if condition():
                 awaited[story] = next(story, lambda: False)
@@ -168,14 +210,16 @@ def _play(home: Household, stories: Sequence[Story], promises: Promises) -> None
 # Beginnings
 
 
-def _found_alone(world: World, friends: int) -> RunConfig:
+def _found_alone(world: World, kind: str, friends: int) -> RunConfig:
     founder = world.add(assume_yes=False)
     for tier in world.rng.choices((0, None), weights=(7, 1), k=friends):
-        world.add(tier, assume_yes=False)
+        world.add(0 if kind == "script" else tier, assume_yes=False)
     for machine in world.machines:
         machine.operator = partial(_consent_once, machine)
     round_s = world.rng.choice(_ROUNDS_S)
-    config = world.create_run(plan_home_run(world.rng.choice(_PLANNED_ROUNDS), round_s), founder)
+    rounds = world.rng.choice(_PLANNED_ROUNDS)
+    template = plan_run(world, kind, rounds, round_s, world.rng.choice(_PARTS))
+    config = world.create_run(template, founder)
     _draw_hardware(world, config, round_s)
     founder.start()
     return config
@@ -184,6 +228,19 @@ def _found_alone(world: World, friends: int) -> RunConfig:
 def _consent_once(machine: Machine, _question: str) -> str | None:
     """Answer the question before the run, and then leave the terminal."""
     return None if machine.seen(events.RunFound) else "y"
+
+
+def plan_run(world: World, kind: str, rounds: int, round_s: float, parts: int) -> RunConfig:
+    """Return the template of one of `KINDS`, for the world's first machine to found.
+
+    Args:
+        round_s: The time of a round on that machine alone.
+        parts: Those of a step, if the run is a script's.
+    """
+    if kind == "script":
+        return script_run(world, world.machines[0], rounds, parts)
+    planned = plan_home_run(rounds, round_s)
+    return with_changes(planned, _OWNER_DECIDES) if kind == "owner decides" else planned
 
 
 @cache
@@ -232,12 +289,12 @@ def _start_together(world: World, friends: int) -> RunConfig:
 def _draw_hardware(world: World, config: RunConfig, round_s: float) -> None:
     """Draw speeds. In half of the fastest homes, the exchange outlasts the training."""
     founder, *friends = world.machines
-    founder.device.tokens_per_s = _ROUND_TOKENS / round_s
+    founder.device.tokens_per_s = config.round_tokens / round_s
     for friend in friends:
         friend.device.tokens_per_s = founder.device.tokens_per_s * world.rng.choice(_SPEEDS)
     if round_s == _GPU_ROUND_S and world.rng.random() < 0.5:
         trainers = [machine for machine in world.machines if not machine.options.is_witness]
-        training_s = _ROUND_TOKENS / sum(machine.device.tokens_per_s for machine in trainers)
+        training_s = config.round_tokens / sum(machine.device.tokens_per_s for machine in trainers)
         sent_mbit = len(friends) * _UPDATE_BITS * count_parameters(config.model) / 1e6
         for machine in world.machines:
             machine.link.mbit = sent_mbit / (training_s * world.rng.uniform(1, 2))
@@ -255,7 +312,7 @@ def _suffer(home: Household, rounds: int) -> Story:
     """Strike a machine for a moment, for some rounds or a long stall, or perhaps beyond the end."""
     world = home.world
     yield from _await_moment(world, rounds)
-    victims = [m for m in home.machines if m.is_running and m not in home.struck]
+    victims = home.list_healthy()
     if not victims:
         return
     machine = world.rng.choice(victims)
@@ -266,24 +323,59 @@ def _suffer(home: Household, rounds: int) -> Story:
     home.heal(machine)
 
 
+def _desert(home: Household, rounds: int) -> Story:
+    """Have one or two friends stop at the same moment, and never return."""
+    world = home.world
+    yield lambda: world.last_round >= 0
+    yield from _await_moment(world, rounds)
+    friends = [machine for machine in home.list_healthy() if machine is not home.machines[0]]
+    for friend in world.rng.sample(friends, min(len(friends), world.rng.choice((1, 2)))):
+        home.strike(friend, world.rng.choice(_WAYS_TO_STOP))
+        home.gone.add(friend)
+
+
+def _spend_night(home: Household, rounds: int) -> Story:
+    """Have all machines stop in any order, and return in another."""
+    world = home.world
+    rng = world.rng
+    yield lambda: len(home.machines) == len(world.machines)
+    yield from _await_moment(world, rounds)
+    stopped = []
+    while awake := home.list_healthy():
+        stopped.append(rng.choice(awake))
+        home.strike(stopped[-1], rng.choice(_WAYS_TO_STOP))
+        yield from _pass_time(world, rng.uniform(0, rng.choice((2, 30))))
+        yield lambda: home.list_healthy() or home.struck.keys() == home.gone.union(stopped)
+    night_s = rng.choice(_NIGHTS_S)
+    home.deadline_s += night_s
+    yield from _pass_time(world, night_s)
+    for machine in rng.sample(stopped, len(stopped)):
+        home.heal(machine)
+        yield from _pass_time(world, rng.uniform(0, rng.choice((5, 120))))
+
+
+def _pass_time(world: World, seconds: float) -> Story:
+    end_s = world.now_s + seconds
+    yield lambda: world.now_s >= end_s
+
+
 def _await_moment(world: World, rounds: int) -> Story:
     """Wait until a random moment within the first rounds, the start-up included."""
     closed = world.rng.randrange(-1, rounds)
     yield lambda: world.last_round >= closed
-    at_s = world.now_s + world.rng.uniform(0, 5)
-    yield lambda: world.now_s >= at_s
+    # Beside a fast friend, seconds would be most of the run.
+    yield from _pass_time(world, world.rng.uniform(0, world.rng.choice((0.5, 5))))
 
 
 def _fetch_result(home: Household) -> Story:
     """Do as the peers advise if the run has ended, and the owner still waits for its model."""
     world = home.world
     owner = home.machines[0]
-    yield lambda: any(m.seen(events.Finished) for m in home.machines) and not home.struck
+    yield lambda: any(m.seen(events.Finished) for m in home.machines) and home.is_settled
     call_s = world.now_s + _PHONE_CALL_S
-    yield lambda: world.now_s >= call_s and not home.struck
-    for friend in home.results:
+    yield lambda: world.now_s >= call_s and home.is_settled
+    for friend in (machine for machine in home.results if machine not in home.gone):
         friend.start(serves_result=True)  # as in a terminal
     yield lambda: owner.seen(events.Finished)
-    read_s = world.now_s + _PHONE_CALL_S
-    yield lambda: world.now_s >= read_s
+    yield from _pass_time(world, _PHONE_CALL_S)
     owner.interrupt()  # a peer that is started on a finished run serves it until Ctrl-C

@@ -6,21 +6,25 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import pairwise
+from pathlib import Path
 from statistics import median_low
 
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import read_saved_root
+from lab.virtual.scenes import find_log, read_saved_root
 from lab.virtual.world import World
 from psyche_p2p.common import events
-from psyche_p2p.common.ids import BatchInterval
+from psyche_p2p.common.ids import BatchInterval, PeerId
 from psyche_p2p.config import RunConfig
-from psyche_p2p.coordinator import State
+from psyche_p2p.consensus.anchors import verify_entries
+from psyche_p2p.coordinator import State, committee_at, compute_quorum
+from psyche_p2p.coordinator.log_format import begin_log
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.spec.param_root import bind_roots
 from psyche_p2p.model.spec.schema import count_parameters
-from psyche_p2p.node.blocks.catch_up import replay_own
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
+from psyche_p2p.node.stalls import MOVING
 from psyche_p2p.node.storage.block_log import copied_log
+from psyche_p2p.wire import Phase
 
 _SILENT_S = 30.0
 _SILENT_ROUNDS = 3
@@ -30,6 +34,10 @@ _LEFT_OUT_ROUNDS = 6
 
 The seconds are those of a run that moves: no machine can enter while another's fault halts it.
 """
+_IDLE_S = 60.0
+"""The longest time without training, for an owner that decides or reaches a quorum."""
+_REMEDY_S = 30.0
+"""The time within which any other halt must name its remedy."""
 
 
 @dataclass
@@ -47,6 +55,67 @@ class _Absence:
 
     since_s: float
     since_round: int
+
+
+class OwnerWatch:
+    """Checks that no machine which is gone holds up the owner, unless the owner is told what to do.
+
+    The time counts from the last accepted update, or from when a machine last came or went.
+    """
+
+    def __init__(self, world: World, struck: Mapping[Machine, str]) -> None:
+        self._world = world
+        self._owner = world.machines[0]
+        self._struck = struck
+        self._reached: set[PeerId] = set()
+        self._since_s = world.now_s
+        self._next_check_s = 0.0
+        self._stall: events.Stalled | None = None
+        world.listeners.append(self._on_event)
+
+    @property
+    def has_long_advised(self) -> bool:
+        """True if the run has stood for minutes, and the owner's screen has a remedy."""
+        has_remedy = self._stall is not None and bool(self._stall.remedy)
+        return has_remedy and self._world.now_s - self._since_s > 2 * _IDLE_S
+
+    def check(self) -> None:
+        """Raise AssertionError for a broken promise. Call it whenever time has passed."""
+        now_s = self._world.now_s
+        reached = {machine.id for machine in self._world.machines if self._is_reached(machine)}
+        if reached != self._reached or self._owner.id not in reached:
+            self._reached = reached
+            self._since_s = now_s
+        idle_s = now_s - self._since_s
+        if idle_s <= _REMEDY_S or now_s < self._next_check_s:
+            return
+        self._next_check_s = now_s + _REMEDY_S  # reading the log is costly
+        *_, state = replay_whole(find_log(self._owner))
+        if state.phase is Phase.FINISHED:
+            return
+        since = f"since {self._since_s:.0f} s"
+        committee = committee_at(state)
+        stall = self._stall or MOVING
+        if len(reached.intersection(committee)) < compute_quorum(len(committee)):
+            assert stall.remedy, f"the run has stood {since}, and names no remedy"
+        elif len(reached) < state.fewest_applicants and state.phase is not Phase.TRAIN:
+            pass  # the owner has asked to wait for more machines
+        else:
+            assert idle_s <= _IDLE_S, f"the owner could train, and has not {since}"
+
+    def _is_reached(self, machine: Machine) -> bool:
+        is_up = machine.is_running and self._struck.get(machine) in (None, "partition")
+        return is_up and machine.link.side == self._owner.link.side
+
+    def _on_event(self, machine: Machine, event: events.Event) -> None:
+        if machine is not self._owner:
+            return
+        if isinstance(event, events.RoundClosed) and event.trainers:
+            self._since_s = self._world.now_s
+        elif isinstance(event, events.Stalled):
+            self._stall = event
+        elif isinstance(event, events.Started):
+            self._stall = None
 
 
 class Promises:
@@ -185,14 +254,18 @@ def _require_replayed_model(owner: Machine, result: TrainedModel, final: events.
     assert saved == roots[-1], "the owner has saved another model"
 
 
+def replay_whole(path: Path) -> list[State]:
+    """Return every state of a block log, also those that a peer would skip by an anchor."""
+    with copied_log(path) as log:
+        genesis = begin_log(log.head)
+        return [genesis, *verify_entries(genesis, log.entries())]
+
+
 def require_each_sample_once(world: World, config: RunConfig) -> None:
     """Raise AssertionError unless the logs have accepted each sample of the budget exactly once."""
     by_round: dict[int, list[BatchInterval]] = {}
     for path in (path for m in world.machines for path in m.options.home.glob("runs/*/log")):
-        states: list[State] = []
-        with copied_log(path) as log:
-            replay_own(log, states.append)
-        for before, after in pairwise(states):
+        for before, after in pairwise(replay_whole(path)):
             if after.height == before.height + 1 and after.closed_count > before.closed_count:
                 accepted = {blob.batch for blob in after.closed_rounds[-1].accepted}
                 slots = (slot for slot in before.open_rounds[0].slots if not slot.is_spare)
