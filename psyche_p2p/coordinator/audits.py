@@ -106,6 +106,8 @@ def find_tolerance(state: State, peer: PeerId) -> float:
 
 def is_convicting(state: State, verdict: Verdict, signers: frozenset[PeerId]) -> bool:
     """Return True if a failed verdict convicts once these principals have signed it."""
+    if state.rules.has_ejections and state.principal_of(verdict.peer) == state.rules.seat:
+        return False  # it would have to sign its own ejection, so its auditors leave instead
     judges = list_judges(state, verdict.peer, verdict.tier)
     # More than f include an honest judge, and a majority keeps a minority from overruling the rest.
     needed = max(2, max_faulty(len(state.voters)) + 1, len(judges) // 2 + 1)
@@ -241,12 +243,9 @@ def _make_room(state: State, accuser: Account, verdict: Verdict) -> State:
 
 
 def _convict(state: State, verdict: Verdict) -> State:
-    """Ban the trainer's principal with its delegates and rewind.
-
-    The conviction is only reported if the run ejects nobody, or the convict decides its blocks.
-    """
+    """Ban the trainer's principal with its delegates and rewind, unless the run only reports."""
     principal = state.principal_of(verdict.peer)
-    if not state.rules.has_ejections or principal == state.rules.seat:
+    if not state.rules.has_ejections:
         return _record_conviction(state, principal, verdict.round)
     keys = list_keys(state, principal)
     for key in keys:  # a convict that stayed would never be audited again

@@ -471,7 +471,7 @@ def _rank_attestation(pool: Mempool, signed: Signed) -> tuple[int, ...]:
     A convicted trainer may have shown each witness a different update, and a proposer cannot use
     an attestation that lists an unknown one. Nor can it use one with the wrong number of roots,
     which changes when the witness becomes a member. Among equals, the one that gives up on the
-    missing trainers, or tells of a sleep, is the later.
+    missing trainers, or tells of an interruption, is the later.
     """
     blobs = signed.message.blobs
     roots = signed.message.param_roots
@@ -482,7 +482,7 @@ def _rank_attestation(pool: Mempool, signed: Signed) -> tuple[int, ...]:
         countable,
         -len(blobs),
         signed.message.is_deserted,
-        signed.message.has_slept,
+        signed.message.is_interrupted,
     )
 
 

@@ -369,7 +369,7 @@ def make_close_round(state: State, opened: OpenRound, statements: Statements) ->
             overdue_slot=signed.message.overdue_slot,
             transfer_ms=signed.message.transfer_ms,
             is_deserted=signed.message.is_deserted,
-            has_slept=signed.message.has_slept,
+            is_interrupted=signed.message.is_interrupted,
         )
         for witness, (signed, held) in sorted(attested.items())
         # A signature covers all of an attestation's blobs, so the block must list each of them.

@@ -396,7 +396,7 @@ def _settle_transfer_ms(state: State, result: RoundResult) -> int:
 
 
 def _is_long_overdue(state: State) -> bool:
-    """Return True if the head round closes long after its deadline, as after a partition."""
+    """Return True if the head round closes long after its deadline, whatever its witnesses say."""
     return 4 * (state.time_ms - state.head_since_ms) > 5 * state.rules.max_round_ms
 
 

@@ -65,7 +65,7 @@ class RoundResult:
     is_deserted: bool
     """True if a quorum has given up on the missing trainers, and holds only delivered updates."""
     was_halted: bool
-    """True if the round had to wait for a witness that was asleep or switched off."""
+    """True if the round had no quorum for a while, as in a sleep or a partition."""
 
 
 def check_close_round(
@@ -137,7 +137,7 @@ def _select_holders(
         return present
     by_witness = {opened.committee[each.witness]: each for each in command.witnessings}
     own = by_witness.get(decider)
-    is_after_sleep = own is not None and (own.is_deserted or own.has_slept)
+    is_after_sleep = own is not None and (own.is_deserted or own.is_interrupted)
     # Rounds that wait for pausing trainers also wait for one that is still downloading.
     if is_after_sleep or state.rules.has_pausing_trainers:
         return frozenset({decider})
@@ -159,8 +159,8 @@ def _select_available(
 
 
 def _was_halted(witnessings: Sequence[Witnessing], quorum: int) -> bool:
-    """Return True if a witness has slept, and the rest are no quorum without it."""
-    awake = sum(not witnessing.has_slept for witnessing in witnessings)
+    """Return True if a witness was interrupted, and the rest are no quorum without it."""
+    awake = sum(not witnessing.is_interrupted for witnessing in witnessings)
     return awake < min(quorum, len(witnessings))
 
 
@@ -285,7 +285,7 @@ def _require_attested(state: State, opened: OpenRound, command: CloseRound, veri
             witnessing.overdue_slot,
             witnessing.transfer_ms,
             witnessing.is_deserted,
-            witnessing.has_slept,
+            witnessing.is_interrupted,
         )
         rebuilt = Attestation(
             epoch=command.epoch,
@@ -298,7 +298,7 @@ def _require_attested(state: State, opened: OpenRound, command: CloseRound, veri
             overdue_slot=witnessing.overdue_slot,
             transfer_ms=witnessing.transfer_ms,
             is_deserted=witnessing.is_deserted,
-            has_slept=witnessing.has_slept,
+            is_interrupted=witnessing.is_interrupted,
         )
         attestation = attestations.setdefault(content, rebuilt)
         witness = opened.committee[witnessing.witness]

@@ -132,9 +132,9 @@ class _Attempt:
 
     def on_round(self, state: State, backlog: _Backlog) -> None:
         last = self._recent[-1] if self._recent else backlog
-        has_slept = backlog.time_ms - last.time_ms > state.patience_ms
+        is_interrupted = backlog.time_ms - last.time_ms > state.patience_ms
         load = _compute_load(state)
-        if has_slept or load < self._least_load:
+        if is_interrupted or load < self._least_load:
             self._trial.clear()
         self._least_load = min(load, self._least_load)
         self.closed_count = state.closed_count

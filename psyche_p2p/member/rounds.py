@@ -11,7 +11,7 @@ from typing import TypeAlias
 from psyche_p2p.common import events
 from psyche_p2p.common.ids import BatchInterval, BlobHash, EpochIndex, PeerId, RoundIndex
 from psyche_p2p.consensus import compute_slowdown
-from psyche_p2p.coordinator import Signed, State, order_blobs
+from psyche_p2p.coordinator import Signed, State, committee_at, compute_quorum, order_blobs
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.rewinds import list_overdue_points
 from psyche_p2p.coordinator.rounds import count_awaited, list_expected
@@ -64,8 +64,8 @@ class _Round:
     """Updates that are being fetched, or were invalid and are not retried."""
     has_given_up: bool = False
     """True once our attestation says that the round is deserted."""
-    has_slept: bool = False
-    """True if this machine was asleep or switched off while the round was open."""
+    is_interrupted: bool = False
+    """True if this machine was asleep, off or without a quorum while the round was open."""
     spent_s: list[tuple[float, float]] = field(default_factory=list)
     """Fetch time and validation time of each other trainer's update."""
     attested_count: int | None = None
@@ -488,11 +488,15 @@ class Rounds:
             self._attest_later(index)
 
     def on_wake(self) -> None:
-        """Note that this machine has been asleep or switched off, and say so in the open rounds."""
+        """Note that this machine has been asleep or switched off."""
         self._woke_ms = self._actions.now_ms
+        self._interrupt()
+
+    def _interrupt(self) -> None:
+        """Say in the open rounds' attestations that their durations are not the run's pace."""
         for tracked in self._rounds.values():
-            is_outdated = tracked.attested_count is not None and not tracked.has_slept
-            tracked.has_slept = True
+            is_outdated = tracked.attested_count is not None and not tracked.is_interrupted
+            tracked.is_interrupted = True
             if is_outdated:
                 tracked.attested_count = None
                 self._attest(tracked, is_deserted=tracked.has_given_up)
@@ -505,6 +509,9 @@ class Rounds:
     def on_failed_call(self, peer: PeerId) -> None:
         """Note that a call to a member's node has failed."""
         self._unreachable.add(peer)
+        committee = set(committee_at(self._state))
+        if len(committee - self._unreachable) < compute_quorum(len(committee)):
+            self._interrupt()
 
     def _is_deserted(self, tracked: _Round, waited_ms: int) -> bool:
         """Return True if the oldest round waits only for machines that are gone."""
@@ -592,7 +599,7 @@ class Rounds:
             overdue_slot=_find_overdue(tracked),
             transfer_ms=_measure_transfer_ms(tracked),
             is_deserted=is_deserted,
-            has_slept=tracked.has_slept,
+            is_interrupted=tracked.is_interrupted,
         )
         tracked.published[Attestation] = self._actions.publish(statement)
         spent_s = tracked.spent_s or [(0.0, 0.0)]  # no time is spent on our own update

@@ -169,7 +169,7 @@ class Witnessing:
     overdue_slot: int | None = None
     transfer_ms: int = 0
     is_deserted: bool = False
-    has_slept: bool = False
+    is_interrupted: bool = False
 
 
 @dataclass(frozen=True, slots=True)

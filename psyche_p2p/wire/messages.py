@@ -156,7 +156,7 @@ class Attestation:
             and well after both the planned time and all granted trainers' updates.
         transfer_ms: The longest download of an update, without the f slowest trainers'.
         is_deserted: True if the machines that the round waits for no longer answer.
-        has_slept: True if the witness was asleep or switched off during a part of the round.
+        is_interrupted: True if the witness was asleep, off or without a quorum during the round.
     """
 
     epoch: EpochIndex
@@ -169,7 +169,7 @@ class Attestation:
     overdue_slot: int | None = None
     transfer_ms: int = 0
     is_deserted: bool = False
-    has_slept: bool = False
+    is_interrupted: bool = False
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -202,7 +202,7 @@ class Contribution(_message.Message):
     def __init__(self, slot: _Optional[int] = ..., blob_hash: _Optional[bytes] = ..., size_bytes: _Optional[int] = ..., payload_hash: _Optional[bytes] = ..., tokens_per_s: _Optional[int] = ..., signature: _Optional[bytes] = ..., needs_previous: _Optional[bool] = ...) -> None: ...
 
 class Witnessing(_message.Message):
-    __slots__ = ("witness", "held", "param_round", "param_roots", "pace_ms", "turnaround_ms", "signature", "overdue_slot", "transfer_ms", "is_deserted", "has_slept")
+    __slots__ = ("witness", "held", "param_round", "param_roots", "pace_ms", "turnaround_ms", "signature", "overdue_slot", "transfer_ms", "is_deserted", "is_interrupted")
     WITNESS_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     PARAM_ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -213,7 +213,7 @@ class Witnessing(_message.Message):
     OVERDUE_SLOT_FIELD_NUMBER: _ClassVar[int]
     TRANSFER_MS_FIELD_NUMBER: _ClassVar[int]
     IS_DESERTED_FIELD_NUMBER: _ClassVar[int]
-    HAS_SLEPT_FIELD_NUMBER: _ClassVar[int]
+    IS_INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
     witness: int
     held: bytes
     param_round: int
@@ -224,8 +224,8 @@ class Witnessing(_message.Message):
     overdue_slot: int
     transfer_ms: int
     is_deserted: bool
-    has_slept: bool
-    def __init__(self, witness: _Optional[int] = ..., held: _Optional[bytes] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., signature: _Optional[bytes] = ..., overdue_slot: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., is_deserted: _Optional[bool] = ..., has_slept: _Optional[bool] = ...) -> None: ...
+    is_interrupted: bool
+    def __init__(self, witness: _Optional[int] = ..., held: _Optional[bytes] = ..., param_round: _Optional[int] = ..., param_roots: _Optional[_Iterable[bytes]] = ..., pace_ms: _Optional[int] = ..., turnaround_ms: _Optional[int] = ..., signature: _Optional[bytes] = ..., overdue_slot: _Optional[int] = ..., transfer_ms: _Optional[int] = ..., is_deserted: _Optional[bool] = ..., is_interrupted: _Optional[bool] = ...) -> None: ...
 
 class CloseRound(_message.Message):
     __slots__ = ("epoch", "round", "contributions", "witnessings")

@@ -104,7 +104,7 @@ def _messages() -> list[Any]:
             turnaround_ms=130,
             transfer_ms=70,
             is_deserted=True,
-            has_slept=True,
+            is_interrupted=True,
         ),
         wire.Vote(Height(9), View(0), wire.VoteStep.PRECOMMIT, block_hash),
         wire.Vote(Height(9), View(1), wire.VoteStep.PREVOTE, None),

@@ -1,4 +1,4 @@
-"""Of two voters one decides: who that is, and what its partner can and cannot do."""
+"""Who decides blocks alone, and what the other voters can and cannot do."""
 
 from __future__ import annotations
 
@@ -7,16 +7,19 @@ from typing import Any
 
 import pytest
 
+from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import ParamRoot, PeerId, Tier
 from psyche_p2p.coordinator import State, committee_at
 from psyche_p2p.coordinator.final_roots import final_attestation, make_close_epoch
-from psyche_p2p.coordinator.membership import with_accounts, with_members
+from psyche_p2p.coordinator.membership import ban, eject, with_accounts, with_members
 from psyche_p2p.coordinator.proposal import make_close_round
-from psyche_p2p.coordinator.state.committee import find_decider
+from psyche_p2p.coordinator.state.committee import find_decider, select_committee
 from psyche_p2p.wire import Phase
 from psyche_p2p.wire.records import MemberStatus
 from tests.support.coordinator.closing import commitments_of, head, holding, in_training
 from tests.support.coordinator.world import World, identity, make_config
+
+FOUNDER = identity(1).peer_id
 
 
 def list_pair(world: World) -> tuple[PeerId, PeerId]:
@@ -100,3 +103,57 @@ def test_epoch_begins_without_a_voter_that_died_before_it(has_authority: bool) -
     world.wait(world.state.rules.warmup_ms / 1000)
     world.run_until(Phase.TRAIN, limit=20)
     assert [member.peer for member in world.state.active_members] == [alive]
+
+
+def start_deciding(voters: int, **committee: int) -> World:
+    members = {"allowlist": [identity(index + 1).peer_id for index in range(voters)]}
+    return in_training(voters, members=members, committee={"owner_decides": True, **committee})
+
+
+@pytest.mark.parametrize("voters", [2, 3, 8])
+def test_deciding_owner_signs_alone_witnesses_every_round_and_needs_no_reducer(voters: int) -> None:
+    world = start_deciding(voters, group_size=4)
+    assert committee_at(world.state) == (FOUNDER,)
+    assert not head(world).groups
+    sampling = replace(world.state.rules, witness_nodes=2)
+    for seed in range(8):
+        assert FOUNDER in select_committee(sampling, world.state.voters, bytes([seed]))
+
+
+def test_deciding_owner_is_never_removed() -> None:
+    world = start_deciding(3)
+    for remove in (eject, ban):
+        with pytest.raises(Rejected, match="decides every block"):
+            remove(world.state, FOUNDER)
+    for _ in range(world.state.rules.max_missed_rounds):
+        others = [signed for signed in commitments_of(world) if signed.sender != FOUNDER]
+        attestations = tuple(holding(world, peer, others) for peer in head(world).committee)
+        statements = replace(world.statements(), attestations=attestations)
+        world.wait(world.state.rules.max_round_ms / 1000)
+        world.decide(make_close_round(world.state, head(world), statements))
+    (owner,) = (member for member in world.state.active_members if member.peer == FOUNDER)
+    assert owner.missed_rounds >= world.state.rules.max_missed_rounds
+
+
+def test_no_quorum_delivers_an_update_that_the_deciding_owner_lacks() -> None:
+    world = start_deciding(4)
+    commitments = commitments_of(world)
+    attestations = tuple(
+        holding(world, peer, commitments[:2] if peer == FOUNDER else commitments)
+        for peer in head(world).committee
+    )
+    statements = replace(world.statements(), attestations=attestations)
+    world.wait(world.state.rules.max_round_ms / 1000)
+    state = world.decide(make_close_round(world.state, head(world), statements))
+    assert len(state.closed_rounds[-1].accepted) == 2
+
+
+@pytest.mark.slow
+def test_epochs_end_drops_only_the_voters_that_a_deciding_owner_awaited_in_vain() -> None:
+    world = start_deciding(4)
+    world.wait(world.state.rules.epoch_ms / 1000)
+    world.run_until(Phase.COOLDOWN)
+    world.dead = {identity(3).peer_id, identity(4).peer_id}
+    world.wait(world.state.patience_ms / 1000)
+    world.run_until(Phase.WARMUP)
+    assert {entrant.peer for entrant in world.state.entrants} == {FOUNDER, identity(2).peer_id}

@@ -10,6 +10,7 @@ import pytest
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.coordinator.proposal import make_close_round
 from psyche_p2p.coordinator.rounds import grace_ms
+from psyche_p2p.wire import Phase
 from psyche_p2p.wire.commands import CloseRound
 from tests.support.coordinator.closing import commitments_of, head, in_training
 from tests.support.coordinator.world import World
@@ -64,3 +65,22 @@ def test_proposer_cannot_set_the_flag_for_a_witness(world: World) -> None:
     forged = tuple(replace(each, is_deserted=True) for each in command.witnessings)
     with pytest.raises(Rejected, match="sign"):
         world.decide(replace(command, witnessings=forged))
+
+
+@pytest.mark.parametrize(("sleepers", "is_measured"), [(1, True), (2, False)])
+def test_round_is_not_measured_if_its_quorum_needed_a_sleeper(
+    world: World, sleepers: int, is_measured: bool
+) -> None:
+    world.wait(1)
+    world.run_until(Phase.TRAIN, rounds=4)
+    opened = head(world)
+    usual_ms = world.state.usual_round_ms
+    updates = [(signed.sender, signed.message) for signed in commitments_of(world)]
+    attestations = []
+    for number, witness in enumerate(opened.committee):
+        slow = replace(world.attestation(opened, updates, witness), pace_ms=50_000)
+        attestations.append(world.sign(witness, replace(slow, is_interrupted=number < sleepers)))
+    statements = replace(world.statements(), attestations=tuple(attestations))
+    world.wait(50)
+    state = world.decide(make_close_round(world.state, opened, statements))
+    assert (state.usual_round_ms > usual_ms) == is_measured

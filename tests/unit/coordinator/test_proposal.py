@@ -56,7 +56,7 @@ def test_the_largest_close_fits_into_a_block_beside_everything_else() -> None:
             signature,
             transfer_ms=most,
             is_deserted=True,
-            has_slept=True,
+            is_interrupted=True,
         )
         for index in range(MAX_COMMITTEE)
     )

@@ -123,7 +123,7 @@ def test_bits_fall_for_a_slow_link_but_not_for_an_evaluation(link_ms: int, expec
 
 
 def test_missed_deadline_leaves_a_script_two_bits() -> None:
-    world = start()
+    world = start((1000, 1000, 1000))
     miss_deadline(world)
     assert world.state.sizing.bits == 2
 
