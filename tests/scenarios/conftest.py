@@ -7,6 +7,7 @@ import shlex
 from collections.abc import Generator, Iterator
 
 import pytest
+from lab.virtual.homes import KINDS
 from lab.virtual.scenes import ADAMW
 from lab.virtual.world import World, open_world
 
@@ -21,6 +22,12 @@ def world(request: pytest.FixtureRequest) -> Iterator[World]:
 def optimizer(request: pytest.FixtureRequest) -> tuple[str, ...]:
     """Play a scenario with each optimizer, given these changes to its run."""
     return ADAMW if request.param == "adamw" else ()
+
+
+@pytest.fixture(params=KINDS)
+def kind(request: pytest.FixtureRequest) -> str:
+    """Play a scenario with each kind of run, which `homes.plan_run` makes."""
+    return str(request.param)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

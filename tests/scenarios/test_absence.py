@@ -7,66 +7,30 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
-from lab.virtual.homes import plan_home_run
+from lab.virtual.absences import (
+    MOST_LOST_S,
+    ROUND_S,
+    SCENES,
+    add_machines,
+    gather,
+    measure_lost_s,
+    play_absence,
+)
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import list_dropped, script_run
+from lab.virtual.scenes import list_dropped
 from lab.virtual.world import World
 
 from psyche_p2p.common import events
-from psyche_p2p.config import RunConfig
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.member.inputs import BlobHeld
 from psyche_p2p.member.rounds import Rounds
 
-ROUND_S = 8.0
-"""The time of a round on the owner's machine alone."""
-MOST_LOST_S = 60
-KINDS = ("built-in", "script")
 
-
-def add_machines(
-    world: World, kind: str, *speeds: float, parts: int = 8, width: int = 160
-) -> RunConfig:
-    """Add an owner, and friends that are so many times as fast. Return their run's template."""
-    owner = world.add()
-    run = (
-        script_run(world, owner, 2000, parts, width)
-        if kind == "script"
-        else plan_home_run(2000, ROUND_S)
-    )
-    owner.device.tokens_per_s = run.round_tokens / ROUND_S
-    for speed in speeds:
-        world.add().device.tokens_per_s = speed * owner.device.tokens_per_s
-    return run
-
-
-def gather(world: World, run: RunConfig) -> list[Machine]:
-    """Start the owner alone, and let the friends join, train and get their votes."""
-    owner, *friends = world.machines
-    world.create_run(run, owner)
-    owner.start()
-    world.until_round(0)
-    for friend in friends:
-        world.join(friend)
-    world.pass_rounds(12)
-    world.wait(world.rng.uniform(0, ROUND_S))
-    return world.machines
-
-
-def measure_lost_s(world: World, run: RunConfig) -> float:
-    """Return how much longer the next eight rounds' samples take than on the owner's machine."""
-
-    def count_tokens() -> int:
-        return world.machines[0].seen(events.RoundClosed)[-1].tokens
-
-    began_s = world.now_s
-    goal = count_tokens() + 8 * run.round_tokens
-    world.until(lambda: count_tokens() >= goal, within_s=300)
-    return world.now_s - began_s - 8 * ROUND_S
-
-
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("speeds", [(30,), (20, 1), (30, 1, 1)], ids=["two", "three", "four"])
-@pytest.mark.parametrize("vanish", [Machine.close_lid, Machine.kill], ids=["lid", "kill"])
+@pytest.mark.parametrize(
+    ("speeds", "vanish"),
+    [((30,), Machine.kill), ((20, 1), Machine.close_lid), ((30, 1, 1), Machine.kill)],
+    ids=["two", "three", "four"],
+)
 def test_owner_goes_on_without_a_friend_that_had_all_samples(
     world: World, kind: str, speeds: tuple[float, ...], vanish: Callable[[Machine], None]
 ) -> None:
@@ -97,17 +61,70 @@ def test_first_round_needs_no_measured_pace(world: World) -> None:
     world.until(lambda: host.seen(events.Trained), within_s=MOST_LOST_S)
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_both_sleep_and_the_owner_wakes_first(world: World, kind: str) -> None:
-    run = add_machines(world, kind, 1)
-    owner, friend = gather(world, run)
-    owner.close_lid()
-    world.wait(75)
-    friend.close_lid()
-    world.wait(600)
-    owner.open_lid()
+@pytest.mark.parametrize("scene", ["nap", "night"])
+def test_both_sleep_and_the_owner_wakes_first(world: World, kind: str, scene: str) -> None:
+    assert play_absence(world, kind, scene, [1]) <= MOST_LOST_S
+    assert list_dropped(world) == world.machines[1:]
+
+
+@pytest.mark.parametrize("pauses_uptime", [False, True])
+def test_nap_of_a_quorum_is_no_slow_round(world: World, pauses_uptime: bool) -> None:
+    run = add_machines(world, "built-in", 1, 1)
+    _, returning, gone = gather(world, run)
+    returning.close_lid(pauses_uptime=pauses_uptime)
+    gone.close_lid()
+    world.wait(200)
+    returning.open_lid()
+    world.until(lambda: list_dropped(world), within_s=30)
+    assert list_dropped(world) == [gone]
+
+
+@pytest.mark.parametrize("kind", ["owner decides", "script"])
+@pytest.mark.parametrize(("scene", "friends"), [("two off", 3), ("offline", 2), ("ctrl-c", 2)])
+def test_deciding_owner_needs_no_quorum(world: World, kind: str, scene: str, friends: int) -> None:
+    """`tools/bench home absences` plays all scenes and sizes."""
+    assert play_absence(world, kind, scene, [1] * friends) <= MOST_LOST_S
+
+
+def test_single_authority_decides_as_an_owner_does(world: World) -> None:
+    planned = add_machines(world, "built-in", 1, 1)
+    run = with_changes(planned, {"committee.authorities": [world.machines[0].id]})
+    gather(world, run)
+    SCENES["two off"](world)
     assert measure_lost_s(world, run) <= MOST_LOST_S
-    assert list_dropped(world) == [friend]
+
+
+@pytest.mark.parametrize("stop", [Machine.interrupt, Machine.close_lid], ids=["ctrl-c", "lid"])
+def test_friends_go_on_without_the_owner_unless_it_decides(
+    world: World, kind: str, stop: Callable[[Machine], None]
+) -> None:
+    owner, *friends = gather(world, add_machines(world, kind, 1, 1))
+    stop(owner)
+    world.wait(2)
+    last = world.last_round
+    world.wait(28)
+    assert (world.last_round > last) == (kind == "built-in")
+    if kind != "built-in":
+        assert all(str(owner) in friend.seen(events.Stalled)[-1].cause for friend in friends)
+    if owner.is_interrupted:
+        world.until_exit(owner)
+        owner.start()
+    else:
+        owner.open_lid()
+    world.until_training(owner, *friends)
+    world.expect_one_root()
+
+
+def test_pause_beyond_the_deadline_costs_a_script_no_step(world: World) -> None:
+    world.start_run(add_machines(world, "script"))
+    (host,) = world.machines
+    world.until_round(2)
+    host.interrupt()
+    world.until_exit(host)
+    world.wait(4000)
+    host.start()
+    world.pass_rounds(3)
+    assert all(closed.trainers for closed in world.rounds.values())
 
 
 @contextmanager

@@ -29,6 +29,7 @@ from psyche_p2p.common.errors import AuditFailed, Rejected
 from psyche_p2p.wire.commands import RecordVerdict
 
 OFTEN = "committee.audit_fraction=0.5"
+OWNER_DECIDES = "committee.owner_decides=true"
 
 
 def list_accusations(machine: Machine) -> list[RecordVerdict]:
@@ -98,6 +99,23 @@ def test_two_of_three_convict_a_saboteur_whom_they_suspect(
     until_rewound(world, founder, second)
     assert {command.auditor for command in list_accusations(founder)} == {founder.id, second.id}
     world.expect_one_root()
+
+
+def test_deciding_owner_still_ejects_a_saboteur(world: World) -> None:
+    *honest, saboteur = start_with_attacker(world, (0, 0, 0, 0), OWNER_DECIDES)
+    saboteur.attack(Attack.NEGATED)
+    expect_ejection(world, saboteur)
+    until_rewound(world, *honest)
+    world.expect_one_root()
+
+
+def test_friends_leave_a_deciding_owner_that_cheats(world: World) -> None:
+    founder, *friends = (world.add() for _ in range(3))
+    founder.turn_byzantine()
+    world.start_run(tiny_run(OFTEN, OWNER_DECIDES))
+    founder.attack(Attack.OTHER_TEXT)
+    with pytest.raises(AuditFailed, match=rf"round \d+ of {founder.id}"):
+        world.until_exit(friends[0])
 
 
 def test_a_false_accuser_is_heard_once_and_changes_nothing(world: World) -> None:

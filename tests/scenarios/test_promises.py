@@ -5,10 +5,13 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from lab.virtual.promises import Promises, require_each_sample_once, require_final_model
-from lab.virtual.scenes import lasting, tiny_run
+from lab.virtual.absences import add_machines, gather
+from lab.virtual.promises import OwnerWatch, Promises, require_each_sample_once, require_final_model
+from lab.virtual.scenes import lasting, start_run, tiny_run
 from lab.virtual.world import World
 
+from psyche_p2p.member.rounds import Rounds
+from psyche_p2p.node import stalls
 from psyche_p2p.node.waits import WaitWatch
 
 
@@ -30,6 +33,25 @@ def test_machine_that_is_left_out_is_found(world: World) -> None:
     world.join(world.add()).link.tamper = lambda *_: None
     with pytest.raises(AssertionError, match="machine-1 is left out"):
         world.until(Promises(world, config, {}).check, 40)
+
+
+def test_owner_that_waits_for_a_sleeper_is_found(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Rounds, "_is_deserted", lambda *_: False)
+    _, guest = gather(world, add_machines(world, "script", 30))
+    guest.close_lid()
+    with pytest.raises(AssertionError, match="the owner could train"):
+        world.until(OwnerWatch(world, {guest: "sleep"}).check, 65)
+
+
+def test_halt_without_a_remedy_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stalls, "explain_stall", lambda *_, **__: stalls.MOVING)
+    owner, *_ = start_run(world, (0, 0, 0))
+    world.until_round(0)
+    world.partition(owner)
+    with pytest.raises(AssertionError, match="names no remedy"):
+        world.until(OwnerWatch(world, {owner: "partition"}).check, 35)
 
 
 def test_unfinished_model_and_untrained_samples_are_found(world: World) -> None:

@@ -165,3 +165,12 @@ def test_helpers_pass_audits(world: World, changes: tuple[str, ...], is_sharded:
     assert trainers[1].has_logged("as a helper 50%")
     if is_sharded:
         require_equal_sums(world)
+
+
+def test_ten_machines_train_under_a_deciding_owner(world: World) -> None:
+    machines = start_run(world, [0] * 10, "committee.owner_decides=true")
+    world.until_training(*machines)
+    for friend in machines[4:]:
+        friend.kill()
+    world.until_training(*machines[:4])
+    world.expect_one_root()

@@ -202,3 +202,10 @@ def test_no_partner_is_chosen_without_members() -> None:
     assert core.next_deadline() is None
     assert core.on_due(no_members, 5.0) is None
     assert core.next_deadline() == 6.0
+
+
+def test_every_member_is_called_once_a_turn() -> None:
+    members = [PeerId(name) for name in "abcdef"]
+    core = AntiEntropy(make_pool(), 1.0, Random(0).choice)
+    called = [core.on_due(members, now) for now in range(30)]
+    assert all(set(called[first : first + 6]) == set(members) for first in range(25))

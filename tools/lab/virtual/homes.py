@@ -230,15 +230,18 @@ def _consent_once(machine: Machine, _question: str) -> str | None:
     return None if machine.seen(events.RunFound) else "y"
 
 
-def plan_run(world: World, kind: str, rounds: int, round_s: float, parts: int) -> RunConfig:
+def plan_run(
+    world: World, kind: str, rounds: int, round_s: float, parts: int, width: int = 160
+) -> RunConfig:
     """Return the template of one of `KINDS`, for the world's first machine to found.
 
     Args:
         round_s: The time of a round on that machine alone.
         parts: Those of a step, if the run is a script's.
+        width: That of the square matrix which a script trains.
     """
     if kind == "script":
-        return script_run(world, world.machines[0], rounds, parts)
+        return script_run(world, world.machines[0], rounds, parts, width)
     planned = plan_home_run(rounds, round_s)
     return with_changes(planned, _OWNER_DECIDES) if kind == "owner decides" else planned
 

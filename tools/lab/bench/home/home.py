@@ -15,7 +15,7 @@ from psyche_p2p.common.errors import ExitCode
 
 
 @click.command(epilog="Example: tools/bench home random --quick --check")
-@click.argument("part", type=click.Choice(("random", "recovery", "flood")))
+@click.argument("part", type=click.Choice(("random", "absences", "recovery", "flood")))
 @click.option("--quick", is_flag=True, help="A smaller size, of five minutes at most.")
 @click.option("--homes", type=click.IntRange(1), help="With random.  [default: 500; 50 if quick]")
 @click.option(
@@ -38,6 +38,7 @@ def bench(
     \b
     random    homes of two to five virtual peers with random faults, from --seed on;
               --homes 1 prints the logs of one
+    absences  seconds that a virtual owner loses when friends sleep, switch off or leave
     recovery  seconds that two real peers need after SIGSTOP, SIGKILL and a full disk
     flood     the pace of two real peers while a stranger floods the founder
     """
@@ -52,8 +53,10 @@ def bench(
                 if is_flood
                 else measure_recovery(folder)
             )
-        from lab.bench.home.virtual import play_homes
+        from lab.bench.home.virtual import measure_absences, play_homes
 
+        if part == "absences":
+            return measure_absences(seed)
         return play_homes(seed, homes or (50 if quick else 500), jobs or os.cpu_count() or 1)
 
     with TemporaryDirectory() as temporary:

@@ -1,7 +1,8 @@
-"""Random homes, on virtual peers with a model of 27,000 parameters."""
+"""Random homes and absent friends, on virtual peers with a model of 27,000 parameters."""
 
 from __future__ import annotations
 
+import math
 import multiprocessing
 import traceback
 from collections.abc import Iterator
@@ -11,8 +12,41 @@ from functools import partial
 import click
 
 from lab.bench.figures import Figure
+from lab.virtual.absences import MOST_LOST_S, play_absence
 from lab.virtual.homes import play_home
 from lab.virtual.world import World, open_world
+
+
+def measure_absences(seed: int) -> Iterator[Figure]:
+    """Yield the seconds that the owner loses in each scene, against training alone."""
+    for kind, scene, speeds, parts in _list_absences():
+        with open_world(seed) as world:
+            try:
+                lost_s = play_absence(world, kind, scene, speeds, parts)
+            except TimeoutError:
+                lost_s = math.inf
+        ratio = ":".join(f"{speed:g}" for speed in (1, *speeds))
+        yield Figure(f"{kind}, speeds {ratio}, {scene}: s lost", lost_s, most=MOST_LOST_S)
+
+
+def _list_absences() -> Iterator[tuple[str, str, list[float], int]]:
+    """Yield the kind of run, the scene, the friends' speeds and the parts of a script's step."""
+    for scene in ("one sleeps", "slow link", "offline", "nap", "night", "ctrl-c"):
+        yield "script", scene, [1], 8
+    for scene in ("slow link", "two off", "offline", "one by one", "night", "ctrl-c"):
+        yield "script", scene, [1, 1], 8
+    for scene in ("one sleeps", "one is killed", "one leaves"):
+        yield "script", scene, [10], 8
+    yield "script", "one sleeps", [5], 8
+    yield "script", "one sleeps", [1.5], 1
+    for kind in ("script", "built-in"):
+        yield kind, "one sleeps", [20, 1], 8
+    for scene in ("nap", "night"):
+        yield "built-in", scene, [1], 8
+    for scene in ("two off", "offline"):
+        yield "script", scene, [1] * 5, 8
+        for machines in range(3, 7):
+            yield "owner decides", scene, [1] * (machines - 1), 8
 
 
 def play_homes(first_seed: int, count: int, jobs: int) -> Iterator[Figure]:
