@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Iterable
 from pathlib import Path
 
 from typing_extensions import Self
@@ -21,6 +22,7 @@ from psyche_p2p.blobs.manifest import (
     chunk_length,
     compute_blob_hash,
     is_chunk,
+    split_chunks,
 )
 from psyche_p2p.common.errors import StorageError, Unavailable
 from psyche_p2p.common.files import storage_error
@@ -62,6 +64,15 @@ class PartialBlob:
         """Verify and write a chunk; raise BlobError if it is wrong, StorageError if IO fails."""
         if not is_chunk(self.manifest, index, data):
             raise BlobError(f"not chunk {index} of blob {short_id(self.blob_hash)}")
+        self._store_chunk(index, data)
+
+    def write_hashed(self, buffers: Iterable[Buffer]) -> None:
+        """Write all chunks unverified: the manifest must have been computed from these buffers."""
+        for index, data in enumerate(split_chunks(buffers)):
+            if not self.has(index):
+                self._store_chunk(index, data)
+
+    def _store_chunk(self, index: int, data: Buffer) -> None:
         try:
             with self._writing:  # also keeps `close` from handing our descriptor to another file
                 _write_at(self._data, memoryview(data).cast("B"), index * CHUNK_BYTES)

@@ -28,7 +28,6 @@ from psyche_p2p.blobs.manifest import (
     compute_blob_hash,
     compute_manifest,
     decode_manifest,
-    split_chunks,
 )
 from psyche_p2p.blobs.partial import PartialBlob, open_partial, try_remove_partial
 from psyche_p2p.common.errors import StorageError
@@ -90,15 +89,14 @@ class BlobStore:
         return sum(stored.size_bytes for stored in _list_stored(self._folders))
 
     def add(self, sealed: SealedBlob) -> BlobHash:
-        """Store a local blob, waiting if another process is writing the same one."""
+        """Store a local blob, waiting if another process is writing the same one.
+
+        Sealing has hashed its buffers, which must not have changed since.
+        """
         partial = self._open(sealed.manifest, self.max_bytes, wait=True)
         if partial is not None:
             with partial:
-                chunks = split_chunks(sealed.pieces)
-                missing = set(partial.missing())
-                for index, chunk in enumerate(chunks):
-                    if index in missing:
-                        partial.write_chunk(index, chunk)
+                partial.write_hashed(sealed.pieces)
                 self.publish(partial)
         return sealed.blob_hash
 

@@ -113,6 +113,10 @@ class Quantized:
 
     def compute_squared_norm(self) -> float:
         """Return the values' sum of squares, which is the same on every machine."""
+        return self._squared_norm
+
+    @cached_property
+    def _squared_norm(self) -> float:
         steps_b = STEPS[self.codes_b]
         return math.fsum((np.square(steps_b, dtype=np.float64) * self.squares_b).tolist())
 

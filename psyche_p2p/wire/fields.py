@@ -156,7 +156,7 @@ class _TensorsField(_Field):
 
     def to_value(self, value: Any) -> Any:
         last = self._last  # another thread may replace it
-        if last is not None and value is last.entries:
+        if last is not None and value == last.entries:
             return last.values
         return super().to_value(value)
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from random import Random
 
 from psyche_p2p.blobs import CHUNK_BYTES, BlobError, BlobStore, PartialBlob, decode_manifest
-from psyche_p2p.blobs.manifest import compute_blob_hash, compute_manifest
+from psyche_p2p.blobs.manifest import compute_blob_hash, compute_manifest, count_chunks
 from psyche_p2p.blobs.partial import count_bitmap_bytes
 from psyche_p2p.common.clock import Clock
 from psyche_p2p.common.errors import PsycheError, RemoteError, StorageError, Unavailable
@@ -56,6 +56,11 @@ _SMALL_BYTES = 128 << 10
 """The size up to which a blob is requested at once, without first asking for its manifest.
 
 A hedged request may reach several sources. Several copies of a larger blob would waste a slow link.
+"""
+_ONE_CALL_BYTES = 16 << 20
+"""The size up to which the likeliest source, if it is fast, is asked for a whole blob at once.
+
+That saves two of three round trips. Such a blob waits in memory until all of it can be verified.
 """
 _log = get_logger(__name__)
 
@@ -105,11 +110,11 @@ class _Wanted:
 
 @dataclass(frozen=True, slots=True)
 class _Found:
-    """A source's answer: a blob's verified manifest and, for a small blob, its only chunk."""
+    """A source's answer: a blob's verified manifest and, if they came too, all its chunks."""
 
     source: Contact
     manifest: ChunkManifest
-    chunk: bytes | None = None
+    chunks: Sequence[bytes] | None = None
 
 
 class _Window:
@@ -224,8 +229,8 @@ class Swarm:
     async def _fetch(self, wanted: _Wanted) -> None:
         """Find a blob's manifest, and then fetch its chunks.
 
-        A blob of one chunk comes from the source that answered. A larger one, or one that this
-        source fails to deliver, comes from all sources by a `SwarmPlan`.
+        A blob comes from the source that answered if it has one chunk, or that source is fast. Any
+        other, or one that this source fails to deliver, comes from all sources by a `SwarmPlan`.
         """
         async with self._window.enter() as release:
             blob_hash = wanted.blob_hash
@@ -235,22 +240,19 @@ class Swarm:
                 await asyncio.wait(set(self._abandoned))
             found = await self._find(wanted, deadline, release)
             self._require_promised(found.manifest, blob_hash)
-            chunk = found.chunk
-            if chunk is None and len(found.manifest.chunks) == 1:
-                chunk = await self._fetch_only_chunk(found, blob_hash)
-            if chunk is None:
+            chunks = found.chunks
+            total = len(found.manifest.chunks)
+            if chunks is None and total == 1:
+                chunks = await self._fetch_only_chunk(found, blob_hash)
+            if chunks is None:
                 await self._download(wanted, found.manifest, deadline)
             else:
-                await asyncio.to_thread(self._keep, found.manifest, chunk)
+                await asyncio.to_thread(self._keep, found.manifest, chunks)
                 if wanted.on_progress is not None:
-                    done = FetchProgress(
-                        blob_hash,
-                        chunks_here=1,
-                        chunks_total=1,
-                        sources=1,
-                        source=found.source.peer,
-                    )
-                    wanted.on_progress(done)
+                    peer = found.source.peer
+                    for here in range(1, total + 1):
+                        progress = FetchProgress(blob_hash, here, total, sources=1, source=peer)
+                        wanted.on_progress(progress)
         took_s = self._clock.monotonic_s() - begun_at
         _log.debug("blob fetched", blob=short_id(blob_hash), seconds=round(took_s, 3))
 
@@ -292,7 +294,7 @@ class Swarm:
             sizes = ", ".join(map(str, promised))
             raise BlobError(f"size: a blob of {manifest.size_bytes} bytes, promised were {sizes}")
 
-    async def _fetch_only_chunk(self, found: _Found, blob_hash: BlobHash) -> bytes | None:
+    async def _fetch_only_chunk(self, found: _Found, blob_hash: BlobHash) -> list[bytes] | None:
         """Fetch a single-chunk blob from the manifest's source; return None if that fails.
 
         Querying holdings and planning would double the round trips.
@@ -300,21 +302,22 @@ class Swarm:
         source = found.source
         try:
             with Watchdog(2 * self._rules.stall_s):
-                chunk = await self._fetch_first_chunk(source, blob_hash)
+                chunks = await self._fetch_chunks(source, blob_hash, count=1)
         except (PsycheError, asyncio.TimeoutError) as error:
             self._note_error(source, error)
             return None
-        if compute_manifest([chunk]) != found.manifest:
+        if compute_manifest(chunks) != found.manifest:
             self.book.ban(source.peer, f"not chunk 0 of blob {short_id(blob_hash)}")
             return None
-        return chunk
+        return chunks
 
-    async def _fetch_first_chunk(self, source: Contact, blob_hash: BlobHash) -> bytes:
+    async def _fetch_chunks(self, source: Contact, blob_hash: BlobHash, count: int) -> list[bytes]:
+        """Fetch a blob's first `count` chunks in one call, unverified."""
         began_s = self._clock.monotonic_s()
-        (chunk,) = [data async for data in self._client.fetch(source, blob_hash, [0])]
-        size_bytes = max(len(chunk), 1)  # a faulty source may send an empty chunk
+        chunks = [data async for data in self._client.fetch(source, blob_hash, range(count))]
+        size_bytes = max(sum(map(len, chunks)), 1)  # a faulty source may send empty chunks
         self.book.note_speed(source.peer, size_bytes, self._clock.monotonic_s() - began_s)
-        return chunk
+        return chunks
 
     def _note_error(self, source: Contact, error: PsycheError | asyncio.TimeoutError) -> None:
         """Ban a source that misbehaved, or back off from one that failed."""
@@ -323,12 +326,12 @@ class Swarm:
         elif not isinstance(error, NotHeld):  # the source stays usable for other blobs
             self.book.note_failure(source.peer, str(error), self._clock.monotonic_s())
 
-    def _keep(self, manifest: ChunkManifest, data: bytes) -> None:
-        """Store and publish a blob that consists of this one chunk."""
+    def _keep(self, manifest: ChunkManifest, chunks: Sequence[bytes]) -> None:
+        """Store and publish a blob whose verified manifest was computed from these chunks."""
         partial = self.store.receive(manifest)
         if partial is not None:
             with partial:
-                partial.write_chunk(0, data)
+                partial.write_hashed(chunks)
                 self.store.publish(partial)
 
     async def _find(self, wanted: _Wanted, deadline: float, release: Callable[[], None]) -> _Found:
@@ -360,7 +363,7 @@ class Swarm:
         usable = [contact for contact in contacts if self.book.is_usable(contact.peer, now)]
         answers = await ask_peers(
             _sample(usable, self._client.entropy),
-            lambda source: self._ask(source, blob_hash),
+            lambda source: self._ask(source, blob_hash, is_first=source == usable[0]),
             lambda answers: 0 if answers.errors or any(answers.results.values()) else math.inf,
             hedge_s=hedge_s,
         )
@@ -368,17 +371,43 @@ class Swarm:
             raise error  # the blob itself is invalid; `_ask` handles the errors of a source
         return next(filter(None, answers.results.values()), None)
 
-    async def _ask(self, source: Contact, blob_hash: BlobHash) -> _Found | None:
-        """Ask a source for a blob's manifest or, if it is said to be small, for the blob itself."""
+    async def _fetch_at_once(
+        self, source: Contact, blob_hash: BlobHash, *, is_first: bool
+    ) -> list[bytes]:
+        """Fetch a blob by its promised size, unverified; empty if its manifest must come first."""
         promised = self._waiting.get(blob_hash, [])
-        is_small = bool(promised) and all(size and size <= _SMALL_BYTES for size in promised)
+        sizes = [size for size in promised if size]
+        if not sizes or len(sizes) < len(promised):
+            return []
+        size_bytes = max(sizes)
+        if size_bytes <= _SMALL_BYTES:
+            return await self._fetch_chunks(source, blob_hash, count=1)
+        record = self.book.of(source.peer)
+        is_fast = record.bytes_per_s is not None and size_bytes <= record.bytes_per_s * _HEDGE_S
+        if not (is_first and is_fast and size_bytes <= _ONE_CALL_BYTES):
+            return []
         try:
-            if is_small:
-                chunk = await self._fetch_first_chunk(source, blob_hash)
-                manifest = compute_manifest([chunk])
-                if chunk and compute_blob_hash(manifest) == blob_hash:
-                    return _Found(source, manifest, chunk)
-            # If a chunk came that is not the blob, either the source lied, or the blob is larger
+            return await self._fetch_chunks(source, blob_hash, count_chunks(size_bytes))
+        except NotHeld:  # it may have some chunks, or the blob has fewer than were promised
+            return []
+        except (PsycheError, asyncio.CancelledError):
+            # An unfinished call keeps nothing, so a link that has become slow could fail for ever.
+            # The next attempt takes a plan, which keeps each chunk and measures the source again.
+            record.bytes_per_s = None
+            raise
+
+    async def _ask(self, source: Contact, blob_hash: BlobHash, *, is_first: bool) -> _Found | None:
+        """Ask a source for a blob's manifest or, if that takes little time, for the blob itself."""
+        promised = self._waiting.get(blob_hash, [])
+        try:
+            chunks = await self._fetch_at_once(source, blob_hash, is_first=is_first)
+            if len(chunks) > 1:
+                manifest = await asyncio.to_thread(compute_manifest, chunks)
+            else:  # a thread would cost more than the hash
+                manifest = compute_manifest(chunks)
+            if manifest.size_bytes and compute_blob_hash(manifest) == blob_hash:
+                return _Found(source, manifest, chunks)
+            # If chunks came that are not the blob, either the source lied, or the blob is larger
             # than was promised. Only the manifest tells which, and in the second case the source is
             # honest and must not be banned.
             raw = await self._client.manifest(source, blob_hash)
@@ -392,8 +421,9 @@ class Swarm:
         known_sizes = [size for size in promised if size is not None]
         most_bytes = max([self._limits.max_blob_bytes, *known_sizes])
         manifest = decode_manifest(raw, blob_hash, most_bytes)
-        if is_small and len(manifest.chunks) == 1:  # so the chunk that it sent above was false
-            self.book.ban(source.peer, f"not chunk 0 of blob {short_id(blob_hash)}")
+        if len(manifest.chunks) <= len(chunks):  # so what it sent above was false
+            asked = "chunk 0" if len(chunks) == 1 else "the chunks"
+            self.book.ban(source.peer, f"not {asked} of blob {short_id(blob_hash)}")
             return None
         return _Found(source, manifest)
 
