@@ -12,8 +12,8 @@ from contextlib import suppress
 
 from psyche_p2p.common import events
 from psyche_p2p.common.clock import Clock
-from psyche_p2p.common.errors import DiskFull, TrainingSpoiled
-from psyche_p2p.common.ids import Height, View
+from psyche_p2p.common.errors import DiskFull, PsycheError, TrainingSpoiled
+from psyche_p2p.common.ids import Height, PeerId, View
 from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.config import run_id
 from psyche_p2p.consensus import IdentitySigner, Persist, SignatureChecker
@@ -66,11 +66,13 @@ from psyche_p2p.node.reporting import (
 from psyche_p2p.node.services import RunServices
 from psyche_p2p.node.slowdown import explain_slowdown
 from psyche_p2p.node.stalls import list_whole_holders, name_peers, watch_stalls
-from psyche_p2p.node.tasks import TaskTree, forward
+from psyche_p2p.node.tasks import TaskTree, finish_unless, forward
 from psyche_p2p.wire import Phase, Withdraw
 
 LINGER_S = 3.0
 """Seconds that a peer stays after the run's end, so that others can fetch the last block."""
+_LINGER_POLL_S = 0.05
+"""Well below `_FLUSH_S`, so that two peers both learn that the other is done."""
 _FLUSH_S = 0.2
 """The fewest seconds left for gossiping this peer's share of the last evaluation."""
 _RESULT_PATIENCE_S = 15.0
@@ -163,6 +165,12 @@ class Driver:
     def state(self) -> State:
         """The state at the head of the log."""
         return self._member.state
+
+    @property
+    def has_final_weights(self) -> bool:
+        """True on a trainer that has applied all rounds of a finished run."""
+        is_trainer = not self._services.run.options.is_witness
+        return is_trainer and self._member.is_finished and not self._model.is_behind
 
     def start(self) -> None:
         """Start the tasks that produce the member's inputs, and deliver the early envelopes."""
@@ -374,9 +382,33 @@ class Driver:
         self._dispatcher.emit(events.Finished(rounds))
         _log.info("the run is finished", rounds=rounds)
         await self._model.finish_upload(stop)
+        if self._services.run.config.is_script:
+            # A script waits for its node, which expects no shares of an evaluation.
+            with suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(
+                    finish_unless(stop, self._wait_for_others()), until_s - clock()
+                )
+            until_s = clock()
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(stop.wait(), max(_FLUSH_S, until_s - clock()))
         return await self._model.save_result()
+
+    async def _wait_for_others(self) -> None:
+        """Wait until all other participants say that they have the last block and its weights."""
+        others = self._services.directory.participants() - {self._me}
+        await asyncio.gather(*map(self._wait_until_done, sorted(others)))
+
+    async def _wait_until_done(self, peer: PeerId) -> None:
+        services = self._services
+        ours = run_id(services.run.config)
+        while True:
+            if (contact := services.directory.members().get(peer)) is not None:
+                with suppress(PsycheError):  # a peer that is out of reach may be back in time
+                    claim = await services.endpoint.client.describe(contact, ours)
+                    offered = {offer.param_round for offer in claim.offers}
+                    if claim.height >= self.state.height and self.state.closed_count in offered:
+                        return
+            await asyncio.sleep(_LINGER_POLL_S)
 
     async def _stop_early(self) -> TrainedModel | None:
         """Leave an unfinished run, save the weights, and evaluate them if that is due."""

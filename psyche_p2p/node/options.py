@@ -46,6 +46,7 @@ _OF_ONE_START = (
     "checkpoint",
     "assume_yes",
     "is_script_only",
+    "skips_checkpoints",
     "follows",
     "serves_result",
 )
@@ -225,6 +226,10 @@ class PeerOptions(TrainingOptions):
     """
     is_script_only: Annotated[bool, Flag("--script-only", is_hidden=True, only=("join",))] = False
     """Refuse any run but a script's. A script passes it with --yes, which its user never typed."""
+    skips_checkpoints: Annotated[
+        bool, Flag("--skip-checkpoints", is_hidden=True, only=_TRAINERS)
+    ] = False
+    """Write no checkpoint or result, unless for --upload. A script passes it, and saves its own."""
     follows: Annotated[bool, Flag("--follow", only=("join",))] = False
     """Also join this owner's later runs and successors, unasked within --limits, and wait for the
     next when a run is over.

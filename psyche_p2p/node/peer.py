@@ -349,7 +349,7 @@ class Peer:
         """
         following = self._read_following()
         will_serve = following is not None or self._is_started_to_serve
-        if result is not None and result.is_finished and _is_owner_away(services, driver.state):
+        if driver.has_final_weights and _is_owner_away(services, driver.state):
             advice = "repeat this command when the owner is back; without a terminal, add --serve"
             if will_serve:
                 advice = "leave this peer running until the owner has it"

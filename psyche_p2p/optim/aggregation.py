@@ -66,9 +66,13 @@ class PeerUpdate:
     is_trusted: bool = True
     neurons: Neurons = ()
     """The FFN neurons that a helper trained; empty for all of its tier."""
+    quantized: Sequence[Quantized] | None = None
+    """All of its stripes before encoding, which only its trainer has."""
 
     def decode(self, stripe: Stripe) -> Quantized:
         """Decode one stripe, or raise WireError."""
+        if self.quantized is not None:
+            return self.quantized[stripe.index]
         return Quantized.decode(self.stripes[stripe.index], stripe.count_blocks(self.tier))
 
 

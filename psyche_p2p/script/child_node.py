@@ -36,7 +36,7 @@ from psyche_p2p.script.environment import HASH_SEED_VARIABLE
 from psyche_p2p.script.recipe import Recipe
 from psyche_p2p.training.devices.awake import keep_awake
 from psyche_p2p.training.dispatcher import respond
-from psyche_p2p.training.ipc.messages import Apply, Failed, Measure, Setup, Train, Trained
+from psyche_p2p.training.ipc.messages import Apply, Failed, Measure, Setup, Snapshot, Train, Trained
 from psyche_p2p.training.ipc.pipe import MessagePipe
 from psyche_p2p.training.ipc.rounds import make_commitment
 from psyche_p2p.training.pipeline import Start, Unstored, UpdatePipeline
@@ -161,8 +161,9 @@ class ChildNode:
         address = str(Path(self._folder.name, "trainer"))
         self._listener = socket.create_server(address, family=socket.AF_UNIX)
         relay = shlex.join((*module_command("psyche_p2p.script.relay"), address))
+        arguments = ("--log-json", *command, "--skip-checkpoints", "--trainer-command", relay)
         self._process = subprocess.Popen(
-            (*module_command("psyche_p2p.cli"), "--log-json", *command, "--trainer-command", relay),
+            (*module_command("psyche_p2p.cli"), *arguments),
             # Strangers choose keys of the node's tables, and could make known hashes collide.
             env={name: value for name, value in os.environ.items() if name != HASH_SEED_VARIABLE},
             stdin=subprocess.DEVNULL,
@@ -260,8 +261,17 @@ class ChildNode:
         while (command := pipe.receive()) is not None:
             if isinstance(command, Train | Measure):
                 self._messages.put(Turn(command, replica, pipe))
+            elif isinstance(command, Snapshot) and command.in_background:
+                # It needs no lock, since only this thread changes the state.
+                written = replica.replicator.start_snapshot(command, pipe.send)
+                written.add_done_callback(self._pass_on_error)
             else:
                 pipe.send(respond(replica.execute, command))
+
+    def _pass_on_error(self, work: Future[None]) -> None:
+        error = work.exception()
+        if error is not None and not isinstance(error, BrokenPipeError):
+            self._messages.put(error)
 
     def _read_log(self) -> None:
         """Print the node's log, and report its end."""

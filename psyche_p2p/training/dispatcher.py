@@ -78,6 +78,9 @@ class CommandDispatcher:
         self._send(self._audits.rebuild(command))
 
     def _respond(self, command: object) -> None:
+        if isinstance(command, Snapshot) and command.in_background:
+            self._trainer.start_snapshot(command, self._send).add_done_callback(_end_if_broken)
+            return
         try:
             response = respond(partial(_start_command, self._trainer, self._audits), command)
         finally:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,16 +13,18 @@ import torch
 from psyche_p2p.blobs import SealedBlob, list_tensors, seal_update
 from psyche_p2p.blobs.layout import draft_header
 from psyche_p2p.codec import Quantized
-from psyche_p2p.common.errors import LocalError
+from psyche_p2p.common.errors import LocalError, PsycheError
 from psyche_p2p.common.ids import BlobHash, RoundIndex, Tier
 from psyche_p2p.data.samples import NoSamples
 from psyche_p2p.model.checkpoint.writer import WriteOptions, write_checkpoint
 from psyche_p2p.model.nn.feed_forward import compute_gate
 from psyche_p2p.model.spec.memory import count_state_bytes
 from psyche_p2p.model.spec.schema import parameter_shapes
+from psyche_p2p.training.devices.memory import available_bytes
 from psyche_p2p.training.ipc.messages import (
     Applied,
     Apply,
+    Failed,
     Load,
     Loaded,
     Ready,
@@ -31,12 +34,23 @@ from psyche_p2p.training.ipc.messages import (
     Snapshotted,
     Train,
 )
-from psyche_p2p.training.ipc.rounds import list_shards
+from psyche_p2p.training.ipc.rounds import OwnUpdate, list_shards
 from psyche_p2p.training.lora_base import save_adapters
-from psyche_p2p.training.state import ReplicaState, load_parameters, make_origin, seal_parameters
+from psyche_p2p.training.state import (
+    ReplicaState,
+    load_parameters,
+    make_origin,
+    prepare_snapshot,
+    seal_parameters,
+)
 from psyche_p2p.training.step import apply_round
 from psyche_p2p.wire import BlobKind
 from psyche_p2p.wire.requests import ParameterOffer
+
+_MAX_OWN_BYTES = 32 << 20
+"""The largest update, at a byte a parameter, that stays in memory for its round's step."""
+_COPY_DIVISOR = 4
+"""A snapshot's copy may take the free memory divided by this: no memory plan provides for it."""
 
 
 class Replicator:
@@ -44,6 +58,10 @@ class Replicator:
 
     def __init__(self, state: ReplicaState) -> None:
         self._replicated = state
+        self._tensor_entries = list_tensors(parameter_shapes(state.config.model, state.tier))
+        self._own_updates: tuple[OwnUpdate, ...] = ()
+        """The last two, since two rounds may be open. Replaced whole: another thread reads them."""
+        self._snapshot_lane = ThreadPoolExecutor(1, "snapshot")
         self.roots, self._optimizer_roots = state.replica.compute_roots(torch.get_num_threads())
         """The current state's roots, smallest model first. Only `apply` and `load` change them."""
 
@@ -91,7 +109,7 @@ class Replicator:
         draft = draft_header(
             BlobKind.UPDATE,
             replace(origin, helper=state.helper, param_round=param_round),
-            list_tensors(parameter_shapes(model, state.tier)),
+            self._tensor_entries,
             tokens=tokens,
             loss=loss,
             targets_commitment=command.targets_commitment,
@@ -102,12 +120,14 @@ class Replicator:
         sealed, pieces = seal_update(draft, shards, parts, threads, rollouts)
         for blob in (*pieces, sealed):  # an index goes in after the pieces that it names
             state.store.add(blob)
+        if not pieces and sum(part.integers_bk.nbytes for part in parts) <= _MAX_OWN_BYTES:
+            self._own_updates = (*self._own_updates[-1:], (sealed.blob_hash, parts))
         return sealed
 
     def apply(self, command: Apply) -> Applied:
         """Take a closed round's step."""
         began = time.monotonic()
-        apply_round(self._replicated, command.closed)
+        apply_round(self._replicated, command.closed, self._own_updates)
         self._hash_state()
         return Applied(command.closed.round, self.roots, time.monotonic() - began)
 
@@ -131,11 +151,37 @@ class Replicator:
     def snapshot(self, command: Snapshot) -> Snapshotted:
         """Put the state at a tier into the store, as a blob that is identical on all peers."""
         began = time.monotonic()
-        tier = Tier(command.tier)
         rounds = RoundIndex(command.param_round)
-        sealed = seal_parameters(self._replicated, rounds, tier)
+        sealed = seal_parameters(self._replicated, rounds, Tier(command.tier))
+        return self._store_snapshot(sealed, began)
+
+    def start_snapshot(self, command: Snapshot, send: Callable[[object], None]) -> Future[None]:
+        """Have a thread do `snapshot` and send the response; return once the state may change.
+
+        That is after copying it or, if memory is short, after writing it.
+        """
+        began = time.monotonic()
+        state = self._replicated
+        tier = Tier(command.tier)
+        room_bytes = available_bytes(torch.device("cpu")) // _COPY_DIVISOR
+        copies = count_state_bytes(state.config, tier) <= room_bytes
+        seal = prepare_snapshot(state, RoundIndex(command.param_round), tier, copies=copies)
+
+        def write() -> None:
+            try:
+                send(self._store_snapshot(seal(), began))
+            except PsycheError as error:
+                send(Failed.by("Snapshot", error))
+
+        written = self._snapshot_lane.submit(write)
+        if not copies:
+            wait([written])
+        return written
+
+    def _store_snapshot(self, sealed: SealedBlob, began: float) -> Snapshotted:
+        header = sealed.header
         blob = self._replicated.store.add(sealed)
-        offer = ParameterOffer(tier, rounds, blob, sealed.manifest.size_bytes)
+        offer = ParameterOffer(header.tier, header.round, blob, sealed.manifest.size_bytes)
         return Snapshotted(offer, time.monotonic() - began)
 
     def load(self, command: Load) -> Loaded:

@@ -7,6 +7,7 @@ smaller tier and a rotating block of the other FFN neurons (docs/concepts/tiers.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
@@ -509,11 +510,20 @@ def make_origin(
 
 def seal_parameters(state: ReplicaState, param_round: RoundIndex, tier: Tier) -> SealedBlob:
     """Serialize the replicated state at a tier, as a blob that is identical on all peers."""
+    return prepare_snapshot(state, param_round, tier, copies=False)()
+
+
+def prepare_snapshot(
+    state: ReplicaState, param_round: RoundIndex, tier: Tier, *, copies: bool
+) -> Callable[[], SealedBlob]:
+    """Return a function that does `seal_parameters`. With `copies`, the state may change first."""
     if tier < state.tier:
         raise ModelError(f"a trainer at tier {state.tier} has no parameters of tier {tier}")
     origin = Origin(state.run_id, ANY_EPOCH, param_round, tier, state.schema_hash)
     arrays = state.replica.to_arrays(tier) | pack_tokenizer_files(state.tokenizer_files)
-    return seal_dense(BlobKind.PARAMETERS, origin, arrays)
+    if copies:
+        arrays = {name: array.copy() for name, array in arrays.items()}
+    return partial(seal_dense, BlobKind.PARAMETERS, origin, arrays)
 
 
 def load_parameters(state: ReplicaState, blob: BlobHash, rounds: int | None = None) -> None:

@@ -28,7 +28,7 @@ from psyche_p2p.optim.working import compute_clip_scale
 from psyche_p2p.training.batches import RoundBatch
 from psyche_p2p.training.gradients import GradientAccumulator
 from psyche_p2p.training.ipc.messages import Train
-from psyche_p2p.training.ipc.rounds import find_step, open_means, read_update
+from psyche_p2p.training.ipc.rounds import OwnUpdate, find_step, open_means, read_update
 from psyche_p2p.training.quantizing import quantize_update, require_finite
 from psyche_p2p.training.state import ReplicaState, TrainingState
 from psyche_p2p.wire.records import ClosedRound
@@ -85,11 +85,11 @@ def clip_and_quantize(state: ReplicaState, command: Train, update: Tensors) -> l
     return parts
 
 
-def apply_round(state: ReplicaState, closed: ClosedRound) -> None:
+def apply_round(state: ReplicaState, closed: ClosedRound, own: Iterable[OwnUpdate] = ()) -> None:
     """Take a closed round's step on the replicated state; an empty round changes nothing."""
     if (step := find_step(closed)) is not None:
         threads = torch.get_num_threads()
-        means = open_means(state.config, state.store, closed, state.tier, threads)
+        means = open_means(state.config, state.store, closed, state.tier, threads, own)
         state.replica.step(means, step, threads)
     state.replica.rounds = closed.round + 1
 

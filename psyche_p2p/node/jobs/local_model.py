@@ -267,6 +267,7 @@ class ModelWorker:
             self._member.history,
             head.genesis.data_manifest,
             self._on_checkpoint,
+            is_enabled=self._uploader is not None or not model.options.skips_checkpoints,
         )
 
     def _make_scheduler(self) -> TrainerScheduler | WitnessedRounds:
@@ -368,13 +369,15 @@ class ModelWorker:
         await self._model.trainer.close()
 
     async def save_result(self, *, freezes: bool = False) -> TrainedModel | None:
-        """Save the newest weights and describe them; None if this peer has trained nothing.
+        """Save the newest weights and describe them; None if this peer trained or saves none.
 
         With `freezes`, the trainer keeps these weights for `evaluate_stopped`.
         """
         scheduler = self._scheduler
         checkpoints = self._checkpoints
         if not isinstance(scheduler, TrainerScheduler) or checkpoints is None:
+            return None
+        if not checkpoints.is_enabled:
             return None
         saved = None
         try:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeAlias
@@ -200,13 +200,15 @@ class TrainerScheduler:
 
     async def run(self) -> None:
         """Restore the weights, then run jobs and audits until cancelled."""
-        async with TaskTree() as tasks:
-            tasks.start("jobs", self._jobs.run(self._require_converging))
-            tasks.start("audits", self._run_audits())
-            await tasks.wait(asyncio.Event())
+        with closing(self._snapshots):
+            async with TaskTree() as tasks:
+                tasks.start("jobs", self._jobs.run(self._require_converging))
+                tasks.start("audits", self._run_audits())
+                await tasks.wait(asyncio.Event())
 
     async def drain(self) -> None:
         """Wait until all queued jobs are done."""
+        self._jobs.add(self._snapshots.wait_until_written)
         await self._jobs.drain()
 
     @property

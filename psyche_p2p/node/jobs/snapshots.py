@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Container, Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
@@ -22,6 +23,7 @@ from numpy.typing import NDArray
 
 from psyche_p2p.blobs import BlobStore, check_blob, validate_blob
 from psyche_p2p.blobs.store import ALWAYS
+from psyche_p2p.common.errors import PsycheError
 from psyche_p2p.common.files import write_atomically
 from psyche_p2p.common.ids import BlobHash, ParamRoot, RoundIndex, Tier
 from psyche_p2p.common.log import get_logger
@@ -169,8 +171,20 @@ class Snapshots:
         _write(self._path, self._own)
 
 
+@dataclass(frozen=True, slots=True)
+class _Writing:
+    """A snapshot in the background, and the task that lists it once it is stored."""
+
+    command: messages.Snapshot
+    task: asyncio.Task[None]
+
+
 class SnapshotPolicy:
-    """Decides when the trainer takes a snapshot, and which ones the log vouches for."""
+    """Decides when the trainer takes a snapshot, and which ones the log vouches for.
+
+    While rounds are trained, snapshots are written in the background. Only one is written at a
+    time, since each takes a copy of the state.
+    """
 
     def __init__(
         self,
@@ -187,9 +201,22 @@ class SnapshotPolicy:
         self._ask = ask
         self._next_periodic_at = 0.0
         self._next_demand_at = 0.0
+        self._writing: _Writing | None = None
+
+    async def wait_until_written(self) -> None:
+        """Wait until the snapshot in the background, if any, is listed or has failed."""
+        if self._writing is not None:
+            await asyncio.shield(self._writing.task)  # an audit that waits may be cancelled
+
+    def close(self) -> None:
+        """Abandon the snapshot in the background. A restart replays from the one before it."""
+        if self._writing is not None:
+            self._writing.task.cancel()
+            self._writing = None
 
     async def find_own(self, fits: Callable[[ParameterOffer], bool]) -> ParameterOffer | None:
         """Return the newest intact local snapshot that `fits` accepts and that matches the log."""
+        await self.wait_until_written()  # a rewind or an audit may need that very one
         for offer in filter(fits, self._snapshots.own):
             if not await asyncio.to_thread(self._snapshots.check, offer):
                 continue
@@ -207,45 +234,67 @@ class SnapshotPolicy:
         """Snapshot this peer's tier and the smaller models in `tiers`, while no round is open."""
         own = self._snapshots.tier
         for tier in {own, *(wanted for wanted in tiers if wanted > own)}:
-            await self._take(applied, tier)
+            await self._take(messages.Snapshot(applied, tier))
 
-    async def take_if_point(self, applied: RoundIndex) -> None:
+    async def take_if_point(self, applied: RoundIndex, *, in_background: bool) -> None:
         """Take a snapshot if `applied` is a rewind point, whatever share of the time that costs."""
         if applied in self._list_points():
-            await self._take(applied, self._snapshots.tier)
+            await self._take(messages.Snapshot(applied, self._snapshots.tier, in_background))
 
-    async def take_if_due(self, applied: RoundIndex) -> None:
+    async def take_if_due(self, applied: RoundIndex, *, in_background: bool) -> None:
         """Take the requested and the periodic snapshots, each within its share of the time."""
         now = asyncio.get_running_loop().time()
         own = self._snapshots.tier
-        if now >= self._next_demand_at:
+        if self._writing is None and now >= self._next_demand_at:
+            self._next_demand_at = now
             # Peers that snapshot the same round offer the same blob. But a tier without a recent
             # offer does not wait for such a round.
             is_turn = applied % _DEMAND_ROUNDS == 0
-            seconds = 0.0
             for tier in self._snapshots.wanted_tiers():
                 if tier >= own and (is_turn or not self._is_offered(applied, tier)):
-                    seconds += await self._take(applied, tier)
-            self._next_demand_at = now + _DEMAND_SHARE * seconds
-        if applied % SNAPSHOT_ROUNDS == 0 and now >= self._next_periodic_at:
-            await self._take(applied, own)
+                    command = messages.Snapshot(applied, tier, in_background)
+                    await self._take(command, is_requested=True)
+        is_due = applied % SNAPSHOT_ROUNDS == 0 and now >= self._next_periodic_at
+        if self._writing is None and is_due:
+            await self._take(messages.Snapshot(applied, own, in_background))
 
-    async def _take(self, applied: RoundIndex, tier: Tier) -> float:
-        """Take a snapshot if one is needed, and return the seconds that it took, or else 0."""
-        points = self._list_points()
+    async def _take(self, command: messages.Snapshot, *, is_requested: bool = False) -> None:
+        """Take a snapshot if it is needed, or begin it if it is for the background."""
+        if self._writing is not None and self._writing.command == command:
+            return
+        await self.wait_until_written()
+        applied = RoundIndex(command.param_round)
+        tier = Tier(command.tier)
         self._snapshots.forget_lost()
         if self._snapshots.has(applied, tier):
-            return 0.0
-        if applied not in points and not self._try_to_retire_last(applied, tier):
-            return 0.0
-        made = await self._ask(messages.Snapshot(applied, tier))
-        self._snapshots.add(made.offer, points)
+            return
+        if applied not in self._list_points() and not self._try_to_retire_last(applied, tier):
+            return
+        if not command.in_background:
+            await self._write(command, is_requested=is_requested)
+            return
+
+        async def write() -> None:
+            try:
+                await self._write(command, is_requested=is_requested)
+            except PsycheError as error:  # if the trainer has died, its next command fails too
+                _log.warning("a snapshot was not written", rounds=applied, cause=str(error))
+            self._writing = None  # after any other error it stays, for the next waiter to raise
+
+        self._writing = _Writing(command, asyncio.create_task(write(), name="snapshot"))
+        # Let the task start: the trainer must get its command before the next round's `Apply`.
+        await asyncio.sleep(0)
+
+    async def _write(self, command: messages.Snapshot, *, is_requested: bool) -> None:
+        made = await self._ask(command)
+        self._snapshots.add(made.offer, self._list_points())
+        if is_requested:
+            self._next_demand_at += _DEMAND_SHARE * made.seconds
         self._next_periodic_at = asyncio.get_running_loop().time() + _SNAPSHOT_SHARE * made.seconds
         if (oldest := self._snapshots.oldest_round) is not None:
             # A restart replays from that snapshot. The history may keep more rounds, for audits.
             first_kept = self._history.forget_before(oldest)
             self._contributions.forget_before(first_kept)
-        return made.seconds
 
     def _list_points(self) -> list[RoundIndex]:
         return [point.round for point in self._history.rewind_points]

@@ -31,6 +31,8 @@ RECOVERABLE = (Unavailable, StorageError, BlobError)
 _KEPT_ROOTS = 64
 """The number of recent rounds whose roots are remembered."""
 _RETRY_S = 1.0
+_FIRST_RETRY_S = 0.25
+"""A joiner's first request often fails only because the members have yet to learn of it."""
 _READ_AHEAD_ROUNDS = 2
 """The number of later rounds whose updates are downloaded while one round is applied.
 
@@ -187,12 +189,15 @@ class WeightSync:
 
         Retries until a source is available; raises DivergenceError if reloading does not help.
         """
+        # A snapshot of diverged weights must not be listed after the one that replaces it.
+        await self._snapshots.wait_until_written()
         weights = self._weights
         has_diverged = self._has_diverged
         attempts = [self._restore_locally, self._restore_from_peers]
         if has_diverged:
             self._divergences.on_diverged(weights.roots)
             attempts.reverse()
+        pause_s = _FIRST_RETRY_S
         while not weights.in_sync:
             for attempt in attempts:
                 weights.begin_restore()
@@ -209,7 +214,8 @@ class WeightSync:
                     weights.on_failure(error)
             else:  # neither source has worked
                 self._dispatch(ParametersMissing(self._history.closed_count))
-                await asyncio.sleep(_RETRY_S)
+                await asyncio.sleep(pause_s)
+                pause_s = min(2 * pause_s, _RETRY_S)
         weights.report_roots()
 
     async def _restore_locally(self) -> bool:
@@ -252,7 +258,8 @@ class WeightSync:
         weights = self._weights
         while True:
             await self._wait_while_resting()
-            await self._snapshots.take_if_point(weights.applied)
+            # Weights that are being restored hold up no training, so they need no copy.
+            await self._snapshots.take_if_point(weights.applied, in_background=weights.in_sync)
             if (rewind := self.find_rewind()) is not None:
                 await self._rewind(rewind)
             if weights.applied < self._history.known_round:
@@ -264,7 +271,7 @@ class WeightSync:
                 await self._contributions.fetch_accepted(closed)
                 self._read_ahead(closed.round)
                 await weights.apply(closed)
-                await self._snapshots.take_if_due(weights.applied)
+                await self._snapshots.take_if_due(weights.applied, in_background=weights.in_sync)
                 await self._on_applied(closed)
 
     def _read_ahead(self, after: RoundIndex) -> None:

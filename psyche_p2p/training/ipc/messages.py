@@ -210,6 +210,11 @@ class Snapshot:
 
     param_round: int
     tier: int
+    in_background: bool = False
+    """True to have it written from a copy, so that later commands need not wait for the disk.
+
+    No other `Snapshot` may be sent before its response.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,9 @@ shard is the set of stripes that one group of voters sums (docs/concepts/shardin
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import TypeAlias
 
 from psyche_p2p.blobs import BlobError, BlobStore, BlobView, SealedBlob, read_layout
 from psyche_p2p.blobs.rollouts import bound_rollouts_bytes, decode_rollouts
@@ -31,6 +33,8 @@ from psyche_p2p.optim.replica import Means, make_optimizer
 from psyche_p2p.wire import BlobHeader, Commitment
 from psyche_p2p.wire.records import ClosedRound, OpenRound
 
+OwnUpdate: TypeAlias = tuple[BlobHash, Sequence[Quantized]]
+"""The hash of an unsharded update, and the stripes from which this process has encoded it."""
 MAX_SCRIPT_WEIGHT = 1 << 30
 """The largest `tokens` that a script's update may state, which is its weight in the mean."""
 
@@ -162,14 +166,24 @@ def find_step(closed: ClosedRound) -> Step | None:
 
 
 def open_means(
-    config: RunConfig, store: BlobStore, closed: ClosedRound, tier: Tier, threads: int = 1
+    config: RunConfig,
+    store: BlobStore,
+    closed: ClosedRound,
+    tier: Tier,
+    threads: int = 1,
+    own: Iterable[OwnUpdate] = (),
 ) -> Means:
     """Open a round's updates or its shards' sums, and compute their mean as it is iterated.
 
-    A blob that is missing or damaged raises now, before any weight can have changed.
+    A blob that is missing or damaged raises now, before any weight can have changed. The
+    updates in `own` need no decoding.
     """
     if not closed.groups:
-        mean = WeightedMean(config.model, open_contributions(config, store, closed))
+        in_memory = dict(own)
+        updates = open_contributions(config, store, closed)
+        for index, blob in enumerate(closed.accepted):
+            updates[index] = replace(updates[index], quantized=in_memory.get(blob.blob_hash))
+        mean = WeightedMean(config.model, updates)
         stripes = list_stripes(config.model)
         return map_in_threads(lambda stripe: (stripe, mean.compute(stripe, tier)), stripes, threads)
     shards = list_shards(config.model, closed.shard_count)

@@ -87,6 +87,8 @@ class Harness:
         self.seen: dict[str, Any] = {}
         """Extra fields of the trainer's responses."""
         self.snapshot_s = 0.0
+        self.disk_is_free = asyncio.Event()
+        self.disk_is_free.set()
         self.wanted: frozenset[Tier] = frozenset()
         self.snapshots: list[ParameterOffer] = []
         self._fetched = fetched
@@ -186,6 +188,7 @@ class Harness:
             case messages.Save():
                 return messages.Saved(param_roots(self._applied)[-1])
             case messages.Snapshot(param_round, tier):
+                await self.disk_is_free.wait()
                 offer = ParameterOffer(Tier(tier), RoundIndex(param_round), BLOB, 1)
                 return messages.Snapshotted(offer, self.snapshot_s)
             case _:
@@ -672,3 +675,43 @@ def test_snapshot_is_kept_until_the_log_agrees_on_the_next(tmp_path: Path) -> No
 
     harness.play(act)
     assert kept == [[1, 4], [1, 4, 8], [1, 4, 16]], "round 8 can never be verified"
+
+
+@pytest.mark.slow
+def test_rounds_go_on_beside_a_snapshot_but_a_search_for_it_waits(tmp_path: Path) -> None:
+    """Rewinds and audits search with `find_own`."""
+    harness = Harness(tmp_path, closed=POINT_ROUNDS - 1)
+    point = ParameterOffer(Tier(0), RoundIndex(POINT_ROUNDS), BLOB, 1)
+
+    async def act() -> None:
+        harness.disk_is_free.clear()
+        harness.commands.clear()
+        harness.close_rounds(2)
+        harness.scheduler.perform(ApplyRounds())
+        harness.scheduler.perform(train(harness))
+        await asyncio.wait_for(harness.trains.wait(), 60)
+        assert point not in harness.snapshots, "it is offered only once it is stored"
+        search = asyncio.create_task(harness.scheduler._snapshots.find_own(lambda _: True))
+        await asyncio.sleep(0)
+        harness.own = (point,)
+        harness.disk_is_free.set()
+        assert await search == point
+
+    harness.play(act)
+    in_order = [messages.Apply, messages.Snapshot, messages.Apply, messages.Train]
+    assert harness.command_types() == in_order
+    assert point in harness.snapshots
+
+
+def test_crash_that_only_a_snapshot_saw_is_restored_before_training(tmp_path: Path) -> None:
+    harness = Harness(tmp_path)
+
+    async def act() -> None:
+        harness.wanted = frozenset({Tier(1)})
+        harness.errors = [None, TrainerLost("signal 9")]
+        harness.close_rounds(1)
+        harness.scheduler.perform(ApplyRounds())
+        harness.scheduler.perform(train(harness))
+
+    harness.play(act)
+    assert harness.command_types() == [*2 * [messages.Apply, messages.Snapshot], messages.Train]

@@ -10,20 +10,25 @@ from typing import Any
 
 import pytest
 
-from psyche_p2p.blobs import BlobStore, SealedBlob
+from psyche_p2p.blobs import BlobStore, SealedBlob, check_blob
+from psyche_p2p.codec import Quantized
 from psyche_p2p.common.errors import StorageError
-from psyche_p2p.training import step
+from psyche_p2p.common.ids import BlobHash
+from psyche_p2p.training import replicator, step
 from psyche_p2p.training.audits.replay import AuditExecutor
 from psyche_p2p.training.dispatcher import CommandDispatcher
 from psyche_p2p.training.ipc.messages import (
+    Applied,
     Computed,
     Evaluate,
     Evaluated,
     Failed,
     Previous,
+    Snapshot,
     Trained,
 )
 from tests.support.blobs.store import list_blobs
+from tests.support.training.messages import close_round
 from tests.unit.training.test_distillation import BITS
 from tests.unit.training.test_step import make_command, make_config, open_trainer
 
@@ -49,12 +54,12 @@ class SlowDisk:
     def receive(self) -> Any:
         return self._events.get(timeout=60)
 
-    def _add(self, sealed: SealedBlob) -> None:
+    def _add(self, sealed: SealedBlob) -> BlobHash:
         assert self.release.wait(60)
         if self._is_full:
             self._is_full = False
             raise StorageError("no room")
-        BlobStore.add(self.store, sealed)
+        return BlobStore.add(self.store, sealed)
 
 
 def test_next_update_is_computed_from_memory_before_the_last_is_stored(
@@ -123,3 +128,51 @@ def test_steps_that_were_slowed_are_never_stated(tmp_path: Path) -> None:
     pipeline = open_trainer(tmp_path, CONFIG).pipeline
     stated_s = [pipeline.estimate_step_s(seconds) for seconds in (0.3, 0.1, *[0.25] * 99)]
     assert stated_s == [0.3, *[0.1] * 100]
+
+
+def test_snapshot_keeps_its_round_while_later_ones_are_applied_and_trained(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trainer = SlowDisk(tmp_path, monkeypatch, is_full=False)
+    other = open_trainer(tmp_path, CONFIG)
+    trainer.submit(Snapshot(0, 0, in_background=True))
+    trainer.submit(close_round(FIRST, other.train(FIRST)))
+    assert isinstance(trainer.receive(), Applied)
+    trainer.submit(SECOND)
+    assert isinstance(trainer.receive(), Computed)
+    trainer.release.set()
+    responses = [trainer.receive(), trainer.receive()]
+    (offer,) = (each.offer for each in responses if not isinstance(each, Trained))
+    assert check_blob(trainer.store, offer.blob_hash)
+    assert offer == other.snapshot(Snapshot(0, 0)).offer
+
+
+def test_snapshot_without_memory_for_a_copy_ends_before_the_next_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trainer = open_trainer(tmp_path, CONFIG)
+    monkeypatch.setattr(replicator, "available_bytes", lambda _: 0)
+    assert trainer.start_snapshot(Snapshot(0, 0, in_background=True), lambda _: None).done()
+
+
+def test_full_disk_fails_a_snapshot_in_the_background(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trainer = SlowDisk(tmp_path, monkeypatch, is_full=True)
+    trainer.release.set()
+    trainer.submit(Snapshot(0, 0, in_background=True))
+    assert trainer.receive() == Failed.by("Snapshot", StorageError("no room"))
+
+
+@pytest.mark.parametrize("bits", [1, 2, 4, 8])
+def test_own_update_gives_the_same_step_without_a_second_hash_or_decoding(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bits: int
+) -> None:
+    trainer = open_trainer(tmp_path, CONFIG)
+    monkeypatch.delattr("psyche_p2p.blobs.partial.is_chunk")
+    first = replace(FIRST, bits=bits)
+    closed = close_round(first, trainer.train(first))
+    trainer.train(SECOND)
+    from_blob = open_trainer(tmp_path, CONFIG).apply(closed).roots
+    monkeypatch.delattr(Quantized, "decode")
+    assert trainer.apply(closed).roots == from_blob
