@@ -132,7 +132,8 @@ def compute_warmup_ms(state: State) -> int:
 
     After the first epoch the members hold the model already, and a latecomer enters mid-epoch.
     """
-    return min(state.rules.warmup_ms, state.patience_ms) if state.epoch else state.rules.warmup_ms
+    most_ms = state.rules.warmup_ms
+    return min(most_ms, state.compute_wait_ms(rounds=1)) if state.epoch else most_ms
 
 
 def apply_enter(state: State, command: Enter, verify: Verify) -> State:
@@ -511,13 +512,18 @@ def _is_enough(state: State, members: tuple[Member, ...]) -> bool:
     voters = () if state.rules.authorities else state.active_voters
     entering_voters = frozenset(voter.peer for voter in voters if voter.peer in entering)
     incumbents = select_deciding(state, entering_voters)
-    staying = incumbents.intersection(member.peer for member in working)
+    # Voters that were dropped and are back can stand in for one that has fallen asleep since.
+    all_voters = select_deciding(state, frozenset(voter.peer for voter in state.voters))
+    warm = {member.peer for member in working}
+    has_quorum = any(
+        len(warm & peers) >= compute_quorum(len(peers)) for peers in (incumbents, all_voters)
+    )
     return (
         len(working) >= state.rules.min_members
         and any(state.is_keeper(member.join) for member in working)
         and state.has_teacher(working)
         and any(trainer.has_voting_rights for trainer in trainers_of(working))
-        and (not incumbents or len(staying) >= compute_quorum(len(incumbents)))
+        and (not incumbents or has_quorum)
     )
 
 

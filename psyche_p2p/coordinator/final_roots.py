@@ -7,8 +7,8 @@ smallest model to the full one, and a *place* is an index into them.
 
 If holders disagree or fall silent, the voters recount: they reapply the last rounds to the last
 agreed weights, which is deterministic. Of f + 1 matching recounts one is honest, so they override
-the holders. A *decider*, which signs blocks alone, waits for the other voters only for
-`State.patience_ms`.
+the holders. A *decider*, which signs blocks alone, waits for the other voters only for a few
+rounds' time.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from collections.abc import Iterable, Sequence
 from psyche_p2p.common.errors import Rejected
 from psyche_p2p.common.ids import ParamRoot, PeerId, short_id
 from psyche_p2p.coordinator.membership import list_earned
+from psyche_p2p.coordinator.state.budget import is_spent
 from psyche_p2p.coordinator.state.committee import find_decider, get_present, select_deciding
 from psyche_p2p.coordinator.state.quorum import compute_quorum, max_faulty
 from psyche_p2p.coordinator.state.replicated import (
@@ -194,7 +195,11 @@ def list_closers(state: State) -> frozenset[PeerId]:
 def list_closing_times_ms(state: State) -> tuple[int, ...]:
     """Return when a cooldown may end and, if there is a decider, when it may end it alone."""
     earliest_ms = state.phase_since_ms + state.rules.cooldown_ms
-    return (earliest_ms, earliest_ms + state.patience_ms) if find_decider(state) else (earliest_ms,)
+    if find_decider(state) is None:
+        return (earliest_ms,)
+    # At the run's end the others also audit, and no training waits.
+    wait_ms = state.patience_ms if is_spent(state) else state.compute_wait_ms(rounds=2)
+    return earliest_ms, earliest_ms + wait_ms
 
 
 def list_holders(state: State) -> list[frozenset[PeerId]]:

@@ -286,6 +286,11 @@ class Mempool:
         kept = self._tables[Attestation].get((witness, round_index))
         return len(kept[0].message.blobs) if kept else 0
 
+    def count_deserting(self, round_index: RoundIndex) -> int:
+        """Return the number of witnesses that have given up on a round's missing trainers."""
+        said = (signed.message for signed in self.list_kept(Attestation))
+        return sum(each.is_deserted for each in said if each.round == round_index)
+
     def is_held(self, opened: OpenRound, quorum: int) -> bool:
         """Return True if a quorum holds an update from every trainer that the round waits for."""
         _, expected = list_expected(self.state, opened)

@@ -119,14 +119,11 @@ def why_not_yet(state: State, opened: OpenRound, result: RoundResult, now_ms: in
 
     It may close at once when all expected batches are delivered: those of the trainers that were
     responsive in the last round, or of all if most were not. After the grace period half of the
-    batches suffice, or fewer if the other trainers are gone. At the deadline any number does.
+    batches suffice. Any number does at the deadline, or once the other trainers are gone.
     """
     delivered = result.delivered
     elapsed_ms = now_ms - state.head_since_ms
-    if elapsed_ms >= state.rules.max_round_ms:
-        return None
-    # A run's first round has no measured pace, and if it is deserted it will never have one.
-    if result.is_deserted and elapsed_ms >= grace_ms(state, opened.planned_ms):
+    if result.is_deserted or elapsed_ms >= state.rules.max_round_ms:
         return None
     needed, expected = list_expected(state, opened)
     arrived = sum(index in delivered for index in needed)
@@ -203,8 +200,7 @@ def due_times_ms(state: State) -> tuple[int, ...]:
     """Return the times at which the head round may become closable by timeout."""
     if state.sealed is not None:
         return (state.sealed.deadline_ms,)
-    planned_ms = state.open_rounds[0].planned_ms if state.open_rounds else None
-    waits = sorted({grace_ms(state, planned_ms), state.rules.max_round_ms})
+    waits = sorted({grace_ms(state), state.rules.max_round_ms})
     return tuple(state.head_since_ms + wait for wait in waits)
 
 

@@ -14,7 +14,7 @@ from psyche_p2p.consensus import compute_slowdown
 from psyche_p2p.coordinator import Signed, State, committee_at, compute_quorum, order_blobs
 from psyche_p2p.coordinator.mempool import Mempool
 from psyche_p2p.coordinator.rewinds import list_overdue_points
-from psyche_p2p.coordinator.rounds import count_awaited, list_expected
+from psyche_p2p.coordinator.rounds import count_awaited, grace_ms, list_expected
 from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.coordinator.state.rules import find_size_fault
 from psyche_p2p.coordinator.state.signed import as_signed
@@ -42,8 +42,8 @@ _ANSWER_MS = 3000
 """The time, in milliseconds, within which a machine that is there answers a call."""
 _CALL_INTERVAL_MS = 2000
 """Anti-entropy calls the members in turn, and goes on to the next after this time at most."""
-_CONGESTION_MS = 15_000
-"""The further silence that is allowed while an update is under way, and may crowd out answers."""
+_LEEWAY_MS = 15_000
+"""The further silence that is allowed in a grace period, or while an update crowds out answers."""
 KEPT_COMMITMENT_ROUNDS = 16
 """For how many rounds this peer keeps its commitments: far more than are ever open at once."""
 _Contribution: TypeAlias = tuple[PeerId, BatchInterval]
@@ -526,14 +526,19 @@ class Rounds:
             if (slot.batch, slot.trainer) not in tracked.held
         }
         awaited = {peer for peer, _ in missing}
-        if find_decider(self._state) == self._me:
+        is_decider = find_decider(self._state) == self._me
+        if is_decider:
             awaited.update(self._list_lagging(tracked))
-        elif 2 * len(missing) <= len(needed):
-            return False  # the grace period ends this round
-        elif not awaited <= self._unreachable:
-            return False  # among several, a Byzantine member can keep us from calling the others
         is_announced = not missing.isdisjoint(tracked.first)
-        return bool(awaited) and not self._hears_any(awaited, _CONGESTION_MS if is_announced else 0)
+        age_ms = self._actions.wall_ms - self._state.head_since_ms
+        is_early = bool(missing) and age_ms < grace_ms(self._state, opened.planned_ms)
+        if not awaited or (is_early and is_announced):
+            return False
+        # Mere silence must not cut a grace period short. Nor does it convince one voter of several,
+        # whom a Byzantine member could keep from calling the others.
+        if (is_early or not is_decider) and not awaited <= self._unreachable:
+            return False
+        return not self._hears_any(awaited, _LEEWAY_MS if is_early or is_announced else 0)
 
     def _list_lagging(self, tracked: _Round) -> Iterator[PeerId]:
         """Yield the witnesses that hold up a decider, because they lack some of its updates.

@@ -241,7 +241,7 @@ class Voting:
         """Return True if a quorum has attested everything, and the rest have had some more time.
 
         Closing at the bare quorum would always omit the slowest witnesses, which would appear
-        silent. A round that lacks a contribution is not due before its grace period ends.
+        silent. A round that lacks a contribution is due only after its grace period, or deserted.
 
         This also records when the quorum was first seen, and schedules a poll for the end of the
         extra time.
@@ -253,9 +253,10 @@ class Voting:
             return self._mempool.sharded[opened.round].is_decided(quorum)
         if count < quorum:
             return False
+        is_deserted = self._mempool.count_deserting(opened.round) >= quorum
         waited_ms = self._run.wall_ms(now_ms) - state.head_since_ms
         is_early = waited_ms < grace_ms(state) and state.usual_round_ms > 0
-        if is_early and not self._mempool.is_held(opened, quorum):
+        if is_early and not is_deserted and not self._mempool.is_held(opened, quorum):
             return False
         if self._run.witnessed_round != opened.round:
             self._run.witnessed_round = opened.round

@@ -53,6 +53,20 @@ def test_host_takes_over_an_indivisible_step_until_its_guest_wakes(world: World)
     world.expect_one_root()
 
 
+def test_guest_that_dies_as_it_enters_gets_no_allowance(world: World) -> None:
+    run = add_machines(world, "script", 30)
+    host, guest = world.machines
+    host.device.tokens_per_s /= 4
+    world.create_run(run, host)
+    host.start()
+    world.until_round(1)
+    world.join(guest)
+    world.until(lambda: host.seen(events.MemberChanged, peer=guest.id, what="admitted"))
+    guest.kill()
+    world.pass_rounds(1)
+    world.until(lambda: list_dropped(world), within_s=30)
+
+
 def test_first_round_needs_no_measured_pace(world: World) -> None:
     world.start_run(add_machines(world, "script", 1.5, parts=1))
     host, guest = world.machines

@@ -149,7 +149,11 @@ class State(StateRecord):
     @property
     def patience_ms(self) -> int:
         """How long the run waits for a peer that it can do without."""
-        return max(_MIN_PATIENCE_MS, _PATIENCE_ROUNDS * self.usual_round_ms)
+        return self.compute_wait_ms(_PATIENCE_ROUNDS)
+
+    def compute_wait_ms(self, rounds: int) -> int:
+        """Return the time of so many usual rounds, with a floor for very short ones."""
+        return max(_MIN_PATIENCE_MS, rounds * self.usual_round_ms)
 
     @property
     def param_root(self) -> ParamRoot:

@@ -157,3 +157,14 @@ def test_epochs_end_drops_only_the_voters_that_a_deciding_owner_awaited_in_vain(
     world.wait(world.state.patience_ms / 1000)
     world.run_until(Phase.WARMUP)
     assert {entrant.peer for entrant in world.state.entrants} == {FOUNDER, identity(2).peer_id}
+
+
+def test_dropped_voter_that_is_back_stands_in_for_one_that_sleeps_in_the_warm_up() -> None:
+    world = in_training(3)
+    world.wait(world.state.rules.epoch_ms / 1000)
+    world.run_until(Phase.WARMUP)
+    world.state = change(world.state, identity(2).peer_id, status=MemberStatus.DROPPED)
+    world.dead = {identity(3).peer_id}
+    world.wait(world.state.rules.warmup_ms / 1000)
+    world.step()
+    assert world.state.phase is Phase.TRAIN

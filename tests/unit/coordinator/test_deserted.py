@@ -1,4 +1,4 @@
-"""A deserted round closes after its grace, and no proposer or minority can fake or empty one."""
+"""A deserted round closes at once, and no proposer or minority can fake or empty one."""
 
 from __future__ import annotations
 
@@ -40,11 +40,8 @@ def pass_grace(world: World) -> None:
 
 
 @pytest.mark.parametrize("held", [0, 1])
-def test_quorum_closes_it_after_the_grace_with_what_has_arrived(world: World, held: int) -> None:
+def test_quorum_closes_it_with_what_has_arrived(world: World, held: int) -> None:
     command = make_command(world, [held] * 3, given_up=3)
-    with pytest.raises(Rejected, match="before the deadline"):
-        world.decide(command)
-    pass_grace(world)
     assert len(world.decide(command).closed_rounds[-1].accepted) == held
 
 
