@@ -235,6 +235,9 @@ class JoinerHelped(Event):
     what: Literal["is catching up", "has not caught up"]
 
 
+StallKind: TypeAlias = Literal["wait", "quorum lost", "decider away", "damaged files"]
+
+
 @dataclass(frozen=True, slots=True)
 class Stalled(Event):
     """The run waits for something. With an empty cause, it no longer does."""
@@ -242,7 +245,9 @@ class Stalled(Event):
     NAME: ClassVar[str] = "stalled"
     cause: str
     remedy: str
-    """If the run lacks a quorum, how to go on without it; otherwise empty."""
+    """How the run can go on; empty for a `wait`."""
+    kind: StallKind = "wait"
+    """In a `wait`, as for more members, blocks can still be decided. Any other kind is a halt."""
 
 
 WaitReason: TypeAlias = Literal[

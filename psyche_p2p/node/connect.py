@@ -65,9 +65,9 @@ from psyche_p2p.node.storage.records import read_record, write_record
 from psyche_p2p.node.succession.search import (
     RunSearch,
     Superseded,
+    delete_auto_joined_downloads,
     inherit_downloads,
     recall_successor,
-    release_unasked_runs,
 )
 from psyche_p2p.node.terms import Consent
 from psyche_p2p.wire.messages import Ticket
@@ -326,7 +326,7 @@ async def _prepare_run(
     await asyncio.to_thread(inherit_downloads, local.home, config)
     link_cached_base(footprint.cached_base, folder.base)
     if options.follows and not folder.consent.exists():  # joined unasked, so within the limits
-        await asyncio.to_thread(release_unasked_runs, local.home, folder)
+        await asyncio.to_thread(delete_auto_joined_downloads, local.home, folder)
         following = read_following(local.home)
         assert following is not None, "no other run is joined unasked"
         most = following.limits.memory_bytes

@@ -157,7 +157,7 @@ async def _fetch_lost_blocks(
         if not is_stalled:
             cause = f"a damaged log here: waiting for a peer that has block {state.height + 1}"
             remedy = f"if there is none: {advise_continuing(services.run.options.home)}"
-            dispatch(Stalled(cause, remedy))
+            dispatch(Stalled(cause, remedy, "damaged files"))
             is_stalled = True
         await asyncio.sleep(_LOST_BLOCKS_POLL_S)
     if is_stalled:

@@ -380,10 +380,10 @@ def log_event(event: events.Event, history: RunHistory) -> None:
 
 
 def _log_stall(event: events.Stalled) -> None:
-    if event.remedy:
+    if event.kind != "wait":
         _log.warning("run stalled", cause=event.cause, remedy=event.remedy)
     elif event.cause:
-        _log.info("run stalled", cause=event.cause)
+        _log.info(event.cause)
     else:
         _log.info("the run goes on")
 

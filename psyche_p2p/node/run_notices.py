@@ -35,7 +35,7 @@ class VersionNotice:
         now_s = self._clock.monotonic_s()
         if self._told_s is None or now_s - self._told_s >= _VERSION_INTERVAL_S:
             self._told_s = now_s
-            _log.warning("a run that may be the owner's is passed over", cause=str(error))
+            _log.warning("skipping a run that may be the owner's", cause=str(error))
 
 
 class OwnSuccessorNotice:
@@ -87,12 +87,16 @@ class OwnSuccessorNotice:
         code = make_invite_code(run_id(config), (*addresses, *network.locate().hubs), None)
         if code is None:
             return None
-        words = ["psyche-peer", "join", format_invite_code(code)]
         options = self._services.run.options
+        needs_script = config.is_script and not options.is_witness
+        command = ["launch", "--join"] if needs_script else ["join"]
+        words = ["psyche-peer", *command, format_invite_code(code)]
         if options.is_witness:
             words.append("--witness")
         if options.home != DEFAULT_HOME.expanduser():
             words += ["--home", str(options.home)]
+        if needs_script:
+            words += ["SCRIPT", "..."]
         return shlex.join(words)
 
 

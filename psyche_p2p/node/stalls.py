@@ -1,7 +1,4 @@
-"""Why a run does not move, which machines it waits for, and how it can go on without them.
-
-A `Stalled` event with an empty remedy is a mere wait. With an empty cause too, it is `MOVING`.
-"""
+"""Why a run does not move, which machines it waits for, and how it can go on without them."""
 
 from __future__ import annotations
 
@@ -71,8 +68,12 @@ def _explain_lost_votes(member: MemberCore, others: set[PeerId], home: Path) -> 
     is_needed = member.peer in committee and len(others) < compute_quorum(len(committee))
     if may_vote or not is_needed or member.is_finished:
         return None
+    if member.state.rules.seat == member.peer:
+        cause = "a damaged record of the blocks that this machine has signed, so it signs no more"
+        remedy = f"keep the trained weights in a new run: {advise_continuing(home)}"
+        return Stalled(cause, remedy, "damaged files")
     cause = "no quorum: this machine has lost the record of its votes, or the blocks before them"
-    return Stalled(cause, f"unless other voters return: {advise_continuing(home)}")
+    return Stalled(cause, f"unless other voters return: {advise_continuing(home)}", "damaged files")
 
 
 async def _call_voters(state: State, client: BulkClient, directory: PeerDirectory) -> set[PeerId]:
@@ -100,22 +101,41 @@ def explain_stall(
     quorum = compute_quorum(len(committee))
     if state.phase is Phase.FINISHED or len(committee) - len(away) >= quorum:
         return Stalled(_explain_wait(state), "")
-    go_on = f"to go on without {'it' if len(away) == 1 else 'them'}"
-    # Only a machine with the whole model can make a successor.
-    holders = [peer for peer in list_whole_holders(state) if peer not in away]
-    if holders and me not in holders:
-        # That machine's home is not known here.
-        remedy = f"on {name_peers(state, holders[:1])}, {go_on}: {advise_continuing(DEFAULT_HOME)}"
-    elif not holders and me is not None:
-        remedy = "only those hold the whole model"
-    else:
-        remedy = f"{go_on}: {advise_continuing(home)}"
+    remedy = _advise_going_on(state, away, me, home)
+    if state.rules.seat is not None:
+        return _explain_absent_seat(state, name_peers(state, away), remedy)
     # The absent voters are a quorum by themselves, so they may have gone on without the rest.
     if len(away) >= quorum:
         absent = [peer for peer in list_whole_holders(state) if peer not in reachable]
         names = name_peers(state, absent or away)
         remedy = f"start {names} again, which may have trained on or hold the result; {remedy}"
-    return Stalled(f"no quorum: waiting for {name_peers(state, away)}", remedy)
+    return Stalled(f"no quorum: waiting for {name_peers(state, away)}", remedy, "quorum lost")
+
+
+def _explain_absent_seat(state: State, name: str, other_way: str) -> Stalled:
+    if state.closed_count:
+        remedy = f"it goes on when {name} is back (with --serve, if it has finished); {other_way}"
+    else:  # nothing is worth continuing, and a script's host discards such a run
+        remedy = (
+            f"nothing is trained yet: start {name} again, and join with the code that it prints"
+        )
+    return Stalled(f"waiting for {name}, which decides this run", remedy, "decider away")
+
+
+def _advise_going_on(state: State, away: Collection[PeerId], me: PeerId | None, home: Path) -> str:
+    """Say how to do without the absent voters. That takes a machine with the whole model."""
+    go_on = f"to go on without {'it' if len(away) == 1 else 'them'}"
+    holders = [peer for peer in list_whole_holders(state) if peer not in away]
+    if holders and me not in holders:
+        # That machine's home is not known here.
+        return f"on {name_peers(state, holders[:1])}, {go_on}: {advise_continuing(DEFAULT_HOME)}"
+    if not holders and me is not None:
+        return "no other machine holds the whole model"
+    rules = state.rules
+    may_decide = rules.seat is None and not (rules.is_open or rules.authorities)
+    if may_decide and me == rules.founder:
+        go_on += " (add --owner-decides, and this machine never waits for votes again)"
+    return f"{go_on}: {advise_continuing(home)}"
 
 
 def advise_continuing(home: Path, directory: Path | None = None) -> str:
@@ -146,12 +166,11 @@ def _explain_wait(state: State) -> str:
         return "the owner has paused the run"
     if state.phase is not Phase.WAITING_FOR_MEMBERS or state.enough_since_ms is not None:
         return ""
-    ready = state.count_ready(state.applicants)
-    needed = state.fewest_applicants
-    if ready < needed:
-        key = "min_members" if state.epoch else "init_min_members"
-        who = "invited trainers" if state.is_gathering_voters else "peers"
-        return f"{ready} of {needed} {who} are ready (members.{key})"
+    missing = state.fewest_applicants - state.count_ready(state.applicants)
+    if missing > 0:
+        # An open run admits strangers too, but does not count them yet.
+        who = "invited machine" if state.rules.is_open and state.is_gathering_voters else "machine"
+        return f"waiting for {missing} more {who}{'' if missing == 1 else 's'}"
     if not state.has_teacher(state.applicants):
         return "none of the run's teachers is here (distillation.teachers)"
     if any(state.is_keeper(applicant.join) for applicant in state.applicants):

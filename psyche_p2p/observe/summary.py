@@ -286,13 +286,13 @@ def describe_wait(history: PeerHistory) -> str:
 
 def _describe_phase(seen: RunHistory) -> str:
     # A stall with a remedy, such as a lost quorum, needs the operator. Others are ordinary waits.
-    if seen.stall and seen.stall.remedy:
+    if seen.stall and seen.stall.kind != "wait":
         return "stalled"
     return "joining" if seen.phase is None else _PHASES.get(seen.phase, "joining")
 
 
 def _describe_stall(seen: RunHistory) -> Iterator[Fact]:
-    if seen.stall and seen.stall.remedy:
+    if seen.stall and seen.stall.kind != "wait":
         yield Fact("stalled", seen.stall.cause, seen.stall.remedy, "bad")
     elif seen.stall:
         yield Fact("waiting", seen.stall.cause)

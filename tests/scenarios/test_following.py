@@ -57,7 +57,7 @@ def test_follower_trains_in_three_runs_and_refuses_a_fourth_beyond_its_limits(wo
             runs.append(found_next(world, founder, *_SHORT, f"run.seed={count}"))
     large = found_next(world, founder, "model.hidden_size=2048", "model.intermediate_size=4096")
     founder.device.start_s = 10**6  # it only has to describe the run
-    world.until(lambda: follower.has_logged("this run is passed over"))
+    world.until(lambda: follower.has_logged("skipping this run"))
     assert follower.has_logged("what you agreed to follow with: more memory")
     assert follower.has_logged("memory=1,")
     assert not (follower.options.home / "runs" / large[:16]).exists()
@@ -139,7 +139,7 @@ def test_follower_leaves_when_its_hours_are_over(world: World) -> None:
     found_next(world, founder)
     world.until_training(follower)
     world.until(lambda: founder.seen(events.MemberChanged, peer=follower.id, what="withdrew"), 60)
-    world.until(lambda: follower.has_logged("this run is passed over"))
+    world.until(lambda: follower.has_logged("skipping this run"))
     assert follower.has_logged("more than 0.0166667 hours")
 
 

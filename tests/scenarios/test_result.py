@@ -65,7 +65,7 @@ def test_owner_that_missed_epochs_is_told_who_has_the_result_and_gets_it(
     final = world.until_exit(friend)
     owner.operator = lambda _: None
     owner.start()
-    world.until(lambda: owner.has_logged("Go on without"), 30)
+    world.until(lambda: owner.has_logged("Continue without them"), 30)
     assert f"start {friend} again, which may have trained on or hold the result" in owner.log[-2]
     friend.start(serves_result=True)
     world.until(lambda: owner.seen(events.Finished), 60)

@@ -231,7 +231,7 @@ def _link_tree(source: Path, target: Path) -> None:
         shutil.copytree(source, target, symlinks=True, copy_function=os.link)
 
 
-def release_unasked_runs(home: Home, current: RunFolder) -> None:
+def delete_auto_joined_downloads(home: Home, current: RunFolder) -> None:
     """Delete the stores and downloads of earlier runs that were joined unasked; results stay."""
     for folder in home.known_runs():
         if folder != current and not folder.consent.exists():

@@ -1,0 +1,417 @@
+"""A peer's part in one run, in stages that each return the next one's input.
+
+    connect -> Connection, open_run -> RunServices, sync_log -> SyncedLog, Driver.run
+
+All decisions within a run are made by the sans-IO `member.MemberCore`. Any of the run's tasks can
+end it with an exception, which `Participation.play` turns into an `Outcome` for `peer.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from typing import Any, TypeAlias
+
+from psyche_p2p.common import events
+from psyche_p2p.common.errors import (
+    DiskFull,
+    DivergenceError,
+    PsycheError,
+    TrainingSpoiled,
+    Unavailable,
+)
+from psyche_p2p.common.log import activity, get_logger
+from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.coordinator import State
+from psyche_p2p.net.gossip.pubsub import Gossip
+from psyche_p2p.net.libp2p.multiaddr import Multiaddr
+from psyche_p2p.net.tasks import cancel_all
+from psyche_p2p.node.blocks.catch_up import LeftBehind
+from psyche_p2p.node.connect import LocalPeer, LocalRun, connect
+from psyche_p2p.node.consent import Prompt, confirm
+from psyche_p2p.node.driver import Driver, restore_member
+from psyche_p2p.node.following import LimitReached, watch_hours
+from psyche_p2p.node.founding import is_successor
+from psyche_p2p.node.host import Host
+from psyche_p2p.node.inbox import Dispatcher
+from psyche_p2p.node.jobs.checkpoints import TrainedModel
+from psyche_p2p.node.jobs.snapshots import read_offers
+from psyche_p2p.node.log_sync import sync_log
+from psyche_p2p.node.options import PeerOptions
+from psyche_p2p.node.run_notices import OwnSuccessorNotice
+from psyche_p2p.node.services import RunServices, open_run
+from psyche_p2p.node.storage.block_log import DamagedLog
+from psyche_p2p.node.storage.capacity import count_spare_bytes, watch_disk
+from psyche_p2p.node.storage.home import Home
+from psyche_p2p.node.succession.follower import Follower
+from psyche_p2p.node.succession.retirement import retire_predecessors
+from psyche_p2p.node.succession.search import RunSearch, Superseded
+from psyche_p2p.node.tasks import TaskTree, finish_unless, forward
+from psyche_p2p.wire import Phase
+
+_LEAVING_REASONS: dict[type[PsycheError], str] = {
+    DivergenceError: "diverged",
+    DiskFull: "disk full",
+    Superseded: "moves to a later run",
+    LimitReached: "its agreed hours are over",
+}
+"""For each error on which a peer leaves in order, the reason that it announces."""
+_SERVING = "serving the result until Ctrl-C"
+_QUESTIONS: dict[events.StallKind, str] = {
+    "quorum lost": "Continue without them in a new run?",
+    "damaged files": "Continue in a new run?",
+}
+"""The stalls in which a successor is offered. Members have agreed to wait for a deciding owner."""
+_POLL_S = 1.0
+_log = get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Ended:
+    """The run is finished, or the operator has stopped this peer."""
+
+    result: TrainedModel | None
+
+
+@dataclass(frozen=True, slots=True)
+class Spoiled:
+    """Training has gone wrong. The result is a checkpoint from before that."""
+
+    result: TrainedModel
+    failure: TrainingSpoiled
+
+
+@dataclass(frozen=True, slots=True)
+class NeedsRestart:
+    """The same run goes on once this peer has been through its first stages again."""
+
+    purpose: str
+    cause: str
+
+
+@dataclass(frozen=True, slots=True)
+class OutOfSpace:
+    """The disk is full."""
+
+    error: DiskFull
+
+
+@dataclass(frozen=True, slots=True)
+class Replaced:
+    """The owner has a later run for this peer."""
+
+    earlier: RunConfig
+    later: RunConfig
+    addresses: tuple[Multiaddr, ...]
+    """Where the later run was found, if not in the earlier run's network."""
+    cause: str
+
+
+@dataclass(frozen=True, slots=True)
+class Abandoned:
+    """The operator has chosen to continue a stalled run in a successor."""
+
+    run: LocalRun
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """This peer cannot take part in the run."""
+
+    error: PsycheError
+
+
+Outcome: TypeAlias = Ended | Spoiled | NeedsRestart | OutOfSpace | Replaced | Abandoned | Failed
+
+
+class _OfferAccepted(Unavailable):
+    """Ends the run's tasks once the operator has agreed to a successor."""
+
+
+class Participation:
+    """One stay of a peer in one run.
+
+    Args:
+        keep: Receives, on a thread, the result of a finished run that this peer stays to serve.
+    """
+
+    def __init__(
+        self,
+        options: PeerOptions,
+        host: Host,
+        dispatcher: Dispatcher,
+        prompt: Prompt | None,
+        follower: Follower,
+        keep: Callable[[TrainedModel], None],
+        driver_type: type[Driver],
+    ) -> None:
+        self._options = options
+        self._home = Home(options.home)
+        self._host = host
+        self._dispatcher = dispatcher
+        self._prompt = prompt
+        self._follower = follower
+        self._keep = keep
+        self._driver_type = driver_type
+        self.run: LocalRun | None = None
+        """None until this peer is admitted, and its operator has consented."""
+        self._driver: Driver | None = None
+        """None until the block log is synced."""
+        self._is_started_to_serve = False
+        """True if the run was finished when this peer started, and the peer stays to serve it."""
+
+    async def play(self, stop: asyncio.Event) -> Outcome:
+        """Take part until the run or `stop` ends it. Network and trainer are closed on return."""
+        # An earlier member's inputs mean nothing to the next.
+        self._dispatcher.inputs = asyncio.Queue()
+        try:
+            async with AsyncExitStack() as stack:
+                services = await finish_unless(stop, self._start(stack))
+                return Ended(None) if services is None else await self._serve(stack, services, stop)
+        except PsycheError as error:
+            return self._translate(error)
+
+    def request_sample(self) -> None:
+        """Have the model continue a prompt; ignored until this peer has synced the log."""
+        if self._driver is not None:
+            self._driver.request_sample()
+
+    def _translate(self, error: PsycheError) -> Outcome:
+        outcome: Outcome
+        match error:
+            case LeftBehind():  # a member cannot skip blocks, but a starting peer can
+                outcome = NeedsRestart("starting again from a later anchor", error.cause)
+            case DamagedLog():
+                outcome = NeedsRestart("starting again to repair the block log", error.cause)
+            case LimitReached():
+                outcome = NeedsRestart("asking for consent again", error.cause)
+            case DiskFull():
+                outcome = OutOfSpace(error)
+            case Superseded():
+                outcome = Replaced(error.earlier, error.later, error.addresses, error.cause)
+            case _OfferAccepted() if self.run is not None:
+                outcome = Abandoned(self.run)
+            case _:
+                outcome = Failed(error)
+        return outcome
+
+    async def _start(self, stack: AsyncExitStack) -> RunServices:
+        """Run the first two stages. All that they open lives on `stack`."""
+        home = self._home
+        host = self._host
+        identity = home.identity()
+        certificate = home.certificate(identity, host.clock)
+        local = LocalPeer(home, identity, certificate, host, self._dispatcher, self._prompt)
+        with activity("connecting"):
+            connection = await connect(stack, local, self._options)
+            self.run = connection.run
+            return await open_run(stack, local, connection)
+
+    async def _serve(
+        self, stack: AsyncExitStack, services: RunServices, stop: asyncio.Event
+    ) -> Ended | Spoiled:
+        """Run the last two stages beside the watches that can end them, and then leave in order."""
+        tree = await stack.enter_async_context(TaskTree())
+        await _start_network_tasks(stack, services, tree)
+        ended = asyncio.Event()
+        tree.start("run", self._drive(services, tree, ended))
+        tree.start("stop", forward(stop, ended))
+        if services.run.config.run.owner:  # a finished run can get a successor too
+            tree.start("later-runs", self._watch_later_runs(services))
+        watches = [tree.start(name, watch) for name, watch in self._list_watches(services)]
+        try:
+            await tree.wait(ended)
+        except (DivergenceError, DiskFull, Superseded, LimitReached) as error:
+            if self._driver is not None:  # so that no round waits for this peer
+                await self._driver.leave(_LEAVING_REASONS[type(error)])
+            raise
+        except TrainingSpoiled as failure:
+            assert self._driver is not None, "only a member trains"
+            return Spoiled(await self._driver.give_up(failure), failure)
+        finally:
+            # They end here, so that none interrupts the saving of the result.
+            await cancel_all(watches)
+        if self._driver is None:
+            return Ended(None)
+        result = await self._driver.shut_down(stop)
+        if stop.is_set():
+            return Ended(result)
+        return Ended(await self._hold_result(services, self._driver, tree, result, stop))
+
+    async def _hold_result(
+        self,
+        services: RunServices,
+        driver: Driver,
+        tree: TaskTree,
+        result: TrainedModel | None,
+        stop: asyncio.Event,
+    ) -> TrainedModel | None:
+        """Serve a finished run to the members that missed its end, if this peer is meant to.
+
+        If the owner was away at the end, also tell the operator how to get the result to the owner.
+        """
+        following = self._follower.read()
+        will_serve = following is not None or self._is_started_to_serve
+        if driver.has_final_weights and _is_owner_away(services, driver.state):
+            advice = "repeat this command when the owner is back; without a terminal, add --serve"
+            if will_serve:
+                advice = "leave this peer running until the owner has it"
+            _log.warning(
+                "the owner was away at the end: this machine holds the result", cure=advice
+            )
+        if not will_serve:
+            return result
+        is_kept = following is not None and following.has_finished(services.run.config)
+        if result is not None and not is_kept:
+            await asyncio.to_thread(self._keep, result)
+        await services.advertiser.leave_lan()  # a bare `join` is to find the next run
+        tree.start("release", driver.release_trainer())
+        if following is None:
+            _log.info(_SERVING)
+            with activity(_SERVING):
+                await tree.wait(stop)
+            return result
+        await finish_unless(stop, self._serve_until_next_run(services.run.config, tree))
+        return None
+
+    async def _serve_until_next_run(self, config: RunConfig, tree: TaskTree) -> None:
+        """Raise Superseded for the followed owner's next run; return if it is unfollowed."""
+        self._follower.on_finished(config)
+        unfollowed = asyncio.Event()
+
+        async def look() -> None:
+            if (found := await self._follower.find_next_run()) is not None:
+                raise Superseded(config, *found)
+            unfollowed.set()
+
+        tree.start("next-run", look())
+        await tree.wait(unfollowed)
+
+    async def _drive(self, services: RunServices, tree: TaskTree, ended: asyncio.Event) -> None:
+        with activity("catching up with the run"):
+            synced = await sync_log(services)
+        await retire_predecessors(self._home, services.run.config, self._host)
+        self._is_started_to_serve = _is_started_to_serve(services, synced.state)
+        driver = self._driver_type(services, synced, restore_member(services, synced), tree)
+        driver.start()
+        self._driver = driver
+        await driver.run(ended)
+
+    def _list_watches(
+        self, services: RunServices
+    ) -> Iterator[tuple[str, Coroutine[Any, Any, None]]]:
+        """Yield the tasks that end this peer's part in a run that is not finished."""
+        run = services.run
+        following = self._follower.read()
+        yield "disk", watch_disk(run.options.home, count_spare_bytes(run.config))
+        # A successor needs the whole model, and only a script can start that of a script.
+        if self._prompt is not None and run.options.tier == 0 and not run.config.is_script:
+            yield "offer", self._offer_successor(self._prompt)
+        # The hours bound only a run that was joined unasked, which has no consent of its own.
+        if following is not None and not following.is_finished and not run.folder.consent.exists():
+            yield "hours", watch_hours(following, self._host.clock)
+
+    async def _watch_later_runs(self, services: RunServices) -> None:
+        """Raise Superseded for the owner's successor, or a later run that may be joined unasked."""
+        config = services.run.config
+
+        def wants(other: RunConfig) -> bool:
+            if is_successor(other, config):
+                return True
+            return self._follower.would_move(self._options, config, other)
+
+        search = RunSearch(
+            services.network,
+            self._host,
+            services.local.peer_id,
+            wants,
+            on_unwanted=OwnSuccessorNotice(services).examine,
+            on_unreadable=self._follower.on_other_version,
+        )
+        later = await search.find()
+        if self._driver is not None:
+            await self._driver.wait_for_last_work()
+        raise Superseded(config, later)
+
+    async def _offer_successor(self, prompt: Prompt) -> None:
+        """Offer a successor once in each stall, and raise _OfferAccepted if the operator agrees.
+
+        The question is withdrawn if the stall ends first.
+        """
+        history = self._dispatcher.history
+
+        def find_stall() -> events.Stalled | None:
+            stall = history.run_history.stall
+            return stall if stall is not None and stall.kind in _QUESTIONS else None
+
+        async def wait_for_its_end() -> None:
+            while find_stall() is not None:  # noqa: ASYNC110 (the history has no event)
+                await asyncio.sleep(_POLL_S)
+
+        while True:
+            if (stall := find_stall()) is None:
+                await asyncio.sleep(_POLL_S)
+                continue
+            question = f"The run has {stall.cause}. {_QUESTIONS[stall.kind]}"
+            asking = asyncio.create_task(confirm(prompt, question))
+            ending = asyncio.create_task(wait_for_its_end())
+            try:
+                await asyncio.wait((asking, ending), return_when=asyncio.FIRST_COMPLETED)
+                if asking.done() and asking.result():
+                    raise _OfferAccepted("the operator continues in a new run")
+                await ending  # after a "no", ask again only in another stall
+            finally:
+                await cancel_all([asking, ending])
+
+
+def _is_owners(services: RunServices) -> bool:
+    """Return True on a machine that has founded the run, or has its owner's key."""
+    is_founder = services.run.config.run.founder == services.local.peer_id
+    return is_founder or services.admission.inviter is not None
+
+
+def _is_owner_away(services: RunServices, state: State) -> bool:
+    """Return True if the owner's machine had left or fallen silent by the run's last round."""
+    present = {member.peer for member in state.active_members if not member.silent_rounds}
+    return not _is_owners(services) and services.run.config.run.founder not in present
+
+
+def _is_started_to_serve(services: RunServices, state: State) -> bool:
+    """Return True if the run is finished at the peer's start, and the peer stays to serve it."""
+    is_wanted = services.run.options.serves_result
+    if is_wanted is None:  # without --serve, scripts and the Python API must return
+        is_wanted = services.local.prompt is not None
+    is_member = services.local.peer_id in services.directory.participants()
+    if not (is_wanted and is_member and state.phase is Phase.FINISHED):
+        return False
+    # An owner without the result has come for it, and gets it as at the end of any run.
+    held_rounds = {offer.param_round for offer in read_offers(services.run.folder.snapshots)}
+    return state.closed_count in held_rounds or not _is_owners(services)
+
+
+async def _start_network_tasks(
+    stack: AsyncExitStack, services: RunServices, tree: TaskTree
+) -> None:
+    """Subscribe to the run's gossip and start the tasks that do not need the block log."""
+    local = services.local
+    network = services.network
+    inbox = services.inbox
+    ours = run_id(services.run.config)
+    gossip = await stack.enter_async_context(
+        Gossip(
+            network.open_mesh(ours),
+            local.peer_id,
+            ours,
+            inbox.validate,
+            is_member=inbox.is_member,
+        )
+    )
+    tree.start("directory", services.directory.run())
+    tree.start("outbox", services.outbox.run(gossip))
+    tree.start("listening", inbox.listen(gossip, services.served.statements))
+    tree.start("traffic", network.report_traffic(local.dispatcher.emit))
+    tree.start("advertiser", services.advertiser.run())
+    if services.admission.inviter is not None:
+        tree.start("knocks", services.admission.inviter.doorman.run(local.prompt))
