@@ -19,6 +19,8 @@ from psyche_p2p.runs.request import (
     BATCH_KEY,
     LENGTH_KEY,
     OBJECTIVE_KEY,
+    OWNER_DECIDES_KEY,
+    OWNER_DECIDES_PRICE,
     QUANTIZATION_KEY,
     RATE_KEY,
     Choices,
@@ -37,7 +39,11 @@ class NewRun(Run):
     """Its configuration, and the estimates of its time, memory and speedup."""
 
     def __repr__(self) -> str:
-        return "\n".join((f"run {self.created.config.run.name}", *self.created.summary.lines))
+        config = self.created.config
+        lines = [f"run {config.run.name}", *self.created.summary.lines]
+        if config.committee.owner_decides:
+            lines.append(OWNER_DECIDES_PRICE)
+        return "\n".join(lines)
 
 
 def create_run(
@@ -69,6 +75,7 @@ def create_run(
     speeds: Sequence[float] = (),
     link_mbit: float = 100.0,
     is_open: bool = False,
+    owner_decides: bool = False,
     private_data: bool = False,
     data_dir: Path | None = None,
     allowed_hosts: Sequence[str] = (),
@@ -107,6 +114,8 @@ def create_run(
         speeds: The relative speeds of the machines to predict the speedup for.
         link_mbit: The bandwidth of these machines.
         is_open: Admit peers without an invitation (experimental).
+        owner_decides: The founding machine alone decides every block. Friends then wait while it
+            is away, and cannot eject it. Not with `is_open`.
         private_data: Do not serve the data to joining peers, which then need a copy of it.
         data_dir: The directory of the data that `run_file` names.
         allowed_hosts: Private hosts from which that data may be downloaded.
@@ -145,6 +154,7 @@ def create_run(
     named = {
         BATCH_KEY: batch_size,
         OBJECTIVE_KEY: objective,
+        OWNER_DECIDES_KEY: owner_decides,
         RATE_KEY: learning_rate,
         LENGTH_KEY: sequence_length,
         "model.lora.alpha": lora_alpha,

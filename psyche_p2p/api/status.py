@@ -12,6 +12,7 @@ from psyche_p2p.common.ids import Height, PeerId
 from psyche_p2p.config import RunConfig
 from psyche_p2p.coordinator import State
 from psyche_p2p.coordinator.audits import list_unaudited
+from psyche_p2p.coordinator.state.committee import find_decider
 from psyche_p2p.coordinator.state.payouts import count_points, get_paid_epoch
 from psyche_p2p.node.blocks.catch_up import replay_own
 from psyche_p2p.node.blocks.light_client import LightClient
@@ -59,6 +60,7 @@ def _report_state(state: State, stall: Stalled) -> dict[str, Any]:
         "phase": state.phase.name,
         "standstill": stall.cause or None,
         "remedy": stall.remedy or None,
+        "decider": find_decider(state),
         "is_pause_pending": state.is_pause_pending,
         "height": state.height,
         "block_hash": state.block_hash.hex(),

@@ -12,11 +12,12 @@ import click
 
 from psyche_p2p.cli.options import with_options
 from psyche_p2p.common.errors import ConfigError
-from psyche_p2p.node.joining.invite_code import parse_invite_code
+from psyche_p2p.node.joining.invite_code import SCHEME, parse_invite_code
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.script import launch as launcher
 from psyche_p2p.script.environment import (
     HASH_SEED_VARIABLE,
+    HOST_COMMAND_VARIABLE,
     JOIN_VARIABLE,
     MACHINES_VARIABLE,
     OPTIONS_VARIABLE,
@@ -79,7 +80,7 @@ validates them, and takes any other option of `start` from $PSYCHE_OPTIONS.
 @click.option(
     "--serve",
     is_flag=True,
-    help="If the run is finished already, serve its result to a machine that missed the end, "
+    help="On the host: serve the result of its finished run to a guest that missed the end, "
     "until Ctrl-C.",
 )
 @click.argument("script")
@@ -91,14 +92,18 @@ def launch(
 
     SCRIPT trains a transformers or TRL Trainer, or has a loop with psyche_p2p.Sampler. It gets all
     arguments after its name. The first machine trains at once, and prints a code. The others run
-    their own copy of the script with that code, and join whenever they like. Ctrl-C leaves the run,
-    and the same command resumes it.
+    their own copy of the script with that code, and join whenever they like. Ctrl-C on the host
+    pauses the run, and on a guest leaves it. The same command resumes.
 
     The exit code is the script's own, or as for `psyche-peer start` if the run refuses it.
     """
     if not (args["is_module"] or Path(script).exists()):
         raise ConfigError(f"there is no script {script!r}", "for a module, write: -m NAME")
     if code is not None:
+        if args["serve"]:
+            raise ConfigError(
+                "--serve is for the host, which has every result", "leave it out here"
+            )
         # Called only to refuse a bad code now, and not after the script has loaded its model.
         parse_invite_code(code)
     options = shlex.split(os.environ.get(OPTIONS_VARIABLE, ""))
@@ -108,7 +113,9 @@ def launch(
     if args["serve"]:
         options.append("--serve")
     open_home(parse_home(options))  # like the code, before the script loads its model
+    target = ["-m", script] if args["is_module"] else [script]
     environment = os.environ | {
+        HOST_COMMAND_VARIABLE: _format_host_command([*target, *arguments], args) or "",
         JOIN_VARIABLE: code or "",
         MACHINES_VARIABLE: str(machines),
         OPTIONS_VARIABLE: shlex.join(options),
@@ -116,6 +123,22 @@ def launch(
         SEED_VARIABLE: str(args["seed"]),
         HASH_SEED_VARIABLE: str(args["seed"]),  # it orders `list(set(labels))`
     }
-    target = ["-m", script] if args["is_module"] else [script]
     # A new interpreter, so that the script finds none of our imports, handlers and log settings.
     os.execve(sys.executable, [sys.executable, launcher.__file__, *target, *arguments], environment)
+
+
+def _format_host_command(script_words: list[str], args: dict[str, Any]) -> str | None:
+    """Return this command as a host would give it, for `run continue` to print.
+
+    Returns None if an invite code remains in it, which is a secret and must not be stored.
+    """
+    words = ["psyche-peer", "launch"]
+    for name in (*_NODE_OPTIONS, "--seed"):
+        if value := args[name.removeprefix("--")]:
+            words += [name, str(value)]
+    command = shlex.join([*words, *script_words])
+    if options := os.environ.get(OPTIONS_VARIABLE):
+        command = f"{OPTIONS_VARIABLE}={shlex.quote(options)} {command}"
+    if os.environ.get(JOIN_VARIABLE):  # the user's shell may still have it
+        command = f"{JOIN_VARIABLE}= {command}"
+    return None if SCHEME in command else f"cd {shlex.quote(str(Path.cwd()))} && {command}"

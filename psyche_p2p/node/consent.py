@@ -14,6 +14,7 @@ from psyche_p2p.common.errors import ConfigError, LocalError, StorageError
 from psyche_p2p.common.log import activity, get_logger
 from psyche_p2p.common.text import round_off, show_some
 from psyche_p2p.config import RunConfig, run_id
+from psyche_p2p.coordinator import rules_of
 from psyche_p2p.node.cached_base import CachedBase, find_cached_base
 from psyche_p2p.node.following import Following, read_following
 from psyche_p2p.node.footprint import Footprint, compute_footprint
@@ -181,6 +182,8 @@ def describe_footprint(
     yield f"run:      {config.run.name} (id {run_id(config).hex()[:16]})"
     is_claimed = config.run.owner and not is_announced(config)
     yield f"owner:    {config.run.owner or 'none'}{' (not signed by it)' if is_claimed else ''}"
+    if rules_of(config).seat is not None:
+        yield "decides:  its founder alone, which cannot be ejected; the run waits while it is away"
     yield f"model:    {name_model(config)}"
     yield f"contacts: {_describe_hosts(footprint)}"
     yield f"download: {_describe_downloads(footprint)}"

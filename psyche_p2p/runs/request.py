@@ -17,8 +17,13 @@ TOKENS_KEY = "run.total_tokens"
 LENGTH_KEY = "data.sequence_length"
 BATCH_KEY = "rounds.global_batch_size"
 OBJECTIVE_KEY = "objective.name"
+OWNER_DECIDES_KEY = "committee.owner_decides"
 QUANTIZATION_KEY = "model.lora.quantization"
 RATE_KEY = "schedule.learning_rate"
+OWNER_DECIDES_PRICE = (
+    "the owner decides: the founding machine never waits for a vote. In return, friends wait while "
+    "it is away, it cannot be ejected, and 8 or more machines get no sharded aggregation"
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,13 +34,20 @@ from psyche_p2p.node.options import (
     PeerOptions,
     read_options,
 )
+from psyche_p2p.node.run_directory import require_free_name
 from psyche_p2p.node.storage.home import Home, RunFolder
 from psyche_p2p.node.storage.home_version import open_home
-from psyche_p2p.node.succession.successor import Predecessor, Successor, make_successor
+from psyche_p2p.node.succession.successor import (
+    Predecessor,
+    Successor,
+    find_successors_key,
+    make_successor,
+)
 from psyche_p2p.runs.datasets import REST_IS_UNUSED, limit_to_budget, plan_dataset, tokenize_dataset
 from psyche_p2p.runs.progress import SILENT, Progress
-from psyche_p2p.runs.request import QUANTIZATION_KEY, Dataset
+from psyche_p2p.runs.request import OWNER_DECIDES_KEY, QUANTIZATION_KEY, Dataset
 from psyche_p2p.runs.rewards import measure_prompts
+from psyche_p2p.runs.scripts import place_successor, require_script_record
 
 _NEW_DATA_PASSES = 3
 _KEPT_DATA_KEYS = {"answer_token_id", "answer_weight", "shuffle_seed"}
@@ -71,6 +78,8 @@ class Continuation:
     """The successor's name."""
     quantization: str | None = None
     """Another quantization of a LoRA run's base model. The adapter is kept."""
+    owner_decides: bool = False
+    """Let this machine alone decide every block, also if no machine did so far."""
 
 
 def find_predecessor(source: Path | None, home: Path) -> Predecessor:
@@ -94,10 +103,27 @@ def find_predecessor(source: Path | None, home: Path) -> Predecessor:
     return Predecessor.read(folder)
 
 
+def require_continuable(earlier: Predecessor, wish: Continuation) -> None:
+    """Raise those errors of `continue_run` that are known while the peer is still running."""
+    earlier.require_whole_model()
+    find_successors_key(earlier, Home(earlier.folder.home), wish.key_path)  # raises if it is wrong
+    if earlier.config.is_script:
+        if wish.out or wish.tokens or wish.passes or wish.data:
+            cause = "a script sets the directory, the budget and the data of its run"
+            raise ConfigError(cause, "leave out --out, --tokens, --passes and --data")
+        require_script_record(earlier)
+    if wish.out is not None:
+        require_free_name(wish.out)
+    if wish.owner_decides:
+        with_changes(earlier.config, {OWNER_DECIDES_KEY: True})  # raises unless the run is closed
+
+
 def continue_run(
     earlier: Predecessor, wish: Continuation, progress: Progress = SILENT
 ) -> Successor:
     """Write the directory of a successor, from the last state of a stopped peer.
+
+    That of a script's run is written where the script resumes it, and its `describe` says how.
 
     Args:
         earlier: The run in the peer's home, which the caller must have locked.
@@ -105,19 +131,25 @@ def continue_run(
         progress: Progress callbacks.
 
     Raises:
-        ConfigError: A budget in passes cannot be computed, or the name is invalid.
+        ConfigError: A budget in passes cannot be computed, or the wish does not suit the run.
         DataError: The new data is unusable.
         ModelError: This machine does not hold the whole model.
         Rejected: The key is not the owner's.
         StorageError: The directory exists, or a file cannot be read or written.
     """
+    require_continuable(earlier, wish)
     progress.on_step("rebuilding the last state")
     options = read_options(earlier.folder) or PeerOptions(home=earlier.folder.home)
     change = partial(_change, wish, earlier, options, progress)
-    making = make_successor(
-        earlier, options, SystemHost(), wish.out, wish.key_path, wish.at_most, change
-    )
-    return asyncio.run(making)
+
+    def make(out: Path | None) -> Successor:
+        host = SystemHost()
+        making = make_successor(earlier, options, host, out, wish.key_path, wish.at_most, change)
+        return asyncio.run(making)
+
+    if earlier.config.is_script:
+        return place_successor(require_script_record(earlier), make)
+    return make(wish.out)
 
 
 def _locate(source: Path, home: Home) -> RunFolder | None:
@@ -159,6 +191,8 @@ def _change(
         changes["run.total_tokens"] = config.resume.tokens + tokens
     if wish.quantization is not None:
         changes[QUANTIZATION_KEY] = wish.quantization
+    if wish.owner_decides:
+        changes[OWNER_DECIDES_KEY] = True
     return with_changes(config, changes)
 
 

@@ -10,6 +10,8 @@ import threading
 from collections.abc import Sequence
 from pathlib import Path
 
+HOST_COMMAND_VARIABLE = "PSYCHE_HOST_COMMAND"
+"""The line for the shell with which this script would host."""
 JOIN_VARIABLE = "PSYCHE_JOIN"
 MACHINES_VARIABLE = "PSYCHE_MACHINES"
 OPTIONS_VARIABLE = "PSYCHE_OPTIONS"

@@ -257,6 +257,6 @@ class Optimizer(RunOptimizer):
         self.peer.end_run()
 
     def close(self) -> None:
-        """Leave the run. The others go on, and this script joins them again when it restarts."""
+        """Leave the run until this script restarts. Guests wait for a host that has left."""
         atexit.unregister(self.close)
         self.peer.close()

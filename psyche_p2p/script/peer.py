@@ -48,7 +48,7 @@ from psyche_p2p.script.child_node import (
 from psyche_p2p.script.edits import EditWatch, refuse_edit
 from psyche_p2p.script.environment import became_peer
 from psyche_p2p.script.parts import seeded_by
-from psyche_p2p.script.placement import Placement, prepare_run, retire_run
+from psyche_p2p.script.placement import Placement, prepare_run, record_script, retire_run
 from psyche_p2p.script.recipe import PART_TOKENS, Recipe, count_steps
 from psyche_p2p.script.report import Report, StepTimes
 from psyche_p2p.script.speedup import TimeSheet
@@ -247,6 +247,8 @@ class ScriptPeer:
                     self._begin(turn)
                 case Connected(replica):
                     self._replica = replica
+                    # The node may have moved to the host's successor.
+                    record_script(self.recipe, replica.state.config, self._placement)
                 case Exited():
                     self._follow_run()
                     self._end()
@@ -403,7 +405,7 @@ class ScriptPeer:
             self._is_order_due = False
 
     def close(self) -> None:
-        """Leave the run. The others go on, and this script joins them again when it restarts."""
+        """Leave the run until this script restarts. Guests wait for a host that has left."""
         if self._is_closed:
             return
         turn = self._turn
@@ -419,13 +421,20 @@ class ScriptPeer:
             finally:
                 self._node.leave(turn)
                 self._tail.close()
-        if self._placement.is_host and self._is_run_finished:
+        if self._placement.is_host:
+            self._put_run_away()
+        if self._is_run_finished:
+            self._tell_of_end()
+
+    def _put_run_away(self) -> None:
+        if self._is_run_finished:
             retire_run(self._placement)
         elif self._is_new_run and not (self.has_trained or self._replica.rounds):
             # A script that failed before the first step is usually changed, and resumes nothing.
             shutil.rmtree(self._placement.folder, ignore_errors=True)
-        if self._is_run_finished:
-            self._tell_of_end()
+            say("no step was trained, so the next start begins a new run: give guests its new code")
+        elif self._placement.is_unfinished:
+            say("the run is paused, and any guests wait; start this script again to resume it")
 
     def _tell_of_end(self) -> None:
         self._buffers.warn_if_stale(self.steps_done)
@@ -490,7 +499,8 @@ class ScriptPeer:
     def _end(self) -> None:
         if not self._is_run_finished:
             cause = "this machine has left the run before it had the final weights"
-            raise LocalError(cause, "see the log above; the same command joins again")
+            cure = "the same command joins again, unless `run continue` has printed another"
+            raise LocalError(cause, f"see the log above; {cure}")
         if (edit := self._edits.find_overwritten()) is not None:  # an error would lose the result
             say(f"warning: this script {edit} after its last step, which the final weights undo")
         with self._replica.lock:
@@ -536,6 +546,7 @@ def open_peer(training: Training, placement: Placement) -> ScriptPeer:
     node = ChildNode(recipe, placement.command, allows_own_data=placement.allows_own_data)
     try:
         replica = node.wait_for_run()
+        record_script(recipe, replica.state.config, placement)
     except BaseException:
         node.leave(None)
         tail.close()

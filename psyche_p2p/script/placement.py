@@ -11,15 +11,19 @@ from pathlib import Path
 
 from psyche_p2p.common.errors import ConfigError, LocalError
 from psyche_p2p.common.files import write_atomically
-from psyche_p2p.config import RunConfig, load_run_config
+from psyche_p2p.config import RunConfig, load_run_config, run_id
 from psyche_p2p.model.checkpoint.reader import open_checkpoint
 from psyche_p2p.model.checkpoint.writer import write_checkpoint
 from psyche_p2p.node.options import CHECKPOINT_FOLDER, RUN_FILE
 from psyche_p2p.node.run_directory import make_run_folder, write_run_file
+from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.storage.home_version import open_home
+from psyche_p2p.node.storage.records import write_record
 from psyche_p2p.runs.create import pin_initial_weights
+from psyche_p2p.runs.scripts import ScriptRecord
 from psyche_p2p.script.child_node import say
 from psyche_p2p.script.environment import (
+    HOST_COMMAND_VARIABLE,
     JOIN_VARIABLE,
     MACHINES_VARIABLE,
     OPTIONS_VARIABLE,
@@ -47,6 +51,8 @@ class Placement:
     """Further arguments of the node's command."""
     allows_own_data: bool = False
     """True if the user has said that this machine's rows may differ from the host's."""
+    host_command: str | None = None
+    """The line for the shell with which this script would host, if that is known."""
 
     @property
     def is_host(self) -> bool:
@@ -94,6 +100,8 @@ def find_placement(
         folder=Path(folder, RUN_FOLDER).absolute(),
         options=tuple(options),
         allows_own_data=own_data or bool(os.environ.get(OWN_DATA_VARIABLE)),
+        # A script that has the code itself would join again, whatever the command.
+        host_command=None if join else os.environ.get(HOST_COMMAND_VARIABLE) or None,
     )
 
 
@@ -121,6 +129,12 @@ def prepare_run(recipe: Recipe, steps: int, placement: Placement) -> bool:
     return True
 
 
+def record_script(recipe: Recipe, run: RunConfig, placement: Placement) -> None:
+    """Note in the home what `run continue` needs to make this script the host of a successor."""
+    record = ScriptRecord(placement.folder, placement.host_command, recipe.data.fingerprint)
+    write_record(Home(placement.home).locate_run(run_id(run)).script, record)
+
+
 def retire_run(placement: Placement) -> None:
     """Empty a finished run's directory, so that the next script begins another."""
     if not placement.is_unfinished:
@@ -140,5 +154,6 @@ def _require_resumable(recipe: Recipe, steps: int, run: RunConfig, folder: Path)
         raise ConfigError(error.cause, cure) from error
     if recipe.compare_data(run) is not None:
         raise ConfigError("this script has other data than the run had", cure)
-    if steps != count_steps(run):
+    # A former guest's script may ask for other steps than its host's, and is warned as before.
+    if steps != count_steps(run) and not run.resume.run:
         raise ConfigError(f"this script takes {steps:,} steps, the run {count_steps(run):,}", cure)

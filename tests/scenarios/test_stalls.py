@@ -6,7 +6,7 @@ import io
 
 import pytest
 from lab.virtual.machine import Machine
-from lab.virtual.scenes import start_run
+from lab.virtual.scenes import script_run, start_run, tiny_run
 from lab.virtual.world import World
 from rich.console import Console
 
@@ -14,6 +14,7 @@ from psyche_p2p.api.status import fetch_report
 from psyche_p2p.cli.peer_view import render_status
 from psyche_p2p.cli.run.report import run_sheets
 from psyche_p2p.common import events
+from psyche_p2p.config.load import with_changes
 from psyche_p2p.observe.event_log import follow_events
 from psyche_p2p.observe.run_history import PeerHistory
 from psyche_p2p.observe.summary import summarize
@@ -61,6 +62,51 @@ def test_every_screen_names_the_missing_machines_and_the_way_on(
         machine.open_lid()
     world.until(lambda: all(not m.seen(events.Stalled)[-1].cause for m in left), 30)
     assert not any("stalled" in text for text in read_screens(world, left[0]).values())
+
+
+def test_owner_is_told_how_to_decide_alone_and_friends_are_not(world: World) -> None:
+    owner, friend, *lost = start_run(world, (0, 0, 0, 0))
+    world.until_round(1)
+    for machine in lost:
+        machine.kill()
+    world.until(lambda: owner.has_logged("--owner-decides") and friend.has_logged(_COMMAND), 30)
+    assert not friend.has_logged("--owner-decides")
+
+
+def test_friend_of_a_deciding_owner_says_so_and_is_offered_no_successor(world: World) -> None:
+    owner = world.add()
+    friend = world.add()
+    friend.operator = lambda _: "y"
+    world.start_run(tiny_run("committee.owner_decides=true"))
+    world.until_round(1)
+    assert friend.has_logged("decides:  its founder alone")
+    owner.interrupt()
+    world.until_exit(owner)
+    assert owner.has_logged("the run waits until it is started again")
+    world.until(lambda: friend.seen(events.Stalled, kind="decider away"), 30)
+    screens = read_screens(world, friend)
+    for screen, text in screens.items():
+        assert f"waiting for {owner}, which decides this run" in text, screen
+        assert _COMMAND in text, screen
+        assert "quorum" not in text, screen
+    assert f"{owner} alone signs blocks" in screens["status"]
+    world.wait(10)
+    assert not friend.has_logged("in a new run?")
+    owner.start()
+    world.until_training(owner, friend)
+
+
+def test_guest_of_a_host_without_a_step_is_sent_for_a_new_code(world: World) -> None:
+    host = world.add()
+    world.create_run(
+        with_changes(script_run(world, host, 9), {"members.init_min_members": 3}), host
+    )
+    host.start()
+    guest = world.join(world.add())
+    world.until(lambda: guest.has_logged("waiting for 1 more machine"))
+    host.interrupt()
+    world.until(lambda: guest.has_logged("join with the code that it prints"), 30)
+    assert not guest.has_logged(_COMMAND)
 
 
 def test_long_round_is_no_stall(world: World) -> None:

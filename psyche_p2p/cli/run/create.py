@@ -27,12 +27,19 @@ from psyche_p2p.config.schema import ObjectiveConfig
 from psyche_p2p.data.prepare.formats import LAUNCH
 from psyche_p2p.node.storage.capacity import estimate_update_bytes
 from psyche_p2p.runs.progress import Progress, Tracker
+from psyche_p2p.runs.request import OWNER_DECIDES_PRICE
 
 if TYPE_CHECKING:
     from psyche_p2p.runs.create import CreatedRun
 
 QUANTIZATIONS = click.Choice([quantization.value for quantization in Quantization])
 _POSITIVE = click.FloatRange(0, 1e9, min_open=True)
+owner_decides_option = click.option(
+    "--owner-decides",
+    is_flag=True,
+    help="The founding machine alone decides every block, and trains on whoever else is gone. "
+    "Friends then wait while it is away, and cannot eject it. Not for open runs.",
+)
 
 
 class _CreateCommand(click.Command):
@@ -153,6 +160,7 @@ class _CreateCommand(click.Command):
     help="The bandwidth of each of these machines in Mbit/s; if it is asymmetric, the uplink.",
 )
 @open_option
+@owner_decides_option
 @click.option(
     "--private-data",
     is_flag=True,
@@ -214,6 +222,8 @@ def create(as_json: bool, **options: Any) -> None:
     click.echo(f"run {config.run.name}")
     for line in (*run.summary.lines, *_describe_sharing(config)):
         click.echo(line)
+    if config.committee.owner_decides:
+        click.echo(OWNER_DECIDES_PRICE)
     _print_next_steps(options["out"], config, options["data_dir"])
 
 

@@ -58,6 +58,9 @@ def _facts(report: Mapping[str, Any]) -> list[tuple[str, str]]:
     answered = ", ".join(f"{short_id(PeerId(p))} ({h})" for p, h in report["answered"].items())
     facts.append(("answered (height)", answered or "none"))
     facts.append(("owner", report["owner"] or "none"))
+    if (decider := report.get("decider")) is not None:
+        names = {row["peer"]: row["name"] for row in report["members"]}
+        facts.append(("decider", f"{names.get(decider) or short_id(decider)} alone signs blocks"))
     return facts
 
 

@@ -14,15 +14,16 @@ from psyche_p2p.cli.activity import show_activity
 from psyche_p2p.cli.network import home_option
 from psyche_p2p.cli.options import PATH, selection_options
 from psyche_p2p.cli.run.control import key_option
-from psyche_p2p.cli.run.create import QUANTIZATIONS, show_through
+from psyche_p2p.cli.run.create import QUANTIZATIONS, owner_decides_option, show_through
 from psyche_p2p.cli.start import run_peer
 from psyche_p2p.common.errors import ExitCode
 from psyche_p2p.config.schema import MAX_INTEGER
 from psyche_p2p.data.prepare.splits import Selection
-from psyche_p2p.node.run_directory import require_free_name
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.succession.successor import Predecessor, find_successors_key
+from psyche_p2p.node.succession.successor import Predecessor
 from psyche_p2p.runs import resume
+from psyche_p2p.runs.request import OWNER_DECIDES_PRICE
+from psyche_p2p.runs.scripts import ScriptSuccessor
 
 _STOP_S = 300.0
 
@@ -52,6 +53,7 @@ _STOP_S = 300.0
     help="Of a LoRA run's base model, as for `run create`; the adapter is kept.  "
     "[default: unchanged]",
 )
+@owner_decides_option
 @key_option
 @click.option("--out", type=PATH, help="The run directory to create.  [default: RUN-2, or in HOME]")
 @click.option("--name", help="The successor's name.  [default: unchanged]")
@@ -71,6 +73,9 @@ def continue_run(
     and points carry over. Without it, the successor is this machine's own, and others join it with
     its invite code.
 
+    For a script's run it starts nothing: on the host or a guest, it writes the successor and prints
+    the `psyche-peer launch` command that resumes it.
+
     Exit codes: as for `psyche-peer start`; 8 also means that this machine does not hold the whole
     model, and the message names one that does.
     """
@@ -81,12 +86,9 @@ def continue_run(
     earlier = resume.find_predecessor(source, home.expanduser())
     here = Home(earlier.folder.home)
     # Whatever can be refused is refused first, so that a mistake does not stop a working peer.
-    earlier.require_whole_model()
-    find_successors_key(earlier, here, wish.key_path)  # called only to raise if the key is unusable
+    resume.require_continuable(earlier, wish)
     if wish.quantization is not None and not earlier.config.model.lora.rank:
         raise click.UsageError("--quantization is for a LoRA run, and this run trains all weights")
-    if wish.out is not None:
-        require_free_name(wish.out)
     if here.runner() is not None:
         click.echo("stopping this machine's peer", err=True)
         Run(home=earlier.folder.home, wait_s=_STOP_S).withdraw()
@@ -95,7 +97,7 @@ def continue_run(
         earlier = Predecessor.read(earlier.folder)
         made = resume.continue_run(earlier, wish, show_through(relabel))
     start = made.config.resume
-    values = {
+    values: dict[str, object] = {
         "name": made.config.run.name,
         "continues": start.run,
         "round": start.round,
@@ -104,7 +106,13 @@ def continue_run(
         "is_owners": made.config.run.owner == earlier.config.run.owner,
         "run_file": str(made.options.run_file),
     }
+    if isinstance(made, ScriptSuccessor):
+        values["command"] = made.command
     click.echo(json.dumps(values) if as_json else made.describe(earlier))
+    if isinstance(made, ScriptSuccessor):
+        return ExitCode.OK
+    if made.config.committee.owner_decides and not as_json:
+        click.echo(OWNER_DECIDES_PRICE)
     if not no_start:
         return run_peer(made.options)
     if not as_json:

@@ -51,9 +51,11 @@ def estimate_update_bytes(config: RunConfig, bits: int = 0) -> int:
 
 def estimate_round_bytes(config: RunConfig, members: int, bits: int = 0) -> int:
     """Estimate the bytes that each of `members` trainers sends in a round; it receives as many."""
-    group_size = rules_of(config).group_size
+    rules = rules_of(config)
+    group_size = rules.group_size
     update_bytes = estimate_update_bytes(config, bits)
-    if members < 2 * group_size:  # too few for shards, so each update goes to all others
+    # Without shards, each update goes to all others.
+    if members < 2 * group_size or rules.seat is not None:
         return (members - 1) * update_bytes
     sum_bytes = max(update_bytes, estimate_update_bytes(config, _COARSEST_SUM_BITS))
     return group_size * update_bytes + sum_bytes

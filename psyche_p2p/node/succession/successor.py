@@ -209,6 +209,9 @@ async def _recover_state(
     at_most: int | None,
 ) -> _Recovered:
     """Write the newest state that can be rebuilt, of `at_most` rounds, as a snapshot into `out`."""
+    if earlier.config.is_script:
+        unspent = _find_last_unspent(earlier)
+        at_most = unspent if at_most is None else min(at_most, unspent)
     async with _rebuild(earlier, make_trainer, at_most) as rebuilt:
         made = await rebuilt.trainer.ask(messages.Snapshot(rebuilt.rounds, Tier(0)))
     assert isinstance(made, messages.Snapshotted), f"{made} is no snapshot"
@@ -217,7 +220,23 @@ async def _recover_state(
     if position is None:  # older than the history, so these are the weights of a rewind point
         point = find_point(earlier.state, rebuilt.rounds)
         position = point.data_index, point.trained_samples * earlier.state.rules.sequence_length
-    return _Recovered(rebuilt.rounds, rebuilt.root, *position)
+    sample, tokens = position
+    if earlier.config.is_script:
+        # The slots of guests with their own data lie beyond the host's rows, and use none of them.
+        sample = tokens // earlier.state.rules.sequence_length
+    return _Recovered(rebuilt.rounds, rebuilt.root, sample, tokens)
+
+
+def _find_last_unspent(earlier: Predecessor) -> int:
+    """Return the most rounds after which some of the budget is left.
+
+    A script's recipe allows no second budget. If its run has stopped between the last step and the
+    end, the successor takes that step again, so that the script gets weights to save.
+    """
+    rounds = earlier.state.closed_count
+    while earlier.history.tokens_after(rounds) >= earlier.state.rules.total_tokens:
+        rounds = RoundIndex(rounds - 1)
+    return rounds
 
 
 @asynccontextmanager

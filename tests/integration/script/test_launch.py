@@ -61,6 +61,21 @@ def test_script_gets_its_arguments_path_and_exit_code(machines: Machines, tmp_pa
     assert lines == ["__main__ ['--join', 'x', '-m', '--help'] beside the script", "set()"]
 
 
+def test_only_a_host_serves(machines: Machines) -> None:
+    machines.launch("guest", "--join", "CODE", "--serve", __file__).read("--serve is for the host")
+
+
+def test_command_for_a_successor_has_the_seed_and_no_invite_code(
+    machines: Machines, tmp_path: Path
+) -> None:
+    (path := tmp_path / "train.py").write_text(
+        "import os; print([os.environ['PSYCHE_HOST_COMMAND']])"
+    )
+    plain = machines.launch("a", "--seed", 3, "--machines", 2, path, "x")
+    plain.read(f"psyche-peer launch --name a --seed 3 {path} x")
+    machines.launch("b", path, "psyche:11:secret").read(r"\[''\]")
+
+
 def test_script_without_seeds_draws_alike_everywhere(machines: Machines, tmp_path: Path) -> None:
     (path := tmp_path / "train.py").write_text(
         "import random, numpy, torch\n"

@@ -79,6 +79,15 @@ def test_pretrained_model_requires_a_checkpoint(tmp_path: Path) -> None:
     assert "the founder needs the checkpoint of --from" in result.output
 
 
+@pytest.mark.slow
+def test_deciding_owner_is_told_the_price_and_needs_a_closed_run(tmp_path: Path) -> None:
+    options = ("--no-checkpoint", *SMALL, "--owner-decides")
+    assert "friends wait" in create("--out", str(tmp_path / "run"), *options).output
+    assert load_run_config(tmp_path / "run" / "run.toml").committee.owner_decides
+    words = ["create", NANO, "--out", str(tmp_path / "open"), "--open", *options]
+    assert "is for closed runs" in str(CliRunner().invoke(run, words).exception)
+
+
 def test_model_too_large_to_transfer_is_refused(tmp_path: Path) -> None:
     path, text = tmp_path / "large.toml", Path(NANO).read_text()
     for small, large in (("128", "8192"), ("512", "32768"), ("num_layers = 4", "num_layers = 8")):

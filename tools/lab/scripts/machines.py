@@ -109,6 +109,13 @@ class Machines:
         """Start `psyche-peer launch WORDS`."""
         return self._start(machine, (*prefix, *PSYCHE_PEER, "launch", "--name", machine, *words))
 
+    def shell(self, machine: str, line: str) -> Script:
+        """Start a line for the shell, such as one that a message advises."""
+        path = os.pathsep.join((str(Path(sys.executable).parent), os.environ["PATH"]))
+        return self._start(
+            machine, ("env", "-u", "PSYCHE_OPTIONS", f"PATH={path}", "bash", "-c", line)
+        )
+
     def _start(self, machine: str, command: Sequence[object]) -> Script:
         folder = self._root / machine
         folder.mkdir(parents=True, exist_ok=True)
@@ -118,6 +125,7 @@ class Machines:
             "HF_HUB_OFFLINE": "1",
             "OMP_NUM_THREADS": "1",
         }
+        (folder / "log").unlink(missing_ok=True)  # an earlier script may still write to it
         with (folder / "log").open("w") as log:
             process = subprocess.Popen(
                 list(map(str, command)),

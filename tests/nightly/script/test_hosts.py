@@ -1,0 +1,126 @@
+"""A script's host stops, is damaged or dies, on real processes. Advice is followed verbatim."""
+
+from __future__ import annotations
+
+import re
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from lab.scripts.machines import PATIENCE_S, Machines, Script, open_machines
+
+from tests.support.scripts import cut_power
+
+_STEPS = 100
+_SCRIPT = "../loop.py"
+_LOOP = f"""
+import os, sys, time, torch, psyche_p2p
+
+model = torch.nn.Linear(1, 1, bias=False)
+torch.nn.init.zeros_(model.weight)
+adamw = torch.optim.AdamW(model.parameters(), lr=1.0, weight_decay=0)
+sampler = psyche_p2p.Sampler(range(8 * {_STEPS} // (2 if sys.argv[1:] else 1)), 8, shuffle=False)
+optimizer = psyche_p2p.Optimizer(model, adamw, sampler, steps=len(sampler))
+for rows in sampler:
+    time.sleep(0 if os.path.exists("../hurry") else 0.1 * len(rows))
+    (-model.weight.sum()).backward()
+    if optimizer.steps_done:
+        weight = round(model.weight.item())
+        print(f"step {{optimizer.steps_done}} weight {{weight}} row {{rows[0]}}.", flush=True)
+    optimizer.step()
+    optimizer.zero_grad()
+print("result", model.weight.item())
+"""
+"""Its gradient is constant, so its weight counts the steps. An argument gives it other data."""
+_STEP = r"step (\d+) weight (\d+) row (\d+)\."
+
+
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[Machines]:
+    (tmp_path / "loop.py").write_text(_LOOP)
+    with open_machines(tmp_path) as opened:
+        yield opened
+
+
+def start_pair(machines: Machines, *, own_data: bool = False) -> tuple[Script, Script]:
+    host = machines.launch("host", "--machines", 2, _SCRIPT)
+    words = ("--own-data", _SCRIPT, "half") if own_data else (_SCRIPT,)
+    guest = machines.launch("guest", "--join", host.code, *words)
+    guest.read(r"step \d\d ")
+    return host, guest
+
+
+def list_steps(script: Script) -> list[tuple[int, ...]]:
+    script.read(_STEP)
+    return [tuple(map(int, found)) for found in re.findall(_STEP, script.output)]
+
+
+def interrupt(script: Script) -> None:
+    script.process.send_signal(signal.SIGINT)
+    script.process.wait(PATIENCE_S)
+
+
+def follow_advice(machines: Machines, stalled: Script, last_step: int) -> tuple[Script, str]:
+    """Return the script that resumes a stalled one's run, and what `run continue` has said."""
+    name = stalled.folder.name
+    advised = machines.shell(name, stalled.read(r"run stalled.*(psyche-peer run continue.*)\n"))
+    advised.finish()
+    stalled.process.wait(PATIENCE_S)
+    said = advised.output
+    kept = int(advised.read(r"weights after (\d+) of"))
+    assert last_step - 1 <= kept <= last_step + 1  # two steps are in flight
+    resumed = machines.shell(name, advised.read("resume it with: (.*)"))
+    assert list_steps(resumed)[0] == (kept, kept, 8 * kept)
+    return resumed, said
+
+
+def finish(*scripts: Script) -> None:
+    (scripts[0].folder.parent / "hurry").touch()
+    for script in scripts:
+        script.finish()
+    (result,) = {script.read(r"result (\d.*)") for script in scripts}
+    assert float(result) == pytest.approx(_STEPS, abs=0.5)
+
+
+def test_host_that_stopped_first_resumes_alone(machines: Machines) -> None:
+    host, guest = start_pair(machines)
+    interrupt(host)
+    interrupt(guest)
+    finish(machines.launch("host", "--machines", 2, _SCRIPT))
+
+
+def test_guest_waits_for_its_paused_host(machines: Machines) -> None:
+    host, guest = start_pair(machines)
+    interrupt(host)
+    host.read("the run is paused")
+    guest.read("waiting for host, which decides this run")
+    host = machines.launch("host", "--machines", 2, _SCRIPT)
+    guest.read(rf"(?s)which decides this run.*({_STEP}.*){{4}}")
+    finish(host, guest)
+
+
+def test_host_with_a_damaged_wal_continues_and_its_guest_follows(machines: Machines) -> None:
+    host, guest = start_pair(machines, own_data=True)
+    cut_power(host)
+    last_step, *_ = list_steps(host)[-1]
+    (wal,) = host.folder.glob("home/runs/*/wal")
+    wal.write_bytes(bytes(wal.stat().st_size))
+    host = machines.launch("host", _SCRIPT)
+    host.read("a damaged record")
+    host, _ = follow_advice(machines, host, last_step)
+    guest.read(f"(?s)moving to the owner's later run.*{_STEP}")
+    finish(host, guest)
+
+
+@pytest.mark.parametrize("own_data", [False, True], ids=["same data", "own data"])
+def test_guest_of_a_dead_host_continues(machines: Machines, own_data: bool) -> None:
+    host, guest = start_pair(machines, own_data=own_data)
+    cut_power(host)
+    guest.read("which decides this run")
+    last_step, *_ = list_steps(guest)[-1]
+    (record,) = guest.folder.glob("home/runs/*/script.json")
+    assert host.code not in record.read_text()
+    guest, said = follow_advice(machines, guest, last_step)
+    assert ("warning: this machine has its own data" in said) == own_data
+    finish(guest)
