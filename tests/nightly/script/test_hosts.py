@@ -56,6 +56,11 @@ def list_steps(script: Script) -> list[tuple[int, ...]]:
     return [tuple(map(int, found)) for found in re.findall(_STEP, script.output)]
 
 
+def wait_for_training(script: Script, after: str) -> None:
+    """Wait for more steps than rehearsals or rounds in flight could explain."""
+    script.read(f"(?s){after}(.*?{_STEP}){{4}}")
+
+
 def interrupt(script: Script) -> None:
     script.process.send_signal(signal.SIGINT)
     script.process.wait(PATIENCE_S)
@@ -80,7 +85,7 @@ def finish(*scripts: Script) -> None:
     for script in scripts:
         script.finish()
     (result,) = {script.read(r"result (\d.*)") for script in scripts}
-    assert float(result) == pytest.approx(_STEPS, abs=0.5)
+    assert _STEPS <= round(float(result)) <= _STEPS + 2  # rows dealt again add up to two steps
 
 
 def test_host_that_stopped_first_resumes_alone(machines: Machines) -> None:
@@ -96,7 +101,7 @@ def test_guest_waits_for_its_paused_host(machines: Machines) -> None:
     host.read("the run is paused")
     guest.read("waiting for host, which decides this run")
     host = machines.launch("host", "--machines", 2, _SCRIPT)
-    guest.read(rf"(?s)which decides this run.*({_STEP}.*){{4}}")
+    wait_for_training(guest, after="which decides this run")
     finish(host, guest)
 
 
@@ -109,7 +114,7 @@ def test_host_with_a_damaged_wal_continues_and_its_guest_follows(machines: Machi
     host = machines.launch("host", _SCRIPT)
     host.read("a damaged record")
     host, _ = follow_advice(machines, host, last_step)
-    guest.read(f"(?s)moving to the owner's later run.*{_STEP}")
+    wait_for_training(guest, after="moving to the owner's later run")
     finish(host, guest)
 
 
