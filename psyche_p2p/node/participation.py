@@ -32,6 +32,7 @@ from psyche_p2p.node.blocks.catch_up import LeftBehind
 from psyche_p2p.node.connect import LocalPeer, LocalRun, connect
 from psyche_p2p.node.consent import Prompt, confirm
 from psyche_p2p.node.driver import Driver, restore_member
+from psyche_p2p.node.follower import Follower
 from psyche_p2p.node.following import LimitReached, watch_hours
 from psyche_p2p.node.founding import is_successor
 from psyche_p2p.node.host import Host
@@ -45,7 +46,6 @@ from psyche_p2p.node.services import RunServices, open_run
 from psyche_p2p.node.storage.block_log import DamagedLog
 from psyche_p2p.node.storage.capacity import count_spare_bytes, watch_disk
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.succession.follower import Follower
 from psyche_p2p.node.succession.retirement import retire_predecessors
 from psyche_p2p.node.succession.search import RunSearch, Superseded
 from psyche_p2p.node.tasks import TaskTree, finish_unless, forward

@@ -17,6 +17,7 @@ from psyche_p2p.config import RunConfig
 from psyche_p2p.node.connect import LocalRun
 from psyche_p2p.node.consent import Prompt
 from psyche_p2p.node.driver import Driver
+from psyche_p2p.node.follower import Follower
 from psyche_p2p.node.host import Host
 from psyche_p2p.node.inbox import Dispatcher
 from psyche_p2p.node.jobs.checkpoints import TrainedModel
@@ -34,7 +35,6 @@ from psyche_p2p.node.participation import (
 )
 from psyche_p2p.node.storage.capacity import count_spare_bytes, wait_for_room
 from psyche_p2p.node.storage.home import Home
-from psyche_p2p.node.succession.follower import Follower
 from psyche_p2p.node.succession.retirement import retire_predecessors
 from psyche_p2p.node.succession.search import move_options
 from psyche_p2p.node.succession.successor import Predecessor, make_successor

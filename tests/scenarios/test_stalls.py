@@ -83,7 +83,7 @@ def test_friend_of_a_deciding_owner_says_so_and_is_offered_no_successor(world: W
     owner.interrupt()
     world.until_exit(owner)
     assert owner.has_logged("the run waits until it is started again")
-    world.until(lambda: friend.seen(events.Stalled, kind="decider away"), 30)
+    world.until(lambda: friend.has_logged("run stalled"), 30)
     screens = read_screens(world, friend)
     for screen, text in screens.items():
         assert f"waiting for {owner}, which decides this run" in text, screen
