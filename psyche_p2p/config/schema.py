@@ -244,7 +244,7 @@ class RoundsConfig(ConfigSection):
     """The length of a membership epoch in seconds. It ends early to give an invitee its vote."""
     warmup_s: Seconds = 60.0
     """Seconds that members have to load the model before a membership epoch starts training.
-    After the first epoch, a member that the run can do without gets at most four rounds' time or
+    After the first epoch, a member that the run can do without gets at most one round's time or
     10 s, whichever is longer.
     """
     cooldown_s: Seconds = 0.1

@@ -121,10 +121,10 @@ class Replica:
         optimizer_roots = compute_optimizer_roots(self._model, self._tier, arrays, threads)
         return bind_roots(tree.list_roots(), optimizer_roots), optimizer_roots
 
-    def to_arrays(self, tier: Tier) -> dict[str, NDArray[Any]]:
+    def to_arrays(self, tier: Tier, *, with_moments: bool = True) -> dict[str, NDArray[Any]]:
         """Return the state at this tier or a smaller one; each moment is one flat vector."""
         layout = _find_layout(self._model, tier)
-        moments = self._moments
+        moments = self._moments if with_moments else {}
         if tier != self._tier:
             moments = {name: np.empty(layout.size, np.float32) for name in moments}
             for name, vector in moments.items():
@@ -137,7 +137,10 @@ class Replica:
         layout = _find_layout(self._model, tier)
         _copy_corners(arrays, self.weights)
         for name, vector in self._moments.items():
-            _copy_corners(layout.split(arrays[name]), self._layout.split(vector))
+            if name in arrays:
+                _copy_corners(layout.split(arrays[name]), self._layout.split(vector))
+            else:
+                vector.fill(0)
         self._step_count = int(arrays[STEP_COUNT][0])
         self.rounds = rounds
 
@@ -197,6 +200,8 @@ def compute_optimizer_roots(
     # By bits, or a negative zero would pass for the initial state.
     if not any(array.view(np.uint32).any() for array in (count, *state.values())):
         return ()
+    if not state:  # a count without moments must not pass for the initial state either
+        return (BlobHash(hash_parts("optimizer", count.tobytes())),) * (model.max_tier - tier + 1)
     layout = _find_layout(model, tier)
     roots = []
     for vector in state.values():

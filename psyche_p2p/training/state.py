@@ -520,7 +520,8 @@ def prepare_snapshot(
     if tier < state.tier:
         raise ModelError(f"a trainer at tier {state.tier} has no parameters of tier {tier}")
     origin = Origin(state.run_id, ANY_EPOCH, param_round, tier, state.schema_hash)
-    arrays = state.replica.to_arrays(tier) | pack_tokenizer_files(state.tokenizer_files)
+    arrays = state.replica.to_arrays(tier, with_moments=param_round > 0)
+    arrays |= pack_tokenizer_files(state.tokenizer_files)
     if copies:
         arrays = {name: array.copy() for name, array in arrays.items()}
     return partial(seal_dense, BlobKind.PARAMETERS, origin, arrays)
@@ -535,7 +536,9 @@ def load_parameters(state: ReplicaState, blob: BlobHash, rounds: int | None = No
         ModelError: The blob does not hold exactly this trainer's tensors. Nothing is changed.
     """
     data = state.store.read(blob)
-    expected = expect_parameters(state.config, state.tier, None, len(data))
+    expected = expect_parameters(
+        state.config, state.tier, read_layout(data).header.round, len(data)
+    )
     _load_snapshot(state, data, expected, f"blob {short_id(blob)}", rounds)
 
 

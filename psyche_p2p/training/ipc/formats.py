@@ -53,8 +53,13 @@ def require_possible_size(model: ModelConfig) -> None:
 def expect_parameters(
     config: RunConfig, tier: Tier, param_round: RoundIndex | None, size_bytes: int
 ) -> Expectation:
-    """Describe a valid snapshot of a tier and round; of any round if `param_round` is None."""
-    moments = make_optimizer(config.optimizer, config.model).moment_names
+    """Describe a valid snapshot of a tier and round; of any but 0 if `param_round` is None.
+
+    Before the first round the moments are zeros. They would triple an early joiner's download.
+    """
+    moments = (
+        () if param_round == 0 else make_optimizer(config.optimizer, config.model).moment_names
+    )
     flat = (count_parameters(config.model, tier),)
     moment_shapes = {STATE_PREFIX + name: flat for name in moments}
     shapes = {**parameter_shapes(config.model, tier), **moment_shapes}

@@ -55,7 +55,8 @@ VALUES = {
 SEALED: SealedBlob = seal_dense(
     BlobKind.PARAMETERS,
     Origin(RUN, ANY_EPOCH, RoundIndex(0), Tier(0), schema_hash(model_schema(CONFIG.model))),
-    Replica(CONFIG.optimizer, CONFIG.model, Tier(0)).to_arrays(Tier(0)) | VALUES,
+    Replica(CONFIG.optimizer, CONFIG.model, Tier(0)).to_arrays(Tier(0), with_moments=False)
+    | VALUES,
 )
 CHUNKS = len(SEALED.manifest.chunks)
 OFFER = ParameterOffer(Tier(0), RoundIndex(0), SEALED.blob_hash, SEALED.manifest.size_bytes)

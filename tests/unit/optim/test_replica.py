@@ -17,7 +17,7 @@ from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.optim.aggregation import list_stripes
 from psyche_p2p.optim.muloco import OUTER_MOMENTUM, compute_outer_rate
 from psyche_p2p.optim.optimizer import Step, Vector, split_samples
-from psyche_p2p.optim.replica import STATE_PREFIX, Replica
+from psyche_p2p.optim.replica import STATE_PREFIX, Replica, compute_optimizer_roots
 from tests.support.optim.rounds import MODEL, Way, draw_values, make_replica, take_steps
 
 ADAMW = OptimizerConfig(name="adamw", weight_decay=0.1, adam_beta2=0.95)
@@ -118,6 +118,18 @@ def test_root_covers_each_part_of_the_optimizers_state(part: str, steps: int) ->
     arrays[STATE_PREFIX + part].view(np.uint32)[-1] ^= 2
     replica.load(arrays, UNIVERSAL, steps)
     assert not set(replica.compute_roots()[0]) & set(before)
+
+
+def test_initial_state_needs_no_moments_and_cannot_hide_a_step_count() -> None:
+    fresh = make_replica(ADAMW)
+    arrays = fresh.to_arrays(UNIVERSAL, with_moments=False)
+    assert f"{STATE_PREFIX}exp_avg" not in arrays
+    rewound = make_replica(ADAMW)
+    rewound.step(draw_means(1), Step(0.01))
+    rewound.load(arrays, UNIVERSAL, 0)
+    assert rewound.compute_roots() == fresh.compute_roots()
+    arrays[f"{STATE_PREFIX}step"][0] = 1
+    assert compute_optimizer_roots(fresh._model, UNIVERSAL, arrays)
 
 
 def test_smaller_tier_loads_a_full_state_or_its_slice() -> None:
