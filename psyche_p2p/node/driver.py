@@ -386,7 +386,7 @@ class Driver:
         self._dispatcher.emit(events.Finished(rounds))
         _log.info("the run is finished", rounds=rounds)
         await self._model.finish_upload(stop)
-        if self._services.run.config.is_script:
+        if self._services.run.config.is_script and clock() < until_s:
             # A script waits for its node, which expects no shares of an evaluation.
             with suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(

@@ -41,7 +41,7 @@ from tests.support.net.builders import (
 )
 from tests.support.timeouts import NEVER_S
 
-CONFIG = make_config(model={"vocab_size": 2_300}, optimizer={"name": "adamw"})
+CONFIG = make_config(model={"vocab_size": 11_000}, optimizer={"name": "adamw"})
 RUN = run_id(CONFIG)
 DONORS = [make_person(f"donor {number}") for number in range(4)]
 JOINER = make_person("joiner")
