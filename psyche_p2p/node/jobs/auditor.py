@@ -403,7 +403,7 @@ class Auditor:
         seconds = await self._rebuild(verdict, work, request)
         while not self._is_needless(verdict, request):
             is_hurried = request is not None or self._is_confirming
-            turn_s = self._find_longest_turn_s() if is_hurried else await self._wait_for_turn()
+            turn_s = self._find_hurried_turn_s() if is_hurried else await self._wait_for_turn()
             async with self.device:
                 is_resumed = last_restarts == self._trainer.restarts
                 last_restarts = self._trainer.restarts
@@ -456,6 +456,17 @@ class Auditor:
             self._topped_up_at = now_s
             if self._credit_s > 0 and not self._urgent:
                 return self._credit_s
+
+    def _find_hurried_turn_s(self) -> float:
+        """Return the length of an urgent audit's turn, for which the next round may have to wait.
+
+        By the usual round alone, a slow machine's turns would keep that long, and so themselves.
+        """
+        opened = self._member.state.head_round
+        longest_s = self._find_longest_turn_s()
+        if opened is None or not opened.planned_ms:
+            return longest_s
+        return min(longest_s, max(_LEAST_TURN_S, opened.planned_ms / 1000 / 2))
 
     def _find_longest_turn_s(self) -> float:
         """Return half a usual round, which keeps this peer's next update in the grace period."""
