@@ -44,7 +44,7 @@ from psyche_p2p.node.options import PeerOptions
 from psyche_p2p.node.run_notices import OwnSuccessorNotice
 from psyche_p2p.node.services import RunServices, open_run
 from psyche_p2p.node.storage.block_log import DamagedLog
-from psyche_p2p.node.storage.capacity import count_spare_bytes, watch_disk
+from psyche_p2p.node.storage.capacity import count_spare_bytes, require_free_space, watch_disk
 from psyche_p2p.node.storage.home import Home
 from psyche_p2p.node.succession.retirement import retire_predecessors
 from psyche_p2p.node.succession.search import RunSearch, Superseded
@@ -238,6 +238,10 @@ class Participation:
         result = await self._driver.shut_down(stop)
         if stop.is_set():
             return Ended(result)
+        is_saved = self._options.skips_checkpoints or (result is not None and result.is_finished)
+        if self._driver.has_final_weights and not is_saved:
+            # If the disk is to blame, this peer waits for room, and then saves them after all.
+            require_free_space(self._options.home, count_spare_bytes(services.run.config))
         return Ended(await self._hold_result(services, self._driver, tree, result, stop))
 
     async def _hold_result(

@@ -117,3 +117,12 @@ def test_machine_that_never_took_part_gets_no_result_and_does_not_wait(world: Wo
     stranger = world.join(world.add(), world.code)
     assert world.until_exit(stranger) is None
     assert stranger.has_logged("the run has finished without this machine")
+
+
+def test_disk_that_fills_at_the_very_end_does_not_cost_the_final_model(world: World) -> None:
+    (owner,) = start_run(world, (0,), lasting(5))
+    world.until(lambda: owner.seen(events.PhaseEntered, phase="FINISHED"))
+    owner.fill_disk()
+    world.until(lambda: owner.has_logged("until there is room"), within_s=30)
+    owner.free_disk()
+    require_final_model(world, world.until_exit(owner))

@@ -120,7 +120,7 @@ def count_spare_bytes(config: RunConfig) -> int:
 async def watch_disk(folder: Path, spare_bytes: int) -> None:
     """Raise DiskFull once less than `spare_bytes` are free, if possible before writes fail."""
     while True:
-        _require_free(folder, spare_bytes)
+        require_free_space(folder, spare_bytes)
         await asyncio.sleep(_DISK_POLL_S)
 
 
@@ -129,10 +129,11 @@ async def wait_for_room(folder: Path, spare_bytes: int) -> None:
     while True:
         await asyncio.sleep(_DISK_POLL_S)
         with suppress(DiskFull):
-            return _require_free(folder, 2 * spare_bytes)
+            return require_free_space(folder, 2 * spare_bytes)
 
 
-def _require_free(folder: Path, size_bytes: int) -> None:
+def require_free_space(folder: Path, size_bytes: int) -> None:
+    """Raise DiskFull unless so many bytes can be written in a folder."""
     try:
         with tempfile.TemporaryFile(dir=folder, buffering=0) as probe:
             probe.write(bytes(1 << 12))  # a quota shows only in a failed write
