@@ -83,7 +83,10 @@ def choose_store_bytes(config: RunConfig) -> int:
     its own update, pieces worth fewer than 1.5r updates, and the sums. With larger groups, or
     snapshots further apart, the store evicts the earliest rounds.
     """
-    per_round = min(_PEERS, config.members.max_members, 2 * rules_of(config).group_size + 1)
+    rules = rules_of(config)
+    per_round = min(_PEERS, config.members.max_members)
+    if rules.seat is None:  # else the run has no groups
+        per_round = min(per_round, 2 * rules.group_size + 1)
     updates_bytes = KEPT_ROUNDS * per_round * estimate_update_bytes(config)
     snapshots_bytes = (KEPT_SNAPSHOTS + MAX_POINTS + 2) * count_state_bytes(config)
     return max(_USUAL_BYTES, snapshots_bytes + updates_bytes)

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 import signal
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -88,11 +89,19 @@ def finish(*scripts: Script) -> None:
     assert _STEPS <= round(float(result)) <= _STEPS + 2  # rows dealt again add up to two steps
 
 
-def test_host_that_stopped_first_resumes_alone(machines: Machines) -> None:
+def test_host_that_stopped_first_resumes_alone(
+    machines: Machines, record_property: Callable[[str, object], None]
+) -> None:
     host, guest = start_pair(machines)
     interrupt(host)
     interrupt(guest)
-    finish(machines.launch("host", "--machines", 2, _SCRIPT))
+    began_s = time.monotonic()
+    host = machines.launch("host", "--machines", 2, _SCRIPT)
+    host.read(_STEP)
+    took_s = time.monotonic() - began_s
+    record_property("restart_s", took_s)
+    assert took_s <= 20
+    finish(host)
 
 
 def test_guest_waits_for_its_paused_host(machines: Machines) -> None:
