@@ -6,7 +6,7 @@ import os
 import shlex
 import sys
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NoReturn, get_args
 
 import click
 
@@ -16,6 +16,7 @@ from psyche_p2p.node.joining.invite_code import SCHEME, parse_invite_code
 from psyche_p2p.node.storage.home_version import open_home
 from psyche_p2p.script import launch as launcher
 from psyche_p2p.script.environment import (
+    EXCHANGE_VARIABLE,
     HASH_SEED_VARIABLE,
     HOST_COMMAND_VARIABLE,
     JOIN_VARIABLE,
@@ -23,6 +24,7 @@ from psyche_p2p.script.environment import (
     OPTIONS_VARIABLE,
     OWN_DATA_VARIABLE,
     SEED_VARIABLE,
+    ExchangeName,
     parse_home,
 )
 
@@ -54,7 +56,15 @@ validates them, and takes any other option of `start` from $PSYCHE_OPTIONS.
     type=click.IntRange(1, 256),
     default=1,
     show_default=True,
-    help="On the host: the number of machines that the first step waits for.",
+    help="On the host: the number of machines that the first step waits for. With "
+    "--exchange weights also the number that train at once, which is at least 2.",
+)
+@click.option(
+    "--exchange",
+    type=click.Choice(get_args(ExchangeName)),
+    help="On the host of a new run: gradients divide each batch and keep the recipe. With weights, "
+    "each machine takes whole steps with the script's optimizer, which suits short steps and slow "
+    "links, and costs some quality.  [default: gradients]",
 )
 @click.option(
     "--own-data",
@@ -88,7 +98,7 @@ validates them, and takes any other option of `start` from $PSYCHE_OPTIONS.
 def launch(
     script: str, arguments: tuple[str, ...], code: str | None, machines: int, **args: Any
 ) -> NoReturn:
-    """Run a training script unchanged, with each batch divided among several machines.
+    """Run a training script unchanged, with its work divided among several machines.
 
     SCRIPT trains a transformers or TRL Trainer, or has a loop with psyche_p2p.Sampler. It gets all
     arguments after its name. The first machine trains at once, and prints a code. The others run
@@ -116,6 +126,7 @@ def launch(
     target = ["-m", script] if args["is_module"] else [script]
     environment = os.environ | {
         HOST_COMMAND_VARIABLE: _format_host_command([*target, *arguments], args) or "",
+        EXCHANGE_VARIABLE: args["exchange"] or "",
         JOIN_VARIABLE: code or "",
         MACHINES_VARIABLE: str(machines),
         OPTIONS_VARIABLE: shlex.join(options),

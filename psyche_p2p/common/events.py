@@ -198,7 +198,9 @@ class Trained(Event):
     seconds: float
 
 
-IdleReason: TypeAlias = Literal["too slow", "no targets", "waiting for its turn", "too few samples"]
+IdleReason: TypeAlias = Literal[
+    "too slow", "no targets", "waiting for its turn", "too few samples", "standing by"
+]
 
 
 @dataclass(frozen=True, slots=True)

@@ -186,6 +186,9 @@ def _custom(model: ModelConfig) -> Iterator[Problem]:
 
 def _script_optimizer(config: RunConfig) -> Iterator[Problem]:
     is_custom = config.model.architecture == "custom"
+    if config.optimizer.traits.deals_steps and not is_custom:
+        allowed = "cannot be audited, so it is only for scripts (launch --exchange weights)"
+        yield Problem("optimizer.name", config.optimizer.name, allowed)
     # Peers of different tiers would find different norms.
     if config.optimizer.max_mean_norm and not is_custom:
         allowed = "must be 0 unless the model is custom"

@@ -497,6 +497,8 @@ class ScriptConfig(ConfigSection):
     """The steps of one pass over the host's data; 0 for a stream."""
     gpus: Count = 0
     """The GPUs that the host's Trainer sees, by which it multiplies its batch size."""
+    sync_steps: Annotated[tuple[Positive, ...], Field(strict=False, max_length=4)] = ()
+    """For `average`: a round ends at each multiple of these, where the host evaluates or saves."""
 
 
 class ObjectiveConfig(ConfigSection):
@@ -533,6 +535,7 @@ class OptimizerConfig(ConfigSection):
     name: OptimizerName = "muloco"
     """`adamw`, for fine-tuning: trainers send gradients, and every peer takes the same AdamW step.
     `muloco`, for pre-training: trainers take local Muon steps, and every peer a Nesterov step.
+    `average`, only for scripts: they take whole steps, and every peer averages their weights.
     """
     bits: Annotated[int, Field(ge=0, le=8)] = 0
     """The approximate size of an update, in bits per parameter; 1 sends plain signs. With 0 the run

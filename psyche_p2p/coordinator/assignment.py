@@ -30,6 +30,7 @@ from psyche_p2p.coordinator.state.quorum import max_faulty
 from psyche_p2p.coordinator.state.replicated import State
 from psyche_p2p.coordinator.state.rules import Rules
 from psyche_p2p.coordinator.state.schedule import compute_learning_rate_bits
+from psyche_p2p.coordinator.whole_steps import choose_bits, plan_steps
 from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.wire.messages import Role
 from psyche_p2p.wire.records import Member, OpenRound, Slot, Trust
@@ -65,7 +66,7 @@ def _open_round(state: State) -> State:
         seed=seed,
         learning_rate_bits=_schedule_round(state, slots),
         local_steps=plan.local_steps,
-        bits=state.sizing.bits,
+        bits=choose_bits(state, slots) if state.rules.deals_steps else state.sizing.bits,
         slots=slots,
         committee=select_committee(state.rules, state.voters, seed),
         fault_bound=compute_fault_bound(state, slots),
@@ -100,6 +101,8 @@ def _rank_trainers(state: State, seed: bytes) -> list[Member]:
 def _plan_round(state: State, trainers: Sequence[Member]) -> SharePlan:
     """Divide a round among these trainers, at the size that the planner has chosen."""
     rules = state.rules
+    if rules.deals_steps:
+        return plan_steps(state, trainers)
     growth = state.sizing.growth
     steps = rules.local_steps * growth if rules.has_local_steps else 1
     plan = SharePlan(state, trainers, rules.batch_size * growth, steps)

@@ -27,6 +27,7 @@ from psyche_p2p.crypto.hashing import hash_parts
 from psyche_p2p.model.spec.param_root import ParamTree, bind_roots
 from psyche_p2p.model.spec.schema import parameter_shapes
 from psyche_p2p.optim.adamw import AdamW
+from psyche_p2p.optim.average import Average
 from psyche_p2p.optim.muloco import MuLoCo
 from psyche_p2p.optim.optimizer import Optimizer, Overlapping, Step, Vector, flush_tiny_
 
@@ -48,6 +49,8 @@ def make_optimizer(config: OptimizerConfig, model: ModelConfig) -> Optimizer:
             return AdamW(config)
         case ReplicatedStep.NESTEROV:
             return MuLoCo(model)
+        case ReplicatedStep.AVERAGE:
+            return Average()
 
 
 class Replica:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor, nn
@@ -13,12 +15,15 @@ from psyche_p2p.script.child_node import say
 _RECENT_STEPS = 20
 """With batch norm's default momentum, so many steps make up 88% of its statistics."""
 _FRESH_SHARE = 0.75
+_FRESH_SHARE_IN_TURNS = 0.25
+"""The same where machines take whole steps in turns, so that none has most of them."""
 
 
 class Buffers:
     """Warns if training changes a model's buffers, and if they lag behind the final weights."""
 
-    def __init__(self, model: nn.Module) -> None:
+    def __init__(self, model: nn.Module, *, takes_turns: bool) -> None:
+        self._fresh_share = _FRESH_SHARE_IN_TURNS if takes_turns else _FRESH_SHARE
         self._model = model
         norms = [module for module in model.modules() if isinstance(module, _BatchNorm)]
         self.fewest_rows = 2 if norms else 1
@@ -27,6 +32,15 @@ class Buffers:
         self._are_trained = any(norm.track_running_stats for norm in norms)
         """A guess until the first passes, which a restarted script may never get to."""
         self._own_steps = deque[int](maxlen=_RECENT_STEPS)
+
+    @contextmanager
+    def kept(self) -> Iterator[None]:
+        """Undo what a block does to the buffers: the script alone has no rehearsal."""
+        before = _copy_buffers(self._model)
+        yield
+        for name, buffer in self._model.named_buffers():
+            if name in before and before[name].shape == buffer.shape:
+                buffer.detach().copy_(before[name])
 
     def on_passes(self, step: int | None) -> None:
         """Take note of this machine's passes in a step, or with None in a rehearsal."""
@@ -49,7 +63,7 @@ class Buffers:
         """Warn at the run's end if this machine has missed many of the last steps."""
         recent = min(steps, _RECENT_STEPS)
         own = sum(step >= steps - recent for step in self._own_steps)
-        if self._are_trained and own < _FRESH_SHARE * recent:
+        if self._are_trained and own < self._fresh_share * recent:
             say(
                 f"warning: this machine's buffers are stale, since it has trained in {own} of the "
                 f"last {recent} steps, so its model may score worse; use the model of the machine "

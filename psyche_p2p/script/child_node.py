@@ -30,13 +30,23 @@ from tqdm import tqdm
 from psyche_p2p.codec import Quantized
 from psyche_p2p.common.child import module_command
 from psyche_p2p.common.errors import ExitCode, LocalError, PsycheError, local_error
+from psyche_p2p.common.ids import PeerId
 from psyche_p2p.common.log import CONFIGURATION_LOGGER, PROGRESS_LOGGER
 from psyche_p2p.config import RunConfig, decode_run_config
 from psyche_p2p.script.environment import HASH_SEED_VARIABLE
 from psyche_p2p.script.recipe import Recipe
 from psyche_p2p.training.devices.awake import keep_awake
 from psyche_p2p.training.dispatcher import respond
-from psyche_p2p.training.ipc.messages import Apply, Failed, Measure, Setup, Snapshot, Train, Trained
+from psyche_p2p.training.ipc.messages import (
+    Apply,
+    Failed,
+    Load,
+    Measure,
+    Setup,
+    Snapshot,
+    Train,
+    Trained,
+)
 from psyche_p2p.training.ipc.pipe import MessagePipe
 from psyche_p2p.training.ipc.rounds import make_commitment
 from psyche_p2p.training.pipeline import Start, Unstored, UpdatePipeline
@@ -56,6 +66,7 @@ _QUIET_LOGGERS = (
     "psyche_p2p.node.jobs.trainer_client",
 )
 """Of these, only warnings are shown: the script has its own progress, model and result."""
+_NO_RUN = ("the peer's node has ended without a run", "see the log above")
 _NOT_FIELDS = ("time", "level", "logger", "event")
 
 
@@ -75,6 +86,8 @@ class SharedReplica:
         """Held while the weights change or are read."""
         self.applied = queue.SimpleQueue[ClosedRound]()
         """The rounds that have been applied, for the script to take note of."""
+        self.trained_tokens = state.config.resume.tokens
+        self._last_applied: ClosedRound | None = None
 
     @property
     def rounds(self) -> int:
@@ -85,9 +98,19 @@ class SharedReplica:
         """Run a command that needs no model."""
         with self.lock:
             response = self.replicator.execute(command)
-        if isinstance(command, Apply):
-            self.applied.put(command.closed)
+            if isinstance(command, Apply):
+                self._last_applied = command.closed
+                self.applied.put(command.closed)
+            if isinstance(command, Apply | Load):
+                self.trained_tokens = command.trained_tokens
         return response
+
+    def list_trainers(self, round_index: int) -> list[PeerId]:
+        """Return the trainers of a round's accepted updates; none unless it was applied last."""
+        closed = self._last_applied
+        if closed is None or closed.round != round_index:
+            return []
+        return [update.trainer for update in closed.accepted]
 
 
 class Turn:
@@ -130,6 +153,12 @@ class Turn:
 
         return self.replica.pipeline.publish(Unstored(start, finish), self.answer)
 
+    def publish_later(self, store: Callable[[], Trained]) -> Future[Trained]:
+        """Have an update both made and stored beside the next passes, which do not build on it."""
+        assert isinstance(self.command, Train), "a measurement has no update"
+        start = Start(self.command, self.command.round, held=None)
+        return self.replica.pipeline.publish(Unstored(start, store), self.answer)
+
     def answer(self, response: object) -> None:
         with suppress(BrokenPipeError, ValueError):  # the node has left, or begins again
             self._pipe.send(response)
@@ -154,8 +183,9 @@ class Exited:
 class ChildNode:
     """A `psyche-peer` process that runs a command such as `join CODE` for this script."""
 
-    def __init__(self, recipe: Recipe, command: Sequence[str], *, allows_own_data: bool) -> None:
-        self._recipe = recipe
+    def __init__(self, command: Sequence[str], *, allows_own_data: bool) -> None:
+        self._recipe = Future[Recipe]()
+        """The script reads it once it knows the run's configuration."""
         self._allows_own_data = allows_own_data
         self._folder = TemporaryDirectory(prefix="psyche-script-")
         address = str(Path(self._folder.name, "trainer"))
@@ -179,7 +209,7 @@ class ChildNode:
         )
         self._awake = ExitStack()
         self._awake.enter_context(keep_awake())
-        self._messages = queue.SimpleQueue[Connected | Turn | Exited | BaseException]()
+        self._messages = queue.SimpleQueue[RunConfig | Connected | Turn | Exited | BaseException]()
         for work in (self._accept, self._read_log):
             threading.Thread(target=work, name="psyche-node", daemon=True).start()
 
@@ -187,7 +217,9 @@ class ChildNode:
     def has_message(self) -> bool:
         return not self._messages.empty()
 
-    def receive(self, timeout_s: float | None = None) -> Connected | Turn | Exited | None:
+    def receive(
+        self, timeout_s: float | None = None
+    ) -> RunConfig | Connected | Turn | Exited | None:
         """Return the node's next message, or None after the timeout. Raises the node's error."""
         try:
             message = self._messages.get(timeout=timeout_s)
@@ -197,15 +229,25 @@ class ChildNode:
             raise message
         return message
 
-    def wait_for_run(self) -> SharedReplica:
-        """Wait until the node has a run that this script can train. Raises the node's error."""
+    def wait_for_config(self) -> RunConfig:
+        """Wait until the node has found its run. Raises the node's error."""
+        message = self.receive()
+        if not isinstance(message, RunConfig):
+            raise LocalError(*_NO_RUN)
+        return message
+
+    def wait_for_run(self, recipe: Recipe) -> SharedReplica:
+        """Wait until that run has accepted this recipe. Raises the node's error."""
+        self._recipe.set_result(recipe)
         message = self.receive()
         if not isinstance(message, Connected):
-            raise LocalError("the peer's node has ended without a run", "see the log above")
+            raise LocalError(*_NO_RUN)
         return message.replica
 
     def leave(self, unanswered: Turn | None) -> None:
         """Make the node leave the run in order, as Ctrl-C does, and wait for its end."""
+        if not self._recipe.done():
+            self._recipe.set_exception(LocalError("the script cannot train this run"))
         if self._process.poll() is None:
             self._process.send_signal(signal.SIGINT)
             if unanswered is not None:
@@ -246,17 +288,19 @@ class ChildNode:
             return
         try:
             config = decode_run_config(setup.config.encode(), "the run")
-            self._recipe.require_same(config)
+            if not self._recipe.done():
+                self._messages.put(config)
+            recipe = self._recipe.result()
+            recipe.require_same(config)
             if not self._allows_own_data:
-                self._recipe.require_same_data(config)
+                recipe.require_same_data(config)
             replica = SharedReplica(open_replica_state(setup))
         except PsycheError as error:
             pipe.send(Failed.by("Setup", error))
             return
-        device = next(iter(self._recipe.parameters.values())).device
-        own_samples = count_own_parts(self._recipe, config)
+        own_samples = count_own_parts(recipe, config)
         ready = replica.replicator.ready(0.0)
-        pipe.send(replace(ready, device=str(device), own_samples=own_samples))
+        pipe.send(replace(ready, device=str(recipe.device), own_samples=own_samples))
         self._messages.put(Connected(replica))
         while (command := pipe.receive()) is not None:
             if isinstance(command, Train | Measure):

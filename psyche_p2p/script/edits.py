@@ -28,10 +28,15 @@ _FROZEN_TOLERANCE = 1e-3
 """Merging an adapter and taking it out again, as for sampling, rounds the frozen weights."""
 
 
-def refuse_edit(edit: str) -> ConfigError:
+def refuse_edit(edit: str, alternative: str = "or train alone") -> ConfigError:
     """Return the error for what a script does during training, such as "freezes head.bias"."""
-    cure = "leave that out, and the same command resumes from the agreed weights; or train alone"
+    cure = f"leave that out, and the same command resumes from the agreed weights; {alternative}"
     return ConfigError(f"this script {edit} during training, which peers cannot replicate", cure)
+
+
+def require_unedited(edit: str | None) -> None:
+    if edit is not None:
+        raise refuse_edit(edit)
 
 
 def describe_groups(optimizer: torch.optim.Optimizer) -> list[object]:
@@ -43,14 +48,12 @@ def describe_groups(optimizer: torch.optim.Optimizer) -> list[object]:
 
 
 class EditWatch:
-    """Compares a script's model and its own optimizer with what the run last knew of them."""
+    """Compares a script's model with what the run last knew of it."""
 
     def __init__(self, model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
         named = dict(model.named_parameters())
         optimized = {id(p) for group in optimizer.param_groups for p in group["params"]}
         renormed = _find_renormed(model)
-        self._optimizer = optimizer
-        self._groups = describe_groups(optimizer)
         # Unfreezing a parameter that the optimizer lacks trains nothing alone either.
         self._optimized = {name: p for name, p in named.items() if id(p) in optimized}
         self._is_trained = {name: p.requires_grad for name, p in self._optimized.items()}
@@ -77,18 +80,16 @@ class EditWatch:
                 return f"edits the weights of {name}"
         return None
 
-    def find_any(self) -> str | None:
-        """Describe an edit that makes this step differ from one machine's; None without one."""
+    def find_unshared(self) -> str | None:
+        """Describe a change of what is trained, or of frozen weights; None without one."""
         for name, parameter in self._optimized.items():
             if parameter.requires_grad != self._is_trained[name]:
                 return f"unfreezes {name}" if parameter.requires_grad else f"freezes {name}"
-        if describe_groups(self._optimizer) != self._groups:
-            return CHANGES_OPTIMIZER
         # The run would leave these edits alone, but a machine that joins later would lack them.
         for name, norm in _measure(self._frozen, _sample_norm).items():
             if abs(norm - self._norms[name]) > _FROZEN_TOLERANCE * self._norms[name]:
                 return f"edits the frozen weights of {name}"
-        return self.find_overwritten()
+        return None
 
 
 def _find_renormed(model: nn.Module) -> set[int]:

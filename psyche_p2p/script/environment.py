@@ -9,7 +9,10 @@ import argparse
 import threading
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Literal
 
+ExchangeName = Literal["gradients", "weights"]
+EXCHANGE_VARIABLE = "PSYCHE_EXCHANGE"
 HOST_COMMAND_VARIABLE = "PSYCHE_HOST_COMMAND"
 """The line for the shell with which this script would host."""
 JOIN_VARIABLE = "PSYCHE_JOIN"

@@ -30,7 +30,7 @@ from psyche_p2p.script.workers import Row, Workers, read_rows
 _ROW_WISE_TRAINERS = ("SFTTrainer", "DPOTrainer", "RewardTrainer", "ORPOTrainer", "CPOTrainer")
 """Trainers whose loss is a sum over rows. Wrappers such as Unsloth's only prefix these names."""
 _KEPT_STREAM_STEPS = 8
-"""The rows of a machine that failed are dealt again within fewer steps."""
+"""The rows of a machine that failed are dealt again within fewer steps, except with local steps."""
 _MARGIN = 16
 """Shares change a little with the machines' speeds, so workers read 1/16 more at either end."""
 MicroBatch = Sequence[Any]
@@ -46,7 +46,7 @@ class Part(Enum):
     GROUP = auto()
     """The fewest micro-batches that hold all rollouts of their prompts, as in GRPO."""
     STEP = auto()
-    """The trainer carries something from one micro-batch to the next."""
+    """The run deals whole steps, or the trainer carries something between micro-batches."""
 
 
 class _Indexed:
@@ -165,9 +165,14 @@ class Batches:
 class DealtLoader:
     """Reads any share of any step of a Trainer's recipe."""
 
-    def __init__(self, trainer: Any, loader: Any) -> None:
+    def __init__(self, trainer: Any, loader: Any, *, deals_steps: bool) -> None:
         args = trainer.args
         self.part = _choose_part(trainer, loader)
+        if deals_steps:
+            if args.gradient_accumulation_steps % _count_repeats(loader):
+                cause = "peers cannot share rollouts that span several steps"
+                raise ConfigError(cause, "let the trainer make them anew for each step")
+            self.part = Part.STEP
         self._loader = loader
         self._batch_size: int = args.train_batch_size
         self._accumulation: int = args.gradient_accumulation_steps
@@ -283,6 +288,12 @@ class DealtLoader:
                 return [batches]
 
 
+def _count_repeats(loader: Any) -> int:
+    """Return the micro-batches for which TRL's RepeatSampler repeats its prompts; 1 without it."""
+    sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", None)
+    return int(getattr(sampler, "repeat_count", 1))
+
+
 def _choose_part(trainer: Any, loader: Any) -> Part:
     """Choose the finest division that is known to leave the trainer's loss as it is."""
     args = trainer.args
@@ -295,8 +306,7 @@ def _choose_part(trainer: Any, loader: Any) -> Part:
                 "generation_batch_size",
             )
         return Part.GROUP
-    sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", None)
-    if getattr(sampler, "repeat_count", 1) > 1:  # TRL's RepeatSampler, in another trainer
+    if _count_repeats(loader) > 1:
         return Part.STEP
     author = next(kind for kind in type(trainer).__mro__ if "compute_loss" in vars(kind))
     # Trainer takes the model's own loss, which is contrastive if it needs `return_loss`, as CLIP's.

@@ -6,20 +6,31 @@ import atexit
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence, Sized
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import LRScheduler
 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.script.child_node import say
 from psyche_p2p.script.edits import CHANGES_OPTIMIZER, describe_groups, refuse_edit
+from psyche_p2p.script.environment import ExchangeName
+from psyche_p2p.script.exchanges.exchange import Share, Training
+from psyche_p2p.script.exchanges.own_optimizer import OwnOptimizer, require_scalable
 from psyche_p2p.script.parts import Data, fingerprint_dataset, select
-from psyche_p2p.script.peer import ScriptPeer, Share, Training, open_peer
+from psyche_p2p.script.peer import ScriptPeer, open_peer
 from psyche_p2p.script.placement import find_placement
-from psyche_p2p.script.recipe import Schedule, read_recipe
+from psyche_p2p.script.recipe import (
+    Schedule,
+    make_scheduler,
+    read_local_recipe,
+    read_recipe,
+    refuse_scheduler,
+)
 from psyche_p2p.script.speedup import TimeSheet
 
 _WATCHED_STEPS = 20
@@ -27,7 +38,10 @@ _WATCHED_STEPS = 20
 
 
 class RunOptimizer(torch.optim.Optimizer):  # type: ignore[misc]
-    """Stands where a script expects its optimizer, and hands each gradient to the run."""
+    """Stands where a script expects its optimizer, and hands each gradient to the peer.
+
+    With local steps, its groups and its state are those of the script's own optimizer.
+    """
 
     _step_supports_amp_scaling = True
     """A GradScaler then calls `step` even after an overflow, and leaves the unscaling to us."""
@@ -40,24 +54,43 @@ class RunOptimizer(torch.optim.Optimizer):  # type: ignore[misc]
         self.loss: Tensor | float = 0.0
         """The next step's loss, for the dashboard."""
         self._groups = describe_groups(self)
+        self._own = None if peer.own_optimizer is None else peer.own_optimizer.optimizer
+        self._mirror()
+
+    def _mirror(self) -> None:
+        if self._own is not None:
+            self.param_groups = self._own.param_groups
+            self.state = self._own.state
+
+    def state_dict(self) -> dict[str, Any]:
+        state: dict[str, Any] = (self._own or super()).state_dict()
+        return state
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        (self._own or super()).load_state_dict(state_dict)
+        self._mirror()
 
     def follow_rate(self) -> None:
         """Show the run's learning rate where scripts look for it."""
-        self._require_unedited()
-        self.param_groups[0]["lr"] = self.peer.learning_rate
-        self._groups = describe_groups(self)
+        if self._own is None:
+            self._require_unedited()
+            self.param_groups[0]["lr"] = self.peer.learning_rate
+            self._groups = describe_groups(self)
 
     def _require_unedited(self) -> None:
-        if describe_groups(self) != self._groups:
-            self.peer.refuse(refuse_edit(CHANGES_OPTIMIZER))
+        if self._own is None and describe_groups(self) != self._groups:
+            self.peer.refuse(self._explain_edit())
+
+    def _explain_edit(self) -> ConfigError:
+        return refuse_edit(CHANGES_OPTIMIZER)
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Publish the gradient. The weights change when the next batch is drawn."""
+        """Hand the gradient over. The weights change by the time that the next batch is drawn."""
         self._require_unedited()
         with torch.enable_grad():
             loss = None if closure is None else closure()
         if getattr(self, "found_inf", False):  # these rows are skipped, as on one machine
-            self.peer.submit(0, 0.0)
+            self.peer.submit(0, 0.0, has_overflowed=True)
             return loss
         scale = getattr(self, "grad_scale", None)
         if scale is not None:
@@ -131,7 +164,7 @@ class Sampler:
     def _deal(self, optimizer: RunOptimizer, share: Share) -> Iterator[list[int]]:
         """Yield a share's rows, if it has any, and check that the loop has taken their step."""
         peer = optimizer.peer
-        rows = select(share.parts, self._batch_size, self._read_step)
+        rows = select(share.parts, peer.recipe.data.parts_per_step, self._read_step)
         optimizer.weight = len(rows)
         optimizer.follow_rate()
         peer.begin_passes()
@@ -158,6 +191,18 @@ def _shuffle(size: int, seed: int) -> Tensor:
     return torch.randperm(size, generator=torch.Generator().manual_seed(seed))
 
 
+def _read_own_optimizer(
+    optimizer: torch.optim.Optimizer,
+    course: Schedule | LRScheduler,
+    steps: int,
+    max_grad_norm: float | None,
+) -> OwnOptimizer:
+    require_scalable(optimizer)
+    if isinstance(course, Schedule):
+        course = make_scheduler(optimizer, course, steps)
+    return OwnOptimizer(optimizer, course, max_grad_norm, sees_all_steps=False)
+
+
 class Optimizer(RunOptimizer):
     """An AdamW whose steps several machines take together, each with a share of the batch.
 
@@ -173,16 +218,19 @@ class Optimizer(RunOptimizer):
 
     Args:
         model: Its parameters that `optimizer` does not train must be the same on all machines.
-        optimizer: An AdamW, for its parameters and hyperparameters only.
+        optimizer: An AdamW, for its parameters and hyperparameters only. If the run exchanges
+            weights, any optimizer with a learning rate, which then takes the steps.
         sampler: The loop's batch sampler.
         steps: The length of the run. The host's holds for all.
-        schedule: `constant`, `linear` or `cosine`, after the warm-up.
+        schedule: `constant`, `linear` or `cosine`, after the warm-up. If the run exchanges
+            weights, also a scheduler of `optimizer` by steps, whose `step` the loop does not call.
         warmup_steps: A number of steps, or below 1 a fraction of all.
         min_lr: The rate at the schedule's end.
         max_grad_norm: The whole batch's gradient is clipped to this norm.
         join: The host's invite code. Default: $PSYCHE_JOIN; without that, this machine hosts.
         machines: The number of machines that the host's first step waits for. Default: 1.
         own_data: Join with other rows than the host's, as `launch --own-data` does.
+        exchange: On the host: `weights` for local steps, as `launch --exchange` has it.
         folder: The host keeps `_psyche-run` in it, so that a restart resumes the run.
         options: Options of `psyche-peer start`, such as `--home`. Default: $PSYCHE_OPTIONS.
 
@@ -199,25 +247,43 @@ class Optimizer(RunOptimizer):
         sampler: Sampler,
         *,
         steps: int,
-        schedule: str = "constant",
+        schedule: str | LRScheduler = "constant",
         warmup_steps: float = 0,
         min_lr: float = 0.0,
         max_grad_norm: float | None = None,
         join: str | None = None,
         machines: int | None = None,
         own_data: bool = False,
+        exchange: ExchangeName | None = None,
         folder: str | Path = ".",
         options: Sequence[str] | None = None,
     ) -> None:
-        times = TimeSheet(time.monotonic(), sampler.data, count_passes=lambda _parts: 1)
-        course = Schedule(schedule, warmup_steps, min_lr)
-        recipe = read_recipe(
-            model, optimizer, course, max_grad_norm, sampler.settings, sampler.data
+        began_s = time.monotonic()
+        course = Schedule(schedule, warmup_steps, min_lr) if isinstance(schedule, str) else schedule
+
+        def read_training(chosen: ExchangeName) -> Training:
+            own = None
+            if chosen == "weights":
+                own = _read_own_optimizer(optimizer, course, steps, max_grad_norm)
+                settings = {**sampler.settings, **dict(own.describe(steps))}
+                data = replace(sampler.data, parts_per_step=1)
+                recipe = read_local_recipe(model, optimizer, max_grad_norm, settings, data)
+                recipe = replace(recipe, sync_steps=(len(sampler),))
+            elif isinstance(course, Schedule):
+                recipe = read_recipe(
+                    model, optimizer, course, max_grad_norm, sampler.settings, sampler.data
+                )
+            else:
+                raise refuse_scheduler()
+            times = TimeSheet(began_s, recipe.data, count_passes=lambda _parts: 1)
+            return Training(model, optimizer, recipe, steps, times, own)
+
+        placement = find_placement(
+            join, machines, folder, options, own_data=own_data, exchange=exchange
         )
-        placement = find_placement(join, machines, folder, options, own_data=own_data)
-        super().__init__(open_peer(Training(model, optimizer, recipe, steps, times), placement))
-        self._norms: list[float] | None = []
-        """Those of the first gradients; None once they are judged."""
+        super().__init__(open_peer(read_training, placement))
+        self._norms: list[float] | None = [] if self._own is None else None
+        """Those of the first gradients; None once they are judged, or if a share is a batch."""
         sampler.optimizer = self
         atexit.register(self.close)
 
@@ -232,7 +298,7 @@ class Optimizer(RunOptimizer):
         return self.peer.is_finished
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
-        """Publish the gradient. The weights change when the next batch is drawn."""
+        """Hand the gradient over. The weights change by the time that the next batch is drawn."""
         share = self.peer.share
         if self._norms is not None and share is not None and not share.is_rehearsal:
             self._look_for_clipping(self._norms)
@@ -253,7 +319,7 @@ class Optimizer(RunOptimizer):
             self._norms = None
 
     def end_run(self) -> None:
-        """On the host: stop early. The sampler ends on all machines within two further steps."""
+        """On the host: stop early. The sampler ends on all machines within two further rounds."""
         self.peer.end_run()
 
     def close(self) -> None:

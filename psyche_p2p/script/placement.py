@@ -8,6 +8,7 @@ import shutil
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any, get_args
 
 from psyche_p2p.common.errors import ConfigError, LocalError
 from psyche_p2p.common.files import write_atomically
@@ -23,14 +24,16 @@ from psyche_p2p.runs.create import pin_initial_weights
 from psyche_p2p.runs.scripts import ScriptRecord
 from psyche_p2p.script.child_node import say
 from psyche_p2p.script.environment import (
+    EXCHANGE_VARIABLE,
     HOST_COMMAND_VARIABLE,
     JOIN_VARIABLE,
     MACHINES_VARIABLE,
     OPTIONS_VARIABLE,
     OWN_DATA_VARIABLE,
+    ExchangeName,
     parse_home,
 )
-from psyche_p2p.script.recipe import Recipe, count_steps
+from psyche_p2p.script.recipe import Recipe, count_steps, find_exchange
 
 RUN_FOLDER = "_psyche-run"
 """It is emptied at the run's end. The underscore keeps it out of a Trainer's uploads to the hub."""
@@ -53,6 +56,8 @@ class Placement:
     """True if the user has said that this machine's rows may differ from the host's."""
     host_command: str | None = None
     """The line for the shell with which this script would host, if that is known."""
+    exchange: ExchangeName | None = None
+    """The user's choice, which holds only for a host's new run."""
 
     @property
     def is_host(self) -> bool:
@@ -89,8 +94,12 @@ def find_placement(
     options: Sequence[str] | None,
     *,
     own_data: bool = False,
+    exchange: ExchangeName | None = None,
 ) -> Placement:
     """Complete a script's arguments from the environment, which `psyche-peer launch` sets."""
+    chosen: Any = exchange or os.environ.get(EXCHANGE_VARIABLE) or None
+    if chosen not in (None, *get_args(ExchangeName)):
+        raise ConfigError(f"there is no exchange {chosen!r}", "use 'gradients' or 'weights'")
     if options is None:
         options = shlex.split(os.environ.get(OPTIONS_VARIABLE, ""))
     open_home(parse_home(options))  # before the run directory is written
@@ -102,7 +111,16 @@ def find_placement(
         allows_own_data=own_data or bool(os.environ.get(OWN_DATA_VARIABLE)),
         # A script that has the code itself would join again, whatever the command.
         host_command=None if join else os.environ.get(HOST_COMMAND_VARIABLE) or None,
+        exchange=chosen,
     )
+
+
+def choose_exchange(placement: Placement) -> ExchangeName:
+    """Return the exchange of the run that a host resumes or serves, or else of its new one."""
+    path = placement.folder / (_FINISHED_FILE if placement.is_serving else RUN_FILE)
+    if path.exists():
+        return find_exchange(load_run_config(path))
+    return placement.exchange or "gradients"
 
 
 def prepare_run(recipe: Recipe, steps: int, placement: Placement) -> bool:

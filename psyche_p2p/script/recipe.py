@@ -6,26 +6,33 @@ import math
 import os
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import zip_longest
 from typing import Any
 
 import torch
 from blake3 import blake3
 from torch import Tensor, nn
+from torch.optim.lr_scheduler import LambdaLR
 
 from psyche_p2p.common.errors import ConfigError, DataError, ModelError
 from psyche_p2p.config import RunConfig
 from psyche_p2p.config.load import check_run_config
 from psyche_p2p.config.schema import CUSTOM_PREFIX, MAX_GRAD_NORM, MAX_SETTING_CHARACTERS
+from psyche_p2p.coordinator.whole_steps import BITS
 from psyche_p2p.data.samples import NoSamples
 from psyche_p2p.model.spec.schema import describe_parameters
-from psyche_p2p.script.environment import SEED_VARIABLE
+from psyche_p2p.script.environment import SEED_VARIABLE, ExchangeName
+from psyche_p2p.script.exchanges.local_steps import is_scalable
 from psyche_p2p.script.parts import Data
 
 PART_TOKENS = 4096
 """The nominal length of a part. The log holds speeds as whole tokens a second, which must resolve
 a part that takes minutes."""
+OR_WEIGHTS = "or host a new run with launch --exchange weights"
+"""The end of each remedy for what only the exchange of gradients refuses."""
+_METRIC_SCHEDULES = ("reduce_lr_on_plateau", "greedy")
+"""These follow evaluations, which a joiner has missed, so neither exchange takes them."""
 _SCHEDULES = {
     "constant": "constant",
     "constant_with_warmup": "constant",
@@ -51,6 +58,9 @@ class Schedule:
     """A number of steps, or below 1 a fraction of all."""
     min_lr: float
 
+    def count_warmup(self, steps: int) -> int:
+        return math.ceil(self.warmup_steps if self.warmup_steps >= 1 else steps * self.warmup_steps)
+
 
 @dataclass(frozen=True, slots=True)
 class Recipe:
@@ -59,7 +69,8 @@ class Recipe:
     parameters: Mapping[str, Tensor]
     """The trained ones, by their names in the run."""
     frozen_hash: str
-    optimizer: Mapping[str, float]
+    optimizer: Mapping[str, object]
+    """The run's, as in its configuration."""
     decays: Mapping[str, float]
     """The weight decay of each trained parameter."""
     learning_rate: float
@@ -69,11 +80,16 @@ class Recipe:
     data: Data
     gpus: int = 0
     """The GPUs by which a Trainer has multiplied its batch size."""
+    sync_steps: tuple[int, ...] = ()
+    """With local steps, the intervals at which the script evaluates or saves."""
+
+    @property
+    def device(self) -> torch.device:
+        return next(iter(self.parameters.values())).device
 
     def configure(self, steps: int, machines: int = 1) -> RunConfig:
         """Return the configuration of a run with this recipe, before its founding."""
-        warmup = self.schedule.warmup_steps
-        warmup_steps = math.ceil(warmup if warmup >= 1 else steps * warmup)
+        warmup_steps = self.schedule.count_warmup(steps)
         step_tokens = self.data.parts_per_step * PART_TOKENS
         model = describe_parameters({name: p.shape or (1,) for name, p in self.parameters.items()})
         decays = [self.decays[name] for name in sorted(self.decays)]
@@ -97,8 +113,9 @@ class Recipe:
                 "data_hash": self.data.fingerprint,
                 "steps_per_epoch": self.data.steps_per_epoch or 0,
                 "gpus": self.gpus,
+                "sync_steps": self.sync_steps,
             },
-            "optimizer": {"name": "adamw", "tensor_decays": decays, **self.optimizer},
+            "optimizer": {"tensor_decays": decays, **self.optimizer},
             "schedule": {
                 "kind": _SCHEDULES[self.schedule.kind],
                 "learning_rate": self.learning_rate,
@@ -144,12 +161,16 @@ class Recipe:
         Most differences are accidents, after which a guest would train on the host's test rows.
         """
         if self.compare_data(run) is not None:
-            raise DataError(
-                "this script's rows, or their order, are not the host's",
+            cure = (
                 "look for another file, an unseeded stream, split or generator, or a chat template "
-                "with the date, and use the same code again. To add other rows on purpose, pass "
-                "launch --own-data (in Python: own_data=True)",
+                "with the date, and use the same code again"
             )
+            if find_exchange(run) == "gradients":
+                cure += (
+                    ". To add other rows on purpose, pass launch --own-data "
+                    "(in Python: own_data=True)"
+                )
+            raise DataError("this script's rows, or their order, are not the host's", cure)
 
     def compare_data(self, run: RunConfig) -> float | None:
         """Return the size of this machine's own data relative to the host's; None if it has that.
@@ -163,9 +184,35 @@ class Recipe:
         return self.data.steps_per_epoch / run.script.steps_per_epoch
 
 
+def make_scheduler(optimizer: torch.optim.Optimizer, schedule: Schedule, steps: int) -> LambdaLR:
+    """Build a scheduler with the course that a run gives a schedule of this name."""
+    kind = _SCHEDULES.get(schedule.kind)
+    if kind is None:
+        cure = "use constant, linear or cosine, or pass your scheduler itself as schedule"
+        raise ConfigError(f"there is no schedule {schedule.kind!r}", cure)
+    if any("initial_lr" in group for group in optimizer.param_groups):
+        cure = "pass it as schedule, and leave its step() to psyche_p2p.Optimizer"
+        raise ConfigError("the optimizer has a scheduler that the run does not know", cure)
+    warmup_steps = schedule.count_warmup(steps)
+    final = schedule.min_lr / float(optimizer.param_groups[0]["lr"]) if schedule.min_lr else 0.0
+
+    def compute_factor(step: int) -> float:
+        if step < warmup_steps:
+            return step / warmup_steps
+        progress = (step - warmup_steps) / max(1, steps - warmup_steps)
+        cosine = (1 + math.cos(math.pi * progress)) / 2
+        return final + (1 - final) * {"constant": 1, "linear": 1 - progress, "cosine": cosine}[kind]
+
+    return LambdaLR(optimizer, compute_factor)
+
+
 def count_steps(config: RunConfig) -> int:
     """Return the length of a script's run."""
     return max(1, config.run.total_tokens // config.round_tokens)
+
+
+def find_exchange(config: RunConfig) -> ExchangeName:
+    return "weights" if config.optimizer.traits.deals_steps else "gradients"
 
 
 def read_recipe(
@@ -179,14 +226,52 @@ def read_recipe(
     """Describe a model with its optimizer; raise ConfigError for what peers cannot replicate."""
     if schedule.kind not in _SCHEDULES:
         cause = f"peers cannot replicate the learning rate schedule {schedule.kind!r}"
-        raise ConfigError(cause, f"use one of {', '.join(_SCHEDULES)}")
+        cure = f"use one of {', '.join(_SCHEDULES)}"
+        is_curable = schedule.kind not in _METRIC_SCHEDULES
+        raise ConfigError(cause, f"{cure}, {OR_WEIGHTS}" if is_curable else cure)
     group = _require_adamw(optimizer)
-    chosen = {
-        id(parameter): each
-        for each in optimizer.param_groups
-        for parameter in each["params"]
-        if parameter.requires_grad
+    recipe = _read_model(model, optimizer, settings, data)
+    decays = {id(p): g["weight_decay"] for g in optimizer.param_groups for p in g["params"]}
+    clips = max_grad_norm is not None and 0 < max_grad_norm <= MAX_GRAD_NORM
+    values = {
+        "adam_beta1": group["betas"][0],
+        "adam_beta2": group["betas"][1],
+        "adam_epsilon": group["eps"],
+        "max_grad_norm": 0.0,
+        "max_mean_norm": max_grad_norm if clips else 0.0,
     }
+    return replace(
+        recipe,
+        optimizer={"name": "adamw", **{key: float(value) for key, value in values.items()}},
+        decays={name: float(decays[id(p)]) for name, p in recipe.parameters.items()},
+        learning_rate=float(group["lr"]),
+        schedule=schedule,
+    )
+
+
+def read_local_recipe(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    max_grad_norm: float | None,
+    settings: Mapping[str, object],
+    data: Data,
+) -> Recipe:
+    """Describe a model whose own optimizer takes the steps, and is described in `settings`."""
+    recipe = _read_model(model, optimizer, settings, data)
+    groups = {id(p): n for n, group in enumerate(optimizer.param_groups) for p in group["params"]}
+    more = {
+        "each tensor's group": [groups[id(p)] for _, p in sorted(recipe.parameters.items())],
+        "each step's max_grad_norm": float(max_grad_norm or 0),
+    }
+    average = {"name": "average", "bits": BITS}
+    return replace(recipe, optimizer=average, settings={**recipe.settings, **more})
+
+
+def _read_model(
+    model: nn.Module, optimizer: torch.optim.Optimizer, settings: Mapping[str, object], data: Data
+) -> Recipe:
+    """Return a recipe that names no optimizer for the run yet."""
+    chosen = {id(p) for group in optimizer.param_groups for p in group["params"] if p.requires_grad}
     named = dict(model.named_parameters())
     if any(parameter.is_meta for parameter in named.values()):
         cure = "load it on one device, in 4 bits if need be"
@@ -196,24 +281,23 @@ def read_recipe(
     trained = {_name_tensor(name): p for name, p in named.items() if id(p) in chosen}
     if not trained or len(trained) != len(chosen):
         raise ConfigError("the optimizer must train parameters of the model, and no others")
-    clips = max_grad_norm is not None and 0 < max_grad_norm <= MAX_GRAD_NORM
-    values = {
-        "adam_beta1": group["betas"][0],
-        "adam_beta2": group["betas"][1],
-        "adam_epsilon": group["eps"],
-        "max_grad_norm": 0.0,
-        "max_mean_norm": max_grad_norm if clips else 0.0,
-    }
     return Recipe(
         parameters=trained,
         frozen_hash=_hash_frozen({name: p for name, p in named.items() if id(p) not in chosen}),
-        optimizer={key: float(value) for key, value in values.items()},
-        decays={name: float(chosen[id(p)]["weight_decay"]) for name, p in trained.items()},
-        learning_rate=float(group["lr"]),
-        schedule=schedule,
+        optimizer={},
+        decays={},
+        learning_rate=1.0,
+        schedule=Schedule("constant", warmup_steps=0, min_lr=0),
         settings={**settings, **dict(_list_model_settings(model))},
         data=data,
     )
+
+
+def is_adamw(optimizer: torch.optim.Optimizer) -> bool:
+    """Return True for any AdamW, and for an Adam that equals one."""
+    if type(optimizer) is torch.optim.Adam:
+        return not any(group["weight_decay"] for group in optimizer.param_groups if group["params"])
+    return _ADAMW_NAME.fullmatch(type(optimizer).__name__) is not None
 
 
 def _require_adamw(optimizer: torch.optim.Optimizer) -> Mapping[str, Any]:
@@ -221,26 +305,29 @@ def _require_adamw(optimizer: torch.optim.Optimizer) -> Mapping[str, Any]:
     kind = type(optimizer)
     defaults = {"amsgrad": False, "maximize": False}
     groups = [defaults | group for group in optimizer.param_groups if group["params"]]
-    is_plain_adam = kind is torch.optim.Adam and not any(g["weight_decay"] for g in groups)
-    if not (_ADAMW_NAME.fullmatch(kind.__name__) or is_plain_adam):
+    if not is_adamw(optimizer):
         cure = 'use torch.optim.AdamW, or in a Trainer optim="adamw_torch" or "adamw_8bit"'
+        if is_scalable(optimizer):
+            cure += f", {OR_WEIGHTS}"
         raise ConfigError(f"peers cannot replicate the optimizer {kind.__name__}", cure)
     if any("initial_lr" in group for group in groups):  # which torch's schedulers write
         raise refuse_scheduler()
     if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
-        raise ConfigError("peers cannot replicate a hook on the optimizer's step", "remove it")
+        raise ConfigError(
+            "peers cannot replicate a hook on the optimizer's step", f"remove it, {OR_WEIGHTS}"
+        )
     first: dict[str, Any] = groups[0] | defaults
     for key in ("lr", "betas", "eps", "amsgrad", "maximize"):
         if any(group[key] != first[key] for group in groups):
             cause = f"peers cannot replicate this use of AdamW's {key}"
-            raise ConfigError(cause, f"give all parameters {key}={first[key]}")
+            raise ConfigError(cause, f"give all parameters {key}={first[key]}, {OR_WEIGHTS}")
     return first
 
 
 def refuse_scheduler() -> ConfigError:
     """Return the error for a script that sets its learning rate by itself."""
     cure = "remove it, and give its name as lr_scheduler_type, or in a loop as schedule"
-    return ConfigError("peers cannot replicate a scheduler object", cure)
+    return ConfigError("peers cannot replicate a scheduler object", f"{cure}; {OR_WEIGHTS}")
 
 
 def _name_tensor(name: str) -> str:

@@ -3,19 +3,28 @@
 from __future__ import annotations
 
 from collections import Counter, deque
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import compress
 from statistics import median
 
 from psyche_p2p.common import events
 from psyche_p2p.common.ids import BlobHash, PeerId, short_id
+from psyche_p2p.common.text import show_duration
+from psyche_p2p.coordinator.whole_steps import FEWEST_ROUNDS
 from psyche_p2p.script.child_node import say
+from psyche_p2p.script.recipe import OR_WEIGHTS
 from psyche_p2p.wire.records import ClosedRound
 
 _JUDGED_STEPS = 8
 """The number of steps whose median wait is judged, so that no start or evaluation counts."""
 _AGREEMENT_S = 1.0
 """A shorter wait is put down to encoding, consensus and applying, and not to other machines."""
+_ADVISED_SPEEDUP = 1.5
+_ADVISED_SAVING_S = 30.0
+"""Local steps are advised if they reach both of these: beginning anew takes time too."""
+_SIZING_ROUNDS = 5
+"""The short rounds with which a run of local steps begins, until it has measured its exchange."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +56,10 @@ class Report:
         self._has_told_of_waits = False
         self._has_told_of_copies = False
 
+    @property
+    def has_had_company(self) -> bool:
+        return any(peer != self._me for peer in (*self._names, *self._parts))
+
     def on_event(self, event: events.Event) -> None:
         """Take note of one of the node's events."""
         if isinstance(event, events.MembersListed):
@@ -67,6 +80,31 @@ class Report:
     def on_zero_gradient(self, payload: BlobHash) -> None:
         """Excuse an update that others may have too, as after a GRPO step without any advantage."""
         self._zero_payloads.add(payload)
+
+    def on_distance(self, round_index: int, payload: BlobHash) -> None:
+        """Count a round of local steps. At the rate 0, others have the same update."""
+        self._zero_payloads.add(payload)
+        if self._first_round is None:
+            self._first_round = round_index
+
+    def advise_on_exchange(self, awaited: Sequence[StepTimes], fixed_s: float, steps: int) -> None:
+        """Name local steps if they would be much faster, given steps that hid no exchange.
+
+        `fixed_s` is what each step costs the device beside its passes.
+        """
+        passes_s = min(times.passes_s for times in awaited)
+        exchange_s = min(times.waited_s for times in awaited)
+        # Later, two steps are under way at once.
+        gradients_s = steps * max(passes_s + fixed_s, (passes_s + exchange_s) / 2)
+        weights_s = max(steps * passes_s, FEWEST_ROUNDS * exchange_s) + _SIZING_ROUNDS * exchange_s
+        worthwhile_s = max(_ADVISED_SPEEDUP * weights_s, weights_s + _ADVISED_SAVING_S)
+        if gradients_s >= worthwhile_s and not self.with_own_data:
+            say(
+                f"warning: exchanging gradients, these {steps:,} steps take "
+                f"{show_duration(gradients_s)} or more, and with --exchange weights about "
+                f"{show_duration(weights_s)}, at some cost in quality; to switch, stop the host, "
+                "delete its _psyche-run directory, and launch it with that option"
+            )
 
     def on_step(self, times: StepTimes, *, may_wait: bool) -> None:
         """Count one of this machine's steps. With `may_wait`, it has little to do by design."""
@@ -115,9 +153,11 @@ class Report:
             cause = f"its passes take {passes_s:.1f} s, and other machines {waited_s:.1f} s longer"
             remedy = f"leave out a slow or busy machine, or {larger}"
         share = waited_s / (waited_s + passes_s)
+        if not self.with_own_data:
+            remedy += f"; {OR_WEIGHTS}"
         say(f"warning: this script waits for {share:.0%} of its time: {cause}; {remedy}")
 
-    def describe_end(self, steps: int) -> str:
+    def describe_end(self, steps: int, first_step: int | None = None) -> str:
         """Return the sentences on the steps, and on each machine's share of the rows."""
         total = sum(self._parts.values())
         if not total:
@@ -125,7 +165,7 @@ class Report:
         shares = ", ".join(
             f"{self._name(peer)} {parts / total:.0%}" for peer, parts in self._parts.most_common()
         )
-        since = f" since step {self._first_round:,}" if self._first_round else ""
+        since = f" since step {first_step:,}" if first_step else ""
         return f"done after {steps:,} steps. Rows{since}: {shares}."
 
     def _name(self, peer: PeerId) -> str:

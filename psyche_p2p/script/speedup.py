@@ -122,7 +122,7 @@ class TimeSheet:
         passes.queued_s += _read_queued_s() - self._queued_before_s
         return seconds
 
-    def describe(self, steps_alone: int | None) -> str:
+    def describe(self, steps_alone: int | None, *, counts_steps: bool = False) -> str:
         """Word the training's time, and its speedup over so many lone steps if that is known."""
         elapsed_s = self._clock() - self._began_s
         line = f"That took {show_duration(elapsed_s)}"
@@ -137,7 +137,8 @@ class TimeSheet:
             rest_s + self._add_reading(step_s, steps_alone) for step_s in self._bound_step()
         )
         if most_s <= _CLOSE_BOUNDS * least_s:
-            return f"{line}, about {least_s / elapsed_s:.2f} times as fast as this machine alone"
+            line += f", about {least_s / elapsed_s:.2f} times as fast as this machine alone"
+            return f"{line}, counting steps and not the loss" if counts_steps else line
         if most_s < elapsed_s:
             return f"{line}, which is longer than this machine alone would take"
         return line

@@ -2,6 +2,7 @@
 
 The trainer keeps its loop, callbacks and logging. For the time of `train()`, a few of its public
 methods are replaced: the run chooses its rows, counts its steps and epochs, and is its optimizer.
+With local steps, the stand-ins for optimizer and scheduler lead to the trainer's own.
 """
 
 from __future__ import annotations
@@ -22,14 +23,24 @@ from transformers import Trainer
 
 from psyche_p2p.common.errors import ConfigError
 from psyche_p2p.script.child_node import say
-from psyche_p2p.script.edits import refuse_edit
+from psyche_p2p.script.edits import CHANGES_OPTIMIZER, refuse_edit
+from psyche_p2p.script.environment import ExchangeName
+from psyche_p2p.script.exchanges.exchange import Share, Training
+from psyche_p2p.script.exchanges.own_optimizer import OwnOptimizer, require_scalable
 from psyche_p2p.script.loaders import Batches, DealtLoader, Part
 from psyche_p2p.script.optimizer import RunOptimizer
 from psyche_p2p.script.parts import seeded
-from psyche_p2p.script.peer import ScriptPeer, Share, Training, open_peer
+from psyche_p2p.script.peer import ScriptPeer, open_peer
 from psyche_p2p.script.placement import Placement, find_placement
 from psyche_p2p.script.publishing import mute_trainer
-from psyche_p2p.script.recipe import Recipe, Schedule, read_recipe, refuse_scheduler
+from psyche_p2p.script.recipe import (
+    OR_WEIGHTS,
+    Recipe,
+    Schedule,
+    read_local_recipe,
+    read_recipe,
+    refuse_scheduler,
+)
 from psyche_p2p.script.speedup import TimeSheet
 
 _COMPARED_ARGUMENTS = (
@@ -51,6 +62,7 @@ def attach(
     join: str | None = None,
     machines: int | None = None,
     own_data: bool = False,
+    exchange: ExchangeName | None = None,
     options: Sequence[str] | None = None,
 ) -> None:
     """Make `trainer.train()` share its work with other machines, as `psyche-peer launch` does.
@@ -65,9 +77,13 @@ def attach(
         join: The host's invite code. Default: $PSYCHE_JOIN; without that, this machine hosts.
         machines: The number of machines that the host's first step waits for. Default: 1.
         own_data: Join with other rows than the host's, as `launch --own-data` does.
+        exchange: On the host: `weights` for local steps, as `launch --exchange` has it. Other
+            optimizers and schedules then work too.
         options: Options of `psyche-peer start`, such as `--home`. Default: $PSYCHE_OPTIONS.
     """
-    placement = find_placement(join, machines, trainer.args.output_dir, options, own_data=own_data)
+    placement = find_placement(
+        join, machines, trainer.args.output_dir, options, own_data=own_data, exchange=exchange
+    )
     train_alone = type(trainer).train
 
     @wraps(train_alone)
@@ -92,13 +108,19 @@ def attached(trainer: Any, placement: Placement, resume_from_checkpoint: object)
             cure = "leave it out, or load that checkpoint as the model"
             raise ConfigError("a new run cannot begin with resume_from_checkpoint", cure)
         say("resume_from_checkpoint is ignored: the run has the weights and the step")
-    recipe, loader, steps = read_trainer(trainer)
-    for warning in _list_warnings(trainer.args, loader):
-        say(f"warning: {warning}")
-    times = TimeSheet(began_s, recipe.data, loader.count_passes, loader.reading)
-    training = Training(trainer.model, _get_optimizer(trainer), recipe, steps, times)
+    loaders = []
+
+    def read_training(exchange: ExchangeName) -> Training:
+        recipe, loader, steps, own = read_trainer(trainer, exchange)
+        loaders.append(loader)
+        for warning in _list_warnings(trainer.args, loader, divides_steps=own is None):
+            say(f"warning: {warning}")
+        times = TimeSheet(began_s, recipe.data, loader.count_passes, loader.reading)
+        return Training(trainer.model, _get_optimizer(trainer), recipe, steps, times, own)
+
     with ExitStack() as stack:
-        peer = stack.enter_context(closing(open_peer(training, placement)))
+        peer = stack.enter_context(closing(open_peer(read_training, placement)))
+        (loader,) = loaders
         stack.callback(loader.close)
         if not placement.is_host:
             mute_trainer(trainer)
@@ -106,11 +128,11 @@ def attached(trainer: Any, placement: Placement, resume_from_checkpoint: object)
         yield
 
 
-def _list_warnings(args: Any, loader: DealtLoader) -> Iterator[str]:
+def _list_warnings(args: Any, loader: DealtLoader, *, divides_steps: bool) -> Iterator[str]:
     """Yield what will differ from one machine, though the training can go on."""
-    if (cause := loader.explain_indivisible()) is not None:
-        yield f"a step cannot be divided, so further machines save no time: {cause}"
-    elif getattr(args, "scale_rewards", None) == "batch":
+    if divides_steps and (cause := loader.explain_indivisible()) is not None:
+        yield f"a step cannot be divided, so further machines save no time: {cause}; {OR_WEIGHTS}"
+    elif divides_steps and getattr(args, "scale_rewards", None) == "batch":
         yield 'scale_rewards="batch" scales within each machine\'s share; "group" is as alone'
     if loader.ignores_workers:
         yield (
@@ -121,15 +143,20 @@ def _list_warnings(args: Any, loader: DealtLoader) -> Iterator[str]:
         yield "with sync_ref_model, a machine that misses steps has another reference model"
 
 
-def read_trainer(trainer: Any) -> tuple[Recipe, DealtLoader, int]:
-    """Return a trainer's recipe, batches and steps, or raise ConfigError for what is refused."""
+def read_trainer(
+    trainer: Any, exchange: ExchangeName = "gradients"
+) -> tuple[Recipe, DealtLoader, int, OwnOptimizer | None]:
+    """Return a trainer's recipe, batches and steps, and for local steps what takes them.
+
+    Raises ConfigError for what is refused.
+    """
     args = trainer.args
     _forget_earlier_training(trainer)
     _require_replicable(trainer)
     with seeded(args.seed):  # without a data_seed, accelerate takes the global generator's
         own_loader = trainer.get_train_dataloader()
     *_, steps = trainer.set_initial_training_values(args, own_loader)
-    loader = DealtLoader(trainer, own_loader)
+    loader = DealtLoader(trainer, own_loader, deals_steps=exchange == "weights")
     step_rows = args.train_batch_size * args.gradient_accumulation_steps
     settings = {
         "the trainer": type(trainer).__name__,
@@ -140,11 +167,37 @@ def read_trainer(trainer: Any) -> tuple[Recipe, DealtLoader, int]:
     settings |= {name: getattr(args, name) for name in _COMPARED_ARGUMENTS if hasattr(args, name)}
     trainer.create_optimizer()
     optimizer = _get_optimizer(trainer)
-    schedule = _read_schedule(args, float(optimizer.param_groups[0]["lr"]))
     data = loader.describe_data()
-    recipe = read_recipe(trainer.model, optimizer, schedule, args.max_grad_norm, settings, data)
-    _require_named_schedule(trainer, steps)
-    return replace(recipe, gpus=args.n_gpu), loader, steps
+    own = None
+    if exchange == "weights":
+        require_scalable(optimizer)
+        trainer.create_scheduler(num_training_steps=steps)
+        # The trainer clips by itself.
+        own = OwnOptimizer(optimizer, trainer.lr_scheduler, None, sees_all_steps=True)
+        settings.update(own.describe(steps))
+        recipe = read_local_recipe(trainer.model, optimizer, args.max_grad_norm, settings, data)
+        recipe = replace(recipe, sync_steps=_list_sync_steps(args, steps, data.steps_per_epoch))
+    elif trainer.lr_scheduler is None:
+        schedule = _read_schedule(args, float(optimizer.param_groups[0]["lr"] or 0))
+        recipe = read_recipe(trainer.model, optimizer, schedule, args.max_grad_norm, settings, data)
+        _require_named_schedule(trainer, steps)
+    else:
+        raise refuse_scheduler()
+    return replace(recipe, gpus=args.n_gpu), loader, steps, own
+
+
+def _list_sync_steps(args: Any, steps: int, steps_per_epoch: int | None) -> tuple[int, ...]:
+    """Return the intervals, in steps, at which a trainer evaluates or saves."""
+    intervals = set()
+    for strategy, every in (
+        (args.eval_strategy, args.eval_steps),
+        (args.save_strategy, args.save_steps),
+    ):
+        if strategy == "steps" and every:
+            intervals.add(math.ceil(every if every >= 1 else steps * every))
+        elif strategy == "epoch" and steps_per_epoch:
+            intervals.add(steps_per_epoch)
+    return tuple(sorted(intervals))
 
 
 def _get_optimizer(trainer: Any) -> Any:
@@ -183,8 +236,6 @@ def _forget_earlier_training(trainer: Any) -> None:
 
 def _require_replicable(trainer: Any) -> None:
     args = trainer.args
-    if trainer.lr_scheduler is not None:
-        raise refuse_scheduler()
     if args.world_size > 1 or args.deepspeed or args.fsdp:
         raise ConfigError(
             "peers cannot replicate torchrun, DeepSpeed or FSDP",
@@ -204,7 +255,9 @@ def _read_schedule(args: Any, learning_rate: float) -> Schedule:
     min_lr_rate = given.pop("min_lr_rate", None) or 0.0
     if given:
         cure = "leave it out: of lr_scheduler_kwargs, only min_lr and min_lr_rate work"
-        raise ConfigError(f"peers cannot replicate the schedule's {next(iter(given))}", cure)
+        raise ConfigError(
+            f"peers cannot replicate the schedule's {next(iter(given))}", f"{cure}; {OR_WEIGHTS}"
+        )
     warmup_steps = 0 if kind == "constant" else args.warmup_steps
     return Schedule(kind, warmup_steps, min_lr or min_lr_rate * learning_rate)
 
@@ -247,7 +300,8 @@ class _RunsRate:
         return [self._peer.learning_rate]
 
     def state_dict(self) -> dict[str, Any]:
-        return {}
+        own = self._peer.own_optimizer
+        return {} if own is None else own.scheduler.state_dict()
 
 
 class _TrainersOptimizer(RunOptimizer):
@@ -255,6 +309,9 @@ class _TrainersOptimizer(RunOptimizer):
 
     def step(self, closure: Callable[[], Any] | None = None) -> Any:
         return None if self.peer.share is None else super().step(closure)
+
+    def _explain_edit(self) -> ConfigError:
+        return refuse_edit(CHANGES_OPTIMIZER, OR_WEIGHTS)
 
 
 class _DealtLoop:
@@ -287,6 +344,8 @@ class _DealtLoop:
         """The run's progress when the callbacks last saw a step's end."""
         self._is_idle = False
         """True while the loop passes through a step without a share."""
+        self._takes_whole_steps = peer.own_optimizer is not None
+        self._last_norm: Any = None
 
     def install(self, stack: ExitStack) -> None:
         trainer = self._trainer
@@ -294,6 +353,7 @@ class _DealtLoop:
             trainer,
             optimizer=self._optimizer,
             lr_scheduler=_RunsRate(self._peer),
+            _created_lr_scheduler=False,  # or the trainer would drop it
             # A subclass's might make new ones, and so train this machine's rows apart.
             create_optimizer=lambda *_, **__: trainer.optimizer,
             create_scheduler=lambda *_, **__: trainer.lr_scheduler,
@@ -307,7 +367,11 @@ class _DealtLoop:
         stack.enter_context(_replaced(trainer.accelerator, clip_grad_norm_=self._clip))
 
     def _clip(self, parameters: Any, max_norm: float, *more: Any, **named: Any) -> Any:
-        """Only measure a share's gradient, since the run clips the whole step's."""
+        """Clip a whole step's gradient. A share's is only measured: the run clips their mean."""
+        if self._takes_whole_steps:
+            if not self._is_idle or self._last_norm is None:  # a log may be due at another's step
+                self._last_norm = self._own_clip(parameters, max_norm, *more, **named)
+            return self._last_norm
         is_the_runs = max_norm == self._trainer.args.max_grad_norm
         return self._own_clip(parameters, math.inf if is_the_runs else max_norm, *more, **named)
 
@@ -334,7 +398,10 @@ class _DealtLoop:
             trainer.state.global_step = self._peer.steps_done
             inputs, items = self._read(share, device)
         if not inputs:  # a GradScaler refuses a step without gradients
-            for parameter in self._peer.recipe.parameters.values():
+            parameters = list(self._peer.recipe.parameters.values())
+            if self._takes_whole_steps:  # every other step is idle, and must cost little
+                parameters = [min(parameters, key=torch.numel)]
+            for parameter in parameters:
                 parameter.grad = torch.zeros_like(parameter)
         # The loop counts micro-batches to find a step's end, so it gets as many as alone.
         name = getattr(trainer.model, "main_input_name", "input_ids")
@@ -452,7 +519,12 @@ class _DealtLoop:
         if event == "on_train_begin":
             self._begin_training(state, control)
         elif event == "on_step_end":
+            shown_step = self._shown_step
             self._end_step(args, state, control)
+            if self._shown_step == shown_step and not self._peer.is_finished:
+                return control  # this step has made up for a failed machine's, and has no number
+        elif event.endswith("optimizer_step") and self._is_idle and self._takes_whole_steps:
+            return control  # there are no gradients to look at
         is_epoch_over = control.should_epoch_stop
         control = self._own_call_event(event, args, state, control, **named)
         if self._peer.is_finished:

@@ -16,7 +16,7 @@ from lab.trainer.commands import make_apply, make_train
 
 from psyche_p2p.common.events import Finished, encode_event
 from psyche_p2p.common.ids import BlobHash
-from psyche_p2p.config import load_run_config
+from psyche_p2p.config import RunConfig, load_run_config
 from psyche_p2p.coordinator.state.schedule import learning_rate_to_bits
 from psyche_p2p.model.spec.tiers import UNIVERSAL
 from psyche_p2p.node.options import CHECKPOINT_FOLDER, RUN_FILE
@@ -40,14 +40,17 @@ class Dealer:
     replica: SharedReplica = field(init=False)
     has_message = False
 
-    def start(self, _recipe: object, command: Sequence[str], **_: object) -> Dealer:
+    def start(self, command: Sequence[str], **_: object) -> Dealer:
         run = Path(command[1])
         config = load_run_config(run / RUN_FILE)
         setup = make_setup(self.folder, config, 0, checkpoint=run / CHECKPOINT_FOLDER)
         self.replica = SharedReplica(open_replica_state(setup))
         return self
 
-    def wait_for_run(self) -> SharedReplica:
+    def wait_for_config(self) -> RunConfig:
+        return self.replica.state.config
+
+    def wait_for_run(self, _recipe: object) -> SharedReplica:
         return self.replica
 
     def receive(self, _timeout_s: float) -> Turn | Exited:

@@ -94,6 +94,10 @@ class Rules:
     has_local_steps: bool
     """True if the local steps grow and shrink with the samples."""
     local_steps: int
+    deals_steps: bool
+    """True if a sample is a whole step of a trainer's own optimizer (`whole_steps.py`)."""
+    sync_steps: tuple[int, ...]
+    """A round of whole steps ends at each multiple of these."""
     sequence_length: int
     witness_nodes: int
     authorities: tuple[PeerId, ...]
@@ -125,6 +129,8 @@ class Rules:
     @property
     def min_busy_permille(self) -> int:
         """Rounds grow if trainers train less than this permille of the time."""
+        if self.deals_steps:
+            return 950
         return 750 if self.has_local_steps else 850
 
     @property
@@ -179,6 +185,8 @@ def rules_of(config: RunConfig) -> Rules:
         max_growth=_max_growth(config),
         has_local_steps=optimizer.traits.has_local_steps,
         local_steps=optimizer.steps_per_round,
+        deals_steps=optimizer.traits.deals_steps,
+        sync_steps=config.script.sync_steps,
         sequence_length=config.data.sequence_length,
         witness_nodes=config.committee.witness_nodes,
         authorities=tuple(map(PeerId, config.committee.authorities)),

@@ -27,6 +27,8 @@ def compute_learning_rate_bits(rules: Rules, samples: range) -> int:
 
     `samples` is the round's part of the budget, counted from the start of the run.
     """
+    if rules.deals_steps:  # the schedule is the trainers', and their mean is taken as it is
+        return learning_rate_to_bits(1)
     length = rules.sequence_length
     tokens = range(samples.start * length, samples.stop * length)
     rate = compute_learning_rate(rules.schedule, rules.total_tokens, tokens)

@@ -84,6 +84,19 @@ class Previous:
 
 
 @dataclass(frozen=True, slots=True)
+class StepDeal:
+    """A round of whole steps, as one of its trainers sees it."""
+
+    first_step: int
+    """The recipe's steps before it."""
+    shares: tuple[int, ...]
+    """The steps of each trainer."""
+    own_index: int
+    is_longest: bool = False
+    """True if the run allows no longer round."""
+
+
+@dataclass(frozen=True, slots=True)
 class Train:
     """Compute this peer's contribution for a batch and put it into the store."""
 
@@ -110,6 +123,8 @@ class Train:
     """The samples among which this peer's next batch is expected. Any that are missing are
     downloaded while this batch is trained.
     """
+    deal: StepDeal | None = None
+    """None unless the samples are whole steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +135,8 @@ class Apply:
     """If the round has several shards, their sums are applied, and the trainers' updates need not
     be in the store.
     """
+    trained_tokens: int = 0
+    """The run's progress with this round, by which a script counts whole steps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,6 +241,8 @@ class Load:
     blob: BlobHash
     rounds: int | None = None
     """For a rewind, the number of applied rounds from now on; None for the blob's own."""
+    trained_tokens: int = 0
+    """As in `Apply`."""
 
 
 @dataclass(frozen=True, slots=True)

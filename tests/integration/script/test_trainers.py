@@ -64,7 +64,7 @@ def make_trainer(
     ],
 )
 def test_common_settings_are_accepted(settings: dict[str, Any]) -> None:
-    recipe, _, steps = read_trainer(make_trainer(**settings))
+    recipe, _, steps, _ = read_trainer(make_trainer(**settings))
     recipe.require_same(recipe.configure(steps))
     assert steps == 18
 
@@ -78,7 +78,7 @@ def test_minimum_rate_ends_the_schedule(given: dict[str, float]) -> None:
 
 
 def test_any_adapter_name_and_eighty_layers_make_a_run() -> None:
-    recipe, _, steps = read_trainer(make_trainer(make_model(80, "my-lora ü")))
+    recipe, _, steps, _ = read_trainer(make_trainer(make_model(80, "my-lora ü")))
     config = decode_run_config(canonical_bytes(recipe.configure(steps)), "test")
     assert len(config.model.pretrained.tensors) == 1120
 
@@ -144,7 +144,7 @@ def test_subclass_may_only_make_the_schedule_that_its_arguments_name() -> None:
 @pytest.mark.parametrize("kind", ["constant_with_warmup", "linear", "cosine"])
 def test_each_step_has_the_rate_that_it_has_alone(kind: str) -> None:
     trainer = make_trainer(lr_scheduler_type=kind, warmup_steps=0.2)
-    recipe, _, steps = read_trainer(trainer)
+    recipe, _, steps, _ = read_trainer(trainer)
     rules = rules_of(recipe.configure(steps))
     factor = trainer.create_scheduler(steps).lr_lambdas[0]
     for step in range(steps):
@@ -154,7 +154,7 @@ def test_each_step_has_the_rate_that_it_has_alone(kind: str) -> None:
 
 def list_steps(trainer: Any, cut: int) -> list[list[int]]:
     """Return the rows of each step, as two machines read them that divide it after `cut` parts."""
-    _, loader, steps = read_trainer(trainer)
+    _, loader, steps, _ = read_trainer(trainer)
     size, rows = loader.parts_per_step, []
     for first in range(0, steps * size, size):
         shares = (range(first, first + cut), range(first + cut, first + size))
@@ -206,7 +206,7 @@ def test_grouping_by_length_is_the_same_on_every_machine() -> None:
 
 
 def test_stream_serves_rows_that_are_dealt_again() -> None:
-    _, loader, _ = read_trainer(make_trainer(rows=_Stream(), max_steps=40))
+    _, loader, _, _ = read_trainer(make_trainer(rows=_Stream(), max_steps=40))
     first = loader.read(range(4, 6)).inputs[0]["input_ids"]
     loader.read(range(150, 152))
     assert torch.equal(loader.read(range(4, 6)).inputs[0]["input_ids"], first)
@@ -218,8 +218,8 @@ class _OwnLoss(transformers.Trainer):  # type: ignore[misc]
 
 
 def test_unknown_loss_keeps_its_micro_batches() -> None:
-    _, loader, _ = read_trainer(make_trainer(kind=_OwnLoss))
+    _, loader, _, _ = read_trainer(make_trainer(kind=_OwnLoss))
     assert (loader.part, loader.parts_per_step) == (Part.MICRO_BATCH, 2)
     assert loader.explain_indivisible() is None
-    _, loader, _ = read_trainer(make_trainer(kind=_OwnLoss, gradient_accumulation_steps=1))
+    _, loader, _, _ = read_trainer(make_trainer(kind=_OwnLoss, gradient_accumulation_steps=1))
     assert "gradient_accumulation_steps" in (loader.explain_indivisible() or "")

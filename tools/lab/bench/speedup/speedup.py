@@ -9,6 +9,7 @@ from psyche_p2p.cli import LazyCommand, LazyGroup
 PARTS = {
     "finetune": ("finetune", "LoRA on two real peers against peft on one core."),
     "script": ("script", "TRL's sft.py, unchanged, on two real peers against itself on one core."),
+    "local": ("local", "The loss that two machines with local steps keep, in one process."),
     "grpo": ("grpo", "GRPO on two real peers against TRL on one core."),
     "pretrain": ("pretrain", "2 to 8 peers against one machine, DDP and DiLoCo."),
     "parity": ("recipes", "The loss of three unequal peers against peft's, at 8 bits."),

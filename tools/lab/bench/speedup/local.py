@@ -1,0 +1,176 @@
+"""The price of `launch --exchange weights` in held-out loss, in one process and without a clock."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from statistics import fmean
+
+import click
+import numpy as np
+import torch
+from torch import Tensor
+
+from lab.bench.figures import Figure, Result, print_figures, remember, shared_options
+from lab.bench.network import bench_folder
+from lab.bench.speedup import local_tasks
+from lab.bench.speedup.local_tasks import Task
+from psyche_p2p.codec import Quantized
+from psyche_p2p.common.errors import ExitCode
+from psyche_p2p.config import OptimizerConfig
+from psyche_p2p.config.schema import CUSTOM_PREFIX
+from psyche_p2p.coordinator.whole_steps import BITS, SYNC_BITS
+from psyche_p2p.model.spec.schema import describe_parameters
+from psyche_p2p.model.spec.tiers import UNIVERSAL
+from psyche_p2p.optim.aggregation import list_stripes
+from psyche_p2p.optim.optimizer import Step
+from psyche_p2p.optim.replica import Replica
+from psyche_p2p.script.exchanges.local_steps import OwnWeights, count_machines, interleave, scaled
+
+_MIN_KEPT = 0.93
+_MIN_SPEEDUP = 1.5
+_MOST_BOUNDED_SHARE = 4
+"""Longer rounds have no bound: their price is only published."""
+_WARM_UP = 0.05
+
+
+@dataclass(frozen=True, slots=True)
+class _Recipe:
+    make_task: Callable[[int], Task]
+    steps: int = 128
+    shares: tuple[int, ...] = (1, 4)
+    """The steps of a machine in a round. The last leaves about the fewest rounds that a run has."""
+
+
+_RECIPES = {
+    "lora": _Recipe(local_tasks.lora),
+    "full": _Recipe(local_tasks.full),
+    "classifier": _Recipe(local_tasks.classifier),
+    "contrastive": _Recipe(local_tasks.contrastive),
+    "dpo": _Recipe(local_tasks.dpo),
+    "medium": _Recipe(local_tasks.last_layer, 480, (16,)),
+    "long": _Recipe(local_tasks.last_layer, 3840, (16, 128)),
+}
+
+
+class _Machine:
+    """Weights and an AdamW with a linear schedule. All machines take turns in one model."""
+
+    def __init__(self, task: Task, initial: dict[str, Tensor], steps: int, rate: float) -> None:
+        self.weights = {name: weight.clone() for name, weight in initial.items()}
+        self._task = task
+        self._steps = steps
+        self._rate = rate
+        self._adamw = torch.optim.AdamW(_list_trained(task).values(), fused=True)
+
+    def train(self, places: list[int], first_batch: int, machines: float) -> float:
+        """Take the steps at these places of the schedule, and return the sum of their rates."""
+        _mount(self._task, self.weights)
+        rates = 0.0
+        for batch, place in enumerate(places, first_batch):
+            progress = place / self._steps
+            rate = self._rate * min(progress / _WARM_UP, (1 - progress) / (1 - _WARM_UP))
+            self._adamw.param_groups[0]["lr"] = rate
+            self._task.backpropagate(batch)
+            with scaled(self._adamw, machines, warmth=1.0):
+                self._adamw.step()
+            rates += machines * rate
+        return rates
+
+
+def _list_trained(task: Task) -> dict[str, Tensor]:
+    return {CUSTOM_PREFIX + name: p for name, p in task.model.named_parameters() if p.requires_grad}
+
+
+def _mount(task: Task, weights: dict[str, Tensor]) -> None:
+    for name, parameter in _list_trained(task).items():
+        parameter.data = weights[name]
+
+
+def _train_alone(task: Task, initial: dict[str, Tensor], steps: int, rate: float) -> float:
+    _Machine(task, initial, steps, rate).train(list(range(steps)), first_batch=0, machines=1)
+    return task.evaluate()
+
+
+def _train_pair(task: Task, initial: dict[str, Tensor], steps: int, share: int) -> float:
+    model = describe_parameters({name: weight.shape for name, weight in initial.items()})
+    replica = Replica(OptimizerConfig(name="average"), model, UNIVERSAL)
+    agreed = {name: torch.from_numpy(v).copy_(initial[name]) for name, v in replica.weights.items()}
+    machines = [_Machine(task, initial, steps, task.learning_rate) for _ in range(2)]
+    owns = [OwnWeights(machine.weights, model) for machine in machines]
+    for own in owns:
+        own.restart(agreed)
+    shares = (share, share)
+    for first in range(0, steps, sum(shares)):
+        bits = SYNC_BITS if first + sum(shares) == steps else BITS
+        updates: list[list[Quantized]] = []
+        for index, (machine, own) in enumerate(zip(machines, owns, strict=True)):
+            places = [n for n, whose in enumerate(interleave(shares), first) if whose == index]
+            rates = machine.train(places, first + index * share, count_machines(shares))
+            own.end_round(agreed, was_accepted=first > 0)
+            updates.append(own.quantize(agreed, rates, bits))
+        means = (
+            (stripe, stripe.unpack(np.add(one.expand(0.5), other.expand(0.5)), UNIVERSAL))
+            for stripe, one, other in zip(list_stripes(model), *updates, strict=True)
+        )
+        replica.step(means, Step(1.0))
+    _mount(task, agreed)
+    return task.evaluate()
+
+
+def _measure(recipe: _Recipe, seed: int) -> Result:
+    torch.manual_seed(seed)
+    steps = recipe.steps
+    task = recipe.make_task(steps)
+    initial = {name: parameter.detach().clone() for name, parameter in _list_trained(task).items()}
+    return {
+        "before": task.evaluate(),
+        "alone": _train_alone(task, initial, steps, task.learning_rate),
+        "half": _train_alone(task, initial, steps // 2, task.learning_rate),
+        "hasty": _train_alone(task, initial, steps // 2, 2 * task.learning_rate),
+        **{f"k{share}": _train_pair(task, initial, steps, share) for share in recipe.shares},
+    }
+
+
+def _list_figures(name: str, seeds: tuple[int, ...], folder: Path) -> Iterator[Figure]:
+    recipe = _RECIPES[name]
+    results = [remember(folder, f"local-{name}-{n}", partial(_measure, recipe, n)) for n in seeds]
+    losses = {key: fmean(result[key] for result in results) for key in results[0]}
+    yield Figure(f"{name}.before", losses["before"], "nats")
+    yield Figure(f"{name}.alone", losses["alone"], "nats")
+    bounded = {f"k{share}": share <= _MOST_BOUNDED_SHARE for share in recipe.shares}
+    for rule, is_bounded in {"hasty": False, **bounded}.items():
+        kept = (losses["before"] - losses[rule]) / (losses["before"] - losses["alone"])
+        # Both take the time of `half`. The lone loss is taken to be linear in the log of its steps.
+        speedup = 2 ** ((losses["half"] - losses[rule]) / (losses["half"] - losses["alone"]))
+        yield Figure(f"{name}.{rule}.kept", kept, least=_MIN_KEPT if is_bounded else -np.inf)
+        least = _MIN_SPEEDUP if is_bounded else -np.inf
+        yield Figure(f"{name}.{rule}.speedup", speedup, least=least)
+
+
+@click.command(epilog="Example: tools/bench speedup local --check")
+@click.option(
+    "--seed",
+    "seeds",
+    multiple=True,
+    type=click.IntRange(0),
+    default=(0, 1, 2),
+    show_default=True,
+    help="Figures are those of the mean losses over these seeds.",
+)
+@shared_options
+def local(
+    seeds: tuple[int, ...], quick: bool, keep: Path | None, as_json: bool, check: bool
+) -> ExitCode:
+    """Measure what two machines with local steps keep of a fine-tuning's fall in loss.
+
+    `k4` has four steps a machine in a round. `hasty` is one machine with half of the steps at twice
+    the rate. Speedups are to equal held-out loss, with free exchanges. --quick trains only LoRA.
+    """
+    torch.set_num_threads(1)
+    with bench_folder(keep) as folder:
+        names = ["lora"] if quick else list(_RECIPES)
+        figures = (figure for name in names for figure in _list_figures(name, seeds, folder))
+        return print_figures("speedup.local", figures, as_json, check)
