@@ -70,8 +70,8 @@ class _Node:
             return Exited()
         if self.is_idle:  # the script has had its chance to follow the run
             self._group.wait_for_round(self)
-            return self.receive(0)
-        self.is_idle = True
+        else:
+            self.is_idle = True
         return None
 
     def send(self, response: object) -> None:

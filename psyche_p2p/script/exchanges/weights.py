@@ -295,7 +295,10 @@ class WeightExchange(Exchange):
 
     def load_agreed_weights(self) -> None:
         if self._round is not None:
-            self._wait_for_rounds(self._round.command.round)
+            index = self._round.command.round
+            # A machine without a share of the round before may not have passed through that yet.
+            is_before = self._sent is None and self.steps_done < self._round.deal.first_step
+            self._wait_for_rounds(index - 1 if is_before else index)
         self._load_applied()
 
     def finish(self) -> None:

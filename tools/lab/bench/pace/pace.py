@@ -7,6 +7,10 @@ then change under the running peers.
 
 Each machine has half of the cores, so this one must be idle. Links other than loopback need root.
 One cell takes about a minute, and all take a quarter of an hour.
+
+--weights measures a Trainer with launch --exchange weights instead: alone, on one peer and on two.
+A row names its trained parameters and the seconds of a step; 5.6m-0.1 has 20 Mbit/s. The small
+ones take five minutes each, and the large one twenty.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ import click
 
 from lab.bench.figures import print_figures, remember, seed_option
 from lab.bench.network import bench_folder
+from lab.bench.pace import weights
 from lab.bench.pace.narrow_run import NarrowRun, create_run
 from lab.bench.pace.peers import launch_run, launch_script, open_pair
 from lab.bench.pace.report import Cell, format_line, format_tables
@@ -112,6 +117,16 @@ def _confined(machine: Machine) -> Iterator[None]:
         pin_this_process(cores)
 
 
+def _measure_weights(rows: Sequence[str], keep: Path | None, *, check: bool) -> ExitCode:
+    with ExitStack() as stack:
+        folder = stack.enter_context(bench_folder(keep)).absolute()
+        needs_cable = any(weights.ROWS[name].link != "loopback" for name in rows)
+        plugs = stack.enter_context(lay_cable()) if needs_cable else (Plug(), Plug())
+        machines = split_cores(plugs)
+        figures = (each for name in rows for each in weights.list_figures(name, machines, folder))
+        return print_figures("pace", figures, as_json=False, check=check)
+
+
 @click.command(
     help=__doc__, epilog="Example: tools/bench pace --kind run --workload 1b-1.3 --link loopback"
 )
@@ -124,6 +139,7 @@ def _confined(machine: Machine) -> Iterator[None]:
     type=click.Choice(list(LINKS)),
     help="In Mbit/s.  [default: all for 1b-1.3, else loopback and 1000]",
 )
+@click.option("--weights", "rows", multiple=True, type=click.Choice(list(weights.ROWS)))
 @click.option("--rounds", type=click.IntRange(4), help="Measured on each link.  [default: 8 to 32]")
 @click.option("--quick", is_flag=True, help=f"A few rounds of {_QUICK_WORKLOAD} on loopback.")
 @click.option(
@@ -137,6 +153,7 @@ def bench(
     kinds: tuple[str, ...],
     names: tuple[str, ...],
     links: tuple[str, ...],
+    rows: tuple[str, ...],
     rounds: int | None,
     keep: Path | None,
     seed: int,
@@ -145,6 +162,8 @@ def bench(
     if len(list_cores()) < 2:
         raise LocalError("pinning two peers takes Linux and two cores", "use another machine")
     stop_on_signals()
+    if rows:
+        return _measure_weights(rows, keep, check=flags["check"])
     if flags["quick"]:
         names = names or (_QUICK_WORKLOAD,)
         links = links or ("loopback",)
